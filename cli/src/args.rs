@@ -1,4 +1,4 @@
-//! The command line as it is parsed; the texts here are its help.
+//! Command line arguments. The doc comments here are the help texts.
 
 pub(crate) mod access;
 pub(crate) mod dashboard;
@@ -31,7 +31,7 @@ use std::path::PathBuf;
     subcommand_required = true,
     arg_required_else_help = true,
     disable_help_subcommand = true,
-    after_help = "Data goes to standard output, talk to standard error.\n\
+    after_help = "Data goes to standard output, messages to standard error.\n\
                   Exit codes: 0 done, 1 refused, 2 wrong usage, 3 no node answered, 4 no such task or run.\n\n\
                   Example:\n  schedcli enqueue --in 1s --sample ok --wait"
 )]
@@ -42,14 +42,14 @@ pub(crate) struct Cli {
     pub(crate) verb: Verb,
 }
 
-/// The variable that stands for `--endpoint`.
+/// Environment variable for `--endpoint`.
 pub(crate) const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
 
-/// What every verb takes.
+/// Options of every verb.
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// Addresses of nodes, separated by commas; any of them will do [default: those of the context, or 127.0.0.1:7400]
+    /// Addresses of nodes, separated by commas; any node works [default: the context's addresses, or 127.0.0.1:7400]
     #[arg(
         long,
         global = true,
@@ -62,7 +62,7 @@ pub(crate) struct Global {
     /// A cluster that you have logged in to [default: the current one, see `schedcli context`]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) context: Option<String>,
-    /// How data is written
+    /// Output format
     #[arg(
         long,
         short,
@@ -83,7 +83,7 @@ pub(crate) struct Global {
         value_name = "N"
     )]
     pub(crate) namespace: Option<String>,
-    /// How long a call may take, retries included
+    /// Time limit of a call, including retries
     #[arg(long, global = true, value_name = "D", default_value = "5s")]
     pub(crate) deadline: String,
 }
@@ -95,7 +95,7 @@ impl Global {
     }
 }
 
-/// How data is written.
+/// Output format.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Format {
     /// For people
@@ -109,7 +109,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Whether a person reads it.
+    /// Whether the format is meant for people.
     pub(crate) fn is_for_people(self) -> bool {
         matches!(self, Format::Table | Format::Wide)
     }
@@ -119,9 +119,9 @@ impl Format {
 pub(crate) enum Verb {
     /// Submit a task, or a file of tasks
     Enqueue(Box<Enqueue>),
-    /// Take tasks out of the queue: they do not come back
+    /// Remove tasks from the queue permanently
     Dequeue(Dequeue),
-    /// Give a task a new start
+    /// Change a task's start time
     Move(MoveTask),
     /// Change a task's definition
     Update(Box<Update>),
@@ -130,7 +130,7 @@ pub(crate) enum Verb {
     /// Give failed or cancelled runs a new round of tries
     #[command(after_help = "Example:\n  schedcli retry 42:3\n  schedcli retry backup")]
     Retry(Runs),
-    /// Say what became of LOST runs, whose workers do not tell
+    /// Set the outcome of LOST runs, which their workers have not reported
     Resolve(Resolve),
     /// Cancel runs that have not ended
     #[command(after_help = "Example:\n  schedcli cancel 42:4 43:1")]
@@ -139,11 +139,11 @@ pub(crate) enum Verb {
     Pause(Pause),
     /// Resume paused tasks
     Resume(Tasks),
-    /// Run the occurrences of a range that has passed
+    /// Run the occurrences of a past time range
     Backfill(Backfill),
-    /// Say why a task or run is where it is, what comes next, and what could prevent it
+    /// Explain the state of a task or run, what comes next, and what could prevent it
     Explain(Explain),
-    /// Show what became of each occurrence of a task, newest first: ran, missed, skipped, expired
+    /// Show the outcome of each occurrence of a task, newest first: ran, missed, skipped, expired
     Ledger(Ledger),
     /// Show one task or one run
     Get(Get),
@@ -159,32 +159,32 @@ pub(crate) enum Verb {
     Wait(Wait),
     /// Show when a schedule occurs; needs no cluster, unless it names calendars
     Next(Next),
-    /// Print tasks as documents, which `enqueue -f` takes
+    /// Print tasks as documents, which `enqueue -f` accepts
     Export(Export),
     /// Import the jobs of cron, systemd, Kubernetes and other schedulers; shows a plan first
     Import(Import),
-    /// Show how the cluster is
+    /// Show the status of the cluster
     Status(Nothing),
     /// Show parts of the scheduler
     Show(Show),
     /// Remove everything from the spool
     ClearSpool(ClearSpool),
-    /// Shut the scheduler down: nothing is fired until `start`; the nodes go on running
+    /// Shut the scheduler down: nothing is fired until `start`; the nodes keep running
     Shutdown(Shutdown),
     /// Start the scheduler again
     Start(StartAgain),
     /// Show and change the settings of the cluster
     Config(Config),
-    /// Take back the time of the state, which a node with a wrong clock has set far ahead
+    /// Reset the cluster's time after a node with a wrong clock has set it far ahead
     #[command(
-        after_help = "Refused unless the time is ahead of the clocks of a majority; `schedcli check` says so. Kept with who asked."
+        after_help = "Refused unless the time is ahead of the clocks of a majority; `schedcli check` reports that. Your name is recorded."
     )]
     ResetClock(Nothing),
-    /// Look for what is wrong
+    /// Check the cluster for problems
     Check(Check),
     /// List the nodes
     Nodes(Nodes),
-    /// Change who belongs to the cluster, who votes, and who leads
+    /// Change the cluster's members, voters and leader
     #[command(subcommand, after_help = members::HELP)]
     Cluster(ClusterVerb),
     /// Set, import, show and delete calendars: times in which tasks do not run
@@ -193,7 +193,7 @@ pub(crate) enum Verb {
     Workers(Workers),
     /// Log in to a cluster
     Login(access::Login),
-    /// List the clusters that you have logged in to, and change between them
+    /// List the clusters that you have logged in to, and switch between them
     Context(access::ContextArgs),
     /// Create, list and revoke access tokens, for users, programs, workers and new nodes
     Token(access::TokenArgs),
@@ -207,7 +207,7 @@ pub(crate) enum Verb {
     Audit(access::Audit),
     /// Open the dashboard in the browser
     Ui(dashboard::DashboardArgs),
-    /// Show in the terminal what needs attention, with keys for the common actions
+    /// Show what needs attention in the terminal, with keys for common actions
     Top(dashboard::Top),
     /// Let a language model read tasks, runs and the state of the cluster, over standard input and output
     Mcp(Mcp),
@@ -233,13 +233,13 @@ pub(crate) enum Verb {
         schedcli enqueue -f tasks.yaml --dry-run"
 )]
 pub(crate) struct Enqueue {
-    /// Submit the tasks of a YAML or JSON file, - for standard input; a named task that is there already is changed if it differs
+    /// Submit the tasks of a YAML or JSON file, - for standard input; an existing task with the same name is updated if it differs
     #[arg(long, short, value_name = "FILE", conflicts_with = TASK)]
     pub(crate) file: Option<PathBuf>,
-    /// Say what would change and when the task would start, and change nothing
+    /// Show what would change and when the task would start, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// With --file: dequeue the named tasks of its namespaces that the file does not have; `all` of them, or those with this label
+    /// With --file: dequeue named tasks that are in the file's namespaces but not in the file; `all` of them, or only tasks with this label
     #[arg(long, value_name = "all|K=V", requires = "file", value_parser = prune)]
     pub(crate) prune: Option<Prune>,
     /// Wait until the task has ended; exit with 1 when it failed
@@ -249,12 +249,12 @@ pub(crate) struct Enqueue {
     pub(crate) task: TaskFlags,
 }
 
-/// Which tasks are dequeued when a file does not have them.
+/// Selects the tasks to dequeue when they are missing from a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Prune {
-    /// All of the namespaces in the file.
+    /// All tasks in the file's namespaces.
     All,
-    /// Those with this label.
+    /// Tasks with this label.
     Label(String, String),
 }
 
@@ -270,7 +270,7 @@ fn prune(text: &str) -> Result<Prune, String> {
 pub(crate) struct Dequeue {
     #[command(flatten)]
     pub(crate) tasks: TaskNames,
-    /// Cancel their live runs too, instead of leaving them
+    /// Also cancel their live runs, which otherwise continue
     #[arg(long)]
     pub(crate) kill: bool,
 }
@@ -288,13 +288,13 @@ pub(crate) struct MoveTask {
     /// The new start: RFC 3339, or a local time in --tz
     #[arg(long, value_name = "T")]
     pub(crate) at: Option<String>,
-    /// The new start, from now on
+    /// The new start, as a delay from now
     #[arg(long = "in", value_name = "D")]
     pub(crate) in_: Option<String>,
     /// Zone of a local time [default: the task's own]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
-    /// Accept an instant that is past, and run at once
+    /// Accept an instant in the past, and run at once
     #[arg(long)]
     pub(crate) late_ok: bool,
     /// Refuse unless the task is at this generation
@@ -307,13 +307,13 @@ pub(crate) struct MoveTask {
 pub(crate) struct Pause {
     #[command(flatten)]
     pub(crate) tasks: TaskNames,
-    /// Resume by itself then: RFC 3339, or a local time in --tz
+    /// Resume automatically at this time: RFC 3339, or a local time in --tz
     #[arg(long, value_name = "T")]
     pub(crate) until: Option<String>,
-    /// Zone of a local time, which needs one
+    /// Time zone; required for a local time
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
-    /// For people
+    /// Free text, shown with the pause
     #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
     pub(crate) note: String,
 }
@@ -341,13 +341,13 @@ pub(crate) struct Get {
     pub(crate) what: String,
 }
 
-/// How much of a list.
+/// Paging options of a list.
 #[derive(Args, Debug)]
 pub(crate) struct Paging {
     /// Maximum number of results; 0 means no limit
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = whole::<u32>)]
     pub(crate) limit: u32,
-    /// Go on where the list before ended
+    /// Continue where the previous page ended
     #[arg(long, value_name = "C", default_value = "", hide_default_value = true)]
     pub(crate) cursor: String,
 }
@@ -360,7 +360,7 @@ pub(crate) struct Paging {
 pub(crate) struct Next {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
-    /// An expression of another system, explained; see docs/moving-in.md
+    /// Explain an expression of another system; see docs/moving-in.md
     #[arg(long, value_name = "SYSTEM", value_parser = systems(), requires = "expression", conflicts_with_all = ["schedule.calendars", "schedule.dst", "explain"])]
     pub(crate) from: Option<String>,
     /// With --from: the expression
@@ -372,7 +372,7 @@ pub(crate) struct Next {
     /// The task's name, on which H in a cron expression depends
     #[arg(long, value_name = "N", default_value = "", hide_default_value = true)]
     pub(crate) name: String,
-    /// Say in words what the schedule means, and where changes of the local clock touch it within two years
+    /// Describe the schedule in words, and list the clock changes that affect it within two years
     #[arg(long)]
     pub(crate) explain: bool,
     /// How many
@@ -380,7 +380,7 @@ pub(crate) struct Next {
     pub(crate) count: u32,
 }
 
-/// Returns the words of [`Next::from`].
+/// Returns the possible values of [`Next::from`].
 fn systems() -> PossibleValuesParser {
     PossibleValuesParser::new(sched_import::Dialect::ALL.map(|(_, word)| word))
 }
@@ -398,7 +398,7 @@ pub(crate) struct Show {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ShowWhat {
-    /// Operations that were accepted and are not yet in the queue, oldest first
+    /// List accepted operations that are not yet in the queue, oldest first
     #[command(after_help = "Example:\n  schedcli show spool --limit 0")]
     Spool(Paging),
 }
@@ -417,15 +417,15 @@ pub(crate) struct Workers {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum WorkersWhat {
-    /// Give a worker no new runs, also when it comes back; what it has goes on
+    /// Stop assigning runs to a worker, even after it reconnects; its current runs continue
     Drain {
         /// The worker's name
         worker: String,
-        /// For people
+        /// Free text, shown with the drained worker
         #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
         note: String,
     },
-    /// Give a worker runs again
+    /// Assign runs to a worker again
     Undrain {
         /// The worker's name
         worker: String,
@@ -435,7 +435,7 @@ pub(crate) enum WorkersWhat {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli clear-spool --yes")]
 pub(crate) struct ClearSpool {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -443,7 +443,7 @@ pub(crate) struct ClearSpool {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli shutdown --message 'moving house until 14:00'")]
 pub(crate) struct Shutdown {
-    /// For people
+    /// Free text, shown by `schedcli status`
     #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
     pub(crate) message: String,
 }
@@ -454,7 +454,7 @@ pub(crate) struct StartAgain {}
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exits with 1 when something is wrong; what will become wrong is a warning.\n\nExample:\n  schedcli check"
+    after_help = "Exits with 1 when there is a problem. Future problems are only warnings.\n\nExample:\n  schedcli check"
 )]
 pub(crate) struct Check {}
 
@@ -474,12 +474,12 @@ pub(crate) struct Completions {
 #[command(after_help = "Speaks the Model Context Protocol, with the rights of your token.\n\n\
                   Example, as a client of the protocol starts it:\n  schedcli mcp --allow run,retry")]
 pub(crate) struct Mcp {
-    /// Also let it change something, separated by commas; otherwise it only reads
+    /// Changes that the model may make, separated by commas; by default it can only read
     #[arg(long, value_enum, value_name = "WHAT", value_delimiter = ',')]
     pub(crate) allow: Vec<AllowWord>,
 }
 
-/// What a language model may change.
+/// Changes that a language model may make.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AllowWord {
     /// Run a task now
@@ -498,7 +498,7 @@ impl AllowWord {
     }
 }
 
-/// Reads a number of which there is no zeroth.
+/// Parses a number that counts from 1.
 fn from_one(text: &str) -> Result<u32, String> {
     match whole(text)? {
         0 => Err(format!("{text:?} is less than 1; expected for example 10")),

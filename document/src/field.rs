@@ -14,7 +14,7 @@ pub struct Field {
     pub value: &'static str,
     /// How the value is written.
     pub form: Form,
-    /// The fields with one of which it has a meaning; nothing if it always has. `now` stands for a task without a schedule.
+    /// The field needs one of these fields; empty if it needs none. `now` stands for a task without a schedule.
     pub with: &'static [&'static str],
     /// Help text, with other fields in backticks.
     pub help: String,
@@ -51,7 +51,7 @@ impl Form {
         matches!(self, Form::Texts | Form::Numbers | Form::Command | Form::Map)
     }
 
-    /// Refuses a word that the form does not have.
+    /// Refuses a word that the form does not allow.
     pub(crate) fn check(&self, text: &str) -> Result<(), String> {
         match self {
             Form::Word(words) if !words.iter().any(|(word, _)| *word == text) => {
@@ -66,7 +66,7 @@ impl Form {
 /// Stands for a task without a schedule, which runs at once.
 pub(crate) const NOW: &str = "now";
 
-/// Fields that say which form a schedule has.
+/// Fields that select the form of a schedule.
 pub const SCHEDULES: [&str; 8] = [
     "schedule.at",
     "schedule.in",
@@ -78,7 +78,7 @@ pub const SCHEDULES: [&str; 8] = [
     "schedule.after_each",
 ];
 
-/// Fields that say which kind an action has. Only `action.command` can stand beside another one: an image.
+/// Fields that select the kind of an action. Only `action.command` can be combined with another one: an image.
 pub const ACTIONS: [&str; 7] = [
     "action.image",
     "action.command",
@@ -113,7 +113,7 @@ macro_rules! row {
     };
 }
 
-/// Returns what a policy for clock changes does.
+/// Returns the help text of a policy for clock changes.
 fn meaning(dst: DstPolicy) -> &'static str {
     match dst {
         DstPolicy::Shift => "Like shift-first, but hourly and finer schedules count absolute time (default)",
@@ -160,20 +160,20 @@ fn rows() -> Vec<Row> {
         row!("name" "N" Text, "A name, unique in its namespace"),
         row!("namespace" "N" Text, "Namespace of the name, and of names in `schedule.after` [default: default]"),
         row!("labels" "K=V" Map, "A label to select by; may be repeated"),
-        row!("owner" "S" Text, "Who asks for it"),
-        row!("description" "S" Text, "For people"),
+        row!("owner" "S" Text, "Person or team that owns the task"),
+        row!("description" "S" Text, "Free text that describes the task"),
         row!("schedule.at" "T" Text, "Once, at an instant: RFC 3339, or a local time in `schedule.tz`"),
         row!("schedule.in" "D" Text, "Once, after a delay: 500ms, 1s, 90m, 1h30m, 2d, PT5M"),
         row!("schedule.every" "D" Text, "At a fixed interval of absolute time, counted from `schedule.anchor`"),
         row!("schedule.anchor" "T" Text of EVERY,
             "The occurrence from which `schedule.every` counts [default: 1970-01-01T00:00:00Z]"),
         row!("schedule.cron" "E" Text,
-            "By a cron expression: 5 fields, 6 with seconds first, 7 with years last; names, L W # H, @daily and friends"),
+            "By a cron expression: 5 fields, 6 with seconds first, 7 with years last; names, L W # H, words such as @daily"),
         row!("schedule.rrule" "R" Texts, "By an RFC 5545 rule; repeat the flag for several"),
         row!("schedule.dtstart" "T" Text of RRULE,
-            "Where the rules begin [default: now; of a task, when it is accepted]"),
+            "Start of the rules [default: now; for a task, the time when it is accepted]"),
         row!("schedule.rdate" "T" Texts of RRULE, "Add an instant to the rules; may be repeated"),
-        row!("schedule.exdate" "T" Texts of RRULE, "Take an instant out of the rules; may be repeated"),
+        row!("schedule.exdate" "T" Texts of RRULE, "Exclude an instant from the rules; may be repeated"),
         row!("schedule.after" "ID|NAME,…" Texts,
             "Once, when these tasks have ended: ids or names, separated by commas"),
         row!("schedule.after_each" "ID|NAME,…" Texts,
@@ -183,35 +183,35 @@ fn rows() -> Vec<Row> {
         row!("schedule.not_before" "T" Text of RECURRING, "No occurrence before this instant"),
         row!("schedule.until" "T" Text of RECURRING, "No occurrence after this instant"),
         row!("schedule.expires" "T" Text of &["schedule.at", "schedule.in", "schedule.after", NOW],
-            "The last start of a task that occurs once; after it, it fails"),
+            "Latest start of a task that occurs once; after it, the task fails"),
         row!("schedule.count" "N" Number of RECURRING, "Maximum number of occurrences, whether they run or not"),
         row!("schedule.jitter" "D" Text of RECURRING,
-            "Delay each occurrence by less than this, always by the same, never past the next one"),
+            "Delay each occurrence by a fixed amount below this, never past the next one"),
         row!("schedule.calendars" "NAME" Texts of &["schedule.at", "schedule.in", "schedule.every", "schedule.cron", "schedule.rrule"],
-            "Not in the times that this calendar closes (see `schedcli calendar`); may be repeated"),
+            "Do not run in the times that this calendar closes (see `schedcli calendar`); may be repeated"),
         row!("schedule.on_closed" "POLICY" Word(on_closed) of WALL_CLOCK,
-            "What becomes of an occurrence whose time a calendar closes [default: skip]"),
+            "What happens to an occurrence whose time a calendar closes [default: skip]"),
         row!("schedule.manual" "" Flag, "Only when triggered by `schedcli run`"),
         row!("schedule.tz" "Z" Text of &["schedule.cron", "schedule.rrule", "schedule.at", "schedule.every"],
             "Zone of cron, rules and local times, by its IANA name [default: UTC; a local time needs one]"),
         row!("schedule.dst" "POLICY" Word(dst) of WALL_CLOCK,
-            "What becomes of local times that a clock change skips or repeats; see docs/schedules.md [default: shift]"),
+            "What happens to local times that a clock change skips or repeats; see docs/schedules.md [default: shift]"),
         row!("schedule.before" "D" Text of &["schedule.at"],
-            "Run so long before `schedule.at`: a reminder of an event, which `schedcli move` moves with the event"),
+            "Run this long before `schedule.at`: a reminder of an event, which `schedcli move` moves with the event"),
         row!("action.command" "CMD ARG" Command,
             "Program and arguments, started without a shell; with `action.image`, for the entrypoint of the image"),
         row!("action.dir" "PATH" Text of COMMAND_OR_IMAGE,
-            "Folder in which CMD runs, on the worker or in the container; on the worker, a relative one counts from here [default: the worker's work folder, or that of the image]"),
+            "Folder in which CMD runs, on the worker or in the container; on the worker, a relative path starts at your current folder [default: the worker's work folder, or the image's]"),
         row!("action.env" "K=V" Map of COMMAND_OR_IMAGE,
-            "Set an environment variable for CMD; may be repeated. K=@FILE reads the value from a file here"),
+            "Set an environment variable for CMD; may be repeated. K=@FILE reads the value from a local file"),
         row!("action.secret_env" "K=SECRET" Map of COMMAND_OR_IMAGE,
             "Set an environment variable for CMD to the value of a secret (see `schedcli secret`); may be repeated"),
         row!("action.stdin" "TEXT" Content of COMMAND,
-            "Text for CMD's standard input; @FILE reads it from a file here"),
+            "Text for CMD's standard input; @FILE reads it from a local file"),
         row!("action.success_code" "N" Numbers of COMMAND_OR_IMAGE,
             "An exit code of CMD that counts as success; may be repeated [default: 0]"),
         row!("action.user" "NAME" Text of COMMAND_OR_IMAGE,
-            "User that CMD runs as, where the worker runs as root, or in the container [default: the worker's own, or that of the image]"),
+            "User that CMD runs as, where the worker runs as root, or in the container [default: the worker's user, its --task-user if that is root, or the image's user]"),
         row!("action.limit_cpu" "D" Text of COMMAND,
             "Processor time that each process of CMD may use, in whole seconds [default: none]"),
         row!("action.limit_memory" "SIZE" Text of COMMAND_OR_IMAGE,
@@ -219,13 +219,13 @@ fn rows() -> Vec<Row> {
         row!("action.limit_files" "N" Number of COMMAND,
             "Files that each process of CMD may have open [default: none]"),
         row!("action.keep_processes" "" Flag of COMMAND,
-            "Let processes live that CMD leaves behind, as a service that it has restarted [default: they are killed]"),
+            "Keep processes running that CMD leaves behind, such as a service that it has restarted [default: they are killed]"),
         row!("action.image" "IMAGE" Text,
             "Run a container of this image, through Docker or Podman on a worker that allows it: ghcr.io/acme/backup:1.4"),
         row!("action.entrypoint" "WORD" Texts of IMAGE,
             "Replace the entrypoint of the image; repeat the flag for each further word"),
         row!("action.volume" "SOURCE:PATH[:ro]" Texts of IMAGE,
-            "Show a folder of the worker that its owner allows, or a volume of the engine, under PATH in the container; may be repeated"),
+            "Mount a folder that the worker's owner allows, or a volume of the engine, at PATH in the container; may be repeated"),
         row!("action.cpus" "N" Number of IMAGE, "Processors that the container may use: 0.5, 2 [default: all]"),
         row!("action.pull" "WHEN" Word(pull) of IMAGE,
             "When the worker gets the image from its registry [default: missing]"),
@@ -234,38 +234,38 @@ fn rows() -> Vec<Row> {
         row!("action.privileged" "" Flag of IMAGE,
             "Give the container all rights on the worker's machine, if the worker's owner allows it"),
         row!("action.kubernetes" "JSON" Json,
-            "Run a Job of Kubernetes on a worker that allows it: its template, or @FILE for the manifest of a Job"),
+            "Run a Kubernetes Job on a worker that allows it: its template, or @FILE for the manifest of a Job"),
         row!("action.http" "METHOD URL" Text,
             "Send an HTTP request: \"POST https://host/path\", or the address alone for GET; redirects are not followed"),
         row!("action.header" "H" Texts of HTTP,
-            "A header of the request, \"Name: value\"; may be repeated. \"Name: @FILE\" reads the value from a file here"),
+            "A header of the request, \"Name: value\"; may be repeated. \"Name: @FILE\" reads the value from a local file"),
         row!("action.secret_header" "NAME=SECRET" Map of HTTP,
             "A header whose value is a secret, or ends with one: \"Authorization=Bearer {api}\"; may be repeated"),
-        row!("action.body" "TEXT" Content of HTTP, "Body of the request; @FILE reads it from a file here"),
+        row!("action.body" "TEXT" Content of HTTP, "Body of the request; @FILE reads it from a local file"),
         row!("action.secret_input" "SECRET" Text of COMMAND_OR_HTTP,
             "Give a secret on CMD's standard input, or send it as body of the request"),
         row!("action.http_status" "N" Numbers of HTTP,
             "A status that counts as success; may be repeated [default: 200 to 299]"),
-        row!("action.http_timeout" "D" Text of HTTP, "How long the whole exchange may take [default: 30s]"),
+        row!("action.http_timeout" "D" Text of HTTP, "Time limit of the whole request [default: 30s]"),
         row!("action.expect" "RE" Text of HTTP,
             "A regular expression that the body of a successful answer must match somewhere: ok|done"),
         row!("action.expect_header" "H" Texts of HTTP,
             "A header that a successful answer must have, and a regular expression for its value: \"Content-Type: json\"; may be repeated"),
-        row!("action.queue" "Q" Text, "Leave it to the remote workers that serve this queue"),
+        row!("action.queue" "Q" Text, "Run on a remote worker that serves this queue"),
         row!("action.payload" "JSON" Json of QUEUE,
-            "What the remote worker gets: JSON, or @FILE for the bytes of a file here"),
+            "Input for the remote worker: JSON, or @FILE for the bytes of a local file"),
         row!("action.progress_timeout" "D" Text of QUEUE,
-            "Longest silence of the remote worker's handler: when it has not told its progress for so long, the attempt has failed [default: none]"),
+            "Fail the attempt when the remote worker's handler reports no progress for this long [default: none]"),
         row!("action.sample" "ok|fail[,MS]" Text, "Sleep MS milliseconds, then succeed or fail: ok, fail, ok,500"),
         row!("action.mail.to" "A" Texts,
             "Send a mail to this address, through the relay of the worker's node; may be repeated. Sent at most once unless `policy.delivery` says otherwise"),
         row!("action.mail.cc" "A" Texts of MAIL, "Send a copy of the mail to this address; may be repeated"),
         row!("action.mail.from" "A" Text of MAIL, "Sender of the mail [default: the worker's --smtp-from]"),
         row!("action.mail.subject" "S" Text of MAIL, "Subject of the mail"),
-        row!("action.mail.text" "TEXT" Content of MAIL, "Text of the mail; @FILE reads it from a file here"),
-        row!("late_ok" "" Flag, "Accept an instant that is past, and run at once"),
+        row!("action.mail.text" "TEXT" Content of MAIL, "Text of the mail; @FILE reads it from a local file"),
+        row!("late_ok" "" Flag, "Accept an instant in the past, and run at once"),
         row!("request_id" "ID" Text,
-            "Makes a repeat of this command harmless for 24 hours: the same id gets the first answer"),
+            "Makes it safe to repeat this command for 24 hours: the same id gets the first answer"),
     ]
 }
 

@@ -65,7 +65,7 @@ enum Command {
     #[command(
         after_help = "Example, then copy the file to each machine and start the nodes with --cluster-key-file cluster.key:\n  \
         schednode key > cluster.key\n\n\
-        Who has the key is an admin. A cluster on one machine needs no key file."
+        Anyone who has the key is an admin. A cluster on one machine needs no key file."
     )]
     Key {
         /// Prints the key in this Secret of Kubernetes instead, and creates the Secret if it does not exist. Works only in a pod.
@@ -204,7 +204,7 @@ fn keep_output_private() {
     let out = std::io::stdout();
     let kind = rustix::fs::fstat(&out).map(|stat| FileType::from_raw_mode(stat.st_mode));
     if kind == Ok(FileType::RegularFile) {
-        // It can belong to another user, who then has to do this.
+        // It can belong to another user, who must then restrict it.
         let _ = rustix::fs::fchmod(&out, Mode::RUSR | Mode::WUSR);
     }
 }
@@ -361,7 +361,7 @@ fn greet(node: &Node, dev: bool) {
     }
 }
 
-/// Returns the variable with which `schedcli` finds the cluster key. On a cluster of this machine it finds that of the user.
+/// Returns the variable with which `schedcli` finds the cluster key. On a cluster of this machine it finds the user's key.
 fn credentials(config: &Config) -> String {
     if config.is_local() && config.cluster_key_file.as_os_str().is_empty() {
         String::new()

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Default time for runs to finish when the worker is told to leave.
+/// Default time for runs to finish when the worker is asked to stop.
 const DRAIN_MS_DEFAULT: u64 = 10_000;
 /// A day. Before a longer drain, use `schedcli workers drain`.
 const DRAIN_MS_MAX: u64 = 24 * 60 * 60 * 1000;
@@ -28,31 +28,33 @@ const DRAIN_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Default log filter.
 const LOG_DEFAULT: &str = "info";
 
-/// The settings of one source. What a source does not say is `None`.
+/// The settings of one source. A setting that the source does not have is `None`.
 ///
-/// The file is TOML with the same names in `snake_case`; the environment has `SCHED_` before them in capitals. A flag wins over the
-/// environment, the environment over the file.
+/// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A flag
+/// wins over the environment, the environment over the file.
 #[derive(clap::Args, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
 pub struct WorkerSettings {
-    /// Folder of everything this worker keeps: its name, its journal, files and output of runs. No default: losing it by mistake must not be easy.
+    /// Folder for all data of this worker: its name, its journal, and files and output of runs. There is no default, so that the folder is
+    /// not lost by mistake.
     #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
     pub data_dir: Option<PathBuf>,
 
-    /// Client addresses of nodes of the cluster, any of them, `host:port`; names are resolved at each dial.
+    /// Client addresses of any nodes of the cluster, `host:port`. Names are resolved for each connection.
     #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
 
-    /// Name of the worker, unique in the cluster. Default: the host's and eight characters made with the folder.
+    /// Name of the worker, unique in the cluster. Default: the host name and eight characters that are generated when the folder is
+    /// created.
     #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
     pub name: Option<String>,
 
-    /// File with the access token of this worker, which also says which cluster it may be sent to. Read again for each connection. Default:
-    /// the token in `SCHED_TOKEN`, or on a node's machine the cluster key. `schedcli token create NAME --role worker` creates one.
+    /// File with this worker's access token. The token also identifies the cluster that it may be sent to. Read again for each connection.
+    /// Default: the token in `SCHED_TOKEN`, or on a node's machine the cluster key. `schedcli token create NAME --role worker` creates one.
     #[arg(long, env = "SCHED_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 
-    /// Runs it takes at once.
+    /// Maximum number of concurrent runs.
     #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
     pub slots: Option<u32>,
 
@@ -65,7 +67,7 @@ pub struct WorkerSettings {
     #[serde(flatten)]
     pub common: CommonSettings,
 
-    /// How long runs may go on when the worker is told to leave, in milliseconds; what is left then is asked to end.
+    /// How long runs may continue after the worker is asked to stop, in milliseconds. Runs that remain then are terminated.
     #[arg(long, env = "SCHED_DRAIN_MS", value_name = "MS")]
     pub drain_ms: Option<u64>,
 }
@@ -79,7 +81,7 @@ impl WorkerSettings {
         read_toml(path)
     }
 
-    /// Returns these settings, completed by those of a source that counts less.
+    /// Returns these settings, completed by those of a source with lower precedence.
     pub fn or(self, less: Self) -> Self {
         Self {
             data_dir: self.data_dir.or(less.data_dir),
@@ -101,7 +103,7 @@ pub struct WorkerConfig {
     pub data_dir: PathBuf,
     /// See [`WorkerSettings::join`].
     pub join: Vec<String>,
-    /// See [`WorkerSettings::name`]; empty until the folder has given one.
+    /// See [`WorkerSettings::name`]; empty until it is read from the data folder.
     pub name: String,
     /// See [`WorkerSettings::token_file`].
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -130,7 +132,7 @@ pub struct WorkerConfig {
 }
 
 impl WorkerConfig {
-    /// Checks settings and fills in what they do not say.
+    /// Checks settings and fills in defaults.
     ///
     /// # Errors
     /// Names the first setting that is missing or not acceptable, and says what would be accepted.
@@ -179,7 +181,7 @@ impl WorkerConfig {
         })
     }
 
-    /// Returns how long runs may go on when the worker leaves.
+    /// Returns how long runs may continue after the worker is asked to stop.
     pub fn drain(&self) -> Duration {
         Duration::from_millis(self.drain_ms)
     }

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 const NAME: &str = "schedworker";
 
-/// A worker of sched: takes runs from a cluster, but stores nothing of it and has no vote.
+/// A worker of sched: takes runs from a cluster, but stores none of its state and has no vote.
 #[derive(Parser)]
 #[command(name = NAME, version, about, arg_required_else_help = true, after_help = "Example:\n  \
     schedworker --data-dir /var/lib/schedworker --join 127.0.0.1:7400,127.0.0.1:7401 --slots 16 --labels gpu=yes")]

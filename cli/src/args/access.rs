@@ -1,4 +1,4 @@
-//! Who may use the cluster: logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
+//! Access control: logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
 use super::Paging;
 use crate::flags::whole;
@@ -79,7 +79,7 @@ pub(crate) enum TokenVerb {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The token is shown once. That of a user or a node works once, within an hour.\n\n\
+    after_help = "The token is shown once. The token of a user or a node works once, within an hour.\n\n\
                   Examples:\n  \
                   schedcli token create ann --role submitter -n shop\n  \
                   schedcli token create ci --role submitter -n shop --program\n  \
@@ -87,31 +87,31 @@ pub(crate) enum TokenVerb {
                   schedcli token create n4 --role node"
 )]
 pub(crate) struct CreateToken {
-    /// Who will use it
+    /// Name of the token's user
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
-    /// What it allows; docs/security.md lists the calls
+    /// Role of the token; docs/security.md lists the calls of each role
     #[arg(long, value_enum, value_name = "ROLE")]
     pub(crate) role: RoleWord,
-    /// Only in these namespaces [default: that of --namespace, or all]
+    /// Only in these namespaces [default: the value of --namespace, or all]
     #[arg(long, short = 'n', value_name = "NS,…", value_delimiter = ',')]
     pub(crate) namespaces: Vec<String>,
     /// For workers that serve only these queues
     #[arg(long, value_name = "Q,…", value_delimiter = ',')]
     pub(crate) queues: Vec<String>,
-    /// For workers with no other labels than these: gpu with any value, zone=eu with this one
+    /// For workers that have only these labels: gpu allows any value, zone=eu only this value
     #[arg(long, value_name = "K[=V],…", value_delimiter = ',')]
     pub(crate) labels: Vec<String>,
-    /// For workers whose names begin so
+    /// For workers whose names begin with one of these prefixes
     #[arg(long, value_name = "PREFIX,…", value_delimiter = ',')]
     pub(crate) workers: Vec<String>,
-    /// How long it works after the login, or never to let it work for ever [default: 90d; for workers never; for nodes 1h]
+    /// Lifetime of the token after the login, or never for no expiry [default: 90d; for workers never; for nodes 1h]
     #[arg(long, value_name = "D|never")]
     pub(crate) expires: Option<String>,
-    /// Calls per second that it may make [default: no limit]
+    /// Maximum number of calls per second [default: no limit]
     #[arg(long, value_name = "N", value_parser = whole::<NonZeroU32>)]
     pub(crate) rate: Option<NonZeroU32>,
-    /// For a program, which cannot log in: print a token that it uses as it is, for example in SCHED_TOKEN
+    /// For a program, which cannot log in: print a token for direct use, for example in SCHED_TOKEN
     #[arg(long)]
     pub(crate) program: bool,
 }
@@ -135,10 +135,10 @@ pub(crate) enum RoleWord {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Tasks that it created go on, unless --pause-tasks is given.\n\nExample:\n  schedcli token revoke 7"
+    after_help = "Tasks that it created keep running, unless --pause-tasks is given.\n\nExample:\n  schedcli token revoke 7"
 )]
 pub(crate) struct RevokeToken {
-    /// Their numbers, as `schedcli token list` shows them
+    /// Token ids, as `schedcli token list` shows them
     #[arg(value_name = "ID", required = true, value_parser = whole::<u64>)]
     pub(crate) ids: Vec<u64>,
     /// Also pause all tasks that were created under their names
@@ -155,7 +155,7 @@ pub(crate) struct NamespaceArgs {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum NamespaceVerb {
-    /// Set rules of a namespace; those that are not given stay
+    /// Set rules of a namespace; omitted rules keep their values
     Set(Box<SetNamespace>),
     /// List the namespaces that have rules of their own; all others follow `default`
     #[command(after_help = "Example:\n  schedcli namespace list")]
@@ -195,8 +195,8 @@ pub(crate) struct SetNamespace {
     /// Domains to which mails may go
     #[arg(long, value_name = "DOMAIN,…", value_delimiter = ',')]
     pub(crate) mail_domains: Vec<String>,
-    /// Images that containers and Jobs of Kubernetes may have: one with its tag, a repository with all tags, or all below a path that ends
-    /// with a slash
+    /// Allowed images of containers and Kubernetes Jobs: an image with its tag, a repository with all tags, or everything below a path that
+    /// ends with a slash
     #[arg(long, value_name = "IMAGE,…", value_delimiter = ',')]
     pub(crate) images: Vec<String>,
     /// Maximum number of tasks that have not ended, or none for no limit
@@ -204,7 +204,7 @@ pub(crate) struct SetNamespace {
     pub(crate) tasks_max: Option<String>,
 }
 
-/// Returns the words for kinds of actions. The API, and so refusals, call `queue` by another name, which is also taken.
+/// Returns the names of the kinds of actions. The API and its refusals have another name for `queue`, which is also accepted.
 fn kinds() -> PossibleValuesParser {
     let words = [
         "command",
@@ -255,7 +255,7 @@ pub(crate) enum SecretVerb {
                   schedcli secret set api --from-file api.key --hosts api.example.org"
 )]
 pub(crate) struct SetSecret {
-    /// Its name
+    /// The secret's name
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// File with the value
@@ -275,7 +275,7 @@ pub(crate) struct TrustArgs {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum TrustVerb {
-    /// Show the fingerprints of the valid cluster keys, and how far a rotation is
+    /// Show the fingerprints of the valid cluster keys, and the progress of a rotation
     #[command(after_help = "Example:\n  schedcli trust show")]
     Show,
     /// Give the cluster a new key
@@ -284,13 +284,13 @@ pub(crate) enum TrustVerb {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Clients and copies of the old key go on working, unless --now is given.\n\nExample:\n  schedcli trust rotate"
+    after_help = "Clients and copies of the old key keep working, unless --now is given.\n\nExample:\n  schedcli trust rotate"
 )]
 pub(crate) struct Rotate {
     /// Invalidate all older keys at once, for example when one was stolen: then every client needs the new fingerprint
     #[arg(long)]
     pub(crate) now: bool,
-    /// With --now: do not ask
+    /// With --now: do not ask for confirmation
     #[arg(long, short, requires = "now")]
     pub(crate) yes: bool,
 }
@@ -303,16 +303,16 @@ pub(crate) struct Rotate {
                   schedcli audit --follow"
 )]
 pub(crate) struct Audit {
-    /// Only what is not older: RFC 3339, or a local time in --tz [default: a day ago]
+    /// Only lines since this time: RFC 3339, or a local time in --tz [default: a day ago]
     #[arg(long, value_name = "T")]
     pub(crate) since: Option<String>,
-    /// Zone of a local time, which needs one
+    /// Time zone; required for a local time
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
     /// Maximum number of lines; 0 means no limit
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = whole::<u32>, conflicts_with = "follow")]
     pub(crate) limit: u32,
-    /// Go on with new lines as they are written
+    /// Keep printing new lines as they are written
     #[arg(long, short)]
     pub(crate) follow: bool,
 }

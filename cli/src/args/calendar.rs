@@ -15,7 +15,7 @@ pub(crate) struct CalendarArgs {
 pub(crate) enum CalendarVerb {
     /// Create a calendar, or replace all of it
     Set(Set),
-    /// Create or replace a calendar from an iCalendar file, and follow it if it has an address
+    /// Create or replace a calendar from an iCalendar file, and keep it up to date if the file has an address
     Import(Import),
     /// Show a calendar
     Get(CalendarName),
@@ -34,13 +34,13 @@ pub(crate) struct CalendarName {
     pub(crate) name: String,
 }
 
-/// What goes with any change of a calendar.
+/// Options of every change of a calendar.
 #[derive(Args, Debug)]
 pub(crate) struct Change {
-    /// Zone of days and local times, by its IANA name [default: that of an imported file, or UTC]
+    /// Zone of days and local times, by its IANA name [default: the imported file's zone, or UTC]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
-    /// For people
+    /// Free text that describes the calendar
     #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
     pub(crate) description: String,
     /// Refuse unless the calendar is at this generation; 0 for one that must not exist
@@ -54,13 +54,13 @@ pub(crate) struct Change {
                   schedcli calendar set holidays --tz Europe/Zurich --day 2027-01-01 --day 2027-12-24..2027-12-26\n  \
                   schedcli calendar set freeze --interval 2027-03-01T18:00/2027-03-02T06:00 --tz Europe/Zurich")]
 pub(crate) struct Set {
-    /// Its name
+    /// The calendar's name
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// A whole local day, or the days from one to another, both included; may be repeated
     #[arg(long, value_name = "DAY[..DAY]")]
     pub(crate) day: Vec<String>,
-    /// A stretch of time from one instant to another, the end not included; may be repeated
+    /// An interval from one instant to another, excluding the end; may be repeated
     #[arg(long, value_name = "T/T")]
     pub(crate) interval: Vec<String>,
     #[command(flatten)]
@@ -79,7 +79,7 @@ pub(crate) struct Set {
                   schedcli calendar import outside-maintenance windows.ics --invert"
 )]
 pub(crate) struct Import {
-    /// Its name
+    /// The calendar's name
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// The iCalendar file, - for standard input
@@ -91,7 +91,7 @@ pub(crate) struct Import {
     /// Only events with this text in their summary, categories or description; may be repeated
     #[arg(long, value_name = "TEXT")]
     pub(crate) only: Vec<String>,
-    /// No events with this text in their summary, categories or description; may be repeated
+    /// Ignore events with this text in their summary, categories or description; may be repeated
     #[arg(long, value_name = "TEXT")]
     pub(crate) except: Vec<String>,
     /// Keep this time open, whatever the file says: days, or an interval; may be repeated
@@ -103,7 +103,7 @@ pub(crate) struct Import {
     /// Refuse the file if anything in it cannot be read
     #[arg(long)]
     pub(crate) strict: bool,
-    /// Leave out what ends before this instant [default: a year ago]
+    /// Ignore events that end before this instant [default: a year ago]
     #[arg(long, value_name = "T")]
     pub(crate) from: Option<String>,
     /// Expand recurring events up to this instant [default: two years from now]

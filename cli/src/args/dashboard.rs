@@ -14,13 +14,13 @@ use clap::Args;
                   schedcli ui --print --name ann --role operator"
 )]
 pub(crate) struct DashboardArgs {
-    /// Print a one-time token for a browser on another machine, and end; only for admins
+    /// Print a one-time token for a browser on another machine, and exit; only for admins
     #[arg(long)]
     pub(crate) print: bool,
-    /// With --print: who will use it, for the audit log
+    /// With --print: name of the token's user, for the audit log
     #[arg(long, value_name = "NAME", requires = "print", default_value = "dashboard")]
     pub(crate) name: String,
-    /// With --print: what they may do
+    /// With --print: role of the token
     #[arg(long, value_enum, value_name = "ROLE", requires = "print", default_value = "viewer")]
     pub(crate) role: RoleWord,
     /// Port on this machine; 0 takes a free one
@@ -33,7 +33,7 @@ pub(crate) struct DashboardArgs {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Keys: arrows or j k select, Enter shows the output, r retries, c cancels, p pauses or resumes, q ends.\n\n\
+    after_help = "Keys: arrows or j k select, Enter shows the output, r retries, c cancels, p pauses or resumes, q quits.\n\n\
                         Example:\n  schedcli top"
 )]
 pub(crate) struct Top {

@@ -1,4 +1,4 @@
-//! Verbs that change definitions and history: of a task as a whole, of what is kept of it, and of the cluster's settings.
+//! Verbs that change a task's definition, its history, and the cluster's settings.
 
 use crate::flags::{TaskFlags, kinds, pair, whole};
 use clap::{Args, Subcommand, ValueEnum};
@@ -8,8 +8,8 @@ use sched_document::SCHEDULES;
 #[command(
     group(clap::ArgGroup::new("when").args(SCHEDULES)),
     group(clap::ArgGroup::new("kind").args(kinds())),
-    after_help = "Only what is given changes; of labels, variables, --require and --prefer only those named. Runs under way go on as they \
-                  were started; their next try, runs that wait, and occurrences to come are as the new definition says.\n\n\
+    after_help = "Only the given fields change; in labels, variables, --require and --prefer only the given keys. Attempts in progress \
+                  continue as they were started. Next tries, waiting runs and future occurrences use the new definition.\n\n\
                   Examples:\n  \
                   schedcli update report --cron '0 10 * * 1-5' --tries 3\n  \
                   schedcli update 42 --unset policy.group --unset labels.team -- /usr/bin/report --weekly"
@@ -18,10 +18,10 @@ pub(crate) struct Update {
     /// The task
     #[arg(value_name = "ID|NAME")]
     pub(crate) id: String,
-    /// Refuse unless the task is at this generation [default: the one it is read at]
+    /// Refuse unless the task is at this generation [default: its generation when it is read]
     #[arg(long, value_name = "N", value_parser = whole::<u64>)]
     pub(crate) generation: Option<u64>,
-    /// Leave a field out that the task states: policy.tries, schedule.until, labels.team; may be repeated
+    /// Remove a field from the task: policy.tries, schedule.until, labels.team; may be repeated
     #[arg(long, value_name = "FIELD")]
     pub(crate) unset: Vec<String>,
     #[command(flatten)]
@@ -30,22 +30,22 @@ pub(crate) struct Update {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "What has not ended stays, and so does the task.\n\nExample:\n  schedcli delete-history report --before 2027-03-01T00:00:00Z --state finished --yes"
+    after_help = "The task and its runs that have not ended are kept.\n\nExample:\n  schedcli delete-history report --before 2027-03-01T00:00:00Z --state finished --yes"
 )]
 pub(crate) struct DeleteHistory {
     /// The task
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
-    /// Only what is older: RFC 3339, or a local time in --tz [default: everything]
+    /// Only history before this time: RFC 3339, or a local time in --tz [default: everything]
     #[arg(long, value_name = "T")]
     pub(crate) before: Option<String>,
-    /// Zone of a local time, which needs one
+    /// Time zone; required for a local time
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
-    /// Only runs that ended so, and no lines of the ledger
+    /// Only runs that ended in this state, and no ledger lines
     #[arg(long, value_enum, value_name = "S", ignore_case = true)]
     pub(crate) state: Option<EndedWord>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -78,10 +78,10 @@ pub(crate) enum ConfigWhat {
         #[arg(value_name = "KEY")]
         key: String,
     },
-    /// Set defaults of policies, for tasks accepted from now on, and how much is kept
+    /// Set retention limits, and default policies for tasks accepted from now on
     #[command(
-        after_help = "Keys and values are those of the policy in a task document; and keep_ended_tasks, how many ended tasks are kept. A \
-                      task gets its defaults when it is accepted: what exists does not change.\n\n\
+        after_help = "Keys and values are as in the policy of a task document; keep_ended_tasks is the number of ended tasks to keep, \
+                      and alarms lists the receivers of alarms. A task gets its defaults when it is accepted: existing tasks do not change.\n\n\
                       Example:\n  schedcli config set tries=3 retry_delay=30s time_limit=2h"
     )]
     Set {
@@ -89,7 +89,7 @@ pub(crate) enum ConfigWhat {
         #[arg(value_name = "KEY=VALUE", required = true, value_parser = pair)]
         settings: Vec<(String, String)>,
     },
-    /// Give settings the value that is built in
+    /// Reset settings to their built-in values
     #[command(after_help = "Example:\n  schedcli config unset tries retry_delay")]
     Unset {
         /// The settings

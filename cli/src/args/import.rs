@@ -15,19 +15,19 @@ use std::path::PathBuf;
                   schedcli import kubernetes cronjobs/ --as container"
 )]
 pub(crate) struct Import {
-    /// What the files are
+    /// The system that the files come from
     #[arg(value_enum, value_name = "SYSTEM")]
     pub(crate) system: SystemWord,
     /// Files and folders of that system; - for standard input
     #[arg(value_name = "PATH", required = true)]
     pub(crate) paths: Vec<PathBuf>,
-    /// The cron that reads the crontabs [default: that of this machine]
+    /// The cron implementation that reads the crontabs [default: this machine's]
     #[arg(long, value_name = "CRON", value_parser = ["debian", "cronie", "busybox"])]
     pub(crate) from: Option<String>,
-    /// For kubernetes: what runs each Job, the same Job again or a container on a worker's machine [default: job]
+    /// For kubernetes: run each Job as a Job again, or as a container on a worker's machine [default: job]
     #[arg(long = "as", value_enum, value_name = "WHAT")]
     pub(crate) carrier: Option<CarrierWord>,
-    /// Zone of schedules that name none, by its IANA name [default: that of this machine; for kubernetes UTC]
+    /// Zone of schedules that name none, by its IANA name [default: this machine's; for kubernetes UTC]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
     /// Only on workers with this label; may be repeated
@@ -59,8 +59,8 @@ pub(crate) enum SystemWord {
 /// See [`Import::carrier`].
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CarrierWord {
-    /// A Job of Kubernetes
+    /// A Kubernetes Job
     Job,
-    /// A container of Docker or Podman
+    /// A Docker or Podman container
     Container,
 }

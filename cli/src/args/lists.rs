@@ -17,7 +17,7 @@ pub(crate) struct List {
     pub(crate) page: Paging,
 }
 
-/// What the column STATE of a list shows. The aliases are words that people try.
+/// Values of the column STATE in a list. The aliases are words that people try.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 #[value(rename_all = "UPPER")]
 pub(crate) enum TaskStateWord {
@@ -26,7 +26,7 @@ pub(crate) enum TaskStateWord {
     /// Waits for its time, for another task, or to be triggered
     #[value(aliases = ["SCHEDULED", "PENDING"])]
     Queued,
-    /// A worker has a run of it
+    /// A worker has one of its runs
     Running,
     /// It is due, and no worker has taken its run yet
     Waiting,

@@ -1,9 +1,9 @@
-//! Who belongs to the cluster, as it is parsed.
+//! Arguments of the verbs that change the cluster's members.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-pub(super) const HELP: &str = "A new node is started with `schednode run --join HOST:PORT,…`; it learns first, and votes when it is promoted.\n\n\
+pub(super) const HELP: &str = "A new node is started with `schednode run --join HOST:PORT,…`; it is a learner until it is promoted.\n\n\
     Example, a dead node replaced:\n  \
     schednode run --data-dir n4 --join 127.0.0.1:7501 …\n  \
     schedcli nodes\n  \
@@ -14,15 +14,15 @@ pub(super) const HELP: &str = "A new node is started with `schednode run --join 
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ClusterVerb {
-    /// Let a node vote; it waits until the node has caught up. At most five vote, and three or five make sense
+    /// Make a node a voter, after waiting for it to catch up. A cluster has at most five voters; use three or five
     Promote(NodeId),
-    /// Let a voter only learn
+    /// Make a voter a learner
     Demote(NodeId),
-    /// Take a node out for ever: it cannot come back with its data folder
+    /// Remove a node permanently: it cannot rejoin with its data folder
     Remove(NodeId),
-    /// Let one node vote and take another one out, in one step
+    /// Make one node a voter and remove another one, in one step
     Replace(Replace),
-    /// Let another voter lead
+    /// Transfer leadership to another voter
     HandOver,
     /// Copy the state to a file, from which `schednode restore` makes a new cluster
     Backup(Backup),
@@ -45,17 +45,17 @@ pub(crate) struct Backup {
 
 #[derive(Args, Debug)]
 pub(crate) struct NodeId {
-    /// Its name, number or address, as `schedcli nodes` shows them
+    /// The node's name, number or address, as `schedcli nodes` shows them
     #[arg(value_name = "NODE")]
     pub(crate) node: String,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Replace {
-    /// The node that leaves
+    /// The node to remove
     #[arg(value_name = "OLD")]
     pub(crate) old: String,
-    /// The member that votes from now on
+    /// The member that becomes a voter
     #[arg(value_name = "NEW")]
     pub(crate) new: String,
 }

@@ -1,4 +1,4 @@
-//! What an operator says of LOST runs.
+//! Arguments of `resolve`, which sets the outcome of LOST runs.
 
 use super::Runs;
 use clap::{Args, ValueEnum};
@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum};
 pub(crate) struct Resolve {
     #[command(flatten)]
     pub(crate) runs: Runs,
-    /// What became of them
+    /// The outcome of the runs
     #[arg(long = "as", value_enum, value_name = "HOW")]
     pub(crate) how: ResolutionWord,
 }
@@ -24,6 +24,6 @@ pub(crate) enum ResolutionWord {
     Failed,
     /// They succeeded
     Finished,
-    /// Start them again, whatever became of them
+    /// Start them again, whatever their outcome was
     Retry,
 }

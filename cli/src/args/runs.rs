@@ -1,4 +1,4 @@
-//! Verbs on runs: made by hand, listed, explained, read, waited for.
+//! Verbs that trigger, list, explain, read and wait for runs.
 
 use super::{Paging, from_one};
 use crate::flags::{pair, whole};
@@ -18,14 +18,14 @@ pub(crate) struct RunNow {
     /// Wait until the run has ended; exit with 1 when it failed
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Makes a repeat of this command harmless for 24 hours: the same id gets the first answer
+    /// Makes it safe to repeat this command for 24 hours: the same id gets the first answer
     #[arg(long, value_name = "ID")]
     pub(crate) request_id: Option<String>,
 }
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Each run gets the time it stands for as SCHED_SCHEDULED_AT.\n\nExample:\n  schedcli backfill report --from 2027-03-01T00:00:00Z --to 2027-03-07T23:59:59Z"
+    after_help = "Each run gets its scheduled time as SCHED_SCHEDULED_AT.\n\nExample:\n  schedcli backfill report --from 2027-03-01T00:00:00Z --to 2027-03-07T23:59:59Z"
 )]
 pub(crate) struct Backfill {
     /// The task
@@ -37,7 +37,7 @@ pub(crate) struct Backfill {
     /// End of the range, included; not later than now
     #[arg(long, value_name = "T")]
     pub(crate) to: String,
-    /// Zone of local times, which need one
+    /// Time zone; required for local times
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
     /// Let all of them run at once, instead of one after the other
@@ -55,20 +55,20 @@ pub(crate) struct Explain {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Runs are listed as long as they are kept, of the other lines the newest 100.\n\nExample:\n  schedcli ledger report --limit 20"
+    after_help = "Runs are listed as long as they are kept. Of the other lines, the newest 100 are listed.\n\nExample:\n  schedcli ledger report --limit 20"
 )]
 pub(crate) struct Ledger {
     /// The task
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
-    /// At most so many lines
+    /// Maximum number of lines
     #[arg(long, value_name = "N", default_value = "100", value_parser = from_one)]
     pub(crate) limit: u32,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Runs {
-    /// The runs, TASK:NUMBER; a task stands for its newest run that fits
+    /// The runs, TASK:NUMBER; a task stands for its newest run in a suitable state
     #[arg(value_name = "RUN|ID|NAME", required = true)]
     pub(crate) runs: Vec<String>,
 }
@@ -105,36 +105,36 @@ pub(crate) enum RunStateWord {
 #[derive(Args, Debug)]
 #[command(
     after_help = "Control characters are made visible on a terminal and passed on to a file or pipe. A worker keeps at most 16 MiB of one \
-                  attempt, its beginning and its end, and 1 GiB or 7 days of all.\n\nExample:\n  schedcli logs 42:3 -f"
+                  attempt, its beginning and its end, and 1 GiB or 7 days in total.\n\nExample:\n  schedcli logs 42:3 -f"
 )]
 pub(crate) struct Logs {
     /// The run as TASK:NUMBER; a task stands for its newest run
     #[arg(value_name = "RUN|ID|NAME")]
     pub(crate) run: String,
-    /// Go on until the run has ended
+    /// Keep printing output until the run has ended
     #[arg(long, short)]
     pub(crate) follow: bool,
-    /// Which attempt, from 1 [default: the newest]
+    /// Attempt number, from 1 [default: the newest]
     #[arg(long, value_name = "N", value_parser = from_one)]
     pub(crate) attempt: Option<u32>,
-    /// Only the last bytes
+    /// Only this many bytes from the end
     #[arg(long, value_name = "BYTES", value_parser = whole::<u64>)]
     pub(crate) tail: Option<u64>,
-    /// Pass control characters on to a terminal, too
+    /// Do not escape control characters on a terminal
     #[arg(long)]
     pub(crate) raw: bool,
 }
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exits with 0 when it finished, with 1 when it failed, was cancelled, or the time passed first.\n\n\
+    after_help = "Exits with 0 when it finished, with 1 when it failed, was cancelled, or the timeout passed.\n\n\
                         Example:\n  schedcli wait 42 --timeout 10m"
 )]
 pub(crate) struct Wait {
     /// The task, or a run as TASK:NUMBER
     #[arg(value_name = "ID|NAME|RUN")]
     pub(crate) what: String,
-    /// At most so long [default: for ever]
+    /// Maximum time to wait [default: no limit]
     #[arg(long, value_name = "D")]
     pub(crate) timeout: Option<String>,
 }

@@ -3,8 +3,8 @@
 //! A policy is a field of [`Policy`] and a row of [`POLICIES`]. Flags, task documents, cluster settings, the wire, validation and the tables
 //! in the docs all read the row, so a new policy needs no other declaration.
 //!
-//! A task's definition keeps what its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader settles all policies:
-//! what the owner did not state comes from the cluster's settings, and stays ([`TaskSpec::settle`]).
+//! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader settles
+//! all policies: the other policies come from the cluster's settings, and then stay fixed ([`TaskSpec::settle`]).
 
 use super::value::Value;
 use super::{Delivery, Group, Missed, Notify, OnDisconnect, Overlap, Placement, Retention, TaskSpec, Tries};
@@ -14,7 +14,7 @@ use crate::text::{nearest, shortened};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The settled policies of a task. Its default are the built-in values.
+/// The settled policies of a task. `Default` gives the built-in values.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Policy {
     /// How late an occurrence may start, in milliseconds; older ones are missed.
@@ -23,13 +23,13 @@ pub struct Policy {
     pub missed: Missed,
     /// Minimum distance between runs that make up for missed occurrences, in milliseconds.
     pub catch_up_every_ms: u64,
-    /// Runs of the task at the same time.
+    /// Handling of runs of the task that would overlap.
     pub overlap: Overlap,
     /// Failed runs.
     pub tries: Tries,
-    /// What an unknown outcome means; always set in a settled policy.
+    /// Handling of an unknown outcome; always set in a settled policy.
     pub delivery: Option<Delivery>,
-    /// Runs whose worker loses contact; always set in a settled policy.
+    /// Handling of runs whose worker loses contact; always set in a settled policy.
     pub on_disconnect: Option<OnDisconnect>,
     /// How long a LOST run counts towards overlap and group limits, in milliseconds.
     pub lost_hold_ms: u64,
@@ -39,9 +39,9 @@ pub struct Policy {
     pub retention: Retention,
     /// Notifications.
     pub notify: Vec<Notify>,
-    /// Address that hears of the start and the end of each run, and raises an alarm when it does not.
+    /// Address of a monitoring service that is notified when each run starts and ends. It raises an alarm when a notification is missing.
     pub heartbeat_url: Option<String>,
-    /// What each run keeps of it.
+    /// Policies that each run copies.
     pub run: RunPolicy,
 }
 
@@ -82,7 +82,7 @@ impl Default for Policy {
 impl Policy {
     /// Returns how late an occurrence may come due, in milliseconds; older ones are missed.
     pub fn late_ms_max(&self) -> u64 {
-        // What could no longer finish in time is not begun.
+        // A run that could no longer finish in time is not started.
         self.grace_ms.min(self.run.finish_within_ms.unwrap_or(u64::MAX))
     }
 }
@@ -122,7 +122,7 @@ pub static POLICIES: &[PolicyField] = &[
     policy!("missed" "POLICY" "all:10" |policy| Value::Missed(&mut policy.missed),
         "Which missed occurrences within `policy.grace` run: skip, latest, all:N"),
     policy!("catch_up_every" "D" "10m" |policy| Value::Duration(&mut policy.catch_up_every_ms),
-        "Minimum distance between runs for missed occurrences, which run one after the other in any case"),
+        "Minimum time between runs for missed occurrences; they always run one after the other"),
     policy!("grace" "D" "2h" |policy| Value::Duration(&mut policy.grace_ms),
         "How late an occurrence may come due, for example after an outage; waiting for a worker does not count"),
     policy!("tries" "N" "3" |policy| Value::Number(&mut policy.tries.max, 1..=TRIES_MAX),
@@ -130,21 +130,21 @@ pub static POLICIES: &[PolicyField] = &[
     policy!("retry_delay" "D" "30s" |policy| Value::Duration(&mut policy.tries.delay_ms),
         "Delay before the second try"),
     policy!("retry_factor" "F" "1.5" |policy| Value::Factor(&mut policy.tries.factor_percent),
-        "Each further delay is this many times the one before"),
+        "Factor by which each further delay grows"),
     policy!("retry_delay_max" "D" "10m" |policy| Value::Duration(&mut policy.tries.delay_ms_max),
         "Longest delay between tries"),
     policy!("snooze_max" "D" "4h" |policy| Value::Duration(&mut policy.tries.snooze_ms_max),
         "Longest total snooze of a run (exit code 75, Retry-After); after that it fails"),
     policy!("delivery" "POLICY" "at-least-once" |policy| Value::Delivery(&mut policy.delivery),
-        "What an unknown outcome means; at-most-once excludes several `policy.tries` [default: at-least-once with several `policy.tries`, else by action]"),
+        "Whether a run with an unknown outcome starts again; at-most-once excludes several `policy.tries` [default: at-least-once with several `policy.tries`, otherwise depends on the action]"),
     policy!("on_disconnect" "POLICY" "kill" |policy| Value::OnDisconnect(&mut policy.on_disconnect),
         "What happens to runs whose worker loses contact [default: kill; continue when at-most-once]"),
     policy!("lost_hold" "D" "10m" |policy| Value::Duration(&mut policy.lost_hold_ms),
         "How long a LOST run counts towards overlap and group limits"),
     policy!("time_limit" "D" "45s" |policy| Value::Limit(&mut policy.time_limit_ms),
-        "Longest attempt, or none; after it the whole process tree is killed"),
+        "Time limit of an attempt, or none; after it the whole process tree is killed"),
     policy!("finish_within" "D" "2h" |policy| Value::Limit(&mut policy.run.finish_within_ms),
-        "A run that has not finished so long after its scheduled time is killed and fails, whatever tries remain"),
+        "A run that has not finished this long after its scheduled time is killed and fails, even if tries remain"),
     policy!("priority" "N" "-7" |policy| Value::Priority(&mut policy.run.priority),
         "Among due runs, higher ones start first, then older ones: -100 to 100"),
     policy!("group" "NAME:LIMIT" "reports:2" |policy| Value::Group(&mut policy.run.group),
@@ -152,7 +152,7 @@ pub static POLICIES: &[PolicyField] = &[
     policy!("require" "K=V" "gpu=yes" |policy| Value::Labels(&mut policy.run.placement.require),
         "Only on workers with this label; may be repeated"),
     policy!("prefer" "K=V" "disk=ssd" |policy| Value::Labels(&mut policy.run.placement.prefer),
-        "Rather on workers with this label; may be repeated"),
+        "Prefer workers with this label; may be repeated"),
     policy!("keep_finished" "N" "50" |policy| Value::Number(&mut policy.retention.finished_max, 0..=KEPT_RUNS_MAX),
         "Number of finished runs to keep"),
     policy!("keep_failed" "N" "50" |policy| Value::Number(&mut policy.retention.failed_max, 0..=KEPT_RUNS_MAX),
@@ -164,7 +164,7 @@ pub static POLICIES: &[PolicyField] = &[
     policy!("notify" "EVENT=TO" "failure=mailto:ann@example.org" |policy| Value::Notify(&mut policy.notify),
         "Notify an address (https://host/path, mailto:ann@example.org) of an event: failure, recovery, miss, end; may be repeated"),
     policy!("heartbeat_url" "URL" "https://hc-ping.com/eb095278-f28d-448d-87fb-7b75c171a6aa" |policy| Value::Url(&mut policy.heartbeat_url),
-        "Tell a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
+        "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
 ];
 
 /// Follows `keep_for` in a task that states only that one.
@@ -189,7 +189,7 @@ impl PolicyField {
     /// Returns the policy with a name.
     ///
     /// # Errors
-    /// When this release does not know it. Names the one that was probably meant.
+    /// This release does not know the policy. The error names the one that was probably meant.
     pub fn of(name: &str) -> Result<&'static Self, Reject> {
         if let Some(found) = POLICIES.iter().find(|policy| policy.name == name) {
             return Ok(found);
@@ -273,7 +273,7 @@ impl PolicySpec {
         Ok(())
     }
 
-    /// Takes over all policies of another.
+    /// Copies all policies of another spec into this one.
     pub fn merge(&mut self, other: &Self) {
         self.0.extend(other.0.clone());
     }
@@ -329,7 +329,7 @@ impl TaskSpec {
         let asks_for = |name: &str| self.policy.get(name).is_some();
         let invalid = |name: &str, problem: &str| Reject::invalid(format!("policy.{name}"), problem);
         let mut policy = self.policy.over(defaults)?;
-        // A task that asks for several tries says with it that starting again does no harm.
+        // A task that asks for several tries implies that starting again does no harm.
         let asks_for_tries = asks_for("tries") && policy.tries.max > 1;
         let delivery = *policy.delivery.get_or_insert(if asks_for_tries {
             Delivery::AtLeastOnce
@@ -357,12 +357,12 @@ impl TaskSpec {
         Ok(policy)
     }
 
-    /// Returns the defaults for a changed definition: what this one left to the cluster keeps its settled value.
+    /// Returns the defaults for a changed definition: policies that this definition left to the cluster keep their settled values.
     pub fn defaults_after(&self, settled: &Policy, defaults: &Policy) -> Policy {
         let mut kept = defaults.clone();
         for field in self.policy.defaulted() {
             for text in field.texts(settled) {
-                // What was written can be read.
+                // A value that was written as text can always be read back.
                 let read = field.read(&mut kept, &text);
                 debug_assert!(read.is_ok(), "{read:?}");
             }
@@ -459,7 +459,7 @@ mod tests {
         let settled = first.settle(&cluster).unwrap();
         assert_eq!((settled.tries.max, settled.run.priority), (5, 1));
         assert_eq!(settled.retention.failed_age_ms_max, 24 * 60 * 60 * 1000);
-        // The defaults change. What was left to the cluster stays; what is no longer stated is settled anew.
+        // The defaults change. Policies that were left to the cluster stay; those that are no longer stated are settled again.
         let later = PolicySpec::read([("tries", "7"), ("priority", "9")]).unwrap();
         let later = later.over(&Policy::default()).unwrap();
         let second = task(&[]).settle(&first.defaults_after(&settled, &later)).unwrap();

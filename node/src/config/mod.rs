@@ -1,6 +1,6 @@
-//! What a node is started with: file, then environment, then flags; printed at start.
+//! Configuration of a node: from the file, then the environment, then flags. It is printed at start.
 //!
-//! [`Settings`] is what one source says; [`Config`] is what came of all of them, checked and with every default filled in.
+//! [`Settings`] holds the values of one source. [`Config`] is the result of all sources, checked and with every default filled in.
 
 mod join_token;
 mod memory;
@@ -32,11 +32,11 @@ const PEER_PORT_DEFAULT: u16 = 7500;
 const CONNECTIONS_DEFAULT: u32 = 4096;
 /// The proposer's own queue takes more; a call in progress costs at most its 64 KiB payload several times over.
 const CALLS_DEFAULT: u32 = 4096;
-/// Some write buffers of log and tables, a compaction of the tables of a million tasks, and a day of runs that end.
+/// Enough for some write buffers of log and tables, a compaction of the tables of a million tasks, and a day of ended runs.
 const DISK_RESERVE_MIB_DEFAULT: u64 = 512;
 /// More than any disk has.
 const DISK_RESERVE_MIB_MAX: u64 = 1 << 40;
-/// What is logged when nothing else is said: the consensus library tells every step of every election, the database its whole set-up.
+/// Default log filter. Without it, the consensus library logs every step of every election, and the database its whole set-up.
 const LOG_DEFAULT: &str = "info,openraft=error,sched_storage::rocks=error";
 /// The effective configuration.
 #[derive(Clone, Debug, Serialize, PartialEq)]
@@ -102,7 +102,7 @@ pub struct Config {
     /// See [`CommonSettings::smtp_relay`] and what follows it.
     #[serde(flatten)]
     pub mail: Mail,
-    /// See [`Settings::heartbeat_url`]; empty for none. Who knows it could silence the alarm, so it is not printed.
+    /// See [`Settings::heartbeat_url`]; empty for none. Anyone who knows it could silence the alarm, so it is not printed.
     #[serde(skip)]
     pub heartbeat_url: String,
     /// See [`CommonSettings::otlp_endpoint`]; empty for none.
@@ -141,7 +141,7 @@ pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 impl Config {
-    /// Checks settings and fills in what they do not say.
+    /// Checks settings and fills in defaults.
     ///
     /// # Errors
     /// Names the first setting that is missing or not acceptable, and says what would be accepted.
@@ -243,7 +243,7 @@ impl Config {
         Ok(())
     }
 
-    /// Whether the cluster is on this machine only: so are all configured addresses.
+    /// Whether the cluster is on this machine only, that is, all configured addresses are local.
     pub fn is_local(&self) -> bool {
         let addresses = [&self.advertise, &self.peer_advertise].into_iter();
         let mut all = addresses.chain(&self.initial_cluster).chain(&self.join);

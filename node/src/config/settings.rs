@@ -5,15 +5,15 @@ use sched_worker::config::CommonSettings;
 use serde::Deserialize;
 use std::path::PathBuf;
 
-/// The settings of one source. What a source does not say is `None`.
+/// The settings of one source. A setting that the source does not have is `None`.
 ///
-/// The file is TOML with the same names in `snake_case`; the environment has `SCHED_` before them in capitals. A flag wins over the
-/// environment, the environment over the file.
+/// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A flag
+/// wins over the environment, the environment over the file.
 #[derive(clap::Args, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
 pub struct Settings {
-    /// Folder of everything this node keeps: its identity, the log, the tables, snapshots, output of tasks. Needs a disk that keeps what
-    /// it has synced. No default: losing it by mistake must not be easy.
+    /// Folder for all data of this node: its identity, the log, the tables, snapshots and output of tasks. The disk must not lose synced
+    /// data. There is no default, so that the folder is not lost by mistake.
     #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
     pub data_dir: Option<PathBuf>,
 
@@ -21,25 +21,26 @@ pub struct Settings {
     #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
     pub name: Option<String>,
 
-    /// Where clients and workers are served, `host:port`. Default: port 7400, for this machine only. With `join`, it is the address from which
-    /// this machine reaches the other node.
+    /// Listen address for clients and workers, `host:port`. Default: port 7400, for this machine only. With `join`, it is the address from
+    /// which this machine reaches the other node.
     #[arg(long, env = "SCHED_LISTEN", value_name = "HOST:PORT")]
     pub listen: Option<String>,
 
-    /// Where the other nodes are served, `host:port`. Default: port 7500, like `listen`.
+    /// Listen address for the other nodes, `host:port`. Default: port 7500, like `listen`.
     #[arg(long, env = "SCHED_PEER_LISTEN", value_name = "HOST:PORT")]
     pub peer_listen: Option<String>,
 
-    /// How clients, workers and other nodes reach `listen`: a name, resolved at each dial. Default: the address bound.
+    /// Address at which clients, workers and other nodes reach `listen`. A name is resolved for each connection. Default: the bound
+    /// address.
     #[arg(long, env = "SCHED_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<String>,
 
-    /// How the other nodes reach `peer_listen`: a name, resolved at each dial. Default: the address bound.
+    /// Address at which the other nodes reach `peer_listen`. A name is resolved for each connection. Default: the bound address.
     #[arg(long, env = "SCHED_PEER_ADVERTISE", value_name = "HOST:PORT")]
     pub peer_advertise: Option<String>,
 
-    /// More names by which HTTP requests may call this node: those under which probes, monitoring or a reverse proxy reach it. IP addresses,
-    /// `localhost` and the host of `advertise` always may.
+    /// Additional host names that HTTP requests may use for this node, for probes, monitoring or a reverse proxy. IP addresses, `localhost`
+    /// and the host of `advertise` are always allowed.
     #[arg(long, env = "SCHED_WEB_NAMES", value_name = "NAME,…", value_delimiter = ',')]
     pub web_names: Option<Vec<String>>,
 
@@ -57,7 +58,7 @@ pub struct Settings {
     )]
     pub initial_cluster: Option<Vec<String>>,
 
-    /// Peer addresses of members of an existing cluster that this new node shall join. Excludes `initial_cluster`.
+    /// Peer addresses of members of an existing cluster, for this new node to join. Cannot be combined with `initial_cluster`.
     #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
 
@@ -76,8 +77,8 @@ pub struct Settings {
     #[arg(long, env = "SCHED_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     pub token: Option<JoinToken>,
 
-    /// Certificate for browsers and monitoring, PEM, followed by those of the authorities above it. It is loaded again when it changes.
-    /// Default: one that the node generates.
+    /// Certificate for browsers and monitoring, PEM, followed by its chain of issuers. It is loaded again when it changes. Default: one
+    /// that the node generates.
     #[arg(long, env = "SCHED_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
 
@@ -85,7 +86,7 @@ pub struct Settings {
     #[arg(long, env = "SCHED_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 
-    /// Runs the worker of this node takes at once; 0 means that it has none.
+    /// Maximum number of concurrent runs on this node's worker; 0 disables the worker.
     #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
     pub slots: Option<u32>,
 
@@ -102,21 +103,22 @@ pub struct Settings {
     #[arg(long, env = "SCHED_HEARTBEAT_MS", value_name = "MS")]
     pub heartbeat_ms: Option<u64>,
 
-    /// Shortest time without a leader after which a node stands for election, in milliseconds. Too short, and a busy machine deposes
-    /// its leader; longer delays the work after a leader died.
+    /// Shortest time without a leader after which a node starts an election, in milliseconds. If it is too short, a busy machine loses its
+    /// leader; a longer one delays work after a leader dies.
     #[arg(long, env = "SCHED_ELECTION_TIMEOUT_MS_MIN", value_name = "MS")]
     pub election_timeout_ms_min: Option<u64>,
 
-    /// Longest such time, in milliseconds. The spread keeps two nodes from standing at the same moment.
+    /// Longest time without a leader before an election, in milliseconds. The spread keeps two nodes from starting elections at the same
+    /// moment.
     #[arg(long, env = "SCHED_ELECTION_TIMEOUT_MS_MAX", value_name = "MS")]
     pub election_timeout_ms_max: Option<u64>,
 
-    /// Log entries after which the tables are saved as a snapshot and the log before it goes.
+    /// Number of log entries after which the tables are saved as a snapshot and the older log is purged.
     #[arg(long, env = "SCHED_SNAPSHOT_ENTRIES", value_name = "N")]
     pub snapshot_entries: Option<u64>,
 
-    /// Free space that the data folder's disk should keep, in MiB. While too few voters have it, new work is refused, and what ends or
-    /// deletes something goes on out of it: a disk that is full stops its node. 0 means none.
+    /// Free space that the data folder's disk should keep, in MiB. While too few voters have it, new work is refused, because a full disk
+    /// stops its node. Calls that end or delete something may use the reserve. 0 means none.
     #[arg(long, env = "SCHED_DISK_RESERVE_MIB", value_name = "MIB")]
     pub disk_reserve_mib: Option<u64>,
 
@@ -125,23 +127,24 @@ pub struct Settings {
     #[arg(long, env = "SCHED_MEMORY", value_name = "SIZE")]
     pub memory: Option<String>,
 
-    /// Connections of clients and workers at once. One more takes the place of an idle one, or waits for one.
+    /// Maximum number of client and worker connections. At the limit, a new connection replaces an idle one, or waits for one.
     #[arg(long, env = "SCHED_CONNECTIONS_MAX", value_name = "N")]
     pub connections_max: Option<u32>,
 
-    /// Calls of clients in progress at once; more are refused with a delay to try again. A connection gets no more than it leaves to others:
-    /// one alone half of them.
+    /// Maximum number of client calls in progress; further calls are refused with a retry delay. A connection may use only as many as it
+    /// leaves free, so a single one gets at most half.
     #[arg(long, env = "SCHED_CALLS_MAX", value_name = "N")]
     pub calls_max: Option<u32>,
 
-    /// Address of a monitoring service that gets a request each minute while this node leads and the scheduler works. It raises an alarm when
-    /// they stop. Give all nodes the same: `https://hc-ping.com/…` or another service with Healthchecks.io's convention.
+    /// Address of a monitoring service that gets a request each minute while this node leads and the scheduler works. It raises an alarm
+    /// when the requests stop. Give all nodes the same address: `https://hc-ping.com/…` or another service with Healthchecks.io's
+    /// convention.
     #[arg(long, env = "SCHED_HEARTBEAT_URL", value_name = "URL", hide_env_values = true)]
     pub heartbeat_url: Option<String>,
 }
 
 impl Settings {
-    /// Returns these settings, completed by those of a source that counts less.
+    /// Returns these settings, completed by those of a source with lower precedence.
     pub fn or(self, less: Self) -> Self {
         Self {
             data_dir: self.data_dir.or(less.data_dir),

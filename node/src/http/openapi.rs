@@ -70,7 +70,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) ->
         .collect();
     parameters.extend(route.query.iter().map(in_query));
     if route.changes() {
-        let text = "Makes a repeated request harmless for 24 hours: the same key gets the first answer";
+        let text = "Makes it safe to repeat the request for 24 hours: the same key gets the first answer";
         let schema = json!({ "type": "string", "pattern": "^[ -~]{1,200}$" });
         parameters.push(in_header(IDEMPOTENCY_KEY, text, &schema));
     }
@@ -154,7 +154,7 @@ fn body(content: &Content, generator: &mut SchemaGenerator) -> Option<Value> {
         Content::Task => task(generator),
         Content::Patch => json!({
             "type": "object",
-            "description": "What changes of the TaskDocument; null removes a field",
+            "description": "Changed fields of the TaskDocument; null removes a field",
         }),
         Content::Tasks => {
             let task = task(generator);
@@ -227,7 +227,7 @@ fn answer(route: &Route, generator: &mut SchemaGenerator) -> Value {
     answer
 }
 
-/// Returns what can be done with the task or run of an answer.
+/// Returns the links to operations on the task or run of an answer.
 fn links(route: &Route) -> Option<Value> {
     let (path, id) = match (&route.method, route.path) {
         (&Method::POST, "/tasks") | (&Method::PUT, "/tasks/{task}") => ("task", "$response.body#/id"),

@@ -65,9 +65,9 @@ const SHORT: Kind = Kind::Number(u32::MAX as u64);
 const LIMIT: Parameter = parameter(
     "limit",
     Kind::Number(1000),
-    "Most entries of a page: at most 1000; 100 by default",
+    "Maximum number of entries: at most 1000; 100 by default",
 );
-const CURSOR: Parameter = parameter("cursor", Kind::Text, "The `next_cursor` of the page before");
+const CURSOR: Parameter = parameter("cursor", Kind::Text, "The `next_cursor` of the previous page");
 const NAMESPACE: Parameter = parameter("namespace", Kind::Text, "Namespace of names; `default` by default");
 const ANY_NAMESPACE: Parameter = parameter("namespace", Kind::Text, "Only this namespace");
 const TASKS_NAMESPACE: Parameter = parameter(
@@ -80,10 +80,10 @@ const LABEL: Parameter = parameter(
     Kind::Map,
     "Only tasks with this label, KEY=VALUE; can be repeated",
 );
-const LATE_OK: Parameter = parameter("late_ok", Kind::Flag, "Accept an instant that is past, and run at once");
-const NOTE: Parameter = parameter("note", Kind::Text, "For people");
-const SINCE: Parameter = parameter("since", Kind::Past, "Only what was due then or later");
-const UNTIL: Parameter = parameter("until", Kind::Past, "Only what was due before");
+const LATE_OK: Parameter = parameter("late_ok", Kind::Flag, "Accept an instant in the past, and run at once");
+const NOTE: Parameter = parameter("note", Kind::Text, "Free text");
+const SINCE: Parameter = parameter("since", Kind::Past, "Only runs due at or after this instant");
+const UNTIL: Parameter = parameter("until", Kind::Past, "Only runs due before this instant");
 const RUN_STATES: &[&str] = &[
     "pending",
     "assigned",
@@ -111,7 +111,7 @@ fn of_tasks() -> Vec<Route> {
         route!(GET "/tasks" [ListTasks] tasks::list => TaskView, "Lists tasks by ascending id")
             .query(&[
                 ANY_NAMESPACE,
-                parameter("name", Kind::Text, "Beginning of the name"),
+                parameter("name", Kind::Text, "Prefix of the name"),
                 parameter("state", Kind::Words(task_states), "Only tasks in these states"),
                 parameter(
                     "failing",
@@ -145,18 +145,21 @@ fn of_tasks() -> Vec<Route> {
         .query(&[NAMESPACE])
         .body(Content::Patch)
         .compares(),
-        route!(DELETE "/tasks/{task}" [Dequeue] tasks::dequeue => Handle, "Takes a task out of the queue")
+        route!(DELETE "/tasks/{task}" [Dequeue] tasks::dequeue => Handle, "Removes a task from the queue")
             .query(&[NAMESPACE, parameter("kill", Kind::Flag, "Cancel its runs, too")]),
         route!(POST "/tasks/{task}/pause" [Pause] tasks::pause => Handle, "Stops starting a task")
             .query(&[NAMESPACE])
-            .fields(&[NOTE, parameter("until", Kind::Instant, "Resume by itself then")]),
+            .fields(&[
+                NOTE,
+                parameter("until", Kind::Instant, "Resume automatically at this instant"),
+            ]),
         route!(POST "/tasks/{task}/resume" [Resume] tasks::resume => Handle, "Starts a paused task again")
             .query(&[NAMESPACE]),
-        route!(POST "/tasks/{task}/move" [Move] tasks::move_task => Handle, "Gives a task a new start")
+        route!(POST "/tasks/{task}/move" [Move] tasks::move_task => Handle, "Changes a task's start time")
             .query(&[NAMESPACE])
             .fields(&[
                 parameter("at", Kind::Instant, "The new start"),
-                parameter("in", Kind::Duration, "The same, counted from now"),
+                parameter("in", Kind::Duration, "The new start, as a delay from now"),
                 LATE_OK,
             ])
             .compares(),
@@ -168,7 +171,7 @@ fn of_tasks() -> Vec<Route> {
                 "Parameters, which the command gets as SCHED_PARAM_*",
             )]),
         route!(POST "/tasks/{task}/backfill" [Backfill] tasks::backfill => RunHandle,
-            "Creates runs for the occurrences of a range that has passed")
+            "Creates runs for the occurrences of a past time range")
         .query(&[NAMESPACE])
         .fields(&[
             parameter("from", Kind::Instant, "Beginning of the range").required(),
@@ -185,11 +188,11 @@ fn of_tasks() -> Vec<Route> {
             .query(&RUNS)
             .pages("runs"),
         route!(GET "/tasks/{task}/ledger" [GetTask, ListRuns] tasks::ledger => OccurrenceView,
-            "Tells what became of the occurrences of a task, newest first")
+            "Lists the outcomes of a task's occurrences, newest first")
         .query(&[NAMESPACE, LIMIT])
         .pages("occurrences"),
         route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] tasks::next => Explained,
-            "Tells when a task occurs next, and what its schedule means")
+            "Lists a task's next occurrences, and describes its schedule")
         .query(&[
             NAMESPACE,
             parameter("count", Kind::Number(1000), "Occurrences: at most 1000; 5 by default"),
@@ -199,40 +202,44 @@ fn of_tasks() -> Vec<Route> {
                 "Only occurrences after this instant; now by default",
             ),
         ]),
-        route!(GET "/tasks/{task}/explain" [Explain] tasks::explain => String, "Tells where a task is, and why")
+        route!(GET "/tasks/{task}/explain" [Explain] tasks::explain => String, "Explains the state of a task")
             .query(&[NAMESPACE])
             .pages("lines"),
         route!(DELETE "/tasks/{task}/history" [DeleteHistory] tasks::delete_history => Deleted,
             "Deletes ended runs and ledger lines of a task")
         .query(&[
             NAMESPACE,
-            parameter("before", Kind::Past, "Only what is older"),
-            parameter("state", Kind::Word(&["finished", "failed"]), "Only runs that ended so"),
+            parameter("before", Kind::Past, "Only history before this instant"),
+            parameter(
+                "state",
+                Kind::Word(&["finished", "failed"]),
+                "Only runs that ended in this state",
+            ),
         ]),
     ]
 }
 
 fn of_runs() -> Vec<Route> {
     vec![
-        route!(GET "/runs" [ListRuns] runs::list => RunView, "Lists runs, those due last first")
+        route!(GET "/runs" [ListRuns] runs::list => RunView, "Lists runs by due time, newest first")
             .query(&[TASKS_NAMESPACE, TASK])
             .query(&RUNS)
             .pages("runs"),
         route!(GET "/runs/{run}" [GetRun, Wait] runs::get => RunDetails, "Reads a run, for example 42:3")
             .query(&[WAIT]),
-        route!(GET "/runs/{run}/explain" [Explain] runs::explain => String, "Tells where a run is, and why")
+        route!(GET "/runs/{run}/explain" [Explain] runs::explain => String, "Explains the state of a run")
             .pages("lines"),
         route!(GET "/runs/{run}/output" [Logs] output::output => String, "Reads the output of a run")
             .query(&[
                 parameter("attempt", SHORT, "From 1; the newest by default"),
                 parameter("from", ANY, "First byte"),
-                parameter("tail", ANY, "Only so many of the last bytes"),
-                parameter("follow", Kind::Flag, "Go on until the attempt has ended"),
+                parameter("tail", ANY, "Only this many bytes from the end"),
+                parameter("follow", Kind::Flag, "Keep reading until the attempt has ended"),
             ])
             .text("text/plain"),
         route!(POST "/runs/{run}/retry" [Retry] runs::retry => RunHandle, "Gives a failed run new attempts"),
         route!(POST "/runs/{run}/cancel" [Cancel] runs::cancel => RunHandle, "Cancels a run that has not ended"),
-        route!(POST "/runs/{run}/resolve" [Resolve] runs::resolve => RunHandle, "Tells what became of a LOST run")
+        route!(POST "/runs/{run}/resolve" [Resolve] runs::resolve => RunHandle, "Sets the outcome of a LOST run")
             .fields(&[parameter(
                 "as",
                 Kind::Word(&["failed", "finished", "retry"]),
@@ -248,14 +255,14 @@ fn of_runs() -> Vec<Route> {
         .query(&[TASKS_NAMESPACE, TASK])
         .query(&RUNS),
         route!(GET "/minutes" [Minutes] upcoming::minutes => MinuteView,
-            "Counts what happened in each minute, and what is expected; at most 14 days")
+            "Lists the totals and expected starts of each minute; at most 14 days")
         .query(&[
             parameter("from", Kind::Past, "Beginning of the range; a day ago by default"),
             parameter("to", Kind::Instant, "End of the range; in a day by default"),
         ])
         .pages("minutes"),
         route!(GET "/upcoming" [Timeline] upcoming::upcoming => UpcomingView,
-            "Lists what runs within a range of time; at most 14 days")
+            "Lists upcoming runs within a range of time; at most 14 days")
         .query(&[
             parameter("from", Kind::Instant, "Beginning of the range; now by default"),
             parameter(
@@ -288,11 +295,11 @@ fn of_runs() -> Vec<Route> {
 fn of_cluster() -> Vec<Route> {
     vec![
         route!(GET "/status" [Status] cluster::status => StatusView, "Describes the cluster, also without a quorum"),
-        route!(GET "/check" [Check] cluster::check => CheckView, "Looks for what is wrong, and says what to do"),
+        route!(GET "/check" [Check] cluster::check => CheckView, "Checks for problems, and gives advice"),
         route!(GET "/nodes" [Nodes] cluster::nodes => NodeView, "Lists the nodes").pages("nodes"),
-        route!(POST "/nodes/{node}/promote" [ChangeMembers] cluster::promote => NodeView, "Lets a node vote")
+        route!(POST "/nodes/{node}/promote" [ChangeMembers] cluster::promote => NodeView, "Makes a node a voter")
             .pages("nodes"),
-        route!(POST "/nodes/{node}/demote" [ChangeMembers] cluster::demote => NodeView, "Takes the vote of a node")
+        route!(POST "/nodes/{node}/demote" [ChangeMembers] cluster::demote => NodeView, "Makes a voter a learner")
             .pages("nodes"),
         route!(POST "/nodes/{node}/replace" [ChangeMembers] cluster::replace => NodeView,
             "Lets another node vote in place of this one, which leaves")
@@ -301,7 +308,7 @@ fn of_cluster() -> Vec<Route> {
         route!(DELETE "/nodes/{node}" [ChangeMembers] cluster::remove => NodeView,
             "Removes a node from the cluster for good")
         .pages("nodes"),
-        route!(POST "/nodes/hand-over" [ChangeMembers] cluster::hand_over => NodeView, "Lets another node lead")
+        route!(POST "/nodes/hand-over" [ChangeMembers] cluster::hand_over => NodeView, "Transfers leadership to another node")
             .fields(&[parameter(
                 "from",
                 Kind::Text,
@@ -312,10 +319,10 @@ fn of_cluster() -> Vec<Route> {
         route!(GET "/workers" [Workers] cluster::workers => WorkerView, "Lists workers by name")
             .query(&[LIMIT, CURSOR])
             .pages("workers"),
-        route!(POST "/workers/{worker}/drain" [DrainWorker] cluster::drain => Switched, "Gives a worker no new runs")
+        route!(POST "/workers/{worker}/drain" [DrainWorker] cluster::drain => Switched, "Stops assigning runs to a worker")
             .fields(&[NOTE]),
         route!(POST "/workers/{worker}/undrain" [UndrainWorker] cluster::undrain => Switched,
-            "Gives a worker runs again"),
+            "Assigns runs to a worker again"),
         route!(GET "/groups" [ListGroups] upcoming::groups => GroupView, "Lists groups whose capacity is in use")
             .query(&[LIMIT, CURSOR])
             .pages("groups"),
@@ -324,11 +331,11 @@ fn of_cluster() -> Vec<Route> {
             .pages("operations"),
         route!(DELETE "/spool" [ClearSpool] cluster::clear_spool => Cleared, "Removes all operations from the spool"),
         route!(POST "/scheduler/shutdown" [Shutdown] cluster::shutdown => SchedulerState,
-            "Starts nothing until the next start")
-        .fields(&[parameter("message", Kind::Text, "For people")]),
+            "Shuts the scheduler down: no task starts until it is started again")
+        .fields(&[parameter("message", Kind::Text, "Free text")]),
         route!(POST "/scheduler/start" [Start] cluster::start => SchedulerState, "Starts the scheduler again"),
         route!(POST "/scheduler/reset-clock" [ResetClock] cluster::reset_clock => ClockView,
-            "Takes back the time of the state, which a wrong clock has set far ahead"),
+            "Resets the cluster's time after a wrong clock has set it far ahead"),
         route!(GET "/config" [GetConfig] cluster::config => SettingView, "Lists the settings of the cluster")
             .pages("settings"),
         route!(PATCH "/config" [SetConfig] cluster::set_config => SettingView,
@@ -345,7 +352,7 @@ fn of_cluster() -> Vec<Route> {
             "Creates or replaces a calendar: times in which tasks do not run")
         .query(&[NAMESPACE])
         .fields(&[
-            parameter("description", Kind::Text, "For people"),
+            parameter("description", Kind::Text, "Free text"),
             parameter(
                 "tz",
                 Kind::Text,
@@ -386,21 +393,21 @@ fn of_access() -> Vec<Route> {
         route!(POST "/tokens" [CreateToken] access::create_token => NewToken,
             "Creates a token for a program; only this answer shows it")
         .fields(&[
-            parameter("name", Kind::Text, "Who will use it"),
+            parameter("name", Kind::Text, "Name of the token's user"),
             parameter(
                 "role",
                 Kind::Word(&["viewer", "submitter", "operator", "admin", "worker"]),
-                "What it may do",
+                "Role of the token",
             )
             .required(),
             any("namespaces", "Only these namespaces"),
-            any("workers", "Beginnings of worker names"),
+            any("workers", "Prefixes of worker names"),
             any("queues", "Queues that a worker may serve"),
             any("labels", "Labels that a worker may have"),
             parameter(
                 "expires_in",
                 Kind::Duration,
-                "Lifetime; 90d by default, and for ever for workers",
+                "Lifetime; 90d by default, and unlimited for workers",
             ),
             parameter(
                 "calls_per_second_max",
@@ -425,7 +432,7 @@ fn of_access() -> Vec<Route> {
             ),
             any("mail_domains", "Domains to which mails may go"),
             any("images", "Images that containers and Jobs may have"),
-            parameter("tasks_max", ANY, "Most tasks that have not ended"),
+            parameter("tasks_max", ANY, "Maximum number of tasks that have not ended"),
         ])
         .compares(),
         route!(DELETE "/namespaces/{namespace}" [DeleteNamespace] access::delete_namespace => Gone,
@@ -444,14 +451,14 @@ fn of_access() -> Vec<Route> {
         route!(GET "/trust" [GetTrust] access::trust => TrustView, "Reads the valid cluster keys"),
         route!(POST "/trust/rotate" [RotateKey] access::rotate_key => TrustView, "Gives the cluster a new key")
             .fields(&[parameter("now", Kind::Flag, "Invalidate all older keys at once")]),
-        route!(GET "/audit" [Audit] access::audit => AuditLineView, "Reads who changed what, the oldest line first")
+        route!(GET "/audit" [Audit] access::audit => AuditLineView, "Reads the audit log, the oldest line first")
             .query(&[
                 parameter(
                     "part",
                     Kind::Word(&["cluster", "tasks"]),
                     "Part of the log; `cluster` by default",
                 ),
-                parameter("since", Kind::Past, "Begin then"),
+                parameter("since", Kind::Past, "Only lines since this instant"),
                 parameter("wait", Kind::Duration, "Wait for a new line: at most 1m"),
                 LIMIT,
                 CURSOR,

@@ -1,4 +1,4 @@
-//! What the settings of nodes and workers have in common: how they are read and checked.
+//! Reading and checking of settings, shared by nodes and workers.
 
 use sched_core::limits::{LABELS_MAX, NAME_BYTES_MAX, NOTIFY_URL_BYTES_MAX};
 use sched_core::text::{is_http_url, nearest};
@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Default number of slots. Most tasks wait for something else than the processor.
+/// Default number of slots. Most tasks wait for something other than the processor.
 pub const SLOTS_DEFAULT: u32 = 64;
 /// Largest configuration file.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Form of the log.
+/// Log format.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
@@ -29,15 +29,15 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("config file {path}: {problem}")]
     File {
-        /// Which.
+        /// Config file.
         path: PathBuf,
-        /// What is wrong with it, with line and column.
+        /// The problem, with line and column.
         problem: String,
     },
-    /// Something that has no default is missing.
+    /// A setting without a default is missing.
     #[error("{setting} is not set and has no default: {hint}")]
     Missing {
-        /// Which.
+        /// Name of the setting.
         setting: &'static str,
         /// How to set it.
         hint: &'static str,
@@ -45,7 +45,7 @@ pub enum ConfigError {
     /// A value is not acceptable.
     #[error("{setting} = {value:?}: {problem}")]
     Bad {
-        /// Which.
+        /// Name of the setting.
         setting: &'static str,
         /// As given.
         value: String,
@@ -71,7 +71,7 @@ pub fn read_toml<T: DeserializeOwned + clap::Args>(path: &Path) -> Result<T, Con
     let settings: toml::Table = toml::from_str(&text).map_err(|e| bad(e.to_string().trim_end().to_owned()))?;
     let arguments = T::augment_args(clap::Command::new("settings"));
     let known: Vec<&str> = arguments.get_arguments().map(|arg| arg.get_id().as_str()).collect();
-    // Structures that contain others cannot refuse unknown keys themselves, nor tell the line of a wrong value.
+    // Structures that contain others cannot refuse unknown keys themselves, nor report the line of a wrong value.
     for (key, value) in &settings {
         let alone = toml::Table::from_iter([(key.clone(), value.clone())]);
         let problem = match alone.try_into::<T>() {

@@ -6,12 +6,12 @@ use crate::supervisor::Containment;
 use serde::Deserialize;
 use std::path::PathBuf;
 
-/// The common settings of one source. What a source does not say is `None`.
+/// The common settings of one source. A setting that the source does not have is `None`.
 #[derive(clap::Args, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(default)]
 pub struct CommonSettings {
-    /// How the processes of a run are held together, so that none outlives it: `subreaper`, the default, by their supervisor alone;
-    /// `cgroup2` and `cgroup1` (the freezer) in a cgroup too, for workers that start few; `auto` takes the strongest that there is.
+    /// How the processes of a run are contained, so that none outlives it. `subreaper`, the default, uses only their supervisor. `cgroup2`
+    /// and `cgroup1` (the freezer) also use a cgroup, for workers that start few runs. `auto` selects the strongest one available.
     #[arg(long, env = "SCHED_CONTAINMENT", value_name = "HOW")]
     pub containment: Option<Containment>,
 
@@ -19,7 +19,8 @@ pub struct CommonSettings {
     #[arg(long, env = "SCHED_TASK_USER", value_name = "NAME")]
     pub task_user: Option<String>,
 
-    /// Runs commands with all rights of the worker's user, who can read its keys. Only needed where the system offers no way to confine them.
+    /// Runs commands with all rights of the worker's user, so they can read the worker's keys. Only needed where the system offers no way
+    /// to confine them.
     #[arg(long, env = "SCHED_UNCONFINED_COMMANDS", value_name = "BOOL", num_args = 0..=1, require_equals = true,
         default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
     pub unconfined_commands: Option<bool>,
@@ -39,8 +40,8 @@ pub struct CommonSettings {
     #[arg(long, env = "SCHED_CONTAINERS", value_name = "SOCKET")]
     pub containers: Option<String>,
 
-    /// Folders and files of this machine that containers may have, exactly these and not what is below; `:ro` for reading only; `any` or `none`.
-    /// Default: `any` in a cluster where `containers` is `auto` by default, otherwise `none`.
+    /// Folders and files of this machine that containers may mount: exactly these paths, not paths below them. `:ro` allows only reading.
+    /// Also `any` or `none`. Default: `any` in a cluster where `containers` is `auto` by default, otherwise `none`.
     #[arg(
         long,
         env = "SCHED_CONTAINER_PATHS",
@@ -59,20 +60,20 @@ pub struct CommonSettings {
     )]
     pub container_privileges: Option<Vec<String>>,
 
-    /// Namespaces of Kubernetes in which tasks may run Jobs, with the kubeconfig or the service account of this worker; `any` or `none`.
+    /// Kubernetes namespaces in which tasks may run Jobs, with the kubeconfig or the service account of this worker; `any` or `none`.
     /// Default: `any` in a cluster where `containers` is `auto` by default, otherwise `none`.
     #[arg(long, env = "SCHED_KUBERNETES", value_name = "NAMESPACE,…", value_delimiter = ',')]
     pub kubernetes: Option<Vec<String>>,
 
-    /// The mail server that takes mails of tasks run here, `host:port`. Without one they fail.
+    /// Mail relay for tasks that run here, `host:port`. Without one, mail tasks fail.
     #[arg(long, env = "SCHED_SMTP_RELAY", value_name = "HOST:PORT")]
     pub smtp_relay: Option<String>,
 
-    /// How the connection to it is protected: `none`, `starttls` (nothing is sent without it) or `tls` from the first byte.
+    /// Encryption of the connection to the relay: `none`, `starttls` (nothing is sent without it) or `tls` from the first byte.
     #[arg(long, env = "SCHED_SMTP_TLS", value_name = "HOW")]
     pub smtp_tls: Option<SmtpTls>,
 
-    /// The name to log in to it with. Needs `smtp_password_file`.
+    /// User name for the relay. Needs `smtp_password_file`.
     #[arg(long, env = "SCHED_SMTP_USER", value_name = "NAME")]
     pub smtp_user: Option<String>,
 
@@ -80,7 +81,7 @@ pub struct CommonSettings {
     #[arg(long, env = "SCHED_SMTP_PASSWORD_FILE", value_name = "FILE")]
     pub smtp_password_file: Option<PathBuf>,
 
-    /// File of certificates, PEM, that are trusted beside those of the system when the relay shows its own; read for each mail.
+    /// File of certificates, PEM, that are trusted for the relay in addition to the system's; read for each mail.
     #[arg(long, env = "SCHED_SMTP_CA", value_name = "FILE")]
     pub smtp_ca: Option<PathBuf>,
 
@@ -92,17 +93,17 @@ pub struct CommonSettings {
     #[arg(long, env = "SCHED_OTLP_ENDPOINT", value_name = "URL")]
     pub otlp_endpoint: Option<String>,
 
-    /// What is logged, as `level` or `target=level,…`.
+    /// Log filter, as `level` or `target=level,…`.
     #[arg(long, env = "SCHED_LOG", value_name = "FILTER")]
     pub log: Option<String>,
 
-    /// Form of the log: `text` or `json`, one line each, on standard error.
+    /// Log format: `text` or `json`, one line for each event, on standard error.
     #[arg(long, env = "SCHED_LOG_FORMAT", value_name = "FORM")]
     pub log_format: Option<LogFormat>,
 }
 
 impl CommonSettings {
-    /// Returns these settings, completed by those of a source that counts less.
+    /// Returns these settings, completed by those of a source with lower precedence.
     pub fn or(self, less: Self) -> Self {
         Self {
             containment: self.containment.or(less.containment),

@@ -1,4 +1,4 @@
-//! What the owner of a worker allows tasks to do there.
+//! Rules of a worker's owner for the tasks that run there.
 
 use super::CommonSettings;
 use super::checks::{ConfigError, bad};
@@ -15,15 +15,15 @@ use std::path::PathBuf;
 const TASK_USER_DEFAULT: &str = "nobody";
 /// Actions that a worker executes itself.
 const ACTIONS: [&str; 6] = ["command", "container", "http", "kubernetes", "mail", "sample"];
-/// Rights that a container can have beyond those of others: the network of the machine, and everything.
+/// Extra rights that a container can have: the machine's network, and full privileges.
 const PRIVILEGES: [&str; 2] = ["host-network", "privileged"];
 /// Word for the engine that this machine has.
 const AUTO: &str = "auto";
-/// Ending of paths that containers may only read.
+/// Suffix of paths that containers may only read.
 const READ_ONLY: &str = ":ro";
 /// Word for all names.
 const ANY: &str = "any";
-/// Word for no name.
+/// Word for an empty list.
 const NONE: &str = "none";
 
 /// Which container engine a worker uses.
@@ -63,7 +63,7 @@ impl Serialize for EngineChoice {
     }
 }
 
-/// What the owner of a worker allows. The rules of a task's namespace must allow it, too.
+/// Rules of a worker's owner. An action must also pass the rules of its task's namespace.
 #[derive(Clone, PartialEq, Eq, Serialize, Debug)]
 pub struct OwnerRules {
     /// User of commands whose task names none, on a worker that runs as root.
@@ -76,7 +76,7 @@ pub struct OwnerRules {
     /// Users that commands may name.
     #[serde(serialize_with = "names")]
     pub allow_users: AllowList,
-    /// The engine that runs containers. What follows is about containers and Jobs, too, and `None` where it depends on the cluster: see
+    /// The engine that runs containers. This and the following fields are `None` where they depend on the cluster: see
     /// `OwnerRules::in_cluster`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub containers: Option<EngineChoice>,
@@ -146,8 +146,8 @@ impl OwnerRules {
         })
     }
 
-    /// Fills in what depends on the cluster. In one that belongs to the user of this process, commands could use the same engines and
-    /// credentials anyway, so everything is allowed; in others, nothing.
+    /// Fills in the settings that depend on the cluster. In a cluster that belongs to the user of this process, commands could use the same
+    /// engines and credentials anyway, so everything is allowed; in others, nothing.
     pub(crate) fn in_cluster(mut self, is_own: bool) -> Self {
         let (engine, names) = match is_own {
             true => (EngineChoice::Auto, AllowList::ANY),
@@ -236,7 +236,7 @@ impl OwnerRules {
             ))
         };
         let kind = action.name();
-        // The work of the cluster itself, in the worker of a node, is no task's.
+        // The cluster's own work, on a node's worker, is not subject to the rules for tasks.
         if !matches!(action, Action::Worker(_)) && !self.allow_actions.allows(kind) {
             return refuse("action", kind, &self.allow_actions, "--allow-actions");
         }
@@ -250,7 +250,7 @@ impl OwnerRules {
     }
 }
 
-/// Refuses names that mean nothing.
+/// Refuses unknown names.
 fn known(setting: &'static str, what: &str, list: &AllowList, known: &[&str]) -> Result<(), ConfigError> {
     let mut names = list.names().into_iter().flatten();
     match names.find(|name| !known.contains(&name.as_str())) {
@@ -284,7 +284,7 @@ fn names<S: Serializer>(list: &AllowList, to: S) -> Result<S::Ok, S::Error> {
     }
 }
 
-/// The same for a list that is stated.
+/// Writes a list that is set, as [`allow_list`] reads it.
 fn some_names<S: Serializer>(list: &Option<AllowList>, to: S) -> Result<S::Ok, S::Error> {
     match list {
         Some(list) => names(list, to),
@@ -381,7 +381,7 @@ mod tests {
             (privileged, false, false),
             (with(volume("cache", false)), true, true),
             (with(volume("/srv/backup", false)), true, false),
-            // What is below can be a link to anywhere.
+            // A path below an allowed one can be a link to anywhere.
             (with(volume("/srv/backup/x", false)), false, false),
             (with(volume("/etc/ssl", true)), true, false),
             (with(volume("/etc/ssl", false)), false, false),

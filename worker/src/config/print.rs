@@ -27,7 +27,7 @@ const NOT_OURS: [&str; 16] = [
 /// Writes labels the way a source gives them.
 ///
 /// # Errors
-/// Those of the serializer.
+/// The serializer failed.
 pub fn labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(labels.iter().map(|(key, value)| format!("{key}={value}")))
 }
@@ -56,7 +56,7 @@ pub fn toml_of(command: &clap::Command, config: &impl Serialize) -> String {
     text
 }
 
-/// Returns the variables with our prefix that are no argument of a command.
+/// Returns the variables with our prefix that match no argument of a command.
 pub fn unknown_of(command: &clap::Command, names: impl Iterator<Item = String>) -> Vec<String> {
     let known: Vec<String> = command
         .get_arguments()
