@@ -1,4 +1,4 @@
-//! Who may do what: access tokens with roles, rules of namespaces, secrets, and the audit log.
+//! Access control: access tokens with roles, rules of namespaces, secrets, and the audit log.
 //!
 //! A caller authenticates with a token. The API layer compares the secret with the hash in the token's record, and passes on the token's id:
 //! the [`Principal`] of the command. `apply` then decides at the command's place in the log. So a revocation holds for every later command,
@@ -7,9 +7,9 @@
 //! [`Call::permission`](crate::command::Call::permission) is the one table of what each call needs. Records of other namespaces look like
 //! records that do not exist.
 //!
-//! The API layer needs three things. [`Call::of`](crate::command::Call::of) tells the call from its name. [`Access::read`] says what a token may
-//! do, and [`Access::allows`] whether that includes the call; for each record that a reply contains, [`Access::sees`] decides. Before a task is
-//! submitted and before it starts, [`NamespaceRules::check`] looks at what it does.
+//! The API layer needs three things. [`Call::of`](crate::command::Call::of) finds the call by its name. [`Access::read`] says what a token
+//! may do, and [`Access::allows`] whether that includes the call; for each record that a reply contains, [`Access::sees`] decides. Before a
+//! task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!
 //! Not here: secrets of tokens and their comparison (`sched-trust`), rate limits, and decryption. They need randomness, clocks or keys.
 
@@ -45,7 +45,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// Who asks for a command.
+/// The caller of a command.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Principal {
     /// The leader itself. No call can have this principal.
@@ -89,7 +89,7 @@ const ADMIN: &str = "admin";
 pub struct Access {
     /// The principal.
     pub principal: Principal,
-    /// Its name: the one of its token. Several tokens can have the same name. Empty for the leader.
+    /// The name of its token. Several tokens can have the same name. Empty for the leader.
     pub name: String,
     /// Its rights.
     pub rights: Rights,
@@ -170,7 +170,7 @@ impl Access {
     /// caller checks [`sees`](Self::sees) for each record.
     ///
     /// # Errors
-    /// Says what is missing.
+    /// The error names the missing right.
     pub fn allows(&self, call: Call, namespace: Option<&str>) -> Result<(), Reject> {
         let name = &self.name;
         let Some(needed) = call.permission() else {
@@ -205,7 +205,7 @@ impl Access {
         namespace.map_or(Ok(()), |namespace| self.enters(namespace))
     }
 
-    /// Returns the command that creates a token like that of the principal, with another role or with access to all namespaces.
+    /// Returns the command that creates a token like the principal's, with another role or with access to all namespaces.
     fn token_command(&self, role: Role, everywhere: bool) -> String {
         // Other names would need quotes, which differ between shells.
         let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
@@ -251,7 +251,7 @@ impl Access {
         self.rights.namespaces.allows(namespace)
     }
 
-    /// Checks what a worker says of itself.
+    /// Checks the name, queues and labels that a worker announces.
     ///
     /// # Errors
     /// Names the first name, queue or label that the token does not allow.

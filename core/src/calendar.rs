@@ -20,7 +20,7 @@ pub const SOURCE_PERIOD_MS: i64 = 86_400_000;
 const SOURCE_RETRY_MS: i64 = 5 * 60_000;
 /// Longest delay between two attempts.
 const SOURCE_RETRY_MS_MAX: i64 = 6 * 3_600_000;
-/// Failed attempts in a row after which an alarm is raised: the source was away for more than a restart.
+/// Failed attempts in a row after which an alarm is raised: the source was unavailable for longer than a restart takes.
 const SOURCE_FAILURES_MAX: u32 = 3;
 
 /// A half-open interval of time: `to` is not included.

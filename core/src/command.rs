@@ -383,10 +383,10 @@ pub enum Command {
     Upgrade {
         /// New level, which all members support.
         level: u32,
-        /// Uses the level from now on. Otherwise only the time is recorded since when all members support it.
+        /// Uses the level from now on. Otherwise only records since when all members support it.
         now: bool,
     },
-    /// Makes the state that of a new cluster, after a restore: the scheduler is shut down.
+    /// Turns the state into a new cluster's state, after a restore: the scheduler is shut down.
     Restored {
         /// Message for operators.
         message: String,

@@ -1,4 +1,4 @@
-//! Settings of the whole cluster: the defaults of policies that a task does not state, and how much is kept. They are replicated.
+//! Settings of the whole cluster: the defaults of policies that a task does not state, and retention limits. They are replicated.
 //!
 //! Defaults are settled when a task is accepted: a changed default changes no existing task.
 
@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Config {
     policy: PolicySpec,
-    /// Ended tasks kept in all; the oldest are deleted first.
+    /// Total number of ended tasks to keep; the oldest are deleted first.
     keep_ended_tasks: Option<u64>,
-    /// Who hears of alarms.
+    /// Receivers of alarms.
     alarms: Option<Vec<NotifyTo>>,
 }
 
@@ -90,7 +90,7 @@ impl Config {
         }
     }
 
-    /// Takes over the settings that another changes.
+    /// Copies the settings that are set in another config.
     pub fn merge(&mut self, other: &Config) {
         self.policy.merge(&other.policy);
         self.keep_ended_tasks = other.keep_ended_tasks.or(self.keep_ended_tasks);
@@ -132,7 +132,7 @@ impl Config {
         self.keep_ended_tasks.unwrap_or(limits::ENDED_TASKS_DEFAULT)
     }
 
-    /// Returns who hears of alarms.
+    /// Returns the receivers of alarms.
     pub fn alarm_receivers(&self) -> &[NotifyTo] {
         self.alarms.as_deref().unwrap_or_default()
     }

@@ -102,7 +102,7 @@ pub fn task(view: &impl View, id: TaskId, ahead: &Ahead) -> Result<Option<Vec<St
     Ok(Some(lines))
 }
 
-/// Adds what keeps a task from being fired.
+/// Adds the obstacles that keep a task from being fired.
 fn blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), Fault> {
     if status.state.is_ended() {
         if let Some(reason) = &status.fail_reason {

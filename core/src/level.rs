@@ -1,10 +1,10 @@
 //! The feature level: what all members of a cluster can read.
 //!
-//! A release can read everything up to its own [`LEVEL`]. The state records the level that the cluster uses, [`Meta::level`]. Nothing above it is
-//! proposed or written, so a member with the release before can still join, follow and lead. The leader raises the level when all members
-//! support the next one, and either an operator says so or a day has passed.
+//! A release can read everything up to its own [`LEVEL`]. The state records the level that the cluster uses, [`Meta::level`]. Nothing above
+//! it is proposed or written, so a member with the release before can still join, follow and lead. The leader raises the level when all
+//! members support the next one, and either an operator requests it or a day has passed.
 //!
-//! To change a format, raise [`LEVEL`], write the old format while [`Meta::allows`] says no, and describe the level in
+//! To change a format, raise [`LEVEL`], write the old format while [`Meta::allows`] is false, and describe the level in
 //! `docs/compatibility.md`.
 
 use crate::tables::Meta;

@@ -102,9 +102,9 @@ pub const PROCESS_MEMORY_BYTES_MIN: u64 = 1024 * 1024;
 pub const PROCESS_FILES_MIN: u32 = 4;
 /// Volumes of one container.
 pub const VOLUMES_MAX: usize = 32;
-/// Smallest memory limit of a container in bytes: that of Docker.
+/// Smallest memory limit of a container in bytes: Docker's minimum.
 pub const CONTAINER_MEMORY_BYTES_MIN: u64 = 6 * 1024 * 1024;
-/// Smallest processor limit of a container in thousandths of a processor: that of Docker.
+/// Smallest processor limit of a container in thousandths of a processor: Docker's minimum.
 pub const CONTAINER_MILLICPUS_MIN: u32 = 10;
 /// Snoozes in one round of tries, whatever the policy allows: an executor that always asks for a snooze does not run for ever.
 pub const SNOOZES_MAX: u32 = 10_000;
@@ -146,7 +146,7 @@ pub const UPGRADE_AFTER_MS: i64 = 24 * 60 * 60 * 1000;
 pub const DRAINED_WORKERS_MAX: usize = 1000;
 /// Access tokens, expired ones included: some ten MiB.
 pub const ACCESS_TOKENS_MAX: u64 = 100_000;
-/// How long an expired token is kept, so that its user reads that it has expired.
+/// How long an expired token is kept, so that its user can still learn that it has expired.
 pub const EXPIRED_TOKEN_KEPT_MS: i64 = 30 * 86_400_000;
 /// Names in one allow list, and ranges of addresses in one rule.
 pub const ALLOW_LIST_NAMES_MAX: usize = 100;
@@ -166,9 +166,9 @@ pub const INVALID_KEYS_MAX: usize = 1000;
 pub const KEY_HOLDERS_MAX: usize = 100;
 /// Lines of each part of the audit log: some hundred MiB.
 pub const AUDIT_LINES_MAX: u64 = 1_000_000;
-/// Age at which a line of the audit log is deleted: a year, and the time to look at it.
+/// Age at which a line of the audit log is deleted: a year, plus time to review it.
 pub const AUDIT_AGE_MS_MAX: i64 = 400 * 86_400_000;
 /// Records of past minutes that one entry deletes: normally one, more after a time without a leader.
 pub const MINUTES_DELETED_MAX: usize = 64;
-/// Callers and calls that are told apart in the refusals of a minute.
+/// Distinct pairs of caller and call in the refusals of a minute.
 pub const REFUSALS_MAX: usize = 100;

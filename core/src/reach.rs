@@ -1,8 +1,8 @@
-//! Which addresses http tasks and webhooks may reach.
+//! The addresses that http tasks and webhooks may reach.
 //!
 //! Tasks are untrusted, but run next to things that trust their network: databases, and the metadata services of clouds, which give out
-//! credentials. Names say nothing, because their owner decides what they resolve to. So the check takes addresses: of the URL itself, and each
-//! one that a name resolves to, just before it is dialled.
+//! credentials. Host names prove nothing, because their owner decides what they resolve to. So the check takes addresses: of the URL
+//! itself, and each one that a name resolves to, just before it is dialled.
 
 use crate::command::Reject;
 use crate::limits;

@@ -179,7 +179,7 @@ pub struct RunResult {
     /// End of the output, at most [`crate::limits::OUTPUT_TAIL_BYTES_MAX`] bytes.
     #[serde(with = "serde_bytes")]
     pub output_tail: Vec<u8>,
-    /// With success, the result that a remote worker returns. Otherwise what the next attempt needs to know. At most
+    /// With success, the result that a remote worker returns. Otherwise data that the next attempt needs. At most
     /// [`crate::limits::RESULT_BYTES_MAX`] bytes.
     #[serde(with = "serde_bytes")]
     pub result: Vec<u8>,
@@ -309,9 +309,9 @@ pub struct Run {
     /// Newest result of an attempt. The next attempt gets it.
     #[serde(with = "serde_bytes")]
     pub result: Vec<u8>,
-    /// Who asked for it; empty if the schedule created it.
+    /// Name of the caller that created it; empty if the schedule did.
     pub by: String,
-    /// Trace of the call that asked for it.
+    /// Trace of the call that created it.
     pub trace: Option<TraceContext>,
 }
 

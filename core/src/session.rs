@@ -46,10 +46,10 @@ pub struct Session {
     pub namespaces: AllowList,
 }
 
-/// Queue for the work of the cluster itself, such as backups. The workers of nodes serve it beside what they run anyway. Only admins can submit
-/// tasks to it.
+/// Queue for the work of the cluster itself, such as backups. The workers of nodes serve it in addition to their other runs. Only admins
+/// can submit tasks to it.
 pub const NODE_QUEUE: &str = "sched.node";
-/// Begins the names of queues that stand for a kind of action which not all workers can run, such as `@container`.
+/// Prefix of the queues for kinds of actions that not all workers can run, such as `@container`.
 pub const KIND_QUEUE: &str = "@";
 /// Queue of workers that take runs without a queue, although they serve others.
 pub const ANY_QUEUE: &str = "@any";

@@ -1,4 +1,4 @@
-//! What is wanted: the definition of a task, and its run-time state beside it.
+//! Tasks: their definition, and their run-time state.
 
 mod action;
 mod bounds;
@@ -31,7 +31,7 @@ pub enum TaskRef {
     Id(TaskId),
     /// By its unique name.
     Name {
-        /// The namespace, `default` unless said otherwise.
+        /// The namespace; `default` if none is given.
         namespace: String,
         /// The name.
         name: String,
@@ -62,33 +62,33 @@ impl std::fmt::Display for TaskRef {
     }
 }
 
-/// What a user asks for; the part of a task that only `update` and `move` change.
+/// A task's definition: the part of a task that only `update` and `move` change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskSpec {
-    /// Names, groups and limits belong to it.
+    /// Scope of names, groups and limits.
     pub namespace: String,
     /// Unique in the namespace while the task is not terminated.
     pub name: Option<String>,
     /// Free `key=value` pairs to select by.
     pub labels: BTreeMap<String, String>,
-    /// Who asked for it.
+    /// Owner, as free text.
     pub owner: String,
     /// For people.
     pub description: String,
-    /// When.
+    /// When it runs.
     pub schedule: Schedule,
-    /// What to do.
+    /// Its action.
     pub action: EncodedAction,
-    /// How to treat its runs, as far as its owner says.
+    /// Policies that the owner has stated.
     pub policy: PolicySpec,
-    /// What the schedule is cut down to.
+    /// Limits of the schedule.
     pub bounds: Bounds,
     /// The zone in which people read and write the times of a schedule that has none of its own.
     pub zone: Option<String>,
 }
 
 impl TaskSpec {
-    /// Returns a task in the namespace `default` that leaves everything else to its defaults.
+    /// Returns a task in the namespace `default` with defaults for everything else.
     pub fn new(schedule: Schedule, action: EncodedAction) -> Self {
         Self {
             namespace: "default".to_owned(),
@@ -104,7 +104,7 @@ impl TaskSpec {
         }
     }
 
-    /// Returns the zone in which people read and write the task's times, by its IANA name; nothing means UTC.
+    /// Returns the zone in which people read and write the task's times, by its IANA name; `None` means UTC.
     pub fn time_zone(&self) -> Option<&str> {
         match &self.schedule {
             Schedule::Cron { zone, .. } | Schedule::Rrule { zone, .. } => Some(zone),
@@ -113,7 +113,7 @@ impl TaskSpec {
     }
 }
 
-/// How a task must have ended that others wait for.
+/// Required ending of a task that others wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Ending {
     /// Finished.
@@ -135,7 +135,7 @@ impl Ending {
         }
     }
 
-    /// Whether an end, with success or without, is the one that is waited for.
+    /// Whether a successful or unsuccessful end is the required one.
     pub fn is_met_by(self, success: bool) -> bool {
         match self {
             Ending::Success => success,
@@ -148,17 +148,17 @@ impl Ending {
 /// The stored definition of a task.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Task {
-    /// What was asked for.
+    /// The definition.
     pub spec: TaskSpec,
     /// When it was accepted, by leader time.
     pub created_at: Timestamp,
-    /// Who asked for it.
+    /// Name of the caller that submitted it.
     pub by: String,
     /// Trace of the call that submitted it.
     pub trace: Option<TraceContext>,
 }
 
-/// What to do with occurrences that came due while no leader could start them.
+/// Handling of occurrences that came due while no leader could start them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Missed {
     /// None of them runs.
@@ -173,7 +173,7 @@ pub enum Missed {
     },
 }
 
-/// What to do when an occurrence comes due while a run of the same task is alive.
+/// Handling of an occurrence that comes due while a run of the same task is live.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Overlap {
     /// Both run.
@@ -192,7 +192,7 @@ pub enum Overlap {
 /// How often and how fast a failed run is tried again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Tries {
-    /// Tries in all, the first included; at least 1.
+    /// Total number of tries, the first included; at least 1.
     pub max: u32,
     /// Before the second try, in milliseconds.
     pub delay_ms: u64,
@@ -200,7 +200,7 @@ pub struct Tries {
     pub factor_percent: u32,
     /// No delay is longer, in milliseconds.
     pub delay_ms_max: u64,
-    /// How long executors may put a run off by *delay me*, in milliseconds from the first such answer to the last delay's end.
+    /// Longest total snooze of a run, in milliseconds from the first snooze to the end of the last one.
     pub snooze_ms_max: u64,
 }
 
@@ -234,9 +234,9 @@ pub struct Retention {
     pub finished_max: u32,
     /// Failed runs kept per task.
     pub failed_max: u32,
-    /// Age at which a finished run goes, in milliseconds.
+    /// Age at which a finished run is deleted, in milliseconds.
     pub finished_age_ms_max: u64,
-    /// Age at which a failed run goes, in milliseconds.
+    /// Age at which a failed run is deleted, in milliseconds.
     pub failed_age_ms_max: u64,
 }
 
@@ -252,7 +252,7 @@ impl Default for Retention {
 }
 
 impl Retention {
-    /// Returns the age at which a run that ended so goes, in milliseconds. A task goes with the last run that it can have.
+    /// Returns the age at which a run with this ending is deleted, in milliseconds. A task is deleted with the last run that it can have.
     pub fn age_ms_max(&self, finished: bool) -> i64 {
         let age = if finished {
             self.finished_age_ms_max
@@ -263,7 +263,7 @@ impl Retention {
     }
 }
 
-/// What an unknown outcome means.
+/// Handling of an unknown outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Delivery {
     /// Try again: two starts are better than none.
@@ -283,10 +283,10 @@ pub enum OnDisconnect {
     Continue,
 }
 
-/// Where a task is in its life.
+/// State of a task.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum TaskState {
-    /// Accepted while the scheduler was shut down, or behind such operations; moved on by `Drain`.
+    /// Accepted while the scheduler was shut down, or behind such operations; `Drain` moves it to the waiting queue.
     Spooled,
     /// In the waiting queue, or only waiting to be triggered.
     Queued,
@@ -355,7 +355,7 @@ pub enum NextRun {
     At(Timestamp),
     /// The schedule has no further occurrence, or never had one by itself (`manual`).
     Never,
-    /// The search reached its bound: an alarm, and another search from `retry_at`. Never "finished".
+    /// The search reached its limit: this raises an alarm, and the search is repeated from `retry_at`. It never means "finished".
     GaveUp {
         /// When to search again.
         retry_at: Timestamp,
@@ -367,7 +367,7 @@ pub enum NextRun {
 /// The part of a task that changes as it runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskStatus {
-    /// Where it is.
+    /// Current state.
     pub state: TaskState,
     /// Grows with every change of the definition or the schedule.
     pub generation: u64,
@@ -379,15 +379,15 @@ pub struct TaskStatus {
     pub bounds: Bounds,
     /// See [`TaskSpec::namespace`].
     pub namespace: String,
-    /// Occurrences decided about so far: run, skipped or missed.
+    /// Occurrences handled so far: run, skipped or missed.
     pub occurrences: u64,
     /// Tasks that must end before this one is due.
     pub waits_for: Vec<TaskId>,
     /// How they must end.
     pub waits_on: Ending,
-    /// Why it fails without a run when it is due: a task that it waited for ended otherwise than it asked for.
+    /// Why it fails without a run when it is due: a task that it waited for ended in the wrong way.
     pub fail_reason: Option<String>,
-    /// Runs of others that it has still to follow, beside the one that it is due for.
+    /// Number of parents' runs that it still has to follow, besides the one that it is due for.
     pub to_follow: u32,
     /// Tasks that wait for the end of this one, or of its runs.
     pub dependents: u32,
@@ -405,9 +405,9 @@ pub struct TaskStatus {
     pub deferred: Vec<u64>,
     /// LOST runs, ascending; those that still keep their place are live, too.
     pub lost: Vec<u64>,
-    /// Finished runs ever.
+    /// Total of finished runs.
     pub finished: u64,
-    /// Failed, missed and terminated runs ever.
+    /// Total of failed, missed and terminated runs.
     pub failed: u64,
     /// The newest ends and misses.
     pub recent: Recent,
@@ -419,8 +419,7 @@ pub struct TaskStatus {
     pub ledger_lines: u64,
     /// When it entered an ended state; for retention.
     pub ended_at: Option<Timestamp>,
-    /// The live run that deferred ones wait for although the overlap policy is `allow`: the one of a backfill or a catch-up whose
-    /// turn it is.
+    /// The live run that deferred ones wait for although the overlap policy is `allow`: the current run of a backfill or a catch-up.
     pub turn: Option<u64>,
     /// The newest start of a run that was caught up with.
     pub caught_up_at: Option<Timestamp>,

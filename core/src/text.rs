@@ -1,4 +1,4 @@
-//! Texts that people write and read: which ones are valid, and how error messages repeat them.
+//! Validation of texts, and how error messages quote them.
 
 use crate::limits;
 use std::borrow::Cow;
@@ -37,8 +37,8 @@ pub fn is_http_url(text: &str) -> bool {
     has_host && !text.chars().any(|c| c.is_control() || c == ' ')
 }
 
-/// Whether a character is only what it looks like. Bidirectional controls reorder the text around them, line and paragraph separators break
-/// lines, and zero-width characters hide.
+/// Whether a character is safe to display. Bidirectional controls reorder the text around them, line and paragraph separators break lines,
+/// and zero-width characters hide.
 pub fn is_harmless(c: char) -> bool {
     !(c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'))
@@ -102,7 +102,7 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Writes an error with its causes, without repeating what the outer one says already.
+/// Writes an error with its causes, without repeating text that the outer error already contains.
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
@@ -116,9 +116,9 @@ pub fn chain(error: &dyn Error) -> String {
     text
 }
 
-/// Returns the word that is probably meant: at most two of its letters are wrong, of a long one a third.
+/// Returns the word that is probably meant: at most two letters differ, or a third of the letters of a long word.
 pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
-    // Longer words than any that is known are not measured: the cost is the product of the lengths.
+    // Words longer than any known one are not compared: the cost is the product of the lengths.
     if word.len() > 2 * limits::NAME_BYTES_MAX {
         return None;
     }

@@ -1,4 +1,4 @@
-//! Whether a request is acceptable at all: checked before it is proposed, so that nonsense never reaches the log.
+//! Validation of requests before they are proposed, so that invalid ones never reach the log.
 //!
 //! Fields of a task have the names that they have in a task document, so that every client can use its own words for them.
 
@@ -279,7 +279,7 @@ pub fn text(field: &str, text: &str) -> Result<(), Reject> {
 /// Checks the parameters of a trigger.
 ///
 /// # Errors
-/// Too many, too long, or names that cannot stand in an environment.
+/// Too many, too long, or names that are not valid in an environment.
 pub fn params(params: &[(String, String)]) -> Result<(), Reject> {
     if params.len() > limits::TRIGGER_PARAMS_MAX {
         return Err(Reject::invalid(

@@ -7,8 +7,8 @@
 //! files                  in the order of the manifest: the tables, as in a snapshot
 //! ```
 //!
-//! The copy is a snapshot, so it costs a flush and the time to hash it. While another node is up to date, the leader only passes it on. A
-//! node makes one copy at a time, and sends it at a limited rate.
+//! The copy is a snapshot, so it costs a flush and the time to hash it. While another node is up to date, the leader only relays that
+//! node's copy. A node makes one copy at a time, and sends it at a limited rate.
 
 pub(crate) mod store;
 pub(crate) mod task;
@@ -63,7 +63,7 @@ pub(crate) struct Head {
 pub(crate) enum StoredKeys {
     /// They were left out.
     None,
-    /// As they are.
+    /// Unencrypted.
     Plain(Vec<u8>),
     /// Encrypted with a passphrase.
     Locked(Locked),
@@ -87,7 +87,7 @@ fn failed(problem: impl std::fmt::Display) -> Status {
     convert::status(&convert::failure(FailureKind::Internal, text))
 }
 
-/// Returns a backup. Unless the call was passed on by the leader, a leader lets another node make it.
+/// Returns a backup. A leader lets another node make it, unless the call was already forwarded.
 pub(crate) async fn open(
     shared: &Arc<Shared>,
     call: Request<BackupRequest>,
@@ -149,7 +149,7 @@ enum Place {
 
 impl Copied {
     async fn make(shared: &Shared, call: &BackupRequest) -> Result<Self, Status> {
-        // With a quorum, the copy has everything that was acknowledged before the call. Without one, it saves what there is.
+        // With a quorum, the copy has everything that was acknowledged before the call. Without one, it has this node's current state.
         if let Err(error) = shared.replica.read_barrier().await {
             tracing::warn!(%error, "backup without a quorum: it can lack the newest changes");
         }

@@ -1,4 +1,4 @@
-//! What a node counts, for its metrics. It is counted here, never in `apply`: a replay would count twice.
+//! Counters of a node, for its metrics. They are updated here, never in `apply`: a replay would count twice.
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// What runs on a removed node, or on one whose terminal was closed, may go on for as long; a run without a time limit has no other end.
+/// Time for runs to end on a removed node, or on one whose terminal was closed. A run without a time limit has no other end.
 const RUNS_END_WITHIN: Duration = Duration::from_secs(30 * 86_400);
 
 /// The node's own worker.
@@ -58,13 +58,13 @@ impl Embedded {
         })
     }
 
-    /// Takes no new runs from now on; what runs has this long to end.
+    /// Accepts no new runs from now on; current runs have this long to end.
     pub(crate) fn begin_drain(&self, patience: Duration) {
         let handle = self.handle.clone();
         tokio::spawn(async move { handle.drain(patience).await });
     }
 
-    /// Takes no new runs from now on, and waits until what runs has ended by itself.
+    /// Accepts no new runs from now on, and waits until the current runs have ended by themselves.
     pub(crate) async fn finish(&self) {
         self.handle.drain(RUNS_END_WITHIN).await;
     }
@@ -86,7 +86,7 @@ fn task_options(shared: &Shared) -> TaskOptions {
     }
 }
 
-/// Tells the worker where the leader is. This node is reached by loopback, whatever it advertises to others.
+/// Passes the leader's address to the worker. It reaches this node by loopback, whatever the node advertises to others.
 async fn follow_leader(shared: Arc<Shared>, to: watch::Sender<Vec<String>>) {
     let this = shared.replica.node();
     let own = own_address(shared.config.listen);
@@ -104,13 +104,13 @@ async fn follow_leader(shared: Arc<Shared>, to: watch::Sender<Vec<String>>) {
     }
 }
 
-/// Notes it when the journal cannot be written any more.
+/// Records a fault when the journal can no longer be written.
 async fn follow_journal(shared: Arc<Shared>, mut status: watch::Receiver<WorkerStatus>) {
     let failed = status
         .wait_for(|status| status.journal_failure.is_some() || status.gone)
         .await;
     if let Some(reason) = failed.ok().and_then(|status| status.journal_failure.clone()) {
-        let advice = "the worker takes no more runs: mend or replace the disk, and start the node again";
+        let advice = "the worker takes no more runs: repair or replace the disk, and start the node again";
         shared
             .worker_fault
             .set(format!("the worker's journal cannot be written: {reason}; {advice}"));
@@ -126,7 +126,7 @@ fn address(role: &Role, this: sched_core::NodeId, own: &str) -> Option<String> {
     })
 }
 
-/// Where this node reaches itself.
+/// Returns the address at which this node reaches itself.
 fn own_address(listen: SocketAddr) -> String {
     let mut address = listen;
     if address.ip().is_unspecified() {

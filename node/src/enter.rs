@@ -21,7 +21,7 @@ pub(crate) struct Entrance {
 }
 
 impl Entrance {
-    /// Returns the entrance of a node that still starts: members get the keys, and new nodes have to wait.
+    /// Returns the entrance of a node that is still starting: members get the keys, and new nodes have to wait.
     pub(crate) fn new(keys: Arc<Keys>) -> Self {
         let shared = OnceLock::new();
         Self { keys, shared }

@@ -1,7 +1,7 @@
 //! The newest changes of tasks and runs, for watchers.
 //!
-//! An event is named by its place in the log, which is the same on each node. So a watcher can continue on any node where it stopped on another
-//! one. Each node keeps the newest events in memory. It begins anew when it starts and after it got a snapshot.
+//! An event is named by its place in the log, which is the same on each node. So a watcher can continue on any node where it stopped on
+//! another one. Each node keeps the newest events in memory. It starts with none after a restart, and after it has received a snapshot.
 
 use sched_core::Effect;
 use sched_core::ids::{RunId, TaskId};
@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// Events kept, some megabytes in all. A watcher that is further behind must list again.
+/// Events kept, some megabytes in total. A watcher that is further behind must list again.
 const EVENTS_MAX: usize = 100_000;
 
 /// The place of an event: the index of its log entry, and its number within the entry.
@@ -56,7 +56,7 @@ impl FromStr for Place {
     }
 }
 
-/// What has changed.
+/// The subject of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
     Task(TaskId),
@@ -140,7 +140,7 @@ impl Events {
         self.newest.send_replace(last);
     }
 
-    /// Returns the events after a place, at most `limit`, and the place up to which they are all. `None` if some are no longer known.
+    /// Returns the events after a place, at most `limit`, and the place up to which they are complete. `None` if some are no longer known.
     pub(crate) fn after(&self, place: Place, limit: usize) -> Option<(Vec<(Place, Change)>, Place)> {
         let kept = self.lock();
         if place < kept.complete_after {

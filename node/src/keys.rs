@@ -58,7 +58,7 @@ struct Ring {
     /// Signs this node's certificate.
     issuer: Arc<ClusterKey>,
     certificate: Arc<NodeCertificate>,
-    /// What all nodes can prove to each other, while some have a new key and others do not.
+    /// The fingerprint that all nodes can prove to each other, while some have a new key and others do not.
     trusted: Fingerprint,
 }
 
@@ -86,7 +86,7 @@ impl Keys {
     /// Reads the keys in the data folder. A new node creates its own key, and gets the cluster key as configured.
     ///
     /// # Errors
-    /// There is no cluster key to be had, or a file cannot be used.
+    /// No cluster key is available, or a file cannot be used.
     pub(crate) async fn load(config: &Config, node: NodeId, is_member: bool) -> Result<Self, KeyError> {
         let folder = Folder::new(&config.data_dir);
         let own = folder.node_key()?;

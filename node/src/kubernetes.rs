@@ -1,4 +1,4 @@
-//! The cluster key in a Secret of Kubernetes, for `schednode key --kubernetes-secret`.
+//! The cluster key in a Kubernetes Secret, for `schednode key --kubernetes-secret`.
 //!
 //! The pods of a new cluster start at the same time. Kubernetes lets only one of them create the Secret, and the others read it. Only the
 //! init container that runs this command has the right to do so: nodes and tasks have no access to the API.

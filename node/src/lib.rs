@@ -4,7 +4,7 @@
 //!
 //! - [`config`] settings from file, environment and flags
 //! - [`clock`] the only code that reads the system clock; [`zones`] the only code that reads zone data
-//! - [`services`] what a node does for the cluster, without its sockets, files and worker
+//! - [`services`] the client API and the leader's duties, without sockets, files and worker
 //! - `leader` the leader's duties: ticker, dispatcher, session registry, spool, retention
 //! - [`keys`] the node's own key and those of the cluster; `enter` decides which new nodes get the latter
 //! - `api` the client port: gRPC, health; `http` the same calls as JSON over HTTP; `metrics` the page for Prometheus

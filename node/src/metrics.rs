@@ -1,8 +1,8 @@
 //! The page of metrics for Prometheus.
 //!
-//! It is made anew for each scrape, from numbers that exist anyway, so it costs the same however many tasks there are. Numbers of tasks and runs
-//! come from this node's tables: every node has them, and those of a node without contact are old. Most others concern this node, or what it did
-//! as the leader.
+//! It is built for each scrape, from numbers that exist anyway, so it costs the same however many tasks there are. Numbers of tasks and
+//! runs come from this node's tables: every node has them, but they are outdated on a node without contact. Most others concern this node,
+//! or what it did as the leader.
 
 mod monitored;
 mod text;
@@ -63,7 +63,7 @@ fn page(shared: &Shared) -> Registry {
     page.0
 }
 
-/// A page of metrics in the making. The library adds the full stop to help texts.
+/// A page of metrics under construction. The library adds the full stop to help texts.
 struct Page(Registry);
 
 impl Page {
@@ -147,7 +147,7 @@ fn this_node(shared: &Shared, page: &mut Page) {
     );
 }
 
-/// Adds what this node's tables say of the cluster.
+/// Adds the cluster's metrics from this node's tables.
 fn cluster(shared: &Shared, page: &mut Page) {
     let meta = state::meta(&shared.replica.view()).or_stop();
     page.gauge("tasks", "Tasks kept", meta.tasks);
@@ -175,7 +175,7 @@ fn cluster(shared: &Shared, page: &mut Page) {
     page.series("runs", help, runs.into());
 }
 
-/// Adds what only the leader knows.
+/// Adds the metrics that only the leader knows.
 fn leader(term: &Term, page: &mut Page) {
     page.flag(
         "clocks_apart",

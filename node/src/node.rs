@@ -56,7 +56,7 @@ pub enum StartError {
     /// The replica could not be started.
     #[error(transparent)]
     Raft(#[from] RaftError),
-    /// A new node has no cluster to form or join.
+    /// A new node has no cluster to bootstrap or join.
     #[error(
         "{data_dir} belongs to no cluster yet, and neither initial_cluster nor join is set: give every initial member the same \
          --initial-cluster HOST:PORT,… (a single node: its own peer address), or --join HOST:PORT for an existing cluster"

@@ -1,5 +1,5 @@
-//! Each node reports to the leader what has happened on it: refused calls for the audit log, tokens that were used, and which cluster key it
-//! has stored.
+//! Each node reports to the leader its own events: refused calls for the audit log, tokens that were used, and which cluster key it has
+//! stored.
 
 use crate::api::gate::own_call;
 use crate::shared::{OrStop, Shared};
@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// Refused calls and used tokens.
 type Notes = (Vec<Refusal>, Vec<u64>);
 
-/// Interval between looks at the cluster keys. It delays the end of a rotation.
+/// Interval between checks of the cluster keys. It delays the end of a rotation.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Interval between reports of what callers did. Refused calls within it share a line of the audit log.
+/// Interval between reports of refused calls and used tokens. Refused calls within it share a line of the audit log.
 const NOTES_PERIOD: Duration = Duration::from_secs(60);
 /// Timeout for the leader's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

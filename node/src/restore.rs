@@ -1,7 +1,8 @@
 //! `schednode restore`: makes a new cluster from a backup.
 //!
-//! The whole file is verified before anything is written. The new cluster has one node and starts shut down, so that nothing runs twice while the
-//! old one lives. No worker continues what ran when the backup was made: those runs are lost or due again, according to their policies.
+//! The whole file is verified before anything is written. The new cluster has one node and starts shut down, so that nothing runs twice
+//! while the old one lives. No worker continues the runs that were in progress at the backup: they are lost or due again, according to
+//! their policies.
 
 use crate::backup::{CHUNK_BYTES, Head, MAGIC, StoredKeys};
 use crate::clock::wall;
@@ -21,7 +22,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use tokio::sync::oneshot;
 
-/// Beginning of the backups of all releases.
+/// First bytes of the backups of all releases.
 const MAGIC_ANY: &[u8] = b"sched backup ";
 
 /// Why a backup was not restored. Then nothing is left of it in the data folder.
@@ -60,14 +61,14 @@ pub struct Restored {
     pub has_key: bool,
     /// Number of tasks.
     pub tasks: u64,
-    /// Number of runs that are lost: an operator has to say whether they did their work.
+    /// Number of runs that are lost: an operator must decide whether they did their work.
     pub lost: u64,
 }
 
 /// Makes a new cluster in an empty folder, or one that does not exist. Blocks while it copies.
 ///
 /// # Errors
-/// The file is damaged, cut off or no backup; the folder contains something or cannot be written; the passphrase is missing or wrong.
+/// The file is damaged, truncated or not a backup; the folder contains something or cannot be written; the passphrase is missing or wrong.
 pub async fn restore(file: &Path, data_dir: &Path, passphrase: Option<&[u8]>) -> Result<Restored, RestoreError> {
     let mut backup = Backup::open(file)?;
     let keys = unlock(&backup.head.keys, passphrase)?;
@@ -85,7 +86,7 @@ pub async fn restore(file: &Path, data_dir: &Path, passphrase: Option<&[u8]>) ->
         Err(error) => Err(error.into()),
     };
     if restored.is_err() {
-        // The first error counts. What cannot be removed now is removed by the next attempt.
+        // The first error counts. Files that cannot be removed now are removed by the next attempt.
         let removed = DataDir::abandon_restore(data_dir);
         if is_new && removed.is_ok() {
             let _ = std::fs::remove_dir(data_dir);
@@ -140,7 +141,7 @@ async fn fill(
 
 /// Returns the log index at which a cluster begins that is restored now: the time in microseconds.
 ///
-/// No log grows by an entry per microsecond. So the index is larger than all those of the old cluster, which may have gone on since the
+/// No log grows by an entry per microsecond. So the index is larger than all indexes of the old cluster, which may have continued since the
 /// backup, and of clusters restored before. Attempt tokens contain it: they never repeat, and a system that compares them refuses the old
 /// cluster.
 fn first_index(now: Timestamp) -> u64 {
@@ -162,7 +163,7 @@ fn end_sessions(group: &Group, message: String) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// Changes restored tables as if their log went on.
+/// Changes restored tables as if their log continued.
 struct Tables<'a> {
     group: &'a Group,
     membership: Vec<u8>,

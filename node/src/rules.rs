@@ -1,4 +1,4 @@
-//! What the rules of namespaces say of tasks and their notifications.
+//! Checks of tasks and their notifications against the rules of namespaces.
 //!
 //! The leader checks a task when it is submitted or updated, and again at each start, because the rules may be newer. Notifications are checked
 //! whenever one is sent.

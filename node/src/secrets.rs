@@ -36,7 +36,7 @@ fn nonce() -> Nonce {
 pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: Place<'_>, value: &[u8]) -> Option<SealedValue> {
     let salt: [u8; 16] = rand::random();
     let key = place.key(cluster, &salt)?;
-    // With room for the tag, so that no copy of the value is left behind.
+    // With capacity for the tag, so that no copy of the value is left behind.
     let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
     ciphertext.extend_from_slice(value);
     key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext)
@@ -57,7 +57,8 @@ pub(crate) fn open(cluster: &ClusterKey, place: Place<'_>, sealed: &SealedValue)
     Some(value)
 }
 
-/// Returns the cluster key of an epoch, if this node has it. Its own epochs can differ for a moment from those on record, which count.
+/// Returns the cluster key of an epoch, if this node has it. Its own epochs can differ for a moment from the recorded ones, which take
+/// precedence.
 pub(crate) fn key_of(keys: &Keys, trust: &Trust, epoch: u32) -> Option<Arc<ClusterKey>> {
     let fingerprint = trust.keys.get(&epoch)?;
     let mut candidates = keys.cluster_of(epoch).into_iter().chain([keys.cluster()]);

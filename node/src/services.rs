@@ -1,6 +1,6 @@
 //! The services of a node: the client API and the leader's duties, on top of a replica.
 //!
-//! They open no socket and no file, and start no process: what they need is passed in. So the simulation runs them as they are.
+//! They open no socket and no file, and start no process: their dependencies are passed in. So the simulation runs them as they are.
 
 use crate::api::minutes::Forecast;
 use crate::api::{self, gate::Gate};
@@ -79,13 +79,13 @@ impl Services {
         api::grpc(&self.shared)
     }
 
-    /// Tells the leader's duties to stop. Clients are still answered.
+    /// Asks the leader's duties to stop. Clients are still answered.
     pub fn stop_duties(&self) {
         self.duties_stop.cancel();
     }
 }
 
-/// Tells watchers what has changed, and collects events, until the effects end. One task does both, because each task that wakes up for an
+/// Notifies watchers of changes, and collects events, until the effects end. One task does both, because each task that wakes up for an
 /// entry costs processor time on every node.
 async fn follow(mut effects: Receiver<Arc<[Effect]>>, watchers: Arc<Watchers>, events: Arc<Events>) {
     loop {

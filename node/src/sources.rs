@@ -3,7 +3,8 @@
 //! Requests reach only the addresses that the rules of the namespace allow, like those of http tasks and webhooks. Redirects are followed,
 //! because calendars move; the address of each is checked, too.
 //!
-//! A file is always read completely, even if its server could tell that it has not changed: its recurring events must be expanded further.
+//! A file is always read completely, even if its server could report that it has not changed: its recurring events must be expanded
+//! further.
 
 use crate::offload::offload;
 use crate::zones::SystemZones;
@@ -36,14 +37,14 @@ const LEFT_OUT_MAX: usize = 20;
 #[derive(Debug)]
 pub(crate) struct Reading {
     pub(crate) calendar: CalendarSpec,
-    /// What was left out and what was assumed, for people.
+    /// Ignored parts of the file, and assumptions, for people.
     pub(crate) warnings: Vec<String>,
 }
 
 /// Reads the source of a calendar. Its other days and intervals do not matter.
 ///
 /// # Errors
-/// Says why it cannot be read, without its address.
+/// Gives the reason why it cannot be read, without its address.
 pub(crate) async fn read(
     zones: &Arc<SystemZones>,
     rules: &NamespaceRules,
@@ -120,7 +121,7 @@ async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, Strin
     Err(format!("more than {REDIRECTS_MAX} redirects"))
 }
 
-/// Returns the address to which an answer leads. A request that was encrypted stays so.
+/// Returns the target of a redirect. A redirect from https to http is refused.
 fn redirect(from: &Url, headers: &HeaderMap) -> Option<Url> {
     let to = from.join(headers.get(LOCATION)?.to_str().ok()?).ok()?;
     matches!((from.scheme(), to.scheme()), (_, "https") | ("http", "http")).then_some(to)

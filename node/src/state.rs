@@ -78,7 +78,7 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fa
     Ok(found)
 }
 
-/// Returns the namespaces and names of all calendars with a source, and how its readings go.
+/// Returns the namespaces and names of all calendars with a source, and the status of their readings.
 pub(crate) fn sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, Fault> {
     let (from, to) = Key::source_statuses();
     let most = usize::try_from(CALENDARS_TOTAL_MAX).unwrap_or(usize::MAX);

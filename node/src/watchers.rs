@@ -43,7 +43,7 @@ impl Watchers {
         self.access.send_modify(|changes| *changes += 1);
     }
 
-    /// Notifies the watchers of what has changed.
+    /// Notifies the watchers of the changed records.
     pub(crate) fn tell(&self, batch: &[Effect]) {
         if batch.contains(&Effect::AccessChanged) {
             self.access.send_modify(|changes| *changes += 1);

@@ -34,7 +34,7 @@ impl AllowList {
         self.0.as_ref().is_none_or(|names| names.contains(name))
     }
 
-    /// Whether a name begins with one of the list.
+    /// Whether a name begins with an entry of the list.
     pub fn has_prefix_of(&self, name: &str) -> bool {
         let begins = |names: &BTreeSet<String>| names.iter().any(|prefix| name.starts_with(prefix.as_str()));
         self.0.as_ref().is_none_or(begins)

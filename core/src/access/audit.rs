@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 
-/// The two parts of the audit log. Each is limited by itself, so that a flood of tasks cannot push out who created a token. The numbers are
-/// part of the disk format.
+/// The two parts of the audit log. Each is limited by itself, so that a flood of tasks cannot push out the record of a token's creation.
+/// The numbers are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum AuditLog {
@@ -42,7 +42,7 @@ impl AuditLog {
     }
 }
 
-/// What became of the calls of a line.
+/// Outcome of the calls of a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AuditOutcome {
     /// They were carried out.

@@ -2,8 +2,8 @@
 
 use super::AllowList;
 
-/// Whether a list allows an image. An entry is an image with its tag or digest, a repository with all its tags, or the beginning of
-/// repositories up to a slash: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup`, `ghcr.io/acme/`.
+/// Whether a list allows an image. An entry is an image with its tag or digest, a repository with all its tags, or a repository prefix up
+/// to a slash: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup`, `ghcr.io/acme/`.
 pub(super) fn is_allowed(list: &AllowList, image: &str) -> bool {
     let image = full(image);
     let fits = |entry: &String| {

@@ -38,14 +38,14 @@ pub enum Activity<'a> {
     },
     /// Sleeps.
     Sample,
-    /// Is done by the workers of a queue.
+    /// Runs on a worker of a queue.
     Worker,
     /// Runs a container.
     Container {
         /// Its image.
         image: &'a str,
     },
-    /// Runs a Job of Kubernetes.
+    /// Runs a Kubernetes Job.
     Kubernetes {
         /// Images of its containers.
         images: &'a [&'a str],

@@ -86,7 +86,7 @@ pub struct Rights {
     pub role: Role,
     /// Namespaces.
     pub namespaces: AllowList,
-    /// Beginnings of worker names, for a worker.
+    /// Prefixes of worker names, for a worker.
     pub workers: AllowList,
     /// Queues, for a worker.
     pub queues: AllowList,

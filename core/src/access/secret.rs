@@ -28,6 +28,6 @@ pub struct Secret {
     pub hosts: AllowList,
     /// Time of the last change.
     pub changed_at: Timestamp,
-    /// Who changed it last.
+    /// Name of the caller that changed it last.
     pub by: String,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// A token to create.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewToken {
-    /// Who uses it. Several tokens can have the same name.
+    /// Name of its user. Several tokens can have the same name.
     pub name: String,
     /// SHA-256 of its secret.
     pub hash: [u8; 32],
@@ -35,7 +35,7 @@ pub struct Exchange {
 /// The record of an access token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessToken {
-    /// Who uses it. Several tokens can have the same name.
+    /// Name of its user. Several tokens can have the same name.
     pub name: String,
     /// SHA-256 of its secret. Compare it in constant time.
     pub hash: [u8; 32],
@@ -49,7 +49,7 @@ pub struct AccessToken {
     pub calls_per_second_max: Option<u32>,
     /// Time of creation.
     pub created_at: Timestamp,
-    /// Who created it.
+    /// Name of the caller that created it.
     pub by: String,
     /// Day of its last use; may be a day behind.
     pub last_used: Option<Timestamp>,

@@ -87,7 +87,7 @@ impl<V: View> Ctx<'_, V> {
         self.make_due_when_free(id, status)
     }
 
-    /// Makes a task due if it waits for nothing more, or can no longer succeed in waiting.
+    /// Makes a task due if it waits for nothing more, or its wait can no longer succeed.
     fn make_due_when_free(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), Fault> {
         if status.fail_reason.is_some() {
             self.stop_waiting(id, status)?;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(super) struct Lines(BTreeMap<Shared, Line>);
 
-/// What the calls of one line have in common.
+/// Fields that the calls of one line have in common.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Shared {
     log: AuditLog,
@@ -132,7 +132,8 @@ impl<V: View> Ctx<'_, V> {
 
     /// Deletes lines that are too old, in bounded steps. Returns their number.
     ///
-    /// The first lines of a cluster have no time, because no majority has confirmed one yet. They go together with the first line that has one.
+    /// The first lines of a cluster have no time, because no majority has confirmed one yet. They are deleted together with the first line
+    /// that has one.
     pub(super) fn retain_audit(&mut self) -> Result<u64, Fault> {
         let mut count = 0;
         for log in AuditLog::ALL {

@@ -1,7 +1,7 @@
 //! Decides whether a caller may have its command carried out.
 //!
-//! Nodes check calls before they propose them, to answer early. What counts is the decision here, at the command's place in the log: once a
-//! revocation is applied, no command under that token has an effect, whichever node has proposed or forwarded it.
+//! Nodes check calls before they propose them, to answer early. The binding decision is made here, at the command's place in the log: once
+//! a revocation is applied, no command under that token has an effect, whichever node has proposed or forwarded it.
 
 use super::ctx::{Ctx, Stop};
 use crate::access::{Access, Principal};

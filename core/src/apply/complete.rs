@@ -66,10 +66,10 @@ pub(super) fn complete<V: View>(ctx: &mut Ctx<'_, V>, report: &Report, result: &
     Ok(Reply::Completed { current: true })
 }
 
-/// Adds what the worker says of the attempt to the run's record.
+/// Adds the worker's report of the attempt to the run's record.
 fn record(run: &mut Run, result: &RunResult) {
     if matches!(result.verdict, Verdict::Lost { .. }) {
-        // A restarted worker knows nothing of what ran.
+        // A restarted worker knows nothing about the attempt.
         return;
     }
     run.started_at = Some(result.started_at);
@@ -156,7 +156,7 @@ pub(super) fn is_recorded(run: &Run, token: Token) -> bool {
     })
 }
 
-/// Ends a run that was told to stop, and returns whether it was.
+/// Ends a run if it was asked to stop, and returns whether it was.
 fn stopped<V: View>(ctx: &mut Ctx<'_, V>, status: &mut TaskStatus, old: &Run, new: &Run) -> Result<bool, Fault> {
     let Some(end) = old.stopping else { return Ok(false) };
     ctx.end_run(status, old, new.clone(), end, old.reason.clone())?;

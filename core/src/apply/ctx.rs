@@ -53,11 +53,11 @@ pub(super) struct Ctx<'a, V> {
     pub(super) time_unconfirmed: bool,
     /// Caller of the current command.
     pub(super) caller: Rc<Access>,
-    /// Who gets the credit for tasks and runs that the current command creates: the caller's name, or the one of a spooled operation.
+    /// Creator of the tasks and runs that the current command creates: the caller's name, or the name in a spooled operation.
     pub(super) by: String,
     /// Trace to which these tasks and runs belong.
     pub(super) trace: Option<TraceContext>,
-    /// What the callers of this entry may do, as far as it is known.
+    /// Access of the callers of this entry, as far as it was read.
     pub(super) callers: BTreeMap<Principal, Rc<Access>>,
     /// Lines for the audit log.
     pub(super) lines: Lines,

@@ -19,7 +19,8 @@ pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
     of_state.into_iter().chain(deadline(run)).min()
 }
 
-/// Returns when a run is stopped unless it has finished. What an operator backfills or retries begins after its time, and has no deadline.
+/// Returns when a run is stopped unless it has finished. A run that an operator backfills or retries begins after its time, and has no
+/// deadline.
 fn deadline(run: &Run) -> Option<Timestamp> {
     let cannot_be_stopped =
         run.stopping.is_some() || run.state.is_terminal() || matches!(run.state, RunState::Lost { .. });

@@ -44,7 +44,7 @@ pub(super) fn reschedule<V: View>(
 ) -> Result<(), Fault> {
     status.kind = ScheduleKind::of(schedule);
     status.fail_reason = None;
-    // A later one was decided about before the time was set back.
+    // A later occurrence was handled before the time was set back.
     status.last_scheduled = status.last_scheduled.filter(|at| *at <= ctx.now());
     let is_spooled = status.state == TaskState::Spooled;
     if !is_spooled {

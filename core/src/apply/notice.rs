@@ -12,7 +12,7 @@ use crate::tables::{Key, View};
 use crate::task::{NotifyOn, NotifyTo, TaskStatus};
 
 impl<V: View> Ctx<'_, V> {
-    /// Notifies those who want to hear of the new state of a run. `recovered`: it finished after a failure.
+    /// Notifies the receivers of a run's new state. `recovered`: it finished after a failure.
     pub(super) fn notify_of_run(&mut self, status: &TaskStatus, run: &Run, recovered: bool) {
         let applies = |on| match on {
             NotifyOn::End => run.state.is_terminal(),
@@ -35,7 +35,7 @@ impl<V: View> Ctx<'_, V> {
         }
     }
 
-    /// Notifies those who want to hear of occurrences without a run, which the next ledger line records.
+    /// Notifies the receivers of occurrences without a run, which the next ledger line records.
     pub(super) fn notify_of_line(&mut self, task: TaskId, status: &TaskStatus, fact: &LedgerFact) {
         let (first, last, count, reason) = match fact {
             LedgerFact::Missed {

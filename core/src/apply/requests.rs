@@ -34,7 +34,7 @@ pub(super) fn once<'a, V: View>(ctx: &mut Ctx<'a, V>, item: &Item, handler: Hand
         }
     }
     let (call, content) = (item.command.call(), item.content);
-    // A request key belongs to its caller: the same key of another one is another request.
+    // A request key belongs to its caller: the same key from another caller is another request.
     let owner = item.principal.request_owner();
     let stored = Key::Request(request, owner);
     if let Some(known) = ctx.get::<Remembered>(&stored, Kind::Reply)? {

@@ -189,7 +189,8 @@ impl<V: View> Ctx<'_, V> {
         self.prune(status, new.id.task)
     }
 
-    /// Releases the oldest deferred run if no other run is in its way. If runs may overlap, only runs that take turns wait for each other.
+    /// Releases the oldest deferred run if no other run is in its way. If runs may overlap, only runs that must run one after the other
+    /// wait for each other.
     pub(super) fn release_deferred(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), Fault> {
         if status.deferred.is_empty() || !status.is_turn_free() {
             return Ok(());
@@ -393,7 +394,7 @@ impl<V: View> Ctx<'_, V> {
     }
 }
 
-/// Adds an attempt to a run's record, which keeps only the newest ones, and what was reported of the newest one alone.
+/// Adds an attempt to a run's record, which keeps only the newest ones, and the report of only the newest one.
 pub(super) fn begin_attempt(run: &mut Run, token: Token, session: &Session, policy: &Policy, now: Timestamp) {
     run.attempts_count += 1;
     run.tries += 1;

@@ -221,7 +221,7 @@ pub(super) fn close<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, bound: Token) 
 fn live<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, Stop> {
     let session: Option<Session> = ctx.get(&Key::Session(id), Kind::Session)?;
     let caller = ctx.caller.principal;
-    // A worker can only speak for its own session.
+    // A worker can only act on its own session.
     let own = session.filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
     own.ok_or_else(|| Reject::NoSession { session: id }.into())
 }

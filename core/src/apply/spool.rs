@@ -31,7 +31,7 @@ pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[DrainItem]) -> Res
         if let SpoolAction::Enqueue(id) = op.action
             && ctx.status(id)?.generation != item.generation
         {
-            // Its schedule may be another one by now. The leader plans again.
+            // Its schedule may have changed since the plan. The leader plans again.
             break;
         }
         ctx.delete(&key);

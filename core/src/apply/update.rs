@@ -30,7 +30,7 @@ pub(super) fn update<V: View>(
         require_generation(id, &old, generation)?;
     }
     if next.is_none() && (spec, policy) == (&stored.spec, &old.policy) {
-        // The answer is remembered all the same: a repetition must not undo what others change meanwhile.
+        // The answer is still stored: a repetition must not undo what others change meanwhile.
         return Ok(Reply::Task {
             id,
             name: stored.spec.name,

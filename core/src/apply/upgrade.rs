@@ -7,8 +7,8 @@ use crate::tables::View;
 
 /// Raises the feature level, or records since when all members support the next one.
 ///
-/// A level that this release does not know changes the state all the same, and the next entry then stops this node: the others have the newer
-/// release, and go on.
+/// A level that this release does not know still changes the state, and the next entry then stops this node: the others have the newer
+/// release, and continue.
 pub(super) fn upgrade<V: View>(ctx: &mut Ctx<'_, V>, level: u32, now: bool) -> Result<Reply, Stop> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
         return Err(Reject::wrong_state(

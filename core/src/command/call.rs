@@ -89,7 +89,7 @@ calls! {
     Enter,
     /// A command of the leader itself, which no client can ask for.
     Internal,
-    /// Tells the leader what has happened on another node.
+    /// Reports events on another node to the leader.
     Report,
     ListGroups,
     Watch,

@@ -1,4 +1,4 @@
-//! What a schedule by local time does when the clock changes.
+//! Handling of clock changes in schedules by local time.
 
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;

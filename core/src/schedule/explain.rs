@@ -15,7 +15,7 @@ use super::{Recurrence, Schedule, Zones, format_duration, seconds};
 use crate::task::Ending;
 use crate::time::Timestamp;
 
-/// Of rules that select nothing but a fifth weekday.
+/// Note for rules that select only a fifth weekday.
 const MONTHS_SKIPPED: &str = " (months without it are skipped)";
 /// Dates that are listed; more are only counted.
 const DATES_SHOWN: usize = 3;

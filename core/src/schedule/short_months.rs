@@ -30,7 +30,7 @@ pub(super) fn skipped(days: u32, months: u16) -> Option<&'static str> {
     }
 }
 
-/// Says which months or years a schedule skips because they do not have its day: `months without day 31 are skipped`.
+/// Describes which months or years a schedule skips because they do not have its day: `months without day 31 are skipped`.
 ///
 /// Returns `None` for schedules that skip none, that consist of several rules, or that do not compile.
 pub fn skipped_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<String> {

@@ -193,7 +193,7 @@ fn weeks_before(kind: YearKind, start: u8) -> i64 {
     let before = YearKind {
         jan1: kind.weekday(-days),
         leap: kind.after_leap,
-        // Of the year before that one; its weeks do not depend on it.
+        // Refers to the year before that one; its weeks do not depend on it.
         after_leap: false,
     };
     Weeks::of(before, start).count

@@ -1,16 +1,16 @@
-//! What of a schedule occurs: from when, until when, how often, and what calendars close.
+//! Bounds of a schedule: start, end, number of occurrences, and calendars.
 
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// What a schedule is cut down to. It concerns occurrences, not runs asked for by hand.
+/// Limits of a schedule. They apply to occurrences, not to manual runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Bounds {
     /// There is no occurrence before it.
     pub not_before: Option<Timestamp>,
     /// There is no occurrence after it.
     pub until: Option<Timestamp>,
-    /// The last start of a one-shot: after it, it is missed.
+    /// The latest start of a one-shot; after it, the occurrence is missed.
     pub expires: Option<Timestamp>,
     /// Maximum number of occurrences, whether they run or not.
     pub count: Option<u64>,
@@ -18,11 +18,11 @@ pub struct Bounds {
     pub jitter: Option<Jitter>,
     /// Calendars of the task's namespace: there is no run in one of their times.
     pub calendars: Vec<String>,
-    /// What becomes of an occurrence whose time a calendar closes.
+    /// Handling of an occurrence whose time a calendar closes.
     pub on_closed: OnClosed,
 }
 
-/// What becomes of an occurrence whose time a calendar closes.
+/// Handling of an occurrence whose time a calendar closes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum OnClosed {
     /// It is skipped.
@@ -45,11 +45,11 @@ impl OnClosed {
     }
 }
 
-/// How occurrences are delayed: each by a hash of itself, always by the same, never past the next one.
+/// Delay of occurrences. Each is delayed by a fixed amount, a hash of the occurrence, and never past the next one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Jitter {
     /// Occurrences are delayed by less than this, in milliseconds.
     pub ms: u64,
-    /// Tells tasks apart: a hash of the task's name, or of the request that submitted it.
+    /// Distinguishes tasks: a hash of the task's name, or of the request that submitted it.
     pub seed: u64,
 }

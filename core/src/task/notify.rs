@@ -1,22 +1,22 @@
-//! Who hears of what becomes of a task's runs.
+//! Notification settings of a task: events and receivers.
 
 use serde::{Deserialize, Serialize};
 
 /// The events of a notification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NotifyOn {
-    /// A run failed, or is LOST: an operator may have to say what became of it.
+    /// A run failed, or is LOST: an operator may have to set its outcome.
     Failure,
     /// A run finished, the first one after one that failed or was LOST.
     Recovery,
-    /// Occurrences were missed or skipped: each line of the ledger that says so.
+    /// Occurrences were missed or skipped: one notification for each such ledger line.
     Miss,
     /// A run ended, however.
     End,
 }
 
 impl NotifyOn {
-    /// Every one, in the order in which they are named.
+    /// All events, in display order.
     pub const ALL: [NotifyOn; 4] = [NotifyOn::Failure, NotifyOn::Recovery, NotifyOn::Miss, NotifyOn::End];
 
     /// Returns the word used by API, command line and messages.
@@ -30,7 +30,7 @@ impl NotifyOn {
     }
 }
 
-/// Where a notification goes.
+/// Receiver of a notification.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NotifyTo {
     /// A POST of JSON.
@@ -45,7 +45,7 @@ pub enum NotifyTo {
     },
 }
 
-/// Most secrets that sign one webhook: the new and the old one, while they are exchanged.
+/// Maximum number of secrets that sign one webhook: the new and the old one, while they are exchanged.
 const SIGNING_SECRETS_MAX: usize = 2;
 
 impl NotifyTo {
@@ -53,7 +53,7 @@ impl NotifyTo {
     /// `https://example.org/hook#secret=new,old`.
     ///
     /// # Errors
-    /// That part is something else.
+    /// That part has another form.
     pub fn signing_secrets(&self) -> Result<Vec<&str>, String> {
         let NotifyTo::Webhook { url } = self else {
             return Ok(Vec::new());
@@ -76,6 +76,6 @@ impl NotifyTo {
 pub struct Notify {
     /// Of what.
     pub on: NotifyOn,
-    /// Where.
+    /// Receiver.
     pub to: NotifyTo,
 }

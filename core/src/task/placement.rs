@@ -1,23 +1,23 @@
-//! Where and beside how many others a run may start.
+//! Groups and placement: how many runs may start at once, and on which workers.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Tasks that share a bound on how many of their runs are under way at once.
+/// Tasks that share a limit of concurrent runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Group {
     /// Its name in the task's namespace.
     pub name: String,
-    /// A run of this task starts only while fewer runs of the group than this are ready or under way.
+    /// A run of this task starts only while fewer runs of the group than this are ready or in progress.
     pub limit: u32,
 }
 
-/// Which workers a run may or should go to.
+/// Required and preferred labels of a run's worker.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Placement {
     /// Labels a worker must have.
     pub require: BTreeMap<String, String>,
-    /// Labels a worker had better have: the one with most of them is taken, then the least loaded.
+    /// Preferred labels: the worker with most of them is chosen, then the least loaded one.
     pub prefer: BTreeMap<String, String>,
 }
 

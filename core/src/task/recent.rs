@@ -1,11 +1,11 @@
-//! What lists and charts show of a task's past, without reading its runs.
+//! A summary of a task's past, so that lists and charts need not read its runs.
 
 use super::{TaskState, TaskStatus};
 use crate::run::RunState;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// What became of an occurrence. The numbers are part of the disk format.
+/// Outcome of an occurrence. The numbers are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Mark {
@@ -62,7 +62,8 @@ impl Strip {
         bits.map_while(|bits| Mark::ALL.into_iter().find(|mark| *mark as u64 == bits))
     }
 
-    /// Returns the number of failures since the newest success, as far as the strip reaches. What had no result of its own does not count.
+    /// Returns the number of failures since the newest success, as far as the strip reaches. Occurrences without a result of their own do
+    /// not count.
     pub fn failures_in_a_row(self) -> u32 {
         let since_success = self.marks().take_while(|mark| *mark != Mark::Finished);
         since_success.filter(|mark| *mark == Mark::Failed).count() as u32
@@ -80,7 +81,7 @@ pub struct Recent {
     pub failed_at: Option<Timestamp>,
     /// Time at which the newest missed occurrence was recorded.
     pub missed_at: Option<Timestamp>,
-    /// Set while the newest end that was no cancellation was a failure, or left the outcome unknown: the time of the first such end in a row.
+    /// Time of the first of the newest consecutive runs that failed or have an unknown outcome. Cancelled runs do not count.
     pub failing_since: Option<Timestamp>,
     /// Usual duration of runs that finish: a moving average, in milliseconds.
     pub usual_ms: Option<u64>,

@@ -1,4 +1,4 @@
-//! What a task's state says about its runs.
+//! Queries on a task's status about its runs.
 
 use super::{Overlap, TaskState, TaskStatus};
 use crate::time::Timestamp;
@@ -16,7 +16,7 @@ pub struct Pause {
 }
 
 impl TaskStatus {
-    /// Whether the next of the runs that follow each other may start: where runs may overlap, it waits for its like only.
+    /// Whether the next run of a backfill or catch-up may start. If runs may overlap, it waits only for runs of that kind.
     pub fn is_turn_free(&self) -> bool {
         match self.policy.overlap {
             Overlap::Allow => self.turn.is_none(),
@@ -26,7 +26,7 @@ impl TaskStatus {
 }
 
 impl TaskStatus {
-    /// Takes a run out of the way of others.
+    /// Removes a run from the live runs, so that others need not wait for it.
     pub fn leave_place(&mut self, number: u64) {
         self.live.retain(|live| *live != number);
         if self.turn == Some(number) {
@@ -34,13 +34,13 @@ impl TaskStatus {
         }
     }
 
-    /// Whether those that wait for the task know what they wait for: it was dequeued, or has ended and no run of it is LOST. One that is
-    /// may still turn out to have finished.
+    /// Whether the task's outcome is final for the tasks that wait for it: it was dequeued, or has ended without a LOST run. A LOST run may
+    /// still turn out to have finished.
     pub fn has_told(&self) -> bool {
         self.state == TaskState::Terminated || self.state.is_ended() && self.lost.is_empty()
     }
 
-    /// Whether a run is under way or waits to be: one that is LOST is not.
+    /// Whether a run is in progress or waiting. A LOST run does not count.
     pub fn is_busy(&self) -> bool {
         !self.deferred.is_empty() || self.live.iter().any(|number| !self.lost.contains(number))
     }

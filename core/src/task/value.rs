@@ -80,7 +80,7 @@ impl Value<'_> {
     /// Reads a value; lists get one more item.
     ///
     /// # Errors
-    /// Says what is wrong with the text.
+    /// Describes what is wrong with the text.
     pub(super) fn read(self, text: &str) -> Result<(), String> {
         let not = |expected: &str| format!("{:?} is not {expected}", shortened(text));
         let duration = || parse_duration(text).ok().filter(|ms| *ms <= DURATION_MS_MAX);

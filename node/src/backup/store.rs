@@ -7,7 +7,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
 use std::sync::Arc;
 
-/// Ending of the files. Others in the same place are never deleted.
+/// Suffix of the files. Other files in the same place are never deleted.
 const ENDING: &str = ".backup";
 /// Parts sent at once.
 const PARTS_MAX: usize = 4;
@@ -18,7 +18,7 @@ const PART_BYTES: usize = 16 * 1024 * 1024;
 pub(super) struct Store {
     store: Arc<dyn ObjectStore>,
     folder: Path,
-    /// Beginning of the names, so that several clusters can share a place.
+    /// Prefix of the names, so that several clusters can share a place.
     prefix: String,
 }
 
@@ -72,7 +72,7 @@ impl Store {
     /// # Errors
     /// The store cannot list or delete them.
     pub(super) async fn prune(&self, written: &str, keep: usize) -> Result<Vec<String>, String> {
-        // Only this folder. Those in it can hold copies of backups, and some cannot be read, like `lost+found`.
+        // Only this folder. Subfolders can hold copies of backups, and some cannot be read, like `lost+found`.
         let listed = self.store.list_with_delimiter(Some(&self.folder)).await;
         let objects = listed.map_err(|e| e.to_string())?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());

@@ -13,7 +13,7 @@ use serde::Serialize;
 /// Lifetime of a token for a program, unless the request names another.
 const LIFETIME_MS: u64 = 90 * 86_400_000;
 
-/// The name of what was deleted.
+/// The name of a deleted object.
 #[derive(Serialize, JsonSchema, Debug)]
 pub(super) struct Gone {
     pub(super) deleted: String,
@@ -40,7 +40,7 @@ pub(super) async fn tokens(input: Input) -> Answer {
     page(&input, "tokens", &tokens, &last.unwrap_or_default())
 }
 
-/// Creates a token that its user sends with each request. The answer is the only one that has it: a repeated request is refused.
+/// Creates a token that its user sends with each request. Only this answer contains the token: a repeated request is refused.
 pub(super) async fn create_token(input: Input) -> Answer {
     let values = &input.values;
     let role = values.text_or_empty("role");

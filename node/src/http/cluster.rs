@@ -233,7 +233,7 @@ pub(super) async fn set_calendar(input: Input) -> Answer {
         .into_iter()
         .find(|field| source.is_none() && values.has(field))
     {
-        return Err(Reject::invalid(field, "says how a file is read; expected its address as url, too").into());
+        return Err(Reject::invalid(field, "applies only to a file; expected its address in url").into());
     }
     let calendar = v1::Calendar {
         description: values.text_or_empty("description"),

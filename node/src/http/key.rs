@@ -12,7 +12,7 @@ use std::fmt::Display;
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Longest key of a caller. The keys of the steps of one request are a little longer.
 const KEY_BYTES_MAX: usize = 200;
-/// Beginning of keys that the node makes. They are valid for ten minutes, so that the cluster need not remember them for a day.
+/// Prefix of keys that the node makes. They are valid for ten minutes, so that the cluster need not remember them for a day.
 const MADE: &str = "once";
 
 /// The key of one request.
@@ -28,7 +28,7 @@ impl Key {
     /// Returns the key of a request, or makes one.
     ///
     /// # Errors
-    /// The header is empty, too long, or has other characters than printable ASCII.
+    /// The header is empty, too long, or has characters other than printable ASCII.
     pub(super) fn of(headers: &HeaderMap, now: Timestamp) -> Result<Self, Problem> {
         let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
             return Ok(Self::Made {

@@ -35,7 +35,7 @@ use sched_core::text::shortened;
 use sched_proto::v1::FailureKind;
 use std::sync::Arc;
 
-/// Beginning of all paths.
+/// Prefix of all paths.
 pub(crate) const PREFIX: &str = "/v1";
 
 /// Returns the routes under `/v1`.
@@ -78,7 +78,7 @@ async fn wrong_method(request: Request) -> Response {
 pub(crate) fn unknown_path(request: &Request) -> Response {
     let path = request.uri().path();
     let detail = format!(
-        "{:?} is no path of this API; GET {PREFIX}/openapi.json describes all of them",
+        "{:?} is not a path of this API; GET {PREFIX}/openapi.json describes all of them",
         shortened(path)
     );
     Problem::new(FailureKind::NotFound, detail).into_response()

@@ -13,7 +13,7 @@ use sched_proto::v1::{LogsChunk, LogsRequest};
 const ATTEMPT: &str = "sched-attempt";
 /// Header with the position of the first byte. Reading continues at this number plus the bytes received.
 const OFFSET: &str = "sched-offset";
-/// Header that says that the rest of the output is gone or out of reach.
+/// Header that shows that the rest of the output is gone or out of reach.
 const TAIL_ONLY: &str = "sched-tail-only";
 
 /// Sends the output as it comes. After an error in the middle, the response is cut off, so that it does not look complete.

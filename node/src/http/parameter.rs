@@ -1,4 +1,4 @@
-//! Parameters of requests: what a route accepts in its query and in the fields of its body.
+//! Parameters of requests: the query parameters and body fields that a route accepts.
 
 use super::errors::Problem;
 use sched_core::schedule::parse_duration;
@@ -74,7 +74,7 @@ impl Kind {
         )
     }
 
-    /// Says what would be accepted.
+    /// Describes the accepted values.
     fn expected(self) -> String {
         match self {
             Kind::Text => "a text".to_owned(),
@@ -197,7 +197,7 @@ impl Values {
         Ok(values)
     }
 
-    /// Adds those of another part of the request. A route uses each name once.
+    /// Adds the values of another part of the request. A route uses each name once.
     pub(super) fn extend(&mut self, others: Self) {
         self.0.extend(others.0);
     }
@@ -220,7 +220,7 @@ impl Values {
         Ok(())
     }
 
-    /// Whether a parameter is given; of a list, also an empty one.
+    /// Whether a parameter is given. An empty list counts as given.
     pub(super) fn has(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
@@ -252,7 +252,7 @@ impl Values {
         Some(Duration::from_millis(ms))
     }
 
-    /// Returns an instant in milliseconds since 1970. `now` is what a length of time counts back from.
+    /// Returns an instant in milliseconds since 1970. A duration counts back from `now`.
     pub(super) fn instant(&self, name: &str, now: Timestamp) -> Option<i64> {
         let text = self.text(name)?;
         if let Some(at) = instant(text) {

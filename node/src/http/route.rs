@@ -28,7 +28,7 @@ use serde_json::{Map, Value};
 use std::error::Error;
 use std::sync::Arc;
 
-/// What a handler returns.
+/// Result of a handler.
 pub(super) type Answer = Result<Response, Problem>;
 /// Answers a request whose parameters and body were read.
 type Handler = fn(Input) -> BoxFuture<'static, Answer>;
@@ -52,7 +52,7 @@ pub(super) struct Route {
     pub(super) handler: Handler,
 }
 
-/// What the body of a request holds.
+/// Content of a request's body.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Nothing,
@@ -68,7 +68,7 @@ pub(super) enum Content {
     Settings,
 }
 
-/// What an answer holds.
+/// Content of an answer.
 #[derive(Clone, Copy)]
 pub(super) enum Output {
     /// A document.
@@ -157,7 +157,7 @@ impl Route {
     }
 }
 
-/// What all handlers work with.
+/// State shared by all handlers.
 #[derive(Clone)]
 pub(super) struct Api {
     pub(super) shared: Arc<Shared>,
@@ -329,7 +329,7 @@ fn documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
 /// Reads task documents from the network, as YAML that cannot unfold into a much larger text.
 ///
 /// # Errors
-/// Says what cannot be read, and where.
+/// Names the invalid part and its position.
 pub(crate) fn read_yaml(name: &str, text: &str) -> Result<Vec<Document>, String> {
     if sched_document::may_repeat(text) {
         return Err("repeats parts of itself with &NAME and *NAME; write them out".to_owned());
@@ -337,7 +337,7 @@ pub(crate) fn read_yaml(name: &str, text: &str) -> Result<Vec<Document>, String>
     sched_document::read(name, text)
 }
 
-/// What a change requires of the stored object.
+/// A precondition of a change on the stored object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
     None,

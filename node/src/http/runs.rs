@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
-/// Changes of runs that are under way at once, so that they share entries of the log.
+/// Maximum number of concurrent changes of runs. Concurrent changes share log entries.
 const AT_ONCE: usize = 64;
 
 /// Returns the run of the path, for example `42:3`.
@@ -113,7 +113,7 @@ fn cancel_one(input: &Input, run: v1::RunId, key: Key) -> BoxFuture<'_, Result<v
     async move { Ok(input.scheduler().cancel(request).await?.into_inner()) }.boxed()
 }
 
-/// What became of all runs that match a filter.
+/// Result of a change of all runs that match a filter.
 #[derive(Serialize, JsonSchema, Default, Debug)]
 pub(super) struct Matching {
     /// Runs that were changed.
@@ -168,7 +168,7 @@ async fn on_all(input: &Input, states: &[v1::RunState], change: Change) -> Answe
     while let Some((run, outcome)) = changes.next().await {
         match outcome {
             Ok(_) => result.done += 1,
-            // Nothing is lost: the same request under the same key goes on.
+            // Nothing is lost: the same request under the same key continues.
             Err(problem) if is_worth_another_try(problem.failure.kind()) => return Err(problem),
             Err(problem) => result.skipped.push(Skipped {
                 run: run_id(run),

@@ -173,7 +173,7 @@ async fn changed(input: &Input, reply: v1::TaskReply) -> Answer {
             };
             with_generation(json(&handle), generation)
         }
-        // It was changed, whatever becomes of this reading.
+        // The task was changed, even if this read fails.
         _ => json(&Handle::from(reply)),
     })
 }
@@ -192,13 +192,13 @@ async fn applied(input: &Input, id: u64, result: &str, generation: u64) -> Answe
 /// Identifies a request that changes a definition. Its messages can differ between tries, because they depend on the stored task.
 struct Asked {
     key: Option<v1::RequestKey>,
-    /// Hash of what the caller asks for.
+    /// Hash of the caller's request.
     content: u64,
 }
 
 impl Asked {
-    /// Returns the first answer to a request that comes again. Conditions count only for the first one, which has changed what they are about.
-    /// `task` is the one that the request names by its id.
+    /// Returns the first answer to a repeated request. Preconditions apply only to the first request, which has changed their subject.
+    /// `task` is the task that the request names by its id.
     async fn first_answer(&self, input: &Input, task: Option<TaskId>) -> Result<Option<Response>, Problem> {
         let answered = answered(&input.api.shared, input.principal, self.key.clone(), self.content)?;
         let Some((result, id, generation)) = answered else {
@@ -258,7 +258,7 @@ pub(super) async fn put(mut input: Input) -> Answer {
             None => create(&input, &asked, submission.clone()).await,
         };
         match outcome {
-            // Another change was faster. The next look decides.
+            // Another change was faster. The next read decides.
             Err(problem) if is_race(&problem) && attempt < CONFLICTS_MAX => {}
             outcome => return outcome,
         }
@@ -278,17 +278,17 @@ async fn create(input: &Input, asked: &Asked, submission: v1::SubmitRequest) -> 
     applied(input, reply.into_inner().id, "created", FIRST_GENERATION).await
 }
 
-/// Gives a stored task the definition that is wanted, unless it has it.
+/// Gives a stored task the requested definition, unless it already has it.
 async fn replace(input: &Input, asked: &Asked, wanted: &Task, stored: &v1::Task, spec: TaskSpec) -> Answer {
     let accepted_at = Timestamp::from_millis(stored.created_at_unix_ms);
     let different = differences(&wanted.spec, wanted.starts_when_accepted, &spec, accepted_at);
     let is_equal = different.is_empty() && wanted.spec.name == spec.name;
     let mut wanted = wanted.clone();
     if is_equal {
-        // The request is made all the same, so that the answer is remembered. A repetition must not undo what others change meanwhile.
+        // The request is still made, so that the answer is remembered. A repetition must not undo what others change meanwhile.
         (wanted.spec, wanted.starts_when_accepted) = (spec, false);
     } else if !different.contains(&"schedule") {
-        // As it was resolved when it was accepted: a delay does not begin anew.
+        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
         wanted.spec.schedule = spec.schedule;
     }
     let request = v1::UpdateRequest {
@@ -310,7 +310,7 @@ pub(super) async fn patch(input: Input) -> Answer {
     let reference = input.task();
     let asked = Asked {
         key: input.key.call(""),
-        // The path belongs to it, because the first try may have renamed the task. The keys of a JSON object are sorted.
+        // The hash includes the path, because the first try may have renamed the task. The keys of a JSON object are sorted.
         content: hash::stable(format!("{reference} {}", input.json).as_bytes()),
     };
     let mut attempt = 0;
@@ -423,13 +423,13 @@ pub(super) async fn explain(input: Input) -> Answer {
     page(&input, "lines", &reply.lines, "")
 }
 
-/// What became of each occurrence: the runs that there are, and the lines about what got none, as one list.
+/// Returns the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
 pub(super) async fn ledger(input: Input) -> Answer {
     let task = input.task();
     let limit = input.values.number("limit")?.unwrap_or(0);
     let mut lines = read(&input, &task).await?.ledger;
     let mut readings = 1;
-    // Lines and runs are two readings. A line that came between them would be the hole among occurrences that are all there.
+    // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
     let runs = loop {
         let request = v1::ListRunsRequest {
             task: Some(to_wire::task_ref(&task)),
@@ -448,7 +448,7 @@ pub(super) async fn ledger(input: Input) -> Answer {
     page(&input, "occurrences", &occurrences(runs, lines), "")
 }
 
-/// When a task occurs next, and what its schedule means.
+/// Returns the next occurrences of a task, and a description of its schedule.
 pub(super) async fn next(input: Input) -> Answer {
     let (_, mut spec) = definition(&input, &input.task()).await?;
     // The jitter of a task without a name is known only to the cluster.

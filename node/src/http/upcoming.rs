@@ -1,4 +1,4 @@
-//! Routes about what comes next.
+//! Routes for future occurrences.
 
 use super::answer::page;
 use super::route::{Answer, Input};
@@ -12,7 +12,7 @@ const RANGE_MS: i64 = 86_400_000;
 pub(super) async fn upcoming(input: Input) -> Answer {
     let values = &input.values;
     let now = input.now.as_millis();
-    // `GET /v1/runs` tells the past.
+    // `GET /v1/runs` covers the past.
     let from = values.instant("from", input.now).map_or(now, |from| from.max(now));
     // A length of time counts from the beginning of the range.
     let length = values.text("to").and_then(|text| parse_duration(text).ok());
@@ -46,7 +46,7 @@ pub(super) async fn groups(input: Input) -> Answer {
     page(&input, "groups", &groups, &reply.cursor)
 }
 
-/// What happened in each minute of a range, and what is expected: the last day and the next one, if the caller names no range.
+/// Returns the totals and expected starts of each minute of a range. The default range is the last day and the next one.
 pub(super) async fn minutes(input: Input) -> Answer {
     let now = input.now.as_millis();
     let values = &input.values;

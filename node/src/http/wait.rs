@@ -21,7 +21,7 @@ pub(super) const WAIT: Parameter = Parameter::new(
     "Answer when it has ended, at the latest after this time: 30s; at most 10m",
 );
 
-/// Waits until the subject has ended, if the request asks for it, and for as long as it says. A change of leader does not end the wait.
+/// Waits until the subject has ended, if the request asks for it, for at most the requested time. A change of leader does not end the wait.
 pub(super) async fn wait(input: &Input, subject: Subject) -> Result<(), Problem> {
     let Some(most) = input.values.duration(WAIT.name) else {
         return Ok(());

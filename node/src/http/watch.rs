@@ -13,9 +13,9 @@ use sched_proto::convert::to_wire;
 use sched_proto::v1::{WatchEvent, WatchKind, WatchRequest};
 
 const LAST_EVENT_ID: &str = "last-event-id";
-/// Tells reverse proxies not to collect events.
+/// Asks reverse proxies not to buffer events.
 const BUFFERING: &str = "x-accel-buffering";
-/// Event that only says where a client can continue.
+/// Event that only marks where a client can continue.
 const BOOKMARK: &str = "bookmark";
 
 pub(super) async fn watch(input: Input) -> Answer {

@@ -1,4 +1,4 @@
-//! Where a node without a cluster key gets it.
+//! Sources of the cluster key for a node that has none.
 
 use super::ByEpoch;
 use super::files::Folder;
@@ -19,7 +19,7 @@ const ROUNDS_BEFORE_OTHERS: u32 = 5;
 /// Why a node has no keys.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// Nothing says where the cluster key comes from.
+    /// No source of the cluster key is configured.
     #[error(
         "this node has no cluster key, and not all of its addresses are on this machine. For a new cluster, run `schednode key > cluster.key` \
          once, copy the file to each node, and start it with --cluster-key-file cluster.key. For a new node of an existing cluster, run \
@@ -43,8 +43,8 @@ pub enum KeyError {
     Trust(#[from] TrustError),
 }
 
-/// Gets the cluster keys from the first of these that is configured: the key file, the other members if this one has lost the key, those to
-/// join, and the user's own key. `itself` proves which node key this node has.
+/// Gets the cluster keys from the first of these that is configured: the key file, the other members if this one has lost the key, the
+/// members in `join`, and the user's own key. `itself` proves which node key this node has.
 pub(super) async fn cluster_keys(
     config: &Config,
     folder: &Folder,
@@ -102,7 +102,7 @@ async fn from_members(config: &Config, folder: &Folder, itself: &NodeCertificate
     }
 }
 
-/// Exchanges the join token for the keys. The token says by which fingerprint the cluster is recognized.
+/// Exchanges the join token for the keys. The token contains the fingerprint that identifies the cluster.
 async fn from_cluster(config: &Config, token: &Token, itself: &NodeCertificate) -> Result<ByEpoch, KeyError> {
     let (trusted, text) = (Trusted::Cluster(token.cluster), token.to_text());
     let mut round = 0;

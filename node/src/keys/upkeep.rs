@@ -1,4 +1,4 @@
-//! What changes while a node runs: the cluster's keys, the members, and the certificate for browsers.
+//! Upkeep while a node runs: the cluster's keys, the members, and the certificate for browsers.
 
 use super::Keys;
 use crate::clock;
@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Interval between two looks at everything. A change of the valid keys ends it early.
+/// Interval between two complete checks. A change of the valid keys ends it early.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two looks at the files of the certificate for browsers.
+/// Interval between two checks of the files of the certificate for browsers.
 const WEB_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between two requests for a missing key.
 const FETCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -90,7 +90,7 @@ fn trust(view: &impl View) -> Trust {
         .unwrap_or_default()
 }
 
-/// Gets the cluster keys from the leader, who knows this node by its own key.
+/// Gets the cluster keys from the leader, which knows this node by its own key.
 async fn fetch(shared: &Arc<Shared>) {
     let Some(leader) = shared.replica.roles().borrow().leader.clone() else {
         return;

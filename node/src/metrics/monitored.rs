@@ -1,4 +1,4 @@
-//! When tasks with the label `monitor` last succeeded.
+//! Time of the last success of tasks with the label `monitor`.
 //!
 //! The value of the label is the longest acceptable time since the last success, for example `monitor=26h` for a daily backup. One alert then
 //! covers all of these tasks. Other tasks have no series of their own, because a page with a million of them would be useless.

@@ -40,8 +40,8 @@ impl Form {
     }
 }
 
-/// Translates `OpenMetrics` into the older format. That one names the series of counters, not their family, and knows neither information nor
-/// units.
+/// Translates `OpenMetrics` into the older format. That format names the series of counters, not their family, and has neither info metrics
+/// nor units.
 fn plain(open: &str) -> String {
     let (mut text, mut help) = (String::with_capacity(open.len()), "");
     for line in open.lines() {

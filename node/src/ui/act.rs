@@ -1,8 +1,8 @@
-//! Actions: each form leads here, and back to the page that it is on.
+//! Actions: each form is posted here, and redirected back to its page.
 //!
-//! The button says what to do, for example `retry 42:317`, `pause` for the selected rows, or `all pause` for everything that the page's filter
-//! finds. Each item is a call of its own under a key of its own. So a form that arrives twice, or again after an unknown outcome, changes
-//! nothing twice. What cannot be taken back is asked for again, with the number of items.
+//! The button names the action, for example `retry 42:317`, `pause` for the selected rows, or `all pause` for everything that the page's
+//! filter finds. Each item is a call of its own under a key of its own. So a form that arrives twice, or again after an unknown outcome,
+//! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
 
 use super::fields::Fields;
 use super::items::{id_ref, task_name};
@@ -27,19 +27,19 @@ use sched_proto::v1;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Changes that are under way at once, so that they share entries of the log.
+/// Maximum number of concurrent changes. Concurrent changes share log entries.
 const AT_ONCE: usize = 64;
-/// Most items of one step: those of a page of a list.
+/// Maximum number of items in one step: one page of a list.
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
 /// How long changes are tried again while the cluster elects a leader.
 const PATIENCE: Duration = Duration::from_secs(20);
 const BETWEEN_TRIES: Duration = Duration::from_millis(500);
-/// Above this number, the user types it.
+/// Above this number of items, the user confirms by typing the number.
 const TYPED_ABOVE: usize = 10;
 /// Items that are listed with the reason why they were left out.
 const SKIPPED_MAX: usize = 50;
 
-/// What can be done.
+/// An action of the dashboard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verb {
     Run,
@@ -61,7 +61,7 @@ enum Verb {
     ClearSpool,
 }
 
-/// What an action is about.
+/// The subject of an action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Subject {
     Task,
@@ -70,7 +70,7 @@ enum Subject {
     Scheduler,
 }
 
-/// A verb with its name in forms, what it is about, what is said afterwards, and the question before, if it cannot be taken back.
+/// A verb with its name in forms, its subject, its result message, and its confirmation question if it cannot be undone.
 type Entry = (
     Verb,
     &'static str,
@@ -90,7 +90,7 @@ const VERBS: [Entry; 17] = [
         "dequeued",
         Some((
             "Dequeue",
-            "There are no further starts, and no way to resume. Runs that are under way go on.",
+            "There are no further starts, and no way to resume. Runs in progress continue.",
         )),
     ),
     (Verb::Move, "move", Subject::Task, "moved", None),
@@ -132,7 +132,7 @@ const VERBS: [Entry; 17] = [
         "shut down",
         Some((
             "Shut down",
-            "No task starts until the scheduler is started again. Runs that are under way go on.",
+            "No task starts until the scheduler is started again. Runs in progress continue.",
         )),
     ),
     (
@@ -167,7 +167,7 @@ struct Action {
     cursor: String,
     fields: Fields,
     key: FormKey,
-    /// What has failed after this instant is not tried again.
+    /// Calls that fail after this instant are not tried again.
     until: Instant,
 }
 
@@ -265,7 +265,7 @@ impl Action {
         }))
     }
 
-    /// Returns what to ask first, unless the user has confirmed this number of items.
+    /// Returns the confirmation question, unless the user has confirmed this number of items.
     fn question(&self) -> Option<(&'static str, &'static str)> {
         let sure = self.fields.get("sure");
         // The number of the first step also holds for the following ones.
@@ -294,7 +294,7 @@ impl Action {
         outcome
     }
 
-    /// Changes one item, again and again until the outcome is known. The key makes sure that it happens once.
+    /// Changes one item, and retries until the outcome is known. The key makes sure that it happens once.
     async fn one(&self, visit: &Visit, item: &str) -> Result<String, Problem> {
         loop {
             match self.call(visit, item).await {
@@ -500,11 +500,11 @@ async fn all_runs(visit: &Visit, form: &Fields) -> Result<(Vec<String>, String),
     Ok((runs, reply.cursor))
 }
 
-/// What became of the items.
+/// Outcome of the items.
 #[derive(Default, Debug)]
 struct Outcome {
     done: u64,
-    /// What happened to the last one.
+    /// Result message of the last item.
     last: String,
     /// Items with the reason why nothing was changed.
     skipped: Vec<(String, String)>,
@@ -547,7 +547,7 @@ async fn named(visit: &Visit, task: &str) -> String {
     found.as_ref().map_or_else(|| format!("task {task}"), task_name)
 }
 
-/// Asks before something that cannot be taken back.
+/// Asks for confirmation of an action that cannot be undone.
 async fn confirm(
     visit: &Visit,
     action: &Action,
@@ -591,7 +591,7 @@ struct ResultPage<'a> {
     back: &'a str,
 }
 
-/// Says what one step has done, and offers the next one.
+/// Shows the result of one step, and offers the next one.
 fn result(visit: &Visit, action: &Action, outcome: &Outcome, back: &str) -> Result<Response, Problem> {
     let (_, _, subject, done, _) = action.entry;
     let skipped = outcome.skipped.len();
@@ -629,7 +629,7 @@ pub(super) async fn set_zone(request: Request) -> Response {
     let back = back(&form);
     let (page, query) = back.split_once('?').unwrap_or((&back, ""));
     let fields = Fields::parse(query.as_bytes()).with("tz", "");
-    // Written as a field, so that every name can stand in a cookie.
+    // Written as a field, so that every name is valid in a cookie.
     let name = Fields::default().with(form.get("tz"), "1").to_query();
     let name = name.strip_suffix("=1").unwrap_or_default();
     let cookie = format!("{ZONE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");

@@ -24,7 +24,7 @@ if (typeof SharedWorkerGlobalScope !== 'undefined') {
   page();
 }
 
-// Tells of changes, and whether the node answers. A stream that was refused is opened again.
+// Reports changes, and whether the node answers. A stream that was refused is opened again.
 function listenTo(url, tell) {
   const events = new EventSource(url);
   events.onmessage = () => tell('changed');
@@ -43,7 +43,7 @@ function page() {
 
   // ---- one page becomes another ----
 
-  // What the user has changed stays: texts, ticks, open parts, and what the script has made.
+  // Keeps the user's changes (texts, ticks, open parts) and the elements that the script has made.
   function morph(old, now) {
     if (old.nodeType !== now.nodeType || old.nodeName !== now.nodeName) return old.replaceWith(now);
     if (old.nodeType !== Node.ELEMENT_NODE) {

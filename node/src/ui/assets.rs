@@ -18,11 +18,11 @@ pub(super) const HTML: &str = "text/html; charset=utf-8";
 /// Shorter responses are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1024;
 
-/// What pages may load and where their forms go: only this server.
+/// Content security policy: pages load from, and post forms to, only this server.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; worker-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// Returns what links to assets contain, so that browsers load a new one after an update.
+/// Returns the version in links to assets, so that browsers load a new one after an update.
 pub(super) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let all = [STYLE, SCRIPT, ICON].concat();
@@ -63,7 +63,7 @@ pub(super) fn respond(status: StatusCode, request: &HeaderMap, kind: &'static st
     }
 }
 
-/// Adds to each response of the dashboard what browsers may do with it.
+/// Adds the security headers to a response of the dashboard.
 pub(super) async fn secure(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 const WIDTH: i64 = 1000;
 /// Height of bars.
 const HEIGHT: u64 = 60;
-/// Most labels below a chart: on a phone they just fit.
+/// Maximum number of labels below a chart: on a phone they just fit.
 const LABELS_MAX: i64 = 12;
 /// Distances of labels, in minutes.
 const LABEL_STEPS_MIN: [i64; 10] = [5, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
@@ -33,7 +33,7 @@ impl Path {
     }
 }
 
-/// Draws what became of the newest occurrences of a task ([`Mark`]), given newest first.
+/// Draws the outcomes of the newest occurrences of a task ([`Mark`]), given newest first.
 pub(super) fn strip(marks: &[i32]) -> String {
     if marks.is_empty() {
         return "<span class=\"muted\">not yet</span>".to_owned();
@@ -89,7 +89,7 @@ impl Range {
     }
 }
 
-/// What happened in the steps of a range.
+/// Totals of one step of a range.
 #[derive(Clone, Copy, Default, Debug)]
 struct Step {
     started: u64,
@@ -100,7 +100,7 @@ struct Step {
 }
 
 const MINUTE_MS: i64 = 60_000;
-/// Most bars of a chart.
+/// Maximum number of bars in a chart.
 const BARS_MAX: u64 = 288;
 
 /// Draws starts and failures of each few minutes, and after now the expected starts. Minutes without a leader are bars of full height.
@@ -111,7 +111,7 @@ pub(super) fn minutes(reply: &v1::MinutesReply, range: Range, clock: &Clock, up:
     let mut bars = vec![Step::default(); usize::try_from(steps).unwrap_or(1)];
     let step_ms = MINUTE_MS * per_step.cast_signed();
     let place = |at: i64| usize::try_from((at - range.from).div_euclid(step_ms)).ok();
-    // What was before the first minute is not known.
+    // Nothing is known about the time before the first minute.
     let mut next = None;
     let add_gaps = |bars: &mut [Step], from: Option<i64>, to: i64| {
         let mut missing = from.unwrap_or(to);
@@ -222,7 +222,7 @@ fn hours(range: Range, clock: &Clock, up: &str) -> String {
     format!("<svg class=\"hours\">{labels}</svg>")
 }
 
-/// Draws what a task did in a range, and what it will do.
+/// Draws the past and future runs of a task in a range.
 pub(super) fn row(task: &v1::TimelineTask, range: Range, now: i64, up: &str) -> String {
     let [mut finished, mut alive, mut expected] = [(); 3].map(|()| Path::default());
     let mut failed = String::new();
@@ -289,7 +289,7 @@ pub(super) struct Occurrence {
     pub(super) title: String,
 }
 
-/// Draws the occurrences of one task, oldest first, as high as they are long.
+/// Draws the occurrences of one task, oldest first, with heights that show their duration.
 pub(super) fn occurrences(all: &[Occurrence]) -> String {
     let longest = all.iter().map(|one| one.ms).max().unwrap_or(0).max(1);
     let mut marks = String::new();

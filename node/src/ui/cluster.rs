@@ -1,4 +1,4 @@
-//! The cluster: what is wrong with it, its nodes and workers, and what is set.
+//! The cluster page: problems, nodes, workers and settings.
 
 use super::now::status;
 use super::visit::{Content, Visit};
@@ -91,7 +91,7 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
         allowed(spool(visit).await)?,
         allowed(calendars(visit).await)?,
         allowed(settings(visit).await)?,
-        // The newest lines matter, and need a leader that is there.
+        // The newest lines matter, and reading them needs a leader.
         if visit.may(Call::Audit) {
             allowed(audit(visit, clock).await)?
         } else {

@@ -1,4 +1,4 @@
-//! The form in which a task is written: the document of `schedcli enqueue -f`, with errors, the next starts, and what else runs then.
+//! The task editor: the document of `schedcli enqueue -f`, with errors, the next starts, and other starts at the same time.
 
 use super::items::{id_ref, task_name};
 use super::session::FormKey;
@@ -31,7 +31,7 @@ const MINUTE_MS: i64 = 60_000;
 /// Field of the whole document in messages.
 const DOCUMENT: &str = "document";
 
-/// What the form of a new task contains.
+/// Initial text of the form for a new task.
 const EXAMPLE: &str = "\
 name: nightly
 schedule: {cron: \"H 3 * * *\", tz: ZONE}
@@ -131,7 +131,7 @@ pub(super) async fn show(State(ui): State<Ui>, request: Request) -> Response {
     }
 }
 
-/// Checks or saves what was written.
+/// Checks or saves the submitted document.
 pub(super) async fn save(State(ui): State<Ui>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let visit = match Visit::open(ui, parts).await {
@@ -146,7 +146,7 @@ async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
     let form = read_form(body).await?;
     let key = FormKey::of(&visit.parts.headers, &form)?;
     let stored = stored(visit).await?;
-    // Browsers send lines as in mails.
+    // Browsers end lines with CR LF.
     let text = form.get(DOCUMENT).replace("\r\n", "\n");
     let generation = form.get("generation").parse().unwrap_or(0);
     let mut page = page(visit, &stored, format!("{text}\n"), generation);
@@ -223,7 +223,7 @@ async fn write(
         return Ok((old.id, "Nothing was changed.".to_owned()));
     }
     if !different.contains(&"schedule") {
-        // As it was resolved when it was accepted: a delay does not begin anew.
+        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
         task.spec.schedule = spec.schedule;
     }
     let request = v1::UpdateRequest {

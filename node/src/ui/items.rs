@@ -132,7 +132,7 @@ pub(super) struct RunRow {
     /// Last line of the output.
     pub(super) line: String,
     pub(super) has_action: bool,
-    /// What the button does.
+    /// Action of the button.
     pub(super) action: String,
     pub(super) label: &'static str,
 }

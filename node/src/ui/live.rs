@@ -1,4 +1,4 @@
-//! Live updates: one stream for each browser that says only that something has changed. The page then loads itself again.
+//! Live updates: one stream for each browser that signals only that something has changed. The page then loads itself again.
 
 use super::Ui;
 use super::renders::Renders;
@@ -19,14 +19,14 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_stream::wrappers::WatchStream;
 
-/// Viewers are told of changes at most this often.
+/// Viewers are notified of changes at most this often.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Pages that take long are loaded less often: rendering takes at most a tenth of the time.
 const PAUSE_PER_RENDER: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Times on the pages grow old even if nothing changes.
 const REFRESH: Duration = Duration::from_secs(60);
-/// How often a node without changes looks for a quorum. A follower that is alone keeps its role, so nothing else tells it.
+/// How often a node without changes checks for a quorum. A follower that is alone keeps its role, so it has no other way to notice.
 const LOOK: Duration = Duration::from_secs(5);
 
 /// Counts changes until the node stops: at most one a second, whatever happens.
@@ -57,7 +57,7 @@ pub(super) async fn count(shared: Arc<Shared>, renders: Arc<Renders>, changes: w
     }
 }
 
-/// Waits until the quorum is lost or back, or until a page says wrongly that it is lost.
+/// Waits until the quorum is lost or back, or until a page wrongly shows that it is lost.
 async fn quorum_changed(shared: &Shared, renders: &Renders, has_quorum: &mut bool) {
     loop {
         sleep(LOOK).await;
@@ -69,7 +69,7 @@ async fn quorum_changed(shared: &Shared, renders: &Renders, has_quorum: &mut boo
     }
 }
 
-/// Tells a browser of changes until its login ends.
+/// Notifies a browser of changes until its login ends.
 pub(super) async fn events(State(ui): State<Ui>, request: Request) -> Response {
     let visit = match Visit::open(ui.clone(), request.into_parts().0).await {
         Ok(visit) => visit,
@@ -86,7 +86,7 @@ pub(super) async fn events(State(ui): State<Ui>, request: Request) -> Response {
     let events = changes.map(|change| Ok::<_, Infallible>(Event::default().data(change.to_string())));
     let events = Sse::new(events.take_until(Box::pin(end))).keep_alive(KeepAlive::default());
     let mut response = events.into_response();
-    // Reverse proxies would collect events.
+    // Reverse proxies would buffer events.
     let headers = response.headers_mut();
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     response

@@ -1,4 +1,4 @@
-//! Missed starts: from the ledgers, and from pauses that last.
+//! Missed starts: from the ledgers, and from ongoing pauses.
 
 use super::items::id_ref;
 use super::now::tasks;
@@ -25,7 +25,7 @@ pub(super) struct Missed {
     pub(super) is_paused: bool,
 }
 
-/// Returns what was missed in the last day and was not made up for: first what the ledgers say, then what falls into pauses that last.
+/// Returns the starts that were missed in the last day and not made up for: first from the ledgers, then from ongoing pauses.
 pub(super) async fn missed(visit: &Visit) -> Result<Vec<Missed>, Problem> {
     let (listed, paused) = tokio::try_join!(tasks(visit, TaskOrder::Missed), tasks(visit, TaskOrder::Paused))?;
     let since = visit.clock.now - DAY_MS;

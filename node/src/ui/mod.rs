@@ -1,14 +1,14 @@
 //! The dashboard: pages under `/ui`, rendered by the node and readable without a script.
 //!
-//! A request becomes a [`Visit`](visit::Visit): the caller, the filters of its link, and its time zone. A page first brings this node's tables
-//! up to date, and then reads them with the usual calls ([`Local`]). Without a quorum it shows what the tables have, and says so. Viewers with
-//! the same rights share a rendered page for a second, and an older one while there is too much to do ([`renders`]).
+//! A request becomes a [`Visit`](visit::Visit): the caller, the filters of its link, and its time zone. A page first brings this node's
+//! tables up to date, and then reads them with the usual calls ([`Local`]). Without a quorum it shows the contents of the tables, with a
+//! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`renders`]).
 //!
-//! Everything that changes something is a form, which is carried out once however often it arrives ([`act`], [`session`]). A stream tells
-//! browsers that something has changed, and the script loads the page again ([`live`]).
+//! Everything that changes something is a form, which is carried out once however often it arrives ([`act`], [`session`]). A stream
+//! notifies browsers of changes, and the script loads the page again ([`live`]).
 //!
-//! Templates only place texts. A field that a template marks as `safe` was made by [`words`], [`charts`] or [`text`], which escape what others
-//! wrote.
+//! Templates only place texts. A field that a template marks as `safe` was made by [`words`], [`charts`] or [`text`], which escape
+//! untrusted text.
 
 mod act;
 mod assets;
@@ -50,7 +50,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use visit::{Content, Visit};
 
-/// What all pages work with.
+/// State shared by all pages.
 #[derive(Clone)]
 struct Ui {
     shared: Arc<Shared>,
@@ -91,7 +91,7 @@ pub(crate) fn routes(shared: &Arc<Shared>, local: &Local) -> Router {
         .with_state(ui)
 }
 
-/// Leads the browser to another page. The way there is relative, so that it works behind any path prefix.
+/// Redirects the browser to another page. The target is relative, so that it works behind any path prefix.
 fn redirect(to: &str) -> Response {
     match HeaderValue::try_from(to) {
         Ok(to) => (StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response(),
@@ -99,7 +99,8 @@ fn redirect(to: &str) -> Response {
     }
 }
 
-/// Leads to the first page. Where a proxy has removed a path, this one may have had no slash at its end, so only the whole path is right.
+/// Redirects to the first page. Where a proxy has removed a path, this one may have had no slash at its end, so only the whole path is
+/// right.
 async fn enter(State(ui): State<Ui>, request: Request) -> Response {
     let (parts, _) = request.into_parts();
     match session::root(&ui.shared, &parts).as_str() {
@@ -125,8 +126,8 @@ async fn page(State(ui): State<Ui>, request: Request) -> Response {
         let rendered = renders.get(visit.view_key(), change, render(&visit)).await;
         let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
         match rendered {
-            // It may be about the token of another viewer, who has asked first. So may `Overloaded`, but rendering once more for each viewer
-            // would add to the load.
+            // The error may concern the token of another viewer who asked first. So may `Overloaded`, but rendering once more for each
+            // viewer would add to the load.
             Err(problem) if of_token.into_iter().any(|kind| problem.is(kind)) => render(&visit).await,
             rendered => rendered,
         }
@@ -201,7 +202,7 @@ async fn render(visit: &Visit) -> Result<Arc<Content>, Problem> {
 
 /// Decodes a part of a path.
 fn decoded(part: &str) -> String {
-    // A plus sign is one in paths, and a space in queries.
+    // A plus sign is literal in paths, and a space in queries.
     let pair = format!("={}", part.replace('+', "%2B"));
     let text = form_urlencoded::parse(pair.as_bytes()).next();
     text.map_or_else(String::new, |(_, text)| text.into_owned())

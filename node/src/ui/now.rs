@@ -13,7 +13,7 @@ use sched_proto::v1::{self, RunState, TaskOrder};
 
 /// Rows of each section. The heading links to the rest.
 const ROWS_MAX: u32 = 10;
-/// Runs that are looked at to find those that take too long.
+/// Maximum number of runs to check for ones that take too long.
 const RUNNING_MAX: u32 = 1000;
 const DAY_MS: i64 = 86_400_000;
 const MINUTE_MS: i64 = 60_000;
@@ -126,7 +126,7 @@ pub(super) async fn status(visit: &Visit) -> Result<v1::StatusReply, Problem> {
     Ok(visit.scheduler().status(request).await?.into_inner())
 }
 
-/// Returns what is wrong with the scheduler itself.
+/// Returns the problems of the scheduler itself.
 fn findings(status: &v1::StatusReply) -> Vec<String> {
     let mut findings = Vec::new();
     if status.state() == v1::SchedulerState::Shutdown {
@@ -176,7 +176,7 @@ fn health(status: &v1::StatusReply, is_healthy: bool) -> String {
     format!("{verdict}: {}.", parts.join(", "))
 }
 
-/// Returns how late 99 of 100 runs are at most.
+/// Returns the 99th percentile of lateness.
 fn punctuality(lateness: &[v1::LatenessBucket]) -> Option<String> {
     let all: u64 = lateness.iter().map(|bucket| bucket.runs).sum();
     let mut left = all / 100;
@@ -238,7 +238,7 @@ fn of_failing(visit: &Visit, tasks: &[v1::Task], all: u64) -> Table {
     }
 }
 
-/// Says since when a task has been failing, as HTML.
+/// Returns since when a task has been failing, as HTML.
 fn failing_since(clock: &Clock, task: &v1::Task) -> String {
     let mut since = match failures_in_a_row(task) {
         0 => String::new(),
@@ -344,7 +344,7 @@ fn of_long(visit: &Visit, running: Vec<v1::Run>) -> Table {
     }
 }
 
-/// Returns how far a run is, as HTML.
+/// Returns the progress of a run, as HTML.
 pub(super) fn progress(run: &v1::Run) -> String {
     let Some(progress) = &run.progress else {
         return String::new();

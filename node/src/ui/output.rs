@@ -1,4 +1,4 @@
-//! The output of runs: windows of it in pages, new lines while a run goes on, and the whole file as text.
+//! The output of runs: windows of it in pages, new lines while a run is in progress, and the whole file as text.
 
 use super::Ui;
 use super::text::Painter;
@@ -20,7 +20,7 @@ use tonic::{Status, Streaming};
 pub(super) const WINDOW_BYTES: u64 = 32 * 1024;
 /// How long a page waits for the worker that has the output.
 const TIMEOUT: Duration = Duration::from_millis(800);
-/// Where a line is looked for that begins a window.
+/// Maximum distance to search for the line that begins a window.
 const LINE_BYTES_MAX: usize = 4096;
 
 /// A part of the output of one attempt.
@@ -28,7 +28,7 @@ const LINE_BYTES_MAX: usize = 4096;
 pub(super) struct Window {
     pub(super) data: Vec<u8>,
     pub(super) from: u64,
-    /// The output goes on behind it.
+    /// More output follows it.
     pub(super) has_more: bool,
     /// The rest is gone or out of reach.
     pub(super) is_tail: bool,
@@ -115,7 +115,7 @@ pub(super) async fn window(visit: &Visit, run: v1::RunId, attempt: u32, from: Op
     timeout(TIMEOUT, read).await.ok()?
 }
 
-/// Sends output: the whole file as text, or with `lines` what is new, as HTML for the script.
+/// Sends output: the whole file as text, or with `lines` the new lines, as HTML for the script.
 pub(super) async fn output(State(ui): State<Ui>, Path(run): Path<String>, request: Request) -> Response {
     let visit = match Visit::open(ui, request.into_parts().0).await {
         Ok(visit) => visit,

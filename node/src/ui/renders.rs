@@ -1,6 +1,7 @@
 //! Rendered pages of the last second, so that many viewers of a page cost as much as one.
 //!
-//! If there is too much to do to render a page, that is not tried again for each viewer. All get the last good page, with its age.
+//! If a page cannot be rendered because of overload, rendering is not tried again for each viewer. All viewers get the last good page, with
+//! its age.
 
 use super::visit::Content;
 use super::words::length;
@@ -16,20 +17,20 @@ use tokio::time::Instant;
 
 /// How long a page is sent again.
 const AGE_MAX: Duration = Duration::from_secs(1);
-/// Pages that are kept at most.
+/// Maximum number of cached pages.
 const PAGES_MAX: usize = 256;
 /// Number of old pages to keep. They are sent only while the node is too busy for new ones.
 const OLD_PAGES_MAX: usize = 32;
 
 type Rendered = Result<Arc<Content>, Problem>;
 
-/// Pages by what they depend on.
+/// Pages by the key of their view.
 #[derive(Default)]
 pub(super) struct Renders {
     kept: Mutex<HashMap<String, Arc<Entry>>>,
     /// How long the newest page took, in milliseconds.
     took_ms: AtomicU64,
-    /// A page says that no quorum has confirmed it.
+    /// A page was rendered without the confirmation of a quorum.
     has_doubt: AtomicBool,
 }
 
@@ -114,7 +115,7 @@ impl Renders {
         Duration::from_millis(self.took_ms.load(Ordering::Relaxed))
     }
 
-    /// Notes that a page says that no quorum has confirmed it.
+    /// Records that a page was rendered without the confirmation of a quorum.
     pub(super) fn doubt(&self) {
         self.has_doubt.store(true, Ordering::Relaxed);
     }

@@ -36,7 +36,7 @@ struct Page {
     output_links: String,
     has_output: bool,
     is_end: bool,
-    /// Where new output comes from, while the run goes on.
+    /// Source of new output while the run is in progress.
     follow: String,
     output: String,
     no_output: &'static str,
@@ -84,7 +84,7 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
     };
     let has_worker = read.is_some();
     let output = read.unwrap_or_else(|| Window {
-        // What the record keeps is the end of the newest attempt.
+        // The record keeps the end of the newest attempt.
         data: if attempt == 0 {
             reply.output_tail.to_vec()
         } else {
@@ -112,7 +112,7 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
         summary: summary(visit, &run),
         lines: match state {
             RunState::Failed => vec![other_failures(visit, &run, &failed)],
-            // The reason says it all.
+            // The reason is enough.
             _ if is_over => Vec::new(),
             _ => lines,
         },
@@ -148,7 +148,7 @@ fn run_link(visit: &Visit, run: v1::RunId) -> String {
     link(&format!("{}runs/{run}", visit.up), &run)
 }
 
-/// Asks the leader, which knows how far the run is; if it does not answer, this node's tables have the rest.
+/// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
 async fn read(visit: &Visit, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
     let request = || v1::GetRunRequest { run: Some(run) };
     let reply = visit.scheduler().get_run(visit.read(request())).await?.into_inner();
@@ -177,7 +177,7 @@ async fn newest(visit: &Visit, task: u64, state: Option<RunState>, limit: u32) -
     Ok(runs)
 }
 
-/// Says whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.
+/// Describes whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.
 fn other_failures(visit: &Visit, run: &v1::Run, failed: &[v1::Run]) -> String {
     let others: Vec<&v1::Run> = failed.iter().filter(|other| other.id != run.id).collect();
     let Some(oldest) = others.last() else {
@@ -318,7 +318,7 @@ fn facts(visit: &Visit, run: &v1::Run) -> Vec<Fact> {
     facts
 }
 
-/// Returns what was different when the task finished last.
+/// Returns the differences from the task's last finished run.
 fn differences(visit: &Visit, run: &v1::Run, success: &v1::Run) -> Vec<Fact> {
     let ran = |run: &v1::Run| ran_ms(visit, run).map(length).unwrap_or_default();
     let params = |run: &v1::Run| {

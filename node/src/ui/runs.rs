@@ -19,7 +19,7 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState};
 use std::collections::{BTreeSet, HashMap};
 
-/// Runs that are shown of each group, until one is chosen.
+/// Runs shown for each group, until one group is chosen.
 const ROWS_MAX: usize = 10;
 /// Groups that are shown; the largest come first.
 const GROUPS_MAX: usize = 50;
@@ -112,7 +112,7 @@ pub(super) fn request(fields: &Fields, clock: &Clock) -> Result<v1::ListRunsRequ
     let namespace = search.namespace.as_deref().unwrap_or_default();
     let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::read(task, namespace)));
     Ok(v1::ListRunsRequest {
-        // Runs that are under way matter however old they are.
+        // Runs in progress matter however old they are.
         since_unix_ms: instant_of("since", since(fields, state), clock)?,
         until_unix_ms: instant_of("until", fields.get("until"), clock)?,
         task,
@@ -240,7 +240,7 @@ fn group(visit: &Visit, hash: &str, runs: &[&v1::Run], is_single: bool) -> Group
     let clock = &visit.clock;
     let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
     let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
-    // All of a group have the same state and reason.
+    // All runs of a group have the same state and reason.
     let newest = runs.first().copied();
     let state = newest.map_or(RunState::Unspecified, |run| run.state());
     let size = number(runs.len() as u64);

@@ -1,4 +1,4 @@
-//! What people type to find tasks: `backup team=ops namespace:shop worker:w1`.
+//! Search queries for tasks: `backup team=ops namespace:shop worker:w1`.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Reads a search. Every text is one.
+    /// Reads a search. Every text is valid.
     pub(super) fn parse(text: &str) -> Self {
         let mut search = Self::default();
         let mut words = Vec::new();

@@ -47,8 +47,8 @@ pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Returns the path under which the browser sees this node, with a slash at its end. It is that of `--web-url` if the request has come to its
-/// host: then a reverse proxy has removed the path.
+/// Returns the path under which the browser sees this node, with a slash at its end. It is the path of `--web-url` if the request has come
+/// to its host: then a reverse proxy has removed the path.
 pub(super) fn root(shared: &Shared, request: &Parts) -> String {
     let host = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
     let host = request.uri.authority().cloned().or_else(host);
@@ -82,7 +82,7 @@ pub(super) fn authorize(request: &mut Parts, root: &str) -> bool {
     true
 }
 
-/// What the forms of one page carry.
+/// The form key of one page.
 #[derive(Clone, Debug)]
 pub(super) struct FormKey {
     pub(super) key: String,
@@ -155,7 +155,7 @@ fn login_page(status: StatusCode, to: &str, problem: &str) -> Response {
     }
 }
 
-/// Returns the page that a login leads to. It is one of the dashboard, whatever the link says.
+/// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
 fn target(to: &str) -> &str {
     let is_page = to.starts_with("ui/") && !to.contains("//") && !to.contains(['\\', '\r', '\n']);
     if is_page { to } else { "ui/now" }

@@ -1,4 +1,4 @@
-//! One task: where it is and why, what became of it, what comes next, and its definition.
+//! One task: its state and the reason, its history, its next occurrences, and its definition.
 
 use super::charts::{Occurrence, occurrences};
 use super::items::{RunRow, id_ref, namespace_of, ran_ms, run_link, schedule_of, state_of, task_name};
@@ -18,14 +18,14 @@ use sched_proto::v1::{self, RunState, ledger_line::Fact};
 
 /// Runs that are shown.
 const RUNS_MAX: u32 = 50;
-/// Occurrences to come that are drawn.
+/// Number of future occurrences to draw.
 const AHEAD_MAX: usize = 10;
-/// Occurrences to come that are written.
+/// Number of future occurrences to list.
 const NEXT_MAX: usize = 5;
 const DAY_MS: i64 = 86_400_000;
 /// How far ahead occurrences are looked for. The next one is always shown.
 const AHEAD_MS: i64 = 14 * DAY_MS;
-/// How far ahead changes of the clock are told.
+/// How far ahead changes of the clock are shown.
 const CHANGES_MS: i64 = 60 * DAY_MS;
 
 #[derive(Template)]
@@ -179,7 +179,7 @@ async fn ahead(visit: &Visit, task: &v1::Task) -> Result<Vec<i64>, Problem> {
     Ok(next.into_iter().collect())
 }
 
-/// Returns what the next changes of the clock do to the schedule.
+/// Returns the effect of the next clock changes on the schedule.
 fn clock_changes(visit: &Visit, task: &v1::Task) -> Vec<String> {
     let changes = || {
         let spec = spec_of(task)?;
@@ -192,7 +192,7 @@ fn clock_changes(visit: &Visit, task: &v1::Task) -> Vec<String> {
     guarded(changes).flatten().unwrap_or_default()
 }
 
-/// Returns what is drawn, oldest first.
+/// Returns the marks to draw, oldest first.
 fn marks(
     visit: &Visit,
     runs: &[v1::Run],
@@ -316,7 +316,7 @@ fn of_ledger(visit: &Visit, task: u64, line: v1::LedgerLine) -> Option<Line> {
         }
         Fact::Resolved(fact) => {
             let run = fact.run.map(run_id).unwrap_or_default();
-            let reason = format!("{} said of {run}: {}", fact.principal, fact.resolution);
+            let reason = format!("{} resolved {run} as {}", fact.principal, fact.resolution);
             ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, reason)
         }
     };

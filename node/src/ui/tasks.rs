@@ -77,7 +77,7 @@ pub(super) fn request(fields: &Fields) -> v1::ListTasksRequest {
         "terminated" => Some(TaskState::Terminated),
         _ => None,
     };
-    // Beginnings of names have an index.
+    // Prefixes of names have an index.
     let is_beginning = order == TaskOrder::Name && fields.get("within").is_empty();
     let (name, text) = match is_beginning {
         true => (search.text, String::new()),

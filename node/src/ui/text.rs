@@ -70,7 +70,7 @@ impl Painter {
         let _ = write!(html, "{}{}{text}{}{end}", colour.unwrap_or_default(), bold.0, bold.1);
     }
 
-    /// Takes over colour and weight from `ESC [ … m`. Other sequences move the cursor or clear the screen.
+    /// Applies colour and weight from `ESC [ … m`. Other sequences move the cursor or clear the screen.
     fn obey(&mut self, sequence: &[u8]) {
         let Some(codes) = sequence.strip_prefix(b"[").and_then(|codes| codes.strip_suffix(b"m")) else {
             return;

@@ -1,4 +1,4 @@
-//! What ran in a range of time, and what will: all tasks on one scale.
+//! Past and future runs in a range of time: all tasks on one scale.
 
 use super::charts::{Range, minutes, row};
 use super::items::name_of;
@@ -198,7 +198,7 @@ fn week(clock: &Clock) -> Range {
     }
 }
 
-/// Returns for each hour of each day within which time 99 % of the starts began.
+/// Returns the 99th percentile of lateness for each hour of each day.
 fn lateness(reply: &v1::MinutesReply, clock: &Clock) -> Vec<Day> {
     let mut days: BTreeMap<String, Vec<Vec<u64>>> = BTreeMap::new();
     for minute in &reply.past {

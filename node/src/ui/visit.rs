@@ -1,4 +1,4 @@
-//! A request to the dashboard: who asks, with which filters, and in which time zone.
+//! A request to the dashboard: its caller, filters and time zone.
 
 use super::assets::{self, HTML, respond};
 use super::fields::Fields;
@@ -36,7 +36,7 @@ pub(super) const ZONE: &str = "sched-zone";
 const MESSAGE: &str = "sched-message";
 /// Folder of all pages.
 const FOLDER: &str = "/ui/";
-/// Stands in templates for the hidden fields of a form. Escaped texts cannot contain it.
+/// Placeholder in templates for the hidden fields of a form. Escaped texts cannot contain it.
 const FORM: &str = "<!--form-->";
 
 /// A request to the dashboard.
@@ -46,7 +46,7 @@ pub(super) struct Visit {
     pub(super) access: Access,
     pub(super) query: Fields,
     pub(super) clock: Clock,
-    /// Way from the page to the folder of all pages: empty, or `../`.
+    /// Relative path from the page to the folder of all pages: empty, or `../`.
     pub(super) up: String,
     /// A quorum has confirmed this node's tables. Otherwise the page shows what they have.
     pub(super) is_confirmed: bool,
@@ -62,7 +62,7 @@ pub(super) struct Content {
     pub(super) status: StatusCode,
     pub(super) title: String,
     pub(super) html: String,
-    /// What is wrong with the whole page.
+    /// Warning about the whole page.
     pub(super) warning: String,
     /// When to ask again, if the page could not be rendered now.
     pub(super) retry_after_s: Option<u64>,
@@ -131,7 +131,7 @@ struct Layout<'a> {
 
 impl Visit {
     /// Brings this node's tables up to date, so that a session that has ended elsewhere is refused here. Then authenticates the caller of a
-    /// request, and reads what it asks for.
+    /// request, and reads its parameters.
     ///
     /// # Errors
     /// The caller has no valid token.
@@ -179,7 +179,7 @@ impl Visit {
         }
     }
 
-    /// Says how old the data of a page is that no quorum has confirmed.
+    /// Returns a warning with the age of a page's data, if no quorum has confirmed it.
     pub(super) fn warning(&self) -> String {
         let shared = &self.ui.shared;
         let known = state::meta(&shared.replica.view()).or_stop().now.as_millis();
@@ -197,7 +197,7 @@ impl Visit {
         self.access.allows(call, None).is_ok()
     }
 
-    /// Names what the content of a page depends on, besides the state: viewers with the same rights see the same.
+    /// Returns the key of a page's content, apart from the state: viewers with the same rights see the same content.
     pub(super) fn view_key(&self) -> String {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
         let (rights, zone) = (&self.access.rights, &self.clock.name);
@@ -274,7 +274,7 @@ impl Visit {
         response
     }
 
-    /// Leads the browser to another page, which shows a message once.
+    /// Redirects the browser to another page, which shows a message once.
     pub(super) fn redirect(&self, to: &str, is_good: bool, message: &str) -> Response {
         let kind = if is_good { "good" } else { "bad" };
         // Browsers limit cookies to 4 KiB.

@@ -7,7 +7,7 @@ use crate::limits;
 use crate::tables::View;
 
 pub(super) fn refused<V: View>(ctx: &mut Ctx<'_, V>, refusals: &[Refusal]) -> Result<Reply, Stop> {
-    // A report has the callers that are told apart, and one more line for each call.
+    // A report has a limited number of distinct callers, and one more line for each call.
     let most = limits::REFUSALS_MAX + Call::ALL.len();
     for refusal in refusals.iter().take(most) {
         let name = match refusal.principal.map(|principal| ctx.access_of(principal)) {

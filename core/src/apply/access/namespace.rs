@@ -29,7 +29,8 @@ pub(super) fn set<V: View>(
     let most = limits::NAMESPACES_MAX;
     if old.is_none() {
         if ctx.meta.namespaces >= most {
-            let problem = format!("{most} namespaces have rules, which is the maximum; delete those of another one");
+            let problem =
+                format!("{most} namespaces have rules, which is the maximum; delete the rules of another one");
             return Err(Reject::invalid("namespace", problem).into());
         }
         ctx.meta.namespaces += 1;
