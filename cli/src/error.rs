@@ -1,12 +1,12 @@
-//! What can go wrong, and the exit code it means.
+//! Errors, and their exit codes.
 
 use sched_client::ClientError;
 use std::fmt;
 use std::io;
 
-/// Refused by the cluster, or what was waited for has failed.
+/// Refused by the cluster, or the awaited task or run has failed.
 pub(crate) const REFUSED: u8 = 1;
-/// What was asked for makes no sense; nothing was sent.
+/// Wrong usage; nothing was sent.
 pub(crate) const USAGE: u8 = 2;
 /// No node answered.
 pub(crate) const UNREACHABLE: u8 = 3;
@@ -16,7 +16,7 @@ pub(crate) const NOT_FOUND: u8 = 4;
 /// Why a command did not succeed.
 #[derive(Debug)]
 pub(crate) enum CliError {
-    /// What was asked for makes no sense.
+    /// Wrong usage.
     Usage(String),
     /// A call failed.
     Client(Box<ClientError>),
@@ -24,7 +24,7 @@ pub(crate) enum CliError {
     About(String, Box<ClientError>),
     /// A call failed; with advice for the user.
     Advised(Box<ClientError>, &'static str),
-    /// Everything was answered, and the answer is not success; said already.
+    /// The command failed, and its messages are already printed.
     Said(u8),
     /// The data could not be written.
     Output(io::Error),
@@ -45,7 +45,7 @@ impl CliError {
         }
     }
 
-    /// Whether nothing is to be said about it.
+    /// Whether the error needs no message.
     pub(crate) fn is_silent(&self) -> bool {
         match self {
             CliError::Said(_) => true,

@@ -23,7 +23,7 @@ pub(crate) fn whole<T: std::str::FromStr>(text: &str) -> Result<T, String> {
         .map_err(|_| format!("{text:?} is not a whole number within its bounds; expected for example 10"))
 }
 
-/// Returns the flag of a field, without dashes; `command` has none and stands behind `--`.
+/// Returns the flag of a field, without dashes; `command` has none and follows `--`.
 pub(crate) fn flag_of(name: &str) -> String {
     match name {
         "schedule.calendars" => "calendar".to_owned(),
@@ -34,9 +34,9 @@ pub(crate) fn flag_of(name: &str) -> String {
     }
 }
 
-/// Returns how a field is called on the command line.
+/// Returns the name of a field on the command line.
 fn called(name: &str) -> Option<String> {
-    // What `update` leaves out is named by a flag too.
+    // A field that `update` removes is named by its flag, too.
     if name == "unset" {
         return Some("--unset".to_owned());
     }
@@ -47,7 +47,7 @@ fn called(name: &str) -> Option<String> {
     })
 }
 
-/// Puts flags in the place of fields: in front of a message, and where it names them in backticks.
+/// Replaces field names by flags: at the start of a message, and in backticks within it.
 pub(crate) fn in_flags(message: &str) -> String {
     let front = message
         .split_once(": ")
@@ -143,7 +143,7 @@ impl Args for TaskFlags {
         let fields = fields().iter().filter(|field| is_of_a_task(field));
         let group = ArgGroup::new(TASK).multiple(true);
         let group = group.args(fields.clone().map(|field| field.name.as_str()));
-        // Help begins with what a task needs.
+        // The help begins with the required fields.
         let (main, rest): (Vec<_>, Vec<_>) = fields.partition(is_main);
         command.args(main.into_iter().chain(rest).map(arg)).group(group)
     }
@@ -240,5 +240,5 @@ pub(crate) fn with_files(document: &Document, folder: &Path) -> Result<Document,
     Ok(document)
 }
 
-/// Fields whose items have a value that can come from a file, and what stands before the value.
+/// Fields whose items have a value that can come from a file, and the separator before the value.
 const VALUES_FROM_FILES: [(&str, char); 2] = [("action.env", '='), ("action.header", ':')];

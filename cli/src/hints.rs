@@ -1,4 +1,4 @@
-//! What was probably meant, for command lines that cannot be read: habits from other tools, and words that a shell has split.
+//! Hints for invalid command lines: habits from other tools, and words that a shell has split.
 
 /// Verbs of other tools, with ours.
 const VERBS: [(&str, &str); 24] = [
@@ -49,7 +49,7 @@ pub(crate) fn of(words: &[String], unexpected: Option<&str>) -> Option<String> {
         if (5..=7).contains(&fields.len()) {
             return Some(format!("quote the expression: --cron '{}'", fields.join(" ")));
         }
-        // The shell has put names of files in the place of `*`. An expression with spaces was quoted.
+        // The shell has expanded `*` to file names. An expression with spaces was quoted.
         if fields.len() > 1 && !fields[0].contains(' ') {
             return Some("quote the expression, for example --cron '0 3 * * *'".to_owned());
         }

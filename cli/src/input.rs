@@ -1,4 +1,4 @@
-//! Contents that users do not type as arguments, where others could see them: from files, standard input or the terminal.
+//! Input that must not be an argument, where others could see it: read from files, standard input or the terminal.
 
 use crate::error::CliError;
 use std::io::{IsTerminal as _, Read};

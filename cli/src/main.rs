@@ -1,7 +1,7 @@
 //! `schedcli`: the command line of the scheduler.
 //!
-//! Data goes to standard output, talk to standard error. Exit codes: 0 done, 1 refused, 2 wrong usage, 3 no node answered,
-//! 4 no such task or run.
+//! Data goes to standard output, messages to standard error. Exit codes: 0 done, 1 refused, 2 wrong usage, 3 no node answered, 4 no such
+//! task or run.
 #![forbid(unsafe_code)]
 
 mod args;

@@ -1,14 +1,14 @@
-//! Data to standard output, talk to standard error.
+//! Writes data to standard output, and messages to standard error.
 
 use crate::args::Format;
 use crate::error::CliError;
 use serde::Serialize;
 use std::io::{IsTerminal as _, Write as _};
 
-/// Writes data in the format asked for: a table for people, or what it is made of for programs.
+/// Writes data in the requested format: a table for people, or the underlying values for programs.
 pub(crate) fn data<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
     let text = match format {
-        // Whatever the text was made of, it cannot drive the terminal.
+        // No text may send control sequences to the terminal.
         Format::Table | Format::Wide => visible(&table(value)),
         Format::Json => {
             let json = serde_json::to_string_pretty(value).map_err(std::io::Error::other)?;
@@ -37,7 +37,7 @@ pub(crate) fn talk(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", visible(text));
 }
 
-/// Says something that only a person wants to know.
+/// Prints a hint that is only useful to a person.
 pub(crate) fn hint(text: &str) {
     if std::io::stderr().is_terminal() {
         talk(text);
@@ -46,19 +46,19 @@ pub(crate) fn hint(text: &str) {
 
 /// Makes the output of a task safe for a terminal: colours and all other control sequences become visible text, lines stay lines.
 ///
-/// Bytes come in pieces; what a piece leaves of a character is kept for the next.
+/// Bytes come in pieces; an incomplete character at the end of one is kept for the next.
 #[derive(Debug, Default)]
 pub(crate) struct TerminalFilter {
     rest: Vec<u8>,
 }
 
 impl TerminalFilter {
-    /// Returns a filter for a terminal, unless its owner wants what was written as it was written.
+    /// Returns a filter for a terminal, unless the user wants the raw output.
     pub(crate) fn wanted(is_terminal: bool, raw: bool) -> Option<Self> {
         (is_terminal && !raw).then(Self::default)
     }
 
-    /// Returns what can be shown after this piece.
+    /// Returns the text that can be shown after this piece.
     pub(crate) fn piece(&mut self, bytes: &[u8]) -> String {
         self.rest.extend_from_slice(bytes);
         let mut shown = String::with_capacity(self.rest.len());

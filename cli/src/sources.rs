@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 /// Largest size of all files together, in bytes.
 const BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Most files of an import.
+/// Maximum number of files in an import.
 const FILES_MAX: usize = 10_000;
-/// Folders within folders.
+/// Maximum depth of folders.
 const DEPTH_MAX: usize = 8;
 
 /// Reads files, all files of that system below folders, and standard input.

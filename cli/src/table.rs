@@ -61,7 +61,7 @@ fn shortened(cell: &str) -> String {
     }
 }
 
-/// Makes control characters visible, so that no text of a task can drive the terminal: `\x1b`, `\n`, `\u{202e}`.
+/// Makes control characters visible, so that no text of a task can control the terminal: `\x1b`, `\n`, `\u{202e}`.
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {

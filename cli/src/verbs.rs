@@ -1,4 +1,4 @@
-//! What each verb does.
+//! Implementation of the verbs.
 
 mod apply;
 mod audit;
@@ -50,28 +50,28 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Entries of one page that is asked of the cluster.
+/// Number of entries to request in one page.
 const PAGE_ITEMS: u32 = sched_proto::limits::PAGE_ITEMS_MAX;
 
 /// The variable with the trace of the process that has started this one, as in W3C's Trace Context.
 const TRACE_VARIABLE: &str = "TRACEPARENT";
 
-/// What to do when the cluster is not the one of the current context.
+/// Advice for when the cluster is not the one of the current context.
 const ELSEWHERE: &str = "You are logged in to another cluster: see `schedcli context list`. To log in to this one, too, on a node's machine:\n  \
     schedcli login HOST:PORT --data-dir FOLDER --context NAME";
 
-/// What to do when the user has no token, and no key of this cluster.
+/// Advice for when the user has no token, and no key of this cluster.
 const NOT_LOGGED_IN: &str = "You are not logged in to this cluster. Ask an admin for a token (`schedcli token create`), or on a node's machine:\n  \
     schedcli login HOST:PORT --data-dir FOLDER";
 
-/// What a verb works with.
+/// Client, credentials and global options of a verb.
 struct Cluster {
     client: Client,
     credentials: Credentials,
     global: Global,
 }
 
-/// Does what the command line says.
+/// Executes the command line.
 pub(crate) fn carry_out(args: Cli) -> Result<(), CliError> {
     let global = args.global;
     match args.verb {
@@ -102,7 +102,7 @@ fn environment(name: &str) -> Option<OsString> {
     std::env::var_os(name)
 }
 
-/// Returns the trace of the process that has started this one. Commands of tasks have one, so what they enqueue belongs to it.
+/// Returns the trace of the process that has started this one. Commands of tasks have one, so the tasks that they enqueue belong to it.
 fn trace() -> Option<TraceContext> {
     std::env::var(TRACE_VARIABLE).ok()?.parse().ok()
 }
@@ -122,7 +122,7 @@ fn endpoints(global: &Global, credentials: &Credentials) -> Option<Vec<String>> 
     match &global.context {
         // A context that is named has its own addresses. Only a flag counts more.
         Some(_) if is_from_variable => Some(credentials.endpoints().to_vec()),
-        // A variable that is set to nothing counts as not set, as everywhere. A flag that says nothing is a mistake.
+        // An empty variable counts as not set, as everywhere. An empty flag is a mistake.
         _ if given.is_empty() && (is_from_variable || global.endpoint.is_empty()) => None,
         _ => Some(given),
     }
@@ -194,7 +194,7 @@ async fn similar(cluster: &Cluster, error: ClientError) -> CliError {
             .await
             .map(|reply| reply.tasks)
             .unwrap_or_default();
-        // A dequeued task keeps its name for those who look at its history; it cannot be what was meant.
+        // A dequeued task keeps its name only for its history, so it is not suggested.
         let names: Vec<String> = tasks
             .into_iter()
             .filter(|task| task.state() != v1::TaskState::Terminated)
@@ -265,7 +265,7 @@ fn completions(shell: clap_complete::Shell) -> Result<(), CliError> {
     output::write(&script)
 }
 
-/// Whether a person is at the terminal who can be asked.
+/// Whether there is a terminal at which to ask the user.
 fn is_somebody_there() -> bool {
     std::io::stdin().is_terminal()
 }
@@ -280,7 +280,7 @@ fn ask(question: &str) -> Result<bool, CliError> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
-/// What a word names.
+/// The task or run that an argument names.
 enum Named {
     Task(TaskRef),
     Run(RunId),
@@ -363,7 +363,7 @@ fn instant(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliErr
     let zone = tz.map(|name| {
         zones.zone(name).ok_or_else(|| {
             CliError::Usage(format!(
-                "--tz: {name:?} is no known time zone; expected an IANA name such as Europe/Zurich"
+                "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
             ))
         })
     });
@@ -372,8 +372,8 @@ fn instant(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliErr
     read.map_err(|problem| CliError::Usage(in_flags(&format!("{flag}: {problem}"))))
 }
 
-/// Does the same to each of several things. A failure of one does not keep the others from being tried; each is said, and the first
-/// decides the exit code.
+/// Applies a function to each of several items. A failure does not stop the others. Each failure is printed, and the first decides the exit
+/// code.
 async fn each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
     named: impl ExactSizeIterator<Item = (&'a str, N)>,
     done: impl Fn(N) -> F,
@@ -397,7 +397,7 @@ async fn each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
     (results, outcome)
 }
 
-/// Reads a list page by page, up to its limit, and says how to go on when there is more.
+/// Reads a list page by page, up to its limit, and prints how to continue when there is more.
 async fn pages<T, F>(paging: &Paging, read: impl Fn(Page) -> F) -> Result<Vec<T>, ClientError>
 where
     F: Future<Output = Result<(Vec<T>, String), ClientError>>,
@@ -446,7 +446,7 @@ where
     }
 }
 
-/// Returns what task documents and flags are read with.
+/// Returns the context for reading task documents and flags.
 fn context<'a>(zones: &'a SystemZones, folder: &'a Path, namespace: &'a str) -> Context<'a> {
     Context {
         zones,

@@ -1,4 +1,4 @@
-//! Tables for people. What they are made of is in [`sched_document::view`], and is also written as JSON and YAML.
+//! Tables for people. Their data comes from [`sched_document::view`], and is also written as JSON and YAML.
 
 use crate::table::{Table, printable};
 use sched_core::task::POLICIES;
@@ -55,7 +55,7 @@ fn state_of(task: &TaskView) -> String {
     shown_state(state, task.paused)
 }
 
-/// Writes when a task runs next, whatever its schedule says of days on which it is closed.
+/// Writes when a task runs next, taking closed days into account.
 fn next_of(task: &TaskView) -> Option<String> {
     let next = clock(task, task.next_run.as_deref());
     let open = clock(task, task.next_open_run.as_deref());
@@ -101,7 +101,7 @@ pub(crate) fn tasks(tasks: &[TaskView], is_wide: bool) -> String {
     table.render()
 }
 
-/// Writes one thing as lines of `key  value`; what is not there is left out.
+/// Writes one thing as lines of `key  value`; absent values are left out.
 pub(crate) fn lines(pairs: &[(&str, Option<String>)]) -> String {
     let width = pairs.iter().map(|(key, _)| key.len()).max().unwrap_or(0) + 2;
     let mut text = String::new();
@@ -207,8 +207,8 @@ const BESIDE: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// Lists what a task states beside its schedule and action, each under its name in a document, and the policies that the cluster's settings
-/// gave it.
+/// Lists the fields that a task states besides its schedule and action, each under its name in a document, and the policies that the
+/// cluster's settings gave it.
 fn stated(details: &TaskDetails) -> String {
     let Some(document) = &details.document else {
         return String::new();
@@ -254,7 +254,7 @@ fn given(document: &Document, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, 
     wanted.map(|field| pair(&field.name)).collect()
 }
 
-/// Masks passwords, and the values of variables and headers whose names promise a secret.
+/// Masks passwords, and the values of variables and headers whose names suggest a secret.
 fn without_secret(field: &str, item: &str) -> String {
     const SECRETS: [&str; 6] = ["auth", "cookie", "key", "pass", "secret", "token"];
     if matches!(field, "action.env" | "action.header")

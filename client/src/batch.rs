@@ -10,7 +10,7 @@ use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
 use sched_proto::v1;
 use std::sync::{Mutex, PoisonError};
 
-/// Batches of [`Client::submit_all`] under way at once: enough to keep a leader busy while one answer travels.
+/// Batches of [`Client::submit_all`] in flight at once: enough to keep a leader busy while one answer travels.
 const BATCHES_IN_FLIGHT: usize = 4;
 
 impl Client {
@@ -18,8 +18,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When nothing was answered at all. What is wrong with one task stands in its own result; so does an error that met the rest of the
-    /// tasks after some were answered.
+    /// When no task was answered at all. An error of one task is in its own result. So is an error that hit the remaining tasks after some
+    /// were answered.
     pub async fn submit_many(
         &self,
         submissions: &[Submission],
@@ -41,7 +41,7 @@ impl Client {
             let (batch, after) = rest.split_at(batch_len(rest));
             match self.submit_batch(batch).await {
                 Ok(results) => answers.extend(results),
-                // What was answered before stands: who repeated it under new keys would have those tasks twice.
+                // Keep the earlier answers: a caller that repeated those tasks under new keys would create them twice.
                 Err(error) if !answers.is_empty() => {
                     answers.extend(rest.iter().map(|_| Err(error.clone())));
                     break;
@@ -64,15 +64,15 @@ impl Client {
         batch: &[v1::SubmitRequest],
     ) -> Result<Vec<Result<v1::SubmitReply, ClientError>>, ClientError> {
         let request = v1::SubmitManyRequest { items: batch.to_vec() };
-        // What a node said last of each item: what it accepted stays accepted when the others run out of time.
+        // The last reply for each item: accepted items stay accepted when the others run out of time.
         let last: Mutex<Option<v1::SubmitManyReply>> = Mutex::default();
         let send = |node: &Connection| {
             let (mut node, request, last) = (node.scheduler(), request.clone(), &last);
             async move {
                 let reply = node.submit_many(request).await?;
                 *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(reply.get_ref().clone());
-                // An item that a node could not decide about is no more refused than a call that it could not take: the batch goes to
-                // the next node. Under the same request keys, what was accepted is answered as before.
+                // An item that a node could not decide is not refused: the batch goes to the next node, like a failed call. Under the same
+                // request keys, accepted items get the same answer as before.
                 match reply.get_ref().results.iter().find_map(undecided) {
                     Some(failure) => Err(convert::status(failure)),
                     None => Ok(reply),
@@ -106,10 +106,10 @@ impl Client {
         Ok(reply.results.into_iter().map(outcome).collect())
     }
 
-    /// Submits a stream of tasks in batches, some of them under way at once, and returns the results in order.
+    /// Submits a stream of tasks in batches, several of them in flight at once, and returns the results in order.
     ///
-    /// Each result stands for the task at the same place of the input. A batch that got no answer gives its error to each of its
-    /// tasks, and the stream goes on: whether to stop is the caller's decision.
+    /// Each result belongs to the task at the same position in the input. A batch that got no answer gives its error to each of its tasks,
+    /// and the stream continues: whether to stop is the caller's decision.
     pub fn submit_all<S>(&self, submissions: S) -> impl Stream<Item = Result<v1::SubmitReply, ClientError>>
     where
         S: Stream<Item = Submission>,

@@ -30,7 +30,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the credentials. Without them, those are used that [`Credentials::find`] finds.
+    /// Sets the credentials. The default is the result of [`Credentials::find`].
     #[must_use]
     pub fn credentials(mut self, credentials: impl Into<Credentials>) -> Self {
         self.credentials = Some(credentials.into());

@@ -1,4 +1,4 @@
-//! One call: asked of one node after the other until one answers or time is up.
+//! One call: sent to one node after the other until one answers or the deadline passes.
 
 use crate::endpoint::Connection;
 use crate::error::{ClientError, Said};
@@ -24,7 +24,7 @@ pub struct Options {
     /// How long one node may take to answer before the next is asked. A node that is stopped, but whose kernel still takes
     /// connections, costs this much.
     pub attempt_timeout: Duration,
-    /// Pause after all nodes were asked in vain; doubles up to [`backoff_max`](Self::backoff_max), and is jittered.
+    /// Pause after all nodes were asked without success; doubles up to [`backoff_max`](Self::backoff_max), and is jittered.
     pub backoff: Duration,
     /// Longest such pause.
     pub backoff_max: Duration,
@@ -48,7 +48,7 @@ pub(crate) struct Caller {
     pub(crate) options: Options,
 }
 
-/// What one attempt came to.
+/// Outcome of one attempt.
 enum Attempt<T> {
     Answered(T),
     /// An answer that no other node would give differently.
@@ -58,13 +58,13 @@ enum Attempt<T> {
         hint: Option<Arc<Target>>,
         pause: Duration,
     },
-    /// Another server than a node answered.
+    /// A server that is not a node answered.
     Foreign,
     /// The server does not belong to the cluster, and got nothing.
     Untrusted(Untrusted),
 }
 
-/// What the attempts of a call came to so far.
+/// Outcomes of a call's attempts so far.
 struct Record {
     started: Instant,
     said: Vec<Said>,
@@ -105,7 +105,7 @@ impl Caller {
                 let began = Instant::now();
                 let limit = (deadline + call.poll).min(began + call.attempt_timeout + call.poll);
                 let attempt = self.attempt(&target, limit, &send, &mut record).await?;
-                // Time in which a node was waiting as it was asked to is not time without an answer.
+                // Time that a node spends in a requested wait does not count towards the deadline.
                 deadline += began.elapsed().min(call.poll);
                 match attempt {
                     Attempt::Answered(reply) => return Ok(reply),
@@ -127,7 +127,7 @@ impl Caller {
                 return Err(ClientError::Untrusted { endpoint, reason });
             }
             let wake = Instant::now() + pause.max(self.backoff(round));
-            // Servers of another kind do not become nodes by waiting.
+            // Retrying is useless for servers that are not nodes.
             if foreign + untrusted.len() == asked.len() || wake >= deadline {
                 return Err(record.give_up(call));
             }
@@ -171,7 +171,7 @@ impl Caller {
         }
     }
 
-    /// Decides what an error means: an answer, another try, or another server than a node.
+    /// Classifies an error: an answer, a reason to try again, or a server that is not a node.
     fn judge<T>(
         &self,
         target: &Arc<Target>,
@@ -203,7 +203,7 @@ impl Caller {
         Attempt::Again { hint, pause }
     }
 
-    /// Decides about an error that no node made: the transport, a proxy, another service.
+    /// Classifies an error that does not come from a node, but from the transport, a proxy or another service.
     fn judge_foreign<T>(&self, target: &Arc<Target>, status: &Status, record: &mut Record) -> Attempt<T> {
         record.note(target, what_happened(status));
         if let Some(reason) = Untrusted::find(status) {
@@ -255,7 +255,7 @@ impl Record {
         }
     }
 
-    /// Returns the error of a call whose time is up. A refusal that asked for patience is an answer: the cluster is there.
+    /// Returns the error of a call whose deadline has passed. A refusal with a retry delay counts as an answer: the cluster is reachable.
     fn give_up(self, call: Call) -> ClientError {
         match self.last_refusal {
             Some(failure)
@@ -273,7 +273,7 @@ impl Record {
     }
 }
 
-/// Whether the request did not even leave: there was no connection.
+/// Whether the request was never sent, because there was no connection.
 pub(crate) fn never_sent(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
@@ -290,7 +290,7 @@ pub(crate) fn is_about_credentials(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || Untrusted::find(status).is_some()
 }
 
-/// Returns the root of a transport error ("connection refused"), which tonic wraps several times; else what the peer said.
+/// Returns the root of a transport error ("connection refused"), which tonic wraps several times; otherwise the peer's message.
 pub(crate) fn what_happened(status: &Status) -> String {
     if let Some(reason) = Untrusted::find(status) {
         return reason.to_string();

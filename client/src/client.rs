@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Talks to a cluster. Cheap to clone; clones share connections and what is known of the leader.
+/// Talks to a cluster. Cheap to clone; clones share connections and the leader's address.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) caller: Arc<Caller>,
@@ -49,7 +49,7 @@ mod pages;
 mod workers;
 
 impl Client {
-    /// Begins a client that finds nodes and credentials by itself, unless they are given.
+    /// Returns a builder for a client that finds nodes and credentials by itself, unless they are given.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
@@ -68,7 +68,7 @@ impl Client {
         Self::with_options(endpoints, Options::default())
     }
 
-    /// Returns a client that tries as long and as often as told.
+    /// Returns a client with the given deadlines and retries.
     ///
     /// # Errors
     ///
@@ -143,7 +143,7 @@ impl Client {
         Pipeline::start(self.caller.clone())
     }
 
-    /// Takes a task out of the queue; `kill` also cancels its live runs.
+    /// Removes a task from the queue; `kill` also cancels its live runs.
     ///
     /// # Errors
     ///
@@ -153,7 +153,7 @@ impl Client {
         call!(self, self.change(), dequeue, v1::DequeueRequest { request, task, kill })
     }
 
-    /// Gives a task a new start.
+    /// Changes a task's start time.
     ///
     /// # Errors
     ///
@@ -248,7 +248,7 @@ impl Client {
         call!(self, self.change(), resume, v1::ResumeRequest { request, task })
     }
 
-    /// Creates runs for the occurrences of a range that has passed, one after the other unless they may run `at_once`.
+    /// Creates runs for the occurrences of a past time range, one after the other unless they may run `at_once`.
     ///
     /// # Errors
     ///
@@ -270,7 +270,7 @@ impl Client {
         call!(self, self.change(), backfill, request)
     }
 
-    /// Says in words where a task is, why, what comes next and what could prevent it.
+    /// Explains in words the state of a task, what comes next and what could prevent it.
     ///
     /// # Errors
     ///
@@ -280,7 +280,7 @@ impl Client {
         self.explain(subject).await
     }
 
-    /// Says in words where a run is and why.
+    /// Explains in words the state of a run.
     ///
     /// # Errors
     ///
@@ -356,7 +356,7 @@ impl Client {
         call!(self, self.read(), list_runs, request)
     }
 
-    /// Reads what happened in each minute of a range, and how many starts are expected in those to come.
+    /// Reads the totals of each minute of a range, and the expected starts of future minutes.
     ///
     /// # Errors
     ///
@@ -378,7 +378,7 @@ impl Client {
         call!(self, self.read(), timeline, request)
     }
 
-    /// Reads the output of a run, and follows it if so asked: the stream goes on through a change of leader, where it was.
+    /// Reads the output of a run, and follows it if requested. After a change of leader, the stream continues where it was.
     pub fn logs(&self, of: LogsOf) -> LogStream {
         LogStream::new(self.caller.clone(), of)
     }
@@ -401,7 +401,7 @@ impl Client {
         self.wait(Subject::Run(run), timeout).await
     }
 
-    /// Asks again and again: one poll is bounded by the node, and its deadline counts from its end.
+    /// Polls repeatedly. The node limits each poll, and the call's deadline counts from the end of the poll.
     async fn wait(&self, subject: Subject, timeout: Option<Duration>) -> Result<Waited, ClientError> {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
@@ -422,7 +422,7 @@ impl Client {
                     run: reply.run,
                 });
             }
-            // A node that answers early (it is stopping, or lost its lead) must not be asked in a tight loop.
+            // A node that answers early (it is stopping, or lost leadership) must not be asked in a tight loop.
             if began.elapsed() < poll / 2 {
                 tokio::time::sleep(self.caller.backoff(0).min(left)).await;
             }
@@ -447,7 +447,7 @@ impl Client {
         call!(self, self.read(), nodes, v1::NodesRequest {})
     }
 
-    /// Changes who belongs to the cluster, who votes, or who leads; returns the members afterwards. What is already so is left alone.
+    /// Changes the cluster's members, voters or leader, and returns the members afterwards. Repeating a change has no effect.
     ///
     /// # Errors
     ///
@@ -465,7 +465,7 @@ impl Client {
         )
     }
 
-    /// Looks for what is wrong.
+    /// Checks the cluster for problems.
     ///
     /// # Errors
     ///
@@ -484,7 +484,7 @@ impl Client {
         call!(self, self.read(), show_spool, v1::ShowSpoolRequest { limit, cursor })
     }
 
-    /// Removes every operation from the spool; says how many.
+    /// Removes every operation from the spool; returns their number.
     ///
     /// # Errors
     ///

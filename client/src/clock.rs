@@ -66,7 +66,7 @@ fn boot() -> Duration {
 }
 
 /// Returns the time since the first call. Whether it counts suspension is the system's choice; where it does not, a machine that slept may
-/// go on for up to one lease with what has been given to another meanwhile.
+/// continue, for up to one lease, runs that another worker has got meanwhile.
 #[cfg(not(target_os = "linux"))]
 fn boot() -> Duration {
     static FIRST: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();

@@ -24,7 +24,7 @@ const ADDRESS_DEFAULT: &str = "127.0.0.1:7400";
 const ADDRESSES_MAX: usize = 64;
 /// A node that does not accept a connection within this time is passed over.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection with calls under way whose peer answers no ping within this time is given up.
+/// A connection with calls in flight whose peer answers no ping within this time is given up.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Receive window: a page of tasks and a log chunk never wait for a window update.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
@@ -32,7 +32,7 @@ const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// The address of a node, `host:port`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Address {
-    /// Two addresses with the same one are the same node.
+    /// Two addresses with the same authority are the same node.
     pub(crate) authority: String,
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn addresses(given: Option<&[String]>, credentials: &Credentials) -> 
     texts.into_iter().map(Address::parse).collect()
 }
 
-/// A connection to a node with the caller's token. It is dialled at the first call and again after each loss, and resolves the name anew.
+/// A connection to a node with the caller's token. It is dialled at the first call and again after each loss, and resolves the name again.
 #[derive(Debug)]
 pub(crate) struct Connection {
     service: Service,

@@ -1,4 +1,4 @@
-//! What can go wrong with a call.
+//! Errors of calls.
 
 use sched_core::command::Reject;
 use sched_proto::v1::{Failure, FailureKind};
@@ -28,7 +28,7 @@ pub enum ClientError {
     Untrusted {
         /// Its address.
         endpoint: String,
-        /// What its certificate says, and what to do.
+        /// The problem with its certificate, and advice.
         reason: Untrusted,
     },
     /// The cluster answered: no.
@@ -37,9 +37,9 @@ pub enum ClientError {
     /// No node gave an answer in time.
     #[error("{}", Unanswered(self))]
     Unreachable {
-        /// How long was tried.
+        /// Time spent trying.
         waited: Duration,
-        /// What each node said last.
+        /// The last answer of each node.
         said: Vec<Said>,
         /// The call changes something and may have been carried out.
         outcome_unknown: bool,
@@ -47,15 +47,15 @@ pub enum ClientError {
     /// A node answered something that makes no sense.
     #[error("{endpoint}: {problem}; is it a node of this release?")]
     Protocol {
-        /// Which.
+        /// Its address.
         endpoint: String,
-        /// What.
+        /// The problem.
         problem: String,
     },
 }
 
 impl ClientError {
-    /// Returns what kind of refusal it is, when the cluster refused.
+    /// Returns the kind of refusal, when the cluster refused.
     pub fn refusal(&self) -> Option<FailureKind> {
         match self {
             ClientError::Refused(failure) => Some(failure.kind()),
@@ -89,7 +89,7 @@ impl From<TrustError> for ClientError {
     }
 }
 
-/// Writes a refusal. Those for missing rights say what is missing, but few say what to do.
+/// Writes a refusal. Refusals for missing rights say what is missing, but few say what to do.
 struct Refusal<'a>(&'a Failure);
 
 impl fmt::Display for Refusal<'_> {
@@ -106,12 +106,12 @@ impl fmt::Display for Refusal<'_> {
     }
 }
 
-/// What one node said last.
+/// The last answer of one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Said {
     /// Its address.
     pub endpoint: String,
-    /// What it said, or what became of the attempt.
+    /// Its answer, or the error of the attempt.
     pub what: String,
 }
 

@@ -1,4 +1,4 @@
-//! The output of a run as a stream that goes on where it was when a connection breaks.
+//! The output of a run as a stream that continues where it was when a connection breaks.
 
 use crate::call::{Call, Caller};
 use crate::endpoint::Connection;
@@ -16,23 +16,23 @@ use tonic::Streaming;
 /// Breaks in a row, without a byte between them, after which a stream gives up.
 const BREAKS_MAX: u32 = 5;
 
-/// Which output to read.
+/// Selects the output to read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogsOf {
     /// The run.
     pub run: RunId,
-    /// Which attempt, from 1; nothing means the newest.
+    /// Attempt number, from 1; `None` means the newest.
     pub attempt: Option<u32>,
     /// First byte to read.
     pub offset: u64,
-    /// Only so many of the last bytes.
+    /// Only this many bytes from the end.
     pub tail: Option<u64>,
-    /// Go on until the attempt has ended.
+    /// Keep reading until the attempt has ended.
     pub follow: bool,
 }
 
 impl LogsOf {
-    /// Returns the whole output there is now of the newest attempt of a run.
+    /// Selects all current output of a run's newest attempt.
     pub fn run(run: RunId) -> Self {
         Self {
             run,
@@ -63,7 +63,7 @@ impl Stream for LogStream {
     }
 }
 
-/// Where a reader is.
+/// Position of a reader.
 struct Reader {
     caller: Arc<Caller>,
     request: v1::LogsRequest,
@@ -136,13 +136,13 @@ impl Reader {
         self.caller.call(limits, send).await
     }
 
-    /// Reads one piece; nothing when the stream has ended or broken, and is to be opened again unless `done`.
+    /// Reads one piece. Returns `None` when the stream has ended or broken; it must then be opened again unless `done`.
     async fn read(&mut self, mut stream: Streaming<v1::LogsChunk>) -> Result<Option<v1::LogsChunk>, ClientError> {
         match stream.message().await {
             Ok(Some(chunk)) => {
                 self.breaks = 0;
                 self.done = chunk.end;
-                // From here on the place is known exactly: what comes next is the byte after this piece, of the same attempt.
+                // From here on the position is known exactly: next comes the byte after this piece, of the same attempt.
                 self.request.attempt = chunk.attempt;
                 self.request.offset = chunk.offset + chunk.data.len() as u64;
                 self.request.tail = None;

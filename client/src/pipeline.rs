@@ -1,7 +1,7 @@
 //! Many submitters over one stream: no call per task, and still each one answered, retried and never carried out twice.
 //!
-//! A task owns the stream and everything that is not yet answered. When the stream breaks, or a node says that another one leads,
-//! it opens the next and sends the unanswered again under their keys; the cluster answers what it has already carried out.
+//! A task owns the stream and all unanswered submissions. When the stream breaks, or a node reports another leader, it opens the next
+//! stream and sends them again under their keys. The cluster repeats its answer for those that it has already carried out.
 
 use crate::call::{Caller, is_about_credentials, never_sent, what_happened};
 use crate::endpoint::Connection;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-/// Tasks under way at once. Further submitters wait: the window is the back-pressure.
+/// Maximum number of tasks in flight. Further submitters wait: the window is the back-pressure.
 const WINDOW: usize = 1024;
 
 type Answer = Result<v1::SubmitReply, ClientError>;
@@ -108,10 +108,10 @@ struct Driver {
     closed: bool,
     /// By sequence number, and so by deadline.
     pending: BTreeMap<u64, Pending>,
-    /// To be sent again at an instant, because the cluster asked for patience.
+    /// To be sent again at an instant, because the cluster gave a retry delay.
     delayed: BTreeSet<(Instant, u64)>,
     next_seq: u64,
-    /// What each node said last, for callers without an answer.
+    /// The last answer of each node, for callers that get no reply.
     said: Vec<Said>,
 }
 
@@ -268,7 +268,7 @@ impl Driver {
         }
     }
 
-    /// Returns when to look up: the first deadline, the first delayed job, or the end of patience with a silent node.
+    /// Returns the next wake-up time: the first deadline, the first delayed job, or the timeout of a silent node.
     fn next_alarm(&self, patience_ends: Instant) -> Instant {
         let far = Instant::now() + Duration::from_secs(3600);
         let deadline = self.pending.values().next().map_or(far, |pending| pending.job.deadline);
@@ -281,7 +281,7 @@ impl Driver {
         deadline.min(delayed).min(silent)
     }
 
-    /// Takes an answer. False when the stream leads to the wrong node.
+    /// Handles an answer. False when the stream leads to the wrong node.
     fn settle(&mut self, target: &Arc<Target>, reply: v1::SubmitStreamReply) -> bool {
         let answer = match reply.result.and_then(|result| result.result) {
             Some(v1::submit_result::Result::Accepted(accepted)) => Ok(accepted),
@@ -342,7 +342,7 @@ impl Driver {
         }
     }
 
-    /// Notes a stream that could not be opened. If another stream would be refused too, this is the answer to everybody.
+    /// Notes a stream that could not be opened. If another stream would be refused too, this is the answer to all submitters.
     fn not_opened(&mut self, target: &Arc<Target>, connection: &Arc<Connection>, status: &tonic::Status) {
         let has_new_token = is_about_credentials(status) && target.renew(connection);
         let refusal = failure_of(status).filter(|failure| !has_new_token && !is_worth_another_try(failure.kind()));

@@ -1,4 +1,4 @@
-//! What callers put into a call.
+//! Arguments of calls.
 
 use rand::Rng as _;
 use sched_core::ids::{RequestKey, RunId};
@@ -27,12 +27,12 @@ pub fn task(schedule: Schedule, action: Action) -> Result<TaskSpec, ClientError>
 pub struct Submission {
     /// The task.
     pub spec: TaskSpec,
-    /// Accept an instant further in the past than the grace, and run at once.
+    /// Accept an instant that is further in the past than the grace, and run at once.
     pub late_ok: bool,
     /// The caller's own request id, remembered by the cluster for 24 h; without one the client makes a key that lives as long as
     /// the call.
     pub key: Option<String>,
-    /// Let the leader's clock say where rules begin, instead of the dtstart in the task: the second of acceptance.
+    /// Start the rules at the second of acceptance, by the leader's clock, instead of at the task's dtstart.
     pub starts_when_accepted: bool,
 }
 
@@ -62,18 +62,18 @@ impl Submission {
     }
 }
 
-/// Another definition for a task.
+/// A new definition of a task.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Update {
-    /// Which.
+    /// Task to update.
     pub task: TaskRef,
     /// Refused unless the task is at this generation: the one that its definition was read at.
     pub generation: u64,
     /// The whole definition. The policies that it does not state stay as they are.
     pub spec: TaskSpec,
-    /// As in [`Submission::late_ok`], when the schedule is another.
+    /// As in [`Submission::late_ok`], when the schedule changes.
     pub late_ok: bool,
-    /// Rules begin where they began, and rules of a task that had none when the change is accepted, instead of at the dtstart in the task.
+    /// Ignore the task's dtstart: existing rules keep their start, and new ones start when the change is accepted.
     pub starts_when_accepted: bool,
 }
 
@@ -97,16 +97,16 @@ impl Update {
 pub enum Ended {
     /// With success.
     Finished,
-    /// In another way: failed, missed or cancelled.
+    /// Failed, missed or cancelled.
     Failed,
 }
 
 /// A new start for a task.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MoveTo {
-    /// Which.
+    /// Task to move.
     pub task: TaskRef,
-    /// When.
+    /// New start.
     pub start: Start,
     /// As in [`Submission::late_ok`].
     pub late_ok: bool,
@@ -119,16 +119,16 @@ pub struct MoveTo {
 pub enum Start {
     /// At an instant.
     At(Timestamp),
-    /// So many milliseconds after acceptance, by leader time.
+    /// This many milliseconds after acceptance, by leader time.
     In(u64),
 }
 
-/// Which tasks to list.
+/// Filter for a list of tasks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TaskFilter {
-    /// Nothing means every namespace.
+    /// `None` means every namespace.
     pub namespace: Option<String>,
-    /// None means every state.
+    /// Empty means every state.
     pub states: Vec<TaskState>,
     /// All must match.
     pub labels: BTreeMap<String, String>,
@@ -138,30 +138,30 @@ pub struct TaskFilter {
     pub text: String,
 }
 
-/// Which runs to list.
+/// Filter for a list of runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunFilter {
-    /// Nothing means the runs of every task.
+    /// `None` means the runs of every task.
     pub task: Option<TaskRef>,
-    /// None means every state.
+    /// Empty means every state.
     pub states: Vec<v1::RunState>,
-    /// Nothing means every namespace.
+    /// `None` means every namespace.
     pub namespace: Option<String>,
 }
 
 /// A part of a list.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// At most so many entries; 0 leaves it to the node.
+    /// Maximum number of entries; 0 means the node's default.
     pub limit: u32,
-    /// From the page before; empty to begin.
+    /// From the previous page; empty for the first page.
     pub cursor: String,
 }
 
-/// What a wait came to.
+/// Result of a wait.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Waited {
-    /// False: the time passed first.
+    /// False: the timeout passed first.
     pub ended: bool,
     /// As it is now, when a task was waited for.
     pub task: Option<v1::Task>,
@@ -169,7 +169,7 @@ pub struct Waited {
     pub run: Option<v1::Run>,
 }
 
-/// What is waited for.
+/// The task or run to wait for.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Subject {
     Task(TaskRef),

@@ -1,4 +1,4 @@
-//! Which node to ask next: the leader as far as it is known, then those that answered lately, then the rest.
+//! Order in which to ask nodes: the leader as far as it is known, then nodes that answered recently, then the rest.
 
 use crate::endpoint::{Address, Connection};
 use crate::error::ClientError;
@@ -127,7 +127,7 @@ impl Targets {
         order
     }
 
-    /// Notes who leads, and returns that node unless it could not be reached lately.
+    /// Notes the leader, and returns that node unless it could not be reached lately.
     pub(crate) fn learn_leader(&self, authority: &str) -> Option<Arc<Target>> {
         let mut known = lock(&self.known);
         let same = |target: &&Arc<Target>| target.address.authority == authority;
@@ -178,7 +178,7 @@ impl Targets {
     }
 }
 
-/// Locks; what is behind these locks is valid at every step, so a panic elsewhere does not spoil it.
+/// Locks a mutex. The data behind these locks is valid at every step, so a panic elsewhere does not spoil it.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,5 +1,5 @@
-//! A cluster in memory for tests: it takes tasks, answers repeats as the real one does, and makes the trouble it is told to. It serves TLS
-//! and checks tokens like a real one.
+//! A cluster in memory for tests: it takes tasks, answers repeats as the real one does, and injects the faults that a test requests. It
+//! serves TLS and checks tokens like a real one.
 
 mod access;
 mod gateway;
@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-/// What a node does with its next call instead of answering it.
+/// A fault that a node injects into its next call.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Fault {
     /// It is carried out, and the answer never comes.
@@ -35,7 +35,7 @@ pub enum Fault {
     Foreign(tonic::Code),
 }
 
-/// What all nodes of the cluster know.
+/// State shared by all nodes of the cluster.
 #[derive(Debug, Default)]
 pub struct State {
     /// By id; whatever a test puts here is read by the calls.
@@ -60,7 +60,7 @@ pub struct State {
     pub calendars: BTreeMap<String, (v1::Calendar, u64)>,
     /// Tokens, namespaces, secrets, keys and the audit log.
     pub access: AccessState,
-    /// What `Status` answers.
+    /// Reply to `Status`.
     pub status: v1::StatusReply,
     /// Calls that changed something, by name, in order; a repeat under a known key is not among them.
     pub carried_out: Vec<String>,
@@ -68,7 +68,7 @@ pub struct State {
     pub received: Vec<String>,
     /// Index of the leader.
     pub leader: Option<usize>,
-    /// The next batches are answered so: every item of a batch is refused with the next of these.
+    /// Refusals for the next batches: every item of a batch is refused with the next of these.
     pub item_refusals: VecDeque<v1::Failure>,
     answers: BTreeMap<Vec<u8>, v1::SubmitReply>,
     next_id: u64,
@@ -81,7 +81,7 @@ pub struct State {
 #[derive(Debug)]
 pub struct FakeCluster {
     state: Arc<Mutex<State>>,
-    /// A runtime per node: with it end its connections, as those of a killed process do.
+    /// A runtime per node: dropping it ends the node's connections, as if its process was killed.
     servers: Vec<Option<Runtime>>,
 }
 
@@ -133,7 +133,7 @@ impl FakeCluster {
         Self { state, servers }
     }
 
-    /// Returns what the cluster knows, to look at or to change. Must not be held over an `.await`.
+    /// Returns the cluster's state, to read or to change. Must not be held over an `.await`.
     pub fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
@@ -143,12 +143,12 @@ impl FakeCluster {
         self.state().addresses.iter().map(ToString::to_string).collect()
     }
 
-    /// Makes trouble: the next calls to this node end so, one after the other.
+    /// Injects faults into the next calls to this node, in order.
     pub fn fault(&self, node: usize, faults: impl IntoIterator<Item = Fault>) {
         self.state().faults[node].extend(faults);
     }
 
-    /// Makes trouble of the next call of this name, at whatever node.
+    /// Injects a fault into the next call of this name, at any node.
     pub fn fault_at(&self, call: &str, fault: Fault) {
         self.state().faults_of_calls.push((call.to_owned(), fault));
     }

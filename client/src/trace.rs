@@ -9,7 +9,7 @@ tokio::task_local! {
     static CURRENT: TraceContext;
 }
 
-/// Makes the calls of a future within a trace. The tasks and runs that they create belong to it, and so does what these do.
+/// Makes the calls of a future within a trace. The tasks and runs that they create belong to it, and so do the calls of those runs.
 ///
 /// Calls of a [`Pipeline`](crate::Pipeline) and of tasks that the future spawns are not included.
 pub fn traced<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {

@@ -1,4 +1,4 @@
-//! A remote worker: takes the runs of a queue from the cluster and does them in this process.
+//! A remote worker: takes the runs of a queue from the cluster and executes them in this process.
 //!
 //! ```no_run
 //! use sched_client::{Answer, Job, Worker};
@@ -38,16 +38,16 @@
 //! Tasks for it are submitted with [`Action::Worker`](sched_proto::action::Action::Worker), or `schedcli enqueue --queue images --payload
 //! '{"width": 640}'`.
 //!
-//! **What is promised.** A run is done at least once: an attempt whose worker died or was cut off is given to another worker, by default
-//! within 12 s. An attempt is begun at most once by a worker; its end is sent again until the cluster has recorded it. A worker that has
-//! lost contact begins nothing after 4 s, tells its handlers to stop after 6 s, drops them after 8 s and has given everything up after
-//! 10 s, so that an attempt elsewhere does not begin beside it. What cannot be taken back is done with the run or the token as its key
-//! ([`Job::run`], [`Job::token`]).
+//! **Guarantees.** A run is executed at least once: an attempt whose worker died or was cut off is given to another worker, by default
+//! within 12 s. A worker starts an attempt at most once, and repeats its report until the cluster has recorded it. A worker that has lost
+//! contact starts nothing after 4 s, asks its handlers to stop after 6 s, drops them after 8 s and has given everything up after 10 s, so
+//! that an attempt elsewhere does not overlap. For actions that cannot be undone, use the run or the token as a key ([`Job::run`],
+//! [`Job::token`]).
 //!
-//! Tasks that ask for at-most-once delivery begin only with the cluster's word, go on without contact, and are not given to another.
+//! At-most-once runs start only after the cluster's grant, continue without contact, and are not given to another worker.
 //!
-//! **What is not kept.** The worker has no files. A process that is started again is a new worker; what the old one held is given to
-//! others when its lease of 10 s is over.
+//! **No persistent state.** The worker has no files. A restarted process is a new worker; the runs of the old one go to others when its
+//! lease of 10 s expires.
 //!
 //! The protocol is in `sched-engine`. Other workers use `driver`, `link` and `stop` of this module too.
 
@@ -86,9 +86,9 @@ use std::future::{Future, pending};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between telling a handler to stop and dropping it, unless said otherwise.
+/// Default time between asking a handler to stop and dropping it.
 const GRACE_DEFAULT: Duration = Duration::from_secs(5);
-/// What handlers have to come to an end when the worker leaves, unless said otherwise.
+/// Default time for handlers to finish when the worker leaves.
 const PATIENCE_DEFAULT: Duration = Duration::from_secs(20);
 
 /// A remote worker to be. See the [module](self).
@@ -119,7 +119,7 @@ impl Worker {
         }
     }
 
-    /// Serves another queue too; 32 in all. [`Job::queue`] tells them apart.
+    /// Serves another queue too; at most 32 in total. [`Job::queue`] tells them apart.
     #[must_use]
     pub fn queue(mut self, queue: impl Into<String>) -> Self {
         self.queues.insert(queue.into());
@@ -138,8 +138,8 @@ impl Worker {
         self
     }
 
-    /// Sets the credentials. Without them, those are used that [`Credentials::find`] finds: for example the token in the file that
-    /// `SCHED_TOKEN_FILE` names.
+    /// Sets the credentials. The default is the result of [`Credentials::find`]: for example the token in the file that `SCHED_TOKEN_FILE`
+    /// names.
     #[must_use]
     pub fn credentials(mut self, credentials: impl Into<Credentials>) -> Self {
         self.credentials = Some(credentials.into());
@@ -153,7 +153,7 @@ impl Worker {
         self
     }
 
-    /// Sets how many runs it does at once, 1 to 10,000.
+    /// Sets the maximum number of concurrent runs, 1 to 10,000.
     #[must_use]
     pub fn slots(mut self, slots: u32) -> Self {
         self.slots = slots;
@@ -167,24 +167,24 @@ impl Worker {
         self
     }
 
-    /// Sets what a handler that was told to stop has before it is dropped; 5 s without it. Without contact it has at most 2 s.
+    /// Sets the time between asking a handler to stop and dropping it. The default is 5 s. Without contact it is at most 2 s.
     #[must_use]
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
     }
 
-    /// Sets what handlers have to come to an end by themselves when the worker leaves ([`run_until`](Self::run_until)); 20 s without it.
+    /// Sets the time for handlers to finish by themselves when the worker leaves ([`run_until`](Self::run_until)). The default is 20 s.
     #[must_use]
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
     }
 
-    /// Works, for ever. Dropping the future drops the handlers' and gives up what they did: their runs are done elsewhere when the lease
-    /// is over. [`run_until`](Self::run_until) leaves in good order.
+    /// Runs the worker forever. Dropping the future drops the handlers and abandons their work: their runs start elsewhere when the lease
+    /// expires. [`run_until`](Self::run_until) shuts down cleanly.
     ///
-    /// Nodes that do not answer are no error: it goes on looking for the leader.
+    /// Unreachable nodes are not an error: the worker keeps looking for the leader.
     ///
     /// Handlers must not block their thread: use `spawn_blocking`. In tokio, a blocked thread can hold up everything else in the runtime, also
     /// the connection to the leader, unless the runtime was built with `enable_eager_driver_handoff`.
@@ -201,8 +201,8 @@ impl Worker {
         self.run_until(pending(), handler).await
     }
 
-    /// Works until `leave` is ready: then it takes nothing new, lets its handlers end within its patience, tells those that do not to
-    /// stop, and returns when the cluster has recorded how they ended; at most some seconds after patience and grace.
+    /// Runs the worker until `leave` is ready. Then it accepts no new runs, gives its handlers the time of `patience` to finish, and asks
+    /// the remaining ones to stop. Returns when the cluster has recorded their results, at most some seconds after patience and grace.
     ///
     /// # Errors
     ///

@@ -1,6 +1,6 @@
-//! `enqueue -f`: the tasks of a file. A named task that is there already is left alone when it is equal, and changed when it differs, so
-//! that a file can be edited and applied again and again. What a file leaves to the cluster's defaults is no difference, whatever those
-//! are by now.
+//! `enqueue -f`: the tasks of a file. An existing named task is left alone when it is equal, and changed when it differs, so that a file
+//! can be edited and applied repeatedly. Policies that a file leaves to the cluster's defaults never count as a difference, even if the
+//! defaults have changed.
 
 use super::order::parents_first;
 use super::{Cluster, context, current_folder, pages_up_to, preview, runs, submission, tasks, update, warnings};
@@ -33,7 +33,7 @@ const REFUSALS_TOLD_MAX: usize = 20;
 /// How often a task is read again because it changed in between.
 const CONFLICTS_MAX: usize = 5;
 
-/// What happens to the tasks of a file, apart from creating and updating them.
+/// Options for applying a file, apart from creating and updating its tasks.
 pub(super) struct Changes {
     pub(super) dry_run: bool,
     pub(super) prune: Option<Prune>,
@@ -53,7 +53,7 @@ pub(super) async fn apply(cluster: &Cluster, file: &Path, args: &Enqueue) -> Res
     apply_text(cluster, file, name, &text, &changes).await
 }
 
-/// Applies task documents; `name` is how messages call them.
+/// Applies task documents; `name` is their name in messages.
 pub(super) async fn apply_text(
     cluster: &Cluster,
     file: &Path,
@@ -103,14 +103,14 @@ pub(super) async fn apply_text(
     refusals.outcome()
 }
 
-/// Sends the tasks, and says of each what became of it.
+/// Sends the tasks, and prints the result of each.
 async fn submit(
     cluster: &Cluster,
     submissions: &[Submission],
     refusals: &mut Refusals,
 ) -> Result<Vec<Applied>, CliError> {
     let progress = progress(submissions.len());
-    // Batches are under way side by side. Where tasks follow others, each batch waits for the one before.
+    // Batches are sent concurrently. Where tasks follow others, each batch waits for the one before.
     let is_chained = |submission: &Submission| matches!(submission.spec.schedule, Schedule::After { .. });
     let side_by_side = if submissions.iter().any(is_chained) {
         SUBMIT_MANY_ITEMS_MAX
@@ -223,7 +223,7 @@ fn read(file: &Path) -> Result<(String, String), CliError> {
 }
 
 /// Turns every task of the file into a submission; a mistake in one keeps all from being sent. A task that others follow is moved before
-/// them. Beside the submissions are their numbers in the file.
+/// them. Also returns their numbers in the file.
 fn submissions(
     cluster: &Cluster,
     file: &Path,
@@ -284,7 +284,7 @@ fn progress(tasks: usize) -> ProgressBar {
     }
 }
 
-/// Takes the answer to one task; a name that is taken by an equal task is success.
+/// Handles the answer to one task; a name that is taken by an equal task is success.
 async fn settle(
     cluster: &Cluster,
     submission: &Submission,
@@ -293,7 +293,7 @@ async fn settle(
     let mut failure = match reply {
         Ok(accepted) => return Ok(created(accepted, submission)),
         Err(ClientError::Refused(failure)) if failure.kind() == v1::FailureKind::NameTaken => failure,
-        // Its time may have passed since it was accepted, and it is in the cluster as it stands in the file.
+        // Its time may have passed since it was accepted, and it is in the cluster as the file describes it.
         Err(ClientError::Refused(failure)) if failure.kind() == v1::FailureKind::Invalid => {
             return match existing(cluster, submission).await? {
                 Some(task) if is_as_wanted(submission, &task) => Ok(Applied::new(handle_of(task), "unchanged")),
@@ -330,7 +330,7 @@ fn created(accepted: v1::SubmitReply, submission: &Submission) -> Applied {
     }
 }
 
-/// Returns the task that has the name of the one that is wanted.
+/// Returns the existing task with the same name.
 pub(super) async fn existing(cluster: &Cluster, submission: &Submission) -> Result<Option<v1::Task>, ClientError> {
     let Some(name) = submission.spec.name.clone() else {
         return Ok(None);
@@ -350,7 +350,7 @@ fn is_as_wanted(submission: &Submission, task: &v1::Task) -> bool {
     differences_from(submission, task).is_some_and(|different| different.is_empty())
 }
 
-/// Returns the parts in which a task differs from what is wanted; nothing if this release does not understand the task.
+/// Returns the parts in which a task differs from the requested one; none if this release does not understand the task.
 pub(super) fn differences_from(submission: &Submission, task: &v1::Task) -> Option<Vec<&'static str>> {
     let accepted_at = Timestamp::from_millis(task.created_at_unix_ms);
     Some(differences(
@@ -398,7 +398,7 @@ fn in_zone(handle: Handle, submission: &Submission) -> Handle {
     }
 }
 
-/// Gives the task that has the name the definition that is wanted, unless it has it.
+/// Gives the existing task with this name the requested definition, unless it already has it.
 async fn change(cluster: &Cluster, submission: &Submission, id: u64) -> Result<Applied, ClientError> {
     let existing = cluster
         .client
@@ -425,7 +425,7 @@ async fn change(cluster: &Cluster, submission: &Submission, id: u64) -> Result<A
     }
     let mut spec = submission.spec.clone();
     if !different.contains(&"schedule") {
-        // As it was resolved when it was accepted: a delay does not begin anew.
+        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
         spec.schedule = stored.schedule;
     }
     let update = Update {
@@ -442,7 +442,7 @@ async fn change(cluster: &Cluster, submission: &Submission, id: u64) -> Result<A
     Ok(Applied::new(in_zone(handle, submission), "updated"))
 }
 
-/// What was refused, told as it comes and bounded in number.
+/// Prints refusals as they arrive, up to a limit.
 pub(super) struct Refusals {
     name: String,
     /// The number of each task in the file.
@@ -452,7 +452,7 @@ pub(super) struct Refusals {
 }
 
 impl Refusals {
-    /// Says why a task was refused; `index` is its place among those that were sent.
+    /// Prints why a task was refused; `index` is its place among those that were sent.
     pub(super) fn tell(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
         self.told += 1;
         self.code.get_or_insert(REFUSED);

@@ -1,4 +1,4 @@
-//! `audit`: who changed what.
+//! `audit`: shows the audit log.
 
 use super::{Cluster, PAGE_ITEMS, instant};
 use crate::args::Format;
@@ -10,7 +10,7 @@ use futures::future::try_join;
 use sched_client::{Client, ClientError, v1};
 use sched_document::view::AuditLineView;
 
-/// How far back the lines begin unless the command says so.
+/// Default age of the oldest line to show.
 const DAY_MS: i64 = 86_400_000;
 /// How long a node waits for a new line. Then it is asked again.
 const WAIT_MS: u32 = 30_000;

@@ -19,7 +19,7 @@ const PASSPHRASE_BYTES_MAX: usize = 4096;
 /// is written.
 const SYNC_BYTES: usize = 1 << 20;
 
-/// What is said about a backup.
+/// Summary of a written backup.
 #[derive(Serialize)]
 struct Written {
     file: String,
@@ -67,7 +67,7 @@ fn passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
     }
 }
 
-/// Passes on the backup until it is complete.
+/// Copies the backup until it is complete.
 async fn copy(
     cluster: &Cluster,
     request: BackupRequest,

@@ -29,12 +29,12 @@ pub(super) async fn calendar(cluster: &Cluster, verb: &CalendarVerb) -> Result<(
     }
 }
 
-/// Zones and the one that the flags name.
+/// Returns the zone data, and the zone that the flags name.
 fn zone(zones: &SystemZones, tz: Option<&str>) -> Result<(String, TimeZone), CliError> {
     let name = tz.unwrap_or("UTC");
     let zone = zones.zone(name).ok_or_else(|| {
         CliError::Usage(format!(
-            "--tz: {name:?} is no known time zone; expected an IANA name such as Europe/Zurich"
+            "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
         ))
     })?;
     Ok((name.to_owned(), zone))
@@ -142,12 +142,12 @@ fn open(texts: &[String], zone_name: &str, zones: &SystemZones) -> Result<Vec<In
     open_times(texts, zone_name, zones).map_err(of_flag("--open"))
 }
 
-/// Puts a flag in front of what is wrong with its value.
+/// Prefixes an error about a value with its flag.
 fn of_flag(flag: &str) -> impl Fn(String) -> CliError {
     move |problem| CliError::Usage(format!("{flag}: {problem}"))
 }
 
-/// Names what was not read, or refuses the file because of it.
+/// Lists the entries that were not read, or refuses the file because of them.
 fn tell_left_out(file: &str, left_out: &[LeftOut], is_strict: bool) -> Result<(), CliError> {
     for one in left_out.iter().take(LEFT_OUT_MAX) {
         output::talk(&format!("schedcli: left out: {file}, {one}"));

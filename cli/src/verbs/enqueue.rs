@@ -46,7 +46,7 @@ async fn one(cluster: &Cluster, args: &Enqueue) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Says when a task is due: a wrong date or zone is seen at once.
+/// Prints when a task is due, so that a wrong date or zone is seen at once.
 fn tell(spec: &TaskSpec, document: &Document, handle: &Handle) {
     let due = handle
         .next_run
@@ -73,7 +73,7 @@ fn tell(spec: &TaskSpec, document: &Document, handle: &Handle) {
     }
 }
 
-/// Adds what to do about a name that is taken.
+/// Adds advice to the error about a name that is taken.
 async fn explained(cluster: &Cluster, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
@@ -89,7 +89,7 @@ async fn explained(cluster: &Cluster, error: ClientError) -> CliError {
     ClientError::Refused(failure).into()
 }
 
-/// Says what to do about the task that has the name.
+/// Returns advice about the task that has the name.
 pub(super) fn taken(task: &v1::Task) -> String {
     let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
     let (id, name, state) = (task.id, name.unwrap_or_default(), task_state(task.state()));

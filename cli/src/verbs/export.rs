@@ -43,7 +43,7 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
         }
     }
     let references: Vec<&TaskSpec> = specs.iter().collect();
-    // Tasks of a cluster follow each other in a circle only after changes that it does not refuse. Then any order is as good.
+    // Tasks of a cluster follow each other in a cycle only after changes that it does not refuse. Then any order is as good.
     let order = parents_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
     let documents: Vec<Document> = order.into_iter().map(|place| Document::of(&specs[place])).collect();
     let format = match cluster.global.output {

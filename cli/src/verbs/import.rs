@@ -161,7 +161,7 @@ fn jobs(args: &Import) -> Result<Vec<Job>, CliError> {
 
 fn unknown_zone(name: &str) -> CliError {
     CliError::Usage(format!(
-        "--tz: {name:?} is no known time zone; expected an IANA name such as Europe/Zurich"
+        "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
     ))
 }
 
@@ -242,7 +242,7 @@ fn plan(jobs: &[Job]) -> String {
     format!("{}{details}{head}{}", table.render(), without.concat())
 }
 
-/// Writes instants on the clock of a zone; the year stands only in the first one.
+/// Writes instants on the clock of a zone; only the first one has the year.
 fn times(times: &[Timestamp], zone: &str) -> String {
     let clock = |at: &Timestamp| {
         let text = on_the_clock(*at, zone);
@@ -257,10 +257,10 @@ fn times(times: &[Timestamp], zone: &str) -> String {
     short.collect::<Vec<&str>>().join(", ")
 }
 
-/// What `next --from` prints.
+/// Output of `next --from`.
 #[derive(Serialize)]
 struct Explained {
-    /// What the expression means.
+    /// Meaning of the expression.
     meaning: String,
     /// The same schedule as a task has it.
     schedule: String,

@@ -53,7 +53,7 @@ pub(super) async fn log_in(global: &Global, args: &Login) -> Result<(), CliError
     contexts::show(global, &file)
 }
 
-/// Returns the addresses to log in at; never none.
+/// Returns the addresses to log in at; at least one.
 fn hosts(global: &Global, args: &Login) -> Vec<String> {
     let given = if args.hosts.is_empty() {
         &global.endpoint
@@ -113,7 +113,7 @@ fn user(args: &Login) -> Result<String, CliError> {
     Ok(name)
 }
 
-/// Returns the first name that is not empty. In containers, nothing says who the user is.
+/// Returns the first name that is not empty. In containers, the user's name can be unknown.
 fn first_name(mut names: impl Iterator<Item = String>) -> Result<String, CliError> {
     names.find(|name| !name.is_empty()).ok_or_else(|| {
         let problem = "--name: is needed, because neither USER nor LOGNAME is set; expected your name, for example ann";
@@ -142,7 +142,7 @@ async fn exchanged(client: &Client, given: Token) -> Result<Token, ClientError> 
     }
 }
 
-/// Says who the user is now. Commands use the namespace `default` unless they name another one, and not everybody has access to it.
+/// Prints the user's new identity. Commands use the namespace `default` unless they name another one, and not everybody has access to it.
 fn welcome(record: &v1::AccessToken) -> String {
     let who = format!("logged in as {}, with the role {}", record.name, record.role);
     let names = record

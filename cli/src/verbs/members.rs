@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Between two looks at a node that is catching up: far below what it takes to copy anything worth waiting for.
+/// Interval between checks of a node that is catching up: far shorter than any copy that is worth waiting for.
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
 pub(super) async fn change(cluster: &Cluster, verb: &ClusterVerb, patience: Duration) -> Result<(), CliError> {
@@ -62,7 +62,7 @@ async fn named(cluster: &Cluster, word: &str) -> Result<u64, CliError> {
     joined(cluster, word, Duration::ZERO).await
 }
 
-/// Like [`named`], but waits up to `patience` for a node that was just started. A mistyped name looks the same, so the user hears of it at
+/// Like [`named`], but waits up to `patience` for a node that was just started. A mistyped name looks the same, so a message is printed at
 /// once.
 async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64, CliError> {
     if let Ok(node) = word.parse() {
@@ -87,7 +87,7 @@ async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64
                     return Err(CliError::Usage(problem));
                 }
                 if !said {
-                    output::talk(&format!("schedcli: waits for a node to join: {problem}"));
+                    output::talk(&format!("schedcli: waiting for a node to join: {problem}"));
                     said = true;
                 }
                 sleep(LOOK_AGAIN).await;
@@ -96,7 +96,7 @@ async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64
     }
 }
 
-/// Names the node that leads now: a call repeated after a lost answer finds that it does not, and moves nothing.
+/// Names the current leader in the call, so that a repetition after a lost answer does not transfer leadership again.
 async fn hand_over(cluster: &Cluster, patience: Duration) -> Result<NodesReply, ClientError> {
     let client = &cluster.client;
     let from = patiently("for a leader", patience, || leader(client)).await?;
@@ -136,7 +136,7 @@ async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
         match ask().await {
             Err(error) if error.refusal() == Some(FailureKind::WrongState) && Instant::now() < end => {
                 if !said {
-                    output::talk(&format!("schedcli: waits {what}: {error}"));
+                    output::talk(&format!("schedcli: waiting {what}: {error}"));
                     said = true;
                 }
                 sleep(LOOK_AGAIN).await;

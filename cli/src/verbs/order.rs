@@ -4,7 +4,7 @@ use sched_core::schedule::Schedule;
 use sched_core::task::{TaskRef, TaskSpec};
 use std::collections::BTreeMap;
 
-/// Returns the places of the tasks in an order in which each one comes after those that it follows, as far as these are among them. Apart
+/// Returns the places of the tasks in an order in which each one comes after the tasks that it follows, if those are in the list. Apart
 /// from that, the order stays.
 ///
 /// # Errors
@@ -28,7 +28,7 @@ pub(super) fn parents_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize
     };
     let mut order = Vec::with_capacity(specs.len());
     let (mut is_done, mut is_on_path) = (vec![false; specs.len()], vec![false; specs.len()]);
-    // Each task on the path follows the next one. Beside it are the parents that are left. A loop, because a path can be very long.
+    // Each task on the path follows the next one. Each entry also has its remaining parents. A loop, because a path can be very long.
     let mut path: Vec<(usize, Vec<usize>)> = Vec::new();
     for (start, _) in specs.iter().enumerate() {
         if !is_done[start] {

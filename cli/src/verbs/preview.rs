@@ -1,4 +1,4 @@
-//! `enqueue --dry-run`: what would become of tasks. Finds out by reading, with the functions that the leader uses.
+//! `enqueue --dry-run`: predicts the result for each task. It only reads, and uses the same functions as the leader.
 
 use super::apply::{self, Refusals};
 use super::{Cluster, enqueue, warnings};
@@ -19,7 +19,7 @@ use sched_document::view::{Applied, Handle, task_state};
 use sched_proto::convert::from_wire;
 use std::sync::Arc;
 
-/// What the cluster adds to a task.
+/// Data that the cluster adds to a task.
 struct Surroundings {
     zones: SystemZones,
     defaults: Policy,
@@ -30,7 +30,7 @@ impl Surroundings {
         let mut config = Config::default();
         let settings = cluster.client.config().await?;
         for setting in settings.iter().filter(|setting| setting.set) {
-            // One that only a newer release knows does not concern the start of a task.
+            // A setting that only a newer release knows does not affect the start of a task.
             let _ = config.set(&setting.key, &setting.value);
         }
         Ok(Self {
@@ -40,7 +40,7 @@ impl Surroundings {
     }
 }
 
-/// Says what would become of the task that flags describe.
+/// Prints the predicted result for the task that flags describe.
 pub(super) async fn one(cluster: &Cluster, submission: &Submission) -> Result<(), CliError> {
     if let Some(task) = apply::existing(cluster, submission).await? {
         output::talk(&format!("schedcli: {}", enqueue::taken(&task)));
@@ -58,7 +58,7 @@ pub(super) async fn one(cluster: &Cluster, submission: &Submission) -> Result<()
     output::data(cluster.global.output, &[applied], |applied| view::applied(applied))
 }
 
-/// Says of each task of a file what would become of it.
+/// Prints the predicted result for each task of a file.
 pub(super) async fn all(
     cluster: &Cluster,
     submissions: &[Submission],
@@ -91,7 +91,8 @@ async fn warn(cluster: &Cluster, changed: &[&Submission]) {
     }
 }
 
-/// Says what would become of a task; `before` are those that are accepted before it. What the cluster would refuse is [`ClientError::Invalid`].
+/// Predicts the result for a task; `before` are the tasks that are accepted before it. A task that the cluster would refuse gives
+/// [`ClientError::Invalid`].
 async fn foresee(
     cluster: &Cluster,
     surroundings: &Surroundings,
@@ -198,7 +199,7 @@ async fn calendars(cluster: &Cluster, zones: &SystemZones, spec: &TaskSpec) -> R
     Ok(Calendars::new(named, 0))
 }
 
-/// Checks that the tasks exist that this one follows, or are accepted before it.
+/// Checks that the tasks which this one follows exist, or are accepted before it.
 async fn check_parents(cluster: &Cluster, spec: &TaskSpec, before: &[Submission]) -> Result<(), ClientError> {
     let Schedule::After { parents, each, .. } = &spec.schedule else {
         return Ok(());

@@ -96,7 +96,7 @@ async fn on_each<F>(
 where
     F: Future<Output = Result<v1::RunReply, sched_client::ClientError>>,
 {
-    // All are read before the first is changed: a slip of the pen changes nothing.
+    // All are read before the first is changed: a typing error changes nothing.
     let mut runs = Vec::with_capacity(args.runs.len());
     for word in &args.runs {
         runs.push(cluster.run(word, states).await?);
@@ -223,7 +223,7 @@ pub(super) async fn wait(cluster: &Cluster, args: &Wait) -> Result<(), CliError>
     }
 }
 
-/// Waits for what was just enqueued; the data is out already, so what becomes of it is talk.
+/// Waits for a task that was just enqueued. The data is already printed, so the outcome goes to standard error.
 pub(super) async fn wait_for_task(
     cluster: &Cluster,
     task: &TaskRef,

@@ -11,7 +11,7 @@ use sched_core::TaskId;
 use sched_core::task::{TaskRef, TaskState};
 use sched_document::view::{Handle, RunDetails, RunView, TaskDetails, TaskView, occurrences, spec_of, task_state};
 
-/// A ledger that is written to again and again while it is read is shown as it was read last.
+/// A ledger that keeps changing while it is read is shown as it was read last.
 const LEDGER_READINGS_MAX: u32 = 10;
 
 fn show(cluster: &Cluster, replies: Vec<v1::TaskReply>) -> Result<(), CliError> {
@@ -26,7 +26,8 @@ fn show_handles(cluster: &Cluster, handles: &[Handle]) -> Result<(), CliError> {
     output::data(cluster.global.output, &handles, |handles| view::handles(handles))
 }
 
-/// Adds what the answer to a change does not say: the zone of the task's times, whether it is paused, and which calendar closes its next run.
+/// Adds details that the answer to a change lacks: the zone of the task's times, whether it is paused, and which calendar closes its next
+/// run.
 pub(super) async fn detailed(cluster: &Cluster, reply: v1::TaskReply) -> Handle {
     let changed = Handle::from(reply);
     match cluster.client.task(&TaskRef::Id(TaskId(changed.id))).await {
@@ -65,7 +66,7 @@ pub(super) async fn dequeue(cluster: &Cluster, args: &Dequeue) -> Result<(), Cli
     outcome
 }
 
-/// Names the runs that go on although their task is gone: a new task of the same name would run beside them.
+/// Names the runs that continue although their task is gone: a new task of the same name would run beside them.
 pub(super) async fn tell_survivors(cluster: &Cluster, tasks: &[u64]) {
     for id in tasks {
         let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(*id))).await else {
@@ -73,7 +74,7 @@ pub(super) async fn tell_survivors(cluster: &Cluster, tasks: &[u64]) {
         };
         for number in reply.task.unwrap_or_default().live {
             output::talk(&format!(
-                "schedcli: run {id}:{number} goes on; to end it: schedcli cancel {id}:{number}"
+                "schedcli: run {id}:{number} is still running; to end it: schedcli cancel {id}:{number}"
             ));
         }
     }
@@ -82,7 +83,7 @@ pub(super) async fn tell_survivors(cluster: &Cluster, tasks: &[u64]) {
 pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), CliError> {
     let start = match (&args.at, &args.in_) {
         (Some(at), _) => {
-            // What is no time in any zone is refused before the cluster is asked for the task's.
+            // A text that is not a time in any zone is refused before the cluster is asked for the task's zone.
             instant("--at", at, Some(args.tz.as_deref().unwrap_or("UTC")))?;
             let own = match &args.tz {
                 Some(_) => None,
@@ -145,7 +146,7 @@ pub(super) async fn get(cluster: &Cluster, args: &Get) -> Result<(), CliError> {
     }
 }
 
-/// Returns the states that tasks can have which are shown as this one.
+/// Returns the task states that are displayed as this one.
 fn states_of(word: TaskStateWord) -> &'static [TaskState] {
     match word {
         TaskStateWord::Spooled => &[TaskState::Spooled],
@@ -229,7 +230,7 @@ pub(super) async fn explain(cluster: &Cluster, args: &Explain) -> Result<(), Cli
     })
 }
 
-/// What became of each occurrence: the runs that there are, and the lines about what got none, as one list.
+/// Shows the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
 pub(super) async fn ledger(cluster: &Cluster, args: &Ledger) -> Result<(), CliError> {
     let (client, task) = (&cluster.client, cluster.task(&args.task));
     let reply = client.task(&task).await?;
@@ -240,7 +241,7 @@ pub(super) async fn ledger(cluster: &Cluster, args: &Ledger) -> Result<(), CliEr
         ..RunFilter::default()
     };
     let mut readings = 1;
-    // Lines and runs are two readings. A line that came between them would be the hole among occurrences that are all there.
+    // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
     let runs = loop {
         let (runs, _) = pages_up_to(args.limit, String::new(), |page| page_of_runs(client, &filter, page)).await?;
         let now = client.task(&task).await?.ledger;

@@ -25,7 +25,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 /// Rows of each kind.
 const ROWS_MAX: u32 = 20;
-/// Runs that are looked at to find those that take long.
+/// Maximum number of runs to check for ones that take long.
 const RUNNING_MAX: u32 = 1000;
 const DAY_MS: i64 = 86_400_000;
 /// Shortest time between updates.
@@ -39,20 +39,20 @@ struct Item {
     task: TaskId,
     run: Option<RunId>,
     name: String,
-    /// What became of its newest occurrences.
+    /// Outcomes of its newest occurrences.
     strip: String,
     text: String,
     is_paused: bool,
 }
 
-/// What is on the screen.
+/// Content of the screen.
 #[derive(Default)]
 struct Screen {
     summary: String,
     is_well: bool,
     items: Vec<Item>,
     table: TableState,
-    /// The last line: keys, a question, or what happened.
+    /// The last line: keys, a question, or a result.
     message: String,
     /// The run whose cancelling was asked for.
     asked: Option<RunId>,
@@ -60,7 +60,7 @@ struct Screen {
     output: Option<String>,
 }
 
-/// What a key asks for.
+/// The action of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wish {
     Retry(RunId),
@@ -176,7 +176,7 @@ fn strip(marks: &[i32]) -> String {
     marks.iter().rev().map(character).collect()
 }
 
-/// Removes what would change the terminal.
+/// Removes control characters.
 fn plain(text: &str) -> String {
     text.chars().filter(|c| is_harmless(*c)).collect()
 }
@@ -258,7 +258,7 @@ fn summary(status: &v1::StatusReply) -> String {
 }
 
 impl Screen {
-    /// Shows what was loaded. The selection stays on its task or run.
+    /// Shows the loaded rows. The selection stays on its task or run.
     fn update(&mut self, loaded: Result<Loaded, ClientError>) {
         match loaded {
             Ok((status, items)) => {
@@ -282,7 +282,7 @@ impl Screen {
         self.items.get(self.table.selected()?)
     }
 
-    /// Takes a key. Returns what the cluster is asked for.
+    /// Handles a key. Returns the request to the cluster, if any.
     fn react(&mut self, event: &Event) -> Option<Wish> {
         let Event::Key(key) = event else { return None };
         if key.kind != KeyEventKind::Press {

@@ -31,7 +31,7 @@ async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
     show(cluster, reply)?;
     if !args.now {
         output::talk(
-            "copies of the old key go on working; replace them when it suits: the file of --cluster-key-file, the key of your user, \
+            "copies of the old key keep working; replace them when convenient: the file of --cluster-key-file, the key of your user, \
              a Kubernetes Secret",
         );
         return Ok(());

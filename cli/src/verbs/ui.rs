@@ -1,8 +1,8 @@
 //! `ui`: opens the dashboard through a proxy on this machine.
 //!
-//! The proxy sends the user's own token with each request, over the verified connection of every other command. So the browser needs neither a
-//! login nor the cluster's certificate. What it needs is a cookie, which it gets for a link that works once. The proxy keeps out other sites'
-//! pages itself, and passes on only the headers that pages need.
+//! The proxy sends the user's own token with each request, over the verified connection of every other command. So the browser needs
+//! neither a login nor the cluster's certificate. It needs only a cookie, which it gets for a link that works once. The proxy keeps out
+//! other sites' pages itself, and passes on only the headers that pages need.
 
 use super::tokens::{ONE_TIME_MS, word};
 use super::{Cluster, names};
@@ -52,7 +52,7 @@ const OF_CONNECTION: [header::HeaderName; 3] = [header::CONNECTION, header::TRAN
 
 type Body = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
-/// The proxy, and who may use it.
+/// The proxy, and the secrets that give access to it.
 struct Proxy {
     client: Client,
     port: u16,
@@ -242,7 +242,7 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Says at the terminal why the cluster does not answer, once.
+    /// Prints why the cluster does not answer, once.
     fn tell(&self, problem: &str) -> String {
         let mut last = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
         if *last != problem {
@@ -255,7 +255,7 @@ impl Proxy {
     }
 }
 
-/// What a browser on another machine needs.
+/// Login data for a browser on another machine.
 #[derive(Serialize, Debug)]
 struct Login {
     url: String,

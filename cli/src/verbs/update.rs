@@ -1,4 +1,4 @@
-//! `update`: reads a task, changes what is given, and writes it back, unless it has changed in between.
+//! `update`: reads a task, changes the given fields, and writes it back, unless it has changed in between.
 
 use super::{Cluster, context, current_folder, tasks};
 use crate::args::Update;

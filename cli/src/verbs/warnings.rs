@@ -1,4 +1,4 @@
-//! What is accepted, and will not do what its owner expects.
+//! Warnings about tasks that are accepted, but will not do what their owner expects.
 
 use super::Cluster;
 use crate::view::time::on_the_clock;
@@ -18,7 +18,7 @@ const LOOKED_UP_MAX: usize = 100;
 /// Tasks that one warning names.
 const NAMED_MAX: usize = 3;
 
-/// Looks at a task that was just accepted. What cannot be found out is not warned of.
+/// Checks a task that was just accepted. A check that cannot be made gives no warning.
 pub(super) async fn of(cluster: &Cluster, id: u64, spec: &TaskSpec, document: &Document) -> Vec<String> {
     let mut warnings = Vec::new();
     if let [word] = document.list("action.command")
@@ -36,14 +36,14 @@ pub(super) async fn of(cluster: &Cluster, id: u64, spec: &TaskSpec, document: &D
     warnings
 }
 
-/// Looks at definitions alone: months that they skip, and workers that are missing.
+/// Checks definitions alone: for skipped months, and for missing workers.
 pub(super) async fn of_specs<'a>(cluster: &Cluster, specs: impl Iterator<Item = &'a TaskSpec> + Clone) -> Vec<String> {
     let mut warnings = short_months(specs.clone());
     warnings.extend(no_worker(cluster, specs).await);
     warnings
 }
 
-/// Says which tasks skip months or years that do not have their day, in one line for all tasks that skip the same.
+/// Warns of tasks that skip months or years that do not have their day, in one line for all tasks that skip the same.
 fn short_months<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
     let zones = SystemZones::open();
     let mut skipping: BTreeMap<String, Vec<&str>> = BTreeMap::new();
@@ -70,7 +70,7 @@ fn short_months<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
     skipping.into_iter().map(line).collect()
 }
 
-/// Says that a calendar closes the next occurrence.
+/// Warns that a calendar closes the next occurrence.
 async fn closed(cluster: &Cluster, id: u64, spec: &TaskSpec) -> Option<String> {
     let task = cluster.client.task(&TaskRef::Id(TaskId(id))).await.ok()?.task?;
     let calendar = task.closed_by.as_ref()?;
@@ -89,7 +89,7 @@ async fn closed(cluster: &Cluster, id: u64, spec: &TaskSpec) -> Option<String> {
     ))
 }
 
-/// What a task asks of a worker.
+/// A task's requirements for a worker.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Needs {
     queue: Option<String>,
@@ -137,7 +137,7 @@ impl Needs {
     }
 }
 
-/// Says for which of these tasks there is no worker, each need once.
+/// Warns of tasks without a suitable worker, once for each set of requirements.
 pub(super) async fn no_worker<'a>(cluster: &Cluster, specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
     let needs: BTreeSet<Needs> = specs
         .map(Needs::of)
@@ -157,7 +157,7 @@ pub(super) async fn no_worker<'a>(cluster: &Cluster, specs: impl Iterator<Item =
     needs.iter().filter(is_unmet).map(Needs::unmet).collect()
 }
 
-/// Looks at the tasks of a file that were just accepted, and adds to them when they run although a calendar closes their next run.
+/// Checks the tasks of a file that were just accepted. If a calendar closes a task's next run, adds the time at which it does run.
 pub(super) async fn of_file(cluster: &Cluster, accepted: &mut [(&Submission, Applied)]) -> Vec<String> {
     let with_calendars = accepted
         .iter_mut()

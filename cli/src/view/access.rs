@@ -144,7 +144,7 @@ pub(crate) fn trust(trust: &TrustView) -> String {
     }
 }
 
-/// Writes who a line is about, and what was done.
+/// Writes the caller and the action of a line.
 fn cells(line: &AuditLineView) -> [String; 5] {
     let who = match (line.name.as_str(), line.principal.as_str()) {
         ("", "") => "-".to_owned(),

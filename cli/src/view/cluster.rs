@@ -8,7 +8,7 @@ use sched_document::view::{CheckView, LatenessView, NodeView, SpoolView, StatusV
 /// A clock that is further from leader time than this cannot confirm it.
 const CLOCK_MS_MAX: u64 = 500;
 
-/// Says within what half and 99 of 100 runs were handed over, as far as the buckets tell.
+/// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.
 fn lateness(buckets: &[LatenessView]) -> Option<String> {
     let all: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
     let within = |share: u64| {
@@ -35,7 +35,7 @@ fn counts(counts: &[(Option<u64>, &str)]) -> Option<String> {
     counts.map(|counts| counts.join(", "))
 }
 
-/// Shows how the cluster is.
+/// Shows the status of the cluster.
 pub(crate) fn status(status: &StatusView) -> String {
     let leader = status.leader.as_deref().unwrap_or("none");
     let state = match status.confirmed {
@@ -86,7 +86,7 @@ pub(crate) fn status(status: &StatusView) -> String {
     text
 }
 
-/// Says whose disks are low, and what follows.
+/// Names the nodes with low disk space, and the consequence.
 fn disk_alarm(status: &StatusView) -> Option<String> {
     let low: Vec<String> = status
         .nodes
@@ -102,7 +102,7 @@ fn disk_alarm(status: &StatusView) -> Option<String> {
     (status.refuses_work || !low.is_empty()).then(|| format!("{what}: low disk on node {}", low.join(", ")))
 }
 
-/// Says whose clocks are off, and what follows.
+/// Names the nodes with wrong clocks, and the consequence.
 fn clock_alarm(status: &StatusView) -> Option<String> {
     let off = status.nodes.iter().filter_map(|node| {
         let ms = node.clock_ahead_ms.filter(|ms| ms.unsigned_abs() > CLOCK_MS_MAX)?;
@@ -123,7 +123,7 @@ fn clock_alarm(status: &StatusView) -> Option<String> {
     (!parts.is_empty()).then(|| format!("set the clocks: {}", parts.join("; ")))
 }
 
-/// Says whose workers take no runs, and why.
+/// Names the nodes whose workers take no runs, and the reason.
 fn worker_alarm(status: &StatusView) -> Option<String> {
     let faults = status.nodes.iter().filter_map(|node| {
         let fault = node.worker_fault.as_ref()?;
@@ -180,7 +180,7 @@ pub(crate) fn spool(ops: &[SpoolView]) -> String {
     table.render()
 }
 
-/// Shows what a check found.
+/// Shows the findings of a check.
 pub(crate) fn check(check: &CheckView) -> String {
     let incomplete = if check.complete {
         ""

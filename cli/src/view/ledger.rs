@@ -1,9 +1,9 @@
-//! What became of a task's occurrences.
+//! Tables of the outcomes of a task's occurrences.
 
 use super::{Table, or_dash, time};
 use sched_document::view::OccurrenceView;
 
-/// Lists what became of occurrences, on the clock of a zone. Without one, instants stay in UTC.
+/// Lists the outcomes of occurrences, on the clock of a zone. Without one, instants stay in UTC.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
     let clock = |instant: &str| zone.map_or_else(|| instant.to_owned(), |zone| time::occurrence(instant, zone));
     let mut table = Table::new(&[

@@ -26,7 +26,7 @@ fn length_of(run: &RunView) -> Option<String> {
     ms.map(time::length)
 }
 
-/// Why it is where it is; of one that runs, how far it is.
+/// Returns the reason for its state, or its progress while it runs.
 fn reason_of(run: &RunView) -> String {
     run.progress.as_ref().map_or_else(|| run.reason.clone(), progress)
 }

@@ -14,7 +14,7 @@ pub(crate) fn now() -> Timestamp {
     WorkerClock::system().wall()
 }
 
-/// Writes an instant on the clock of a zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`. Seconds stand only where they
+/// Writes an instant on the clock of a zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`. Seconds are shown only if they
 /// are not zero. An unknown zone is UTC.
 pub(crate) fn on_the_clock(at: Timestamp, zone: &str) -> String {
     let Some(zoned) = zoned(at, zone) else {
@@ -34,7 +34,7 @@ fn zoned(at: Timestamp, zone: &str) -> Option<jiff::Zoned> {
     Some(instant.to_zoned(zone.unwrap_or(jiff::tz::TimeZone::UTC)))
 }
 
-/// The same for the text of an occurrence. Others may follow within the same second, so milliseconds stand where they are not zero.
+/// The same for the text of an occurrence. Others may follow within the same second, so milliseconds are shown if they are not zero.
 pub(crate) fn occurrence(instant: &str, zone: &str) -> String {
     let zoned = instant.parse::<Timestamp>().ok().and_then(|at| zoned(at, zone));
     match zoned {

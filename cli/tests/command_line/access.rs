@@ -281,7 +281,7 @@ async fn a_new_key_that_replaces_the_old_one_at_once_needs_a_yes() {
         .failed(2, &["--yes"]);
     let rotated = ann.run("", &["trust", "rotate"], "").await;
     assert!(
-        rotated.stderr.contains("copies of the old key go on working"),
+        rotated.stderr.contains("copies of the old key keep working"),
         "{rotated:?}"
     );
     let rotated = ann.run("", &["trust", "rotate", "--now", "--yes"], "").await;

@@ -10,13 +10,13 @@ use sched_trust::{Secret, Token};
 use std::time::Duration;
 
 impl Client {
-    /// Creates an access token and returns it. `token` says who will use it and what it allows.
+    /// Creates an access token and returns it. `token` has the name of its user, and its rights.
     ///
     /// The secret is made here, and the cluster gets only its hash. So only the caller ever sees it, and the call can be repeated safely.
     ///
     /// # Errors
     ///
-    /// When the rights make no sense, the caller is no admin, or no node responds.
+    /// When the rights make no sense, the caller is not an admin, or no node responds.
     pub async fn create_token(&self, token: v1::CreateTokenRequest) -> Result<Token, ClientError> {
         validate::name("name", &token.name)?;
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
@@ -33,7 +33,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When there is no such token, the caller is no admin, or no node responds.
+    /// When there is no such token, the caller is not an admin, or no node responds.
     pub async fn revoke_token(&self, id: u64) -> Result<(), ClientError> {
         let request = self.fresh();
         call!(
@@ -49,7 +49,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When the caller is no admin, or no node responds.
+    /// When the caller is not an admin, or no node responds.
     pub async fn tokens(&self, after: u64, limit: u32) -> Result<v1::ListTokensReply, ClientError> {
         let request = v1::ListTokensRequest { after, limit };
         call!(self, self.read(), access.list_tokens, request)
@@ -59,7 +59,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When the token was used already, has expired, or is no one-time token, or no node responds.
+    /// When the token was used already, has expired, or is not a one-time token, or no node responds.
     pub async fn log_in(&self) -> Result<(Token, v1::AccessToken), ClientError> {
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
         let request = v1::LoginRequest {
@@ -74,12 +74,12 @@ impl Client {
         Ok((Token::new(cluster, record.id, secret), record))
     }
 
-    /// Sets all rules of a namespace, and returns its generation. With `generation` only when it is at that one, 0 standing for a namespace
-    /// without rules.
+    /// Sets all rules of a namespace, and returns its generation. With `generation`, the namespace must be at that generation; 0 means a
+    /// namespace without rules.
     ///
     /// # Errors
     ///
-    /// When a rule is not acceptable, the namespace is at another generation, the caller is no admin, or no node responds.
+    /// When a rule is not acceptable, the namespace is at another generation, the caller is not an admin, or no node responds.
     pub async fn set_namespace(
         &self,
         name: &str,
@@ -101,7 +101,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When it has no rules, the caller is no admin, or no node responds.
+    /// When it has no rules, the caller is not an admin, or no node responds.
     pub async fn delete_namespace(&self, name: &str) -> Result<(), ClientError> {
         let (request, name) = (self.fresh(), name.to_owned());
         call!(
@@ -117,7 +117,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When the caller is no admin, or no node responds.
+    /// When the caller is not an admin, or no node responds.
     pub async fn namespaces(&self) -> Result<Vec<v1::Namespace>, ClientError> {
         let reply: v1::ListNamespacesReply =
             call!(self, self.read(), access.list_namespaces, v1::ListNamespacesRequest {})?;
@@ -179,11 +179,11 @@ impl Client {
         Ok(reply.secrets)
     }
 
-    /// Gives the cluster a new key. Older ones stay valid, unless they shall be invalid `now`: then all clients need the new fingerprint.
+    /// Gives the cluster a new key. Older ones stay valid, unless `now` is set: then all clients need the new fingerprint.
     ///
     /// # Errors
     ///
-    /// When a rotation is in progress, the caller is no admin, or no node responds.
+    /// When a rotation is in progress, the caller is not an admin, or no node responds.
     pub async fn rotate_key(&self, now: bool) -> Result<v1::TrustReply, ClientError> {
         let request = self.fresh();
         call!(
@@ -194,11 +194,11 @@ impl Client {
         )
     }
 
-    /// Reads the valid cluster keys, and how far a rotation is.
+    /// Reads the valid cluster keys, and the progress of a rotation.
     ///
     /// # Errors
     ///
-    /// When the caller is no admin, or no node responds.
+    /// When the caller is not an admin, or no node responds.
     pub async fn trust(&self) -> Result<v1::TrustReply, ClientError> {
         call!(self, self.read(), access.get_trust, v1::GetTrustRequest {})
     }
@@ -207,7 +207,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When the caller is no admin, or no node responds.
+    /// When the caller is not an admin, or no node responds.
     pub async fn audit(&self, request: v1::AuditRequest) -> Result<v1::AuditReply, ClientError> {
         let limits = Call {
             poll: Duration::from_millis(request.wait_ms.into()),
@@ -217,7 +217,7 @@ impl Client {
     }
 }
 
-/// Returns what the cluster stores of a secret.
+/// Returns the hash of a secret, which the cluster stores.
 fn hash_of(secret: &Secret) -> Bytes {
     Bytes::copy_from_slice(&secret.hash().0)
 }

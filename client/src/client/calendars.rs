@@ -12,7 +12,7 @@ use std::time::Duration;
 const SOURCE_DEADLINE: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// Creates or replaces a calendar. With `generation` only when it is at that one, 0 standing for a calendar that does not exist. The
+    /// Creates or replaces a calendar. With `generation`, the calendar must be at that generation; 0 means that it must not exist. The
     /// leader reads the source of a calendar first.
     ///
     /// # Errors

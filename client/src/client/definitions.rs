@@ -1,4 +1,4 @@
-//! Calls that change definitions and history: of a task as a whole, of what is kept of it, and of the cluster's settings.
+//! Calls that change a task's definition, its history, and the cluster's settings.
 
 use super::Client;
 use crate::error::ClientError;
@@ -9,7 +9,7 @@ use sched_proto::convert::to_wire;
 use sched_proto::v1;
 
 impl Client {
-    /// Gives a task another definition. `key` is the caller's own request id, in the task's namespace.
+    /// Replaces a task's definition. `key` is the caller's own request id, in the task's namespace.
     ///
     /// # Errors
     ///
@@ -27,7 +27,7 @@ impl Client {
         call!(self, self.change(), update, request)
     }
 
-    /// Deletes ended runs of a task, and lines of its ledger unless `ended` asks for some runs only; `before` spares what is younger.
+    /// Deletes ended runs of a task, and lines of its ledger unless `ended` asks for some runs only; with `before`, newer ones are kept.
     ///
     /// # Errors
     ///
@@ -62,7 +62,7 @@ impl Client {
         Ok(reply.settings)
     }
 
-    /// Changes settings of the cluster, and returns all of them. What is `unset` gets the value that is built in.
+    /// Changes settings of the cluster, and returns all of them. Settings in `unset` get their built-in values.
     ///
     /// # Errors
     ///

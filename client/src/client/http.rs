@@ -1,4 +1,4 @@
-//! Requests to the HTTP API, for programs that take it as it is: the typed calls are the other methods.
+//! Raw requests to the HTTP API. The other methods are typed calls.
 
 use super::Client;
 use crate::call::Call;
@@ -21,7 +21,7 @@ use tonic::{Response, Status};
 /// Longest answer that is kept, in bytes: a page of a thousand large tasks fits.
 const ANSWER_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// What a problem document says to programs.
+/// The machine-readable fields of a problem document.
 #[derive(Deserialize)]
 struct Problem {
     code: String,
@@ -104,7 +104,7 @@ async fn exchange(mut service: Service, request: Request<Body>) -> Result<Respon
     Err(refusal(&body).unwrap_or_else(|| Status::unimplemented(format!("no HTTP API here: {}", parts.status))))
 }
 
-/// Returns what a problem document says; nothing if no node of this release has written it.
+/// Returns the refusal in a problem document; `None` if no node of this release has written it.
 fn refusal(body: &[u8]) -> Option<Status> {
     let problem: Problem = serde_json::from_slice(body).ok()?;
     let kind = FailureKind::from_str_name(&format!("FAILURE_KIND_{}", problem.code.to_uppercase()))?;

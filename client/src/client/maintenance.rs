@@ -10,11 +10,12 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 impl Client {
-    /// Makes a backup, and returns the pieces of its file in order. The last one says how long the file is; without it, the file is not complete.
+    /// Makes a backup, and returns the pieces of its file in order. The last one has the length of the file; without it, the file is not
+    /// complete.
     ///
     /// # Errors
     ///
-    /// When the caller is no admin, a node is at it already, or no node responds.
+    /// When the caller is not an admin, a node is already making a backup, or no node responds.
     pub async fn backup(
         &self,
         request: v1::BackupRequest,
@@ -46,7 +47,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When a member does not answer, the caller is no admin, or no node responds.
+    /// When a member does not answer, the caller is not an admin, or no node responds.
     pub async fn upgrade(&self) -> Result<v1::UpgradeReply, ClientError> {
         let request = self.fresh();
         call!(self, self.change(), maintenance.upgrade, v1::UpgradeRequest { request })

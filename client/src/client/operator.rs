@@ -1,4 +1,4 @@
-//! What operators say when the cluster cannot know.
+//! Decisions of operators, where the cluster cannot know the answer.
 
 use super::Client;
 use crate::error::ClientError;
@@ -9,7 +9,7 @@ use sched_proto::convert::to_wire;
 use sched_proto::v1;
 
 impl Client {
-    /// Says what became of a LOST run, whose worker does not tell.
+    /// Sets the outcome of a LOST run that its worker has not reported.
     ///
     /// # Errors
     ///
@@ -29,7 +29,7 @@ impl Client {
         )
     }
 
-    /// Takes back the time of the state, which a leader with a wrong clock has set far ahead. Returns the time it is now.
+    /// Resets the cluster's time after a leader with a wrong clock has set it far ahead. Returns the new time.
     ///
     /// # Errors
     ///

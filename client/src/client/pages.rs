@@ -1,4 +1,4 @@
-//! Requests of browsers, which a proxy on this machine passes on.
+//! Requests of browsers, which a proxy on this machine forwards.
 
 use super::Client;
 use crate::error::{ClientError, Said};
@@ -17,8 +17,8 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 impl Client {
     /// Sends a request to a node, with the caller's token, and returns the response as it comes. The address is a path with its query.
     ///
-    /// The next node is asked while one does not answer. So a request may arrive twice, and must then have the effect of one: forms of the
-    /// dashboard have.
+    /// The next node is asked while one does not answer. So a request may arrive twice, and must then take effect only once, as forms of
+    /// the dashboard do.
     ///
     /// # Errors
     ///
@@ -37,7 +37,7 @@ impl Client {
                 let sent = service.oneshot(copy(request));
                 let what = match timeout(patience, sent).await {
                     Ok(Ok(response)) => return Ok(response.map(Body::new)),
-                    // The error itself only says that it is one of the connection.
+                    // The error itself only says that the connection failed.
                     Ok(Err(error)) => error.source().map_or_else(|| error.to_string(), ToString::to_string),
                     Err(_) => "no answer".to_owned(),
                 };

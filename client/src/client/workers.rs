@@ -7,7 +7,7 @@ use sched_core::validate;
 use sched_proto::v1;
 
 impl Client {
-    /// Reads workers by ascending name: those that are there, and those that are drained.
+    /// Reads workers by ascending name: workers with a session, and drained workers.
     ///
     /// # Errors
     ///
@@ -17,7 +17,8 @@ impl Client {
         call!(self, self.read(), workers, v1::WorkersRequest { limit, cursor })
     }
 
-    /// Gives a worker no new runs, also when it comes back; what it has goes on. One that is drained stays so, with its first note.
+    /// Stops assigning runs to a worker, even after it reconnects; its current runs continue. A worker that is already drained keeps its
+    /// first note.
     ///
     /// # Errors
     ///
@@ -34,11 +35,11 @@ impl Client {
         Ok(())
     }
 
-    /// Gives a worker runs again.
+    /// Assigns runs to a worker again.
     ///
     /// # Errors
     ///
-    /// When it is neither there nor drained, or no node responds.
+    /// When it has no session and is not drained, or no node responds.
     pub async fn undrain_worker(&self, worker: &str) -> Result<(), ClientError> {
         validate::name("worker", worker)?;
         let (request, worker) = (self.fresh(), worker.to_owned());

@@ -92,7 +92,7 @@ impl AccessState {
     }
 }
 
-/// Returns what checks the token of each call.
+/// Returns the interceptor that checks the token of each call.
 pub(super) fn check(state: Arc<Mutex<State>>) -> impl Interceptor + Clone + Send + Sync + 'static {
     move |request: Request<()>| -> Result<Request<()>, Status> {
         let caller = lock(&state).access.caller(request.metadata());
@@ -277,7 +277,7 @@ impl Access for Node {
         .await
     }
 
-    /// The new key has the fingerprint `bbb…`. The node goes on with the old one.
+    /// The new key has the fingerprint `bbb…`. The node keeps using the old one.
     async fn rotate_key(&self, request: Request<v1::RotateKeyRequest>) -> Answer<v1::TrustReply> {
         self.handle("rotate_key", |state| {
             let keys = &mut state.access.trust.keys;

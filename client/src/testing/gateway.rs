@@ -26,7 +26,7 @@ pub struct FakeLeader {
 /// One stream of a worker. Dropping it ends it.
 #[derive(Debug)]
 pub struct WorkerStream {
-    /// What the worker said first.
+    /// The worker's first message.
     pub hello: pb::Hello,
     inbound: Streaming<FromWorker>,
     outbound: mpsc::Sender<Result<ToWorker, Status>>,
@@ -107,7 +107,7 @@ impl Drop for FakeLeader {
 }
 
 impl WorkerStream {
-    /// Sends a batch; a worker that has gone does not hear it.
+    /// Sends a batch; a worker that has gone does not receive it.
     pub async fn send(&self, message: ToWorker) {
         let _ = self.outbound.send(Ok(message)).await;
     }
@@ -121,7 +121,7 @@ impl WorkerStream {
         .await;
     }
 
-    /// Says that the end of an attempt is recorded.
+    /// Notifies the worker that the end of an attempt is recorded.
     pub async fn record(&self, run: RunId, token: Token) {
         self.send(ToWorker {
             recorded: vec![attempt_to_wire(run, token)],
@@ -139,7 +139,7 @@ impl WorkerStream {
         .await;
     }
 
-    /// Waits for the next batch that says something besides a heartbeat; nothing when the worker has ended the stream.
+    /// Waits for the next batch that has more than a heartbeat; `None` when the worker has ended the stream.
     ///
     /// # Panics
     ///

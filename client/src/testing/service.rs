@@ -19,7 +19,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Notes a call and makes the trouble that is due, then lets `work` do what the call says.
+    /// Notes a call and injects the fault that is due, then lets `work` carry out the call.
     pub(super) async fn handle<T>(
         &self,
         name: &str,
@@ -338,7 +338,7 @@ impl Scheduler for Node {
         self.handle("timeline", |_| Ok(v1::TimelineReply::default())).await
     }
 
-    /// Sends the output in pieces of four bytes, and breaks off where it was told to.
+    /// Sends the output in pieces of four bytes, and breaks off at the configured position.
     async fn logs(&self, request: Request<v1::LogsRequest>) -> Answer<Self::LogsStream> {
         let request = request.into_inner();
         let state = self.state.clone();
@@ -397,7 +397,7 @@ impl Scheduler for Node {
         .await
     }
 
-    /// Remembers nothing: who votes is not this cluster's to know.
+    /// Remembers nothing: this fake cluster has no voters.
     async fn change_members(&self, _: Request<v1::ChangeMembersRequest>) -> Answer<v1::NodesReply> {
         self.handle("change_members", |state| {
             Ok(v1::NodesReply {

@@ -1,4 +1,4 @@
-//! What the nodes of a [`FakeCluster`](super::FakeCluster) do with what they are asked.
+//! Handlers of calls for the nodes of a [`FakeCluster`](super::FakeCluster).
 
 use super::State;
 use prost::Message as _;
@@ -88,7 +88,7 @@ impl State {
     }
 }
 
-/// Cuts the output from `offset` on into chunks; an error stands where the stream breaks.
+/// Cuts the output from `offset` on into chunks; an error marks where the stream breaks.
 pub(super) fn pieces(state: &State, offset: usize) -> Vec<Result<v1::LogsChunk, Status>> {
     let output = &state.output;
     let mut pieces = Vec::new();

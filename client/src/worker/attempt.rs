@@ -1,4 +1,4 @@
-//! Runs one attempt: the handler under its limits, and what came of it.
+//! Runs one attempt: calls the handler, enforces its limits, and returns its result.
 
 use super::job::{Answer, Job, Said};
 use super::stop::{Cause, Stopper, Urgency};
@@ -13,10 +13,10 @@ use std::time::Duration;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long a handler that is dropped may take to be gone: one that blocks its thread is left behind.
+/// Time to wait for a dropped handler to end. One that blocks its thread is abandoned.
 const GONE_WITHIN: Duration = Duration::from_secs(1);
 
-/// What does the work.
+/// The function that executes a run.
 pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, Answer> + Send + Sync>;
 
 /// How long a handler may take.
@@ -24,9 +24,9 @@ pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, Answer> + Send +
 pub(super) struct Limits {
     /// In all.
     pub(super) time: Option<Duration>,
-    /// Without telling its progress.
+    /// Time without a progress report.
     pub(super) progress: Option<Duration>,
-    /// To end by itself when it is told to.
+    /// Time to end after it is asked to stop.
     pub(super) grace: Duration,
 }
 
@@ -67,7 +67,7 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: Stopper, limits: Li
     }
 }
 
-/// What a handler's task ended with; nothing when it was dropped.
+/// Returns the result of a handler's task; `None` if it was dropped.
 fn answer_of(ended: Result<Answer, JoinError>, run: RunId, token: Token) -> Option<Answer> {
     match ended {
         Ok(answer) => Some(answer),
@@ -80,7 +80,7 @@ fn answer_of(ended: Result<Answer, JoinError>, run: RunId, token: Token) -> Opti
     }
 }
 
-/// Ready when the handler has had its time: it was told to end, by a user or because a limit was reached, and the grace is over too.
+/// Completes when the handler's time is over: it was asked to stop, by a user or because of a limit, and the grace period has passed too.
 async fn overdue(stopper: &Stopper, said: &Said, limits: Limits) {
     let mut signal = stopper.signal();
     tokio::select! {
@@ -91,7 +91,7 @@ async fn overdue(stopper: &Stopper, said: &Said, limits: Limits) {
     let _ = timeout(limits.grace, signal.reached(Urgency::Kill)).await;
 }
 
-/// Waits until a limit is reached. What is too far away for the clock is never reached.
+/// Waits until a limit is reached. A limit beyond the clock's range is never reached.
 async fn exceeded(said: &Said, limits: Limits) -> Cause {
     let after = |start: Instant, limit: Option<Duration>| limit.and_then(|limit| start.checked_add(limit));
     let over_at = after(Instant::now(), limits.time);
@@ -103,7 +103,7 @@ async fn exceeded(said: &Said, limits: Limits) -> Cause {
         sleep_until(next).await;
         match (limits.time, limits.progress) {
             (Some(limit), _) if over_at == Some(next) => return Cause::TimeLimit(limit),
-            // Progress told in the meantime moves the end.
+            // A progress report in the meantime moves the deadline.
             (_, Some(limit)) if after(said.progressed_at(), limits.progress) <= Some(next) => {
                 return Cause::NoProgress(limit);
             }
@@ -112,7 +112,7 @@ async fn exceeded(said: &Said, limits: Limits) -> Cause {
     }
 }
 
-/// Combines the answer with why it was told to end.
+/// Combines the handler's answer with the cause of the stop request.
 fn judge(answer: Option<Answer>, cause: Option<Cause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let failure = |reason: String| (Verdict::Failure { reason }, Vec::new());
     match answer {
@@ -155,7 +155,7 @@ mod tests {
         // answer, cause -> verdict
         let rows = [
             (Some(Answer::done()), None, Verdict::Success),
-            // It came to its end although it was told to stop.
+            // It finished although it was asked to stop.
             (Some(Answer::done()), Some(Cause::Cancelled), Verdict::Success),
             (Some(Answer::Failed("x".into())), None, failure("x")),
             (None, Some(Cause::Cancelled), Verdict::Cancelled),

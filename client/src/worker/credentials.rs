@@ -1,4 +1,4 @@
-//! What a worker shows to the nodes.
+//! Credentials of workers.
 
 use sched_trust::{Credentials, NodeCertificate, Token, TrustError};
 use std::fmt;
@@ -10,9 +10,9 @@ type OfNode = Arc<dyn Fn() -> (Token, Arc<NodeCertificate>) + Send + Sync>;
 /// The credentials of a worker. They are read for each connection, because tokens and keys change.
 #[derive(Clone)]
 pub enum WorkerCredentials {
-    /// Those of a worker that is no part of a node: a token.
+    /// Credentials of a worker outside of a node: a token.
     Alone(Credentials),
-    /// Those of a node's own worker.
+    /// Credentials of a node's own worker.
     Node(OfNode),
 }
 

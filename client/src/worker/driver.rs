@@ -24,7 +24,7 @@ const READS_MAX: usize = 64;
 /// Approximate size of the output in one message.
 const OUTPUT_BYTES: usize = 1024 * 1024;
 
-/// The worker's own machine: its journal, and what it runs.
+/// The worker's own machine: its journal, and its runs.
 pub trait Host: Send {
     /// Carries out an order. Those that concern the stream do not arrive here.
     fn obey(&mut self, order: Order);
@@ -61,7 +61,7 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dial, hos
         };
         engine.handle(event, clock.boot());
         carry_out(&mut engine, dial, host, &mut stream, &mut output);
-        // What follows at once belongs together, and reports share a message.
+        // Events that follow at once belong together, and reports share a message.
         let mut gathered = 0;
         while gathered < GATHER_MAX
             && let Some(event) = host.next().now_or_never()
@@ -116,7 +116,7 @@ fn carry_out(engine: &mut Engine, dial: &dyn Dial, host: &mut impl Host, stream:
     }
 }
 
-/// Sends everything that there is to say, as far as the queue has room. Returns whether it is full.
+/// Sends all pending messages, as far as they fit into the queue. Returns whether it is full.
 fn send(stream: &Stream, engine: &mut Engine, clock: &WorkerClock, host: &mut impl Host, output: &mut Output) -> bool {
     let Some(tx) = stream.tx() else { return false };
     while engine.is_welcomed() {
@@ -245,7 +245,7 @@ impl Stream {
     }
 }
 
-/// Waits for room in a full queue.
+/// Waits for space in a full queue.
 async fn room(tx: Option<mpsc::Sender<pb::FromWorker>>) {
     match tx {
         Some(tx) => drop(tx.reserve().await),

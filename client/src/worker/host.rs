@@ -78,7 +78,7 @@ impl Handlers {
         self.journal.journal()
     }
 
-    /// Starts the handler. A run that cannot be done here fails, visibly, instead of going from worker to worker.
+    /// Starts the handler. A run that cannot be executed here fails, visibly, instead of going from worker to worker.
     fn start(&mut self, token: Token, run: pb::Run) {
         let job = job_from_wire(run).map_err(|e| format!("this worker's version does not understand the run: {e}"));
         let job = job.and_then(|job| match &job.action {

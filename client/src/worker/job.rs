@@ -1,4 +1,4 @@
-//! What a handler gets, and what it answers.
+//! Input and result of a handler.
 
 use super::output::Output;
 use super::stop::{Cause, StopSignal, Urgency};
@@ -30,7 +30,7 @@ pub struct Job {
     pub(super) said: Arc<Said>,
 }
 
-/// What does not change while it runs.
+/// Data that does not change while it runs.
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) queue: String,
@@ -80,8 +80,8 @@ impl Job {
         self.facts.attempt
     }
 
-    /// Returns the attempt's token. Tokens of later attempts, of whatever run, are greater: who keeps the greatest it has seen can refuse
-    /// what an attempt does that was given up.
+    /// Returns the attempt's token. Tokens of later attempts, of whatever run, are greater: a system that keeps the greatest token it has
+    /// seen can refuse requests of attempts that were given up.
     pub fn token(&self) -> Token {
         self.facts.token
     }
@@ -96,18 +96,18 @@ impl Job {
         self.facts.task_name.as_deref()
     }
 
-    /// Returns when the run was to start: the instant it stands for, however late it is.
+    /// Returns the run's scheduled time, however late it started.
     pub fn scheduled_at(&self) -> Timestamp {
         self.facts.scheduled_at
     }
 
-    /// Returns when the task's time limit is over, if it has one: then it is told to stop, and dropped after the worker's grace.
+    /// Returns when the task's time limit is over, if it has one: then the handler is asked to stop, and dropped after the worker's grace.
     pub fn deadline(&self) -> Option<Instant> {
         self.facts.deadline
     }
 
-    /// Returns how long it may go without [`progress`](Self::progress), if its task says so: then it is told to stop, and dropped after
-    /// the worker's grace. What is logged does not count.
+    /// Returns the longest time without [`progress`](Self::progress), if the task sets one. After it, the handler is asked to stop, and
+    /// dropped after the worker's grace. Log lines do not count as progress.
     pub fn progress_timeout(&self) -> Option<Duration> {
         self.facts.progress_timeout
     }
@@ -122,9 +122,9 @@ impl Job {
         self.facts.trace
     }
 
-    /// Says how far it is: `schedcli get` and `schedcli runs` show the newest, `schedcli logs` all.
+    /// Reports progress: `schedcli get` and `schedcli runs` show the newest, `schedcli logs` all.
     ///
-    /// Cheap: what is said faster than it can be told is told with what is newest. `percent` is cut to 100, the message to 4 KiB.
+    /// It is cheap: if reports come faster than they can be sent, only the newest is sent. `percent` is cut to 100, the message to 4 KiB.
     pub fn progress(&self, percent: impl Into<Option<u32>>, message: impl Into<String>) {
         self.said.progress(percent.into(), message.into());
     }
@@ -139,9 +139,9 @@ impl Job {
         self.stop.urgency() > Urgency::None
     }
 
-    /// Waits until it shall stop, and says why. A handler that has something to tidy up waits for this beside its work; it is dropped
-    /// when the worker's grace is over. One that blocks its thread cannot be dropped, and has to look at [`is_stopped`](Self::is_stopped);
-    /// if it does not, its attempt is over all the same, and the reason says that it was left behind.
+    /// Waits until the handler must stop, and returns the cause. A handler that needs to clean up waits for this alongside its work; it is
+    /// dropped when the worker's grace is over. A handler that blocks its thread cannot be dropped, and must check
+    /// [`is_stopped`](Self::is_stopped). If it does not, its attempt still ends, with the reason that it was left behind.
     pub async fn stopped(&self) -> Cause {
         let mut stop = self.stop.clone();
         stop.reached(Urgency::Terminate).await;
@@ -150,14 +150,14 @@ impl Job {
     }
 }
 
-/// What a handler answers.
+/// Result of a handler.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// It is done. The bytes are recorded with the run, at most 16 KiB.
+    /// Success. The bytes are recorded with the run, at most 16 KiB.
     Done(Vec<u8>),
-    /// It failed; tries may be left.
+    /// Failure; the run is tried again if tries are left.
     Failed(String),
-    /// Not now: again after a while, without using up a try.
+    /// Snooze: run again after a delay, without using up a try.
     DelayMe {
         /// How long.
         delay: Duration,
@@ -167,12 +167,12 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// It is done, and there is nothing to say.
+    /// Returns a success without a result.
     pub fn done() -> Self {
         Answer::Done(Vec::new())
     }
 
-    /// It is done, with this value as JSON.
+    /// Returns a success with this value as JSON.
     ///
     /// # Errors
     ///
@@ -181,7 +181,7 @@ impl Answer {
         Ok(Answer::Done(serde_json::to_vec(value)?))
     }
 
-    /// Not now: again after a while.
+    /// Returns a snooze: the run starts again after a delay.
     pub fn delay_me(delay: Duration, reason: impl Into<String>) -> Self {
         Answer::DelayMe {
             delay,
@@ -190,7 +190,7 @@ impl Answer {
     }
 }
 
-/// What a handler may return: nothing, an [`Answer`], or a `Result` of either, whose error fails the attempt.
+/// Return types of a handler: nothing, an [`Answer`], or a `Result` of either, whose error fails the attempt.
 pub trait IntoAnswer {
     /// Returns the answer.
     fn into_answer(self) -> Answer;
@@ -249,7 +249,7 @@ impl Heard {
     }
 }
 
-/// What an attempt has said: its newest progress, and its output.
+/// The newest progress and the output of an attempt.
 #[derive(Debug)]
 pub(super) struct Said {
     token: Token,
@@ -262,7 +262,7 @@ pub(super) struct Said {
 #[derive(Debug)]
 struct Inner {
     progress: Option<(Option<u32>, String)>,
-    /// When it was told; before the first time, when the attempt began.
+    /// Time of the last progress report; before the first one, the start of the attempt.
     progressed_at: Instant,
     output: Output,
 }
@@ -282,7 +282,7 @@ impl Said {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        // What a handler that panicked has left is whole: each change is one assignment.
+        // The data stays consistent if a handler panics: each change is one assignment.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -313,7 +313,7 @@ impl Said {
         self.inner().progress.clone()
     }
 
-    /// Returns when progress was told last; before the first time, when the attempt began.
+    /// Returns the time of the last progress report; before the first one, the start of the attempt.
     pub(super) fn progressed_at(&self) -> Instant {
         self.inner().progressed_at
     }
@@ -329,7 +329,7 @@ impl Said {
         tail
     }
 
-    /// Reads a piece of output. At the end of what there is, waits for more, as long as the reader wants.
+    /// Reads a piece of output. At the end of the current output, waits for more, as long as the reader wants.
     pub(super) async fn read(self: Arc<Self>, request: pb::OutputRequest, attempt_number: u32) -> pb::OutputChunk {
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(READ_WAIT_MAX);
         let limit = match usize::try_from(request.limit).unwrap_or(usize::MAX) {

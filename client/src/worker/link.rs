@@ -17,9 +17,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::service::interceptor::InterceptedService;
 
-/// Until the connection is there, name resolution included.
+/// Timeout for connecting, name resolution included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Until the leader takes the stream.
+/// Timeout for the leader to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// A peer that answers no ping for this long is gone.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(4));
@@ -27,7 +27,7 @@ const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// HTTP/2 windows: a burst of runs must not wait for round trips.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Batches that wait for the connection. Few: what waits longer is gathered into larger ones.
+/// Batches that wait for the connection. Few, so that further messages are gathered into larger batches.
 const QUEUE: usize = 2;
 
 /// An open stream.
@@ -44,7 +44,7 @@ pub trait Connection: Send {
     fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>>;
 }
 
-/// How a leader is reached. Two steps, so that Hello is built, and contact counted, when the connection is there.
+/// How a leader is reached. Two steps, so that Hello is built, and contact counted, once the connection is established.
 pub trait Dial: Send + Sync + 'static {
     /// Connects to a leader's client address, `host:port`. The name is resolved at each call.
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>>;
@@ -98,7 +98,7 @@ impl Dial for Grpc {
     }
 }
 
-/// The last reason why the worker had no access. The worker dials again and again, and the reason is logged once.
+/// The last reason why the worker had no access. The worker keeps dialling, and the reason is logged once.
 #[derive(Clone, Default, Debug)]
 struct Refusals(Arc<Mutex<Option<String>>>);
 
@@ -143,7 +143,10 @@ impl Connection for Connected {
                     Err(refusals.log(status.message().to_owned()))
                 }
                 Ok(Err(status)) => Err(describe(&status)),
-                Err(_) => Err(format!("the stream was not taken within {} s", OPEN_TIMEOUT.as_secs())),
+                Err(_) => Err(format!(
+                    "the stream was not accepted within {} s",
+                    OPEN_TIMEOUT.as_secs()
+                )),
             }
         }
         .boxed()

@@ -30,12 +30,12 @@ impl Memory {
         }
     }
 
-    /// Returns what the leader is told about it.
+    /// Returns the journal's identity and position, for the leader.
     pub fn journal(&self) -> Journal {
         self.journal.clone()
     }
 
-    /// Takes a record.
+    /// Stores a record.
     pub fn write(&mut self, record: &Record) {
         self.written.extend(record.mark());
     }
@@ -48,7 +48,7 @@ impl Memory {
         };
     }
 
-    /// Returns the answer to what was asked of it.
+    /// Returns the answer to the pending requests.
     pub fn answer(&mut self) -> Option<Event> {
         if std::mem::take(&mut self.is_renewed) {
             return Some(Event::Renewed(self.journal()));

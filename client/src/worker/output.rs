@@ -1,4 +1,4 @@
-//! What an attempt has written, in bounded memory: the newest bytes, and where they stand.
+//! Output of an attempt, in bounded memory: the newest bytes, and their offset.
 
 use bytes::Bytes;
 
@@ -53,11 +53,11 @@ impl Output {
         &self.kept[self.kept.len().saturating_sub(bytes)..]
     }
 
-    /// Returns what stands at an offset, or at the first byte behind it that is kept.
+    /// Returns the output from an offset on, or from the first kept byte after it.
     pub(super) fn read(&self, offset: u64, limit: usize) -> Piece {
         let written = self.dropped + self.kept.len() as u64;
         let offset = offset.clamp(self.dropped, written);
-        // Within what is kept, so it fits.
+        // Within the kept bytes, so it fits.
         let from = (offset - self.dropped) as usize;
         let to = self.kept.len().min(from.saturating_add(limit));
         Piece {

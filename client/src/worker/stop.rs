@@ -1,4 +1,4 @@
-//! Tells a started attempt to end: first asked, then killed. The first cause is kept.
+//! Stop signal for a started attempt: first a request, then a kill. The first cause is kept.
 
 pub use sched_engine::{Cause, Urgency};
 
@@ -44,7 +44,7 @@ impl Stopper {
         });
     }
 
-    /// Returns why the attempt was told to end, if it was.
+    /// Returns why the attempt was asked to stop, if it was.
     pub fn cause(&self) -> Option<Cause> {
         self.0.borrow().cause
     }
@@ -60,7 +60,7 @@ impl StopSignal {
         self.0.borrow().urgency
     }
 
-    /// Returns why it was told to end, if it was.
+    /// Returns why it was asked to stop, if it was.
     pub fn cause(&self) -> Option<Cause> {
         self.0.borrow().cause
     }

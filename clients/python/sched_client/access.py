@@ -1,4 +1,4 @@
-"""Who may use a cluster: tokens, rules of namespaces, secrets and the audit log."""
+"""Access control: tokens, rules of namespaces, secrets and the audit log."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class AuditLine:
 
 
 def _read(kind: Type[R], message: Any) -> R:
-    """Returns a message as a dataclass. Its fields have the same names, but for the unit of times."""
+    """Returns a message as a dataclass. Its fields have the same names, except for the unit of times."""
 
     def value(name: str) -> Any:
         if name not in message.DESCRIPTOR.fields_by_name:
@@ -137,7 +137,7 @@ class Access:
         """Creates a token, and returns the only copy of it.
 
         ``role`` is one of viewer, submitter, operator, admin and worker. Without a ``lifetime`` (``None``), the token never expires. Only
-        workers can be limited to beginnings of their names (``workers``), to ``queues`` and to ``labels``.
+        workers can be limited to prefixes of their names (``workers``), to ``queues`` and to ``labels``.
         """
         cluster, secret = self._client._transport.credentials.token().cluster, secrets.token_bytes(32)
         request = pb.CreateTokenRequest(
@@ -212,7 +212,7 @@ class Access:
     # ---- audit log ----
 
     def audit(self, part: str, *, since: Optional[Instant] = None, follow: bool = False) -> Iterator[AuditLine]:
-        """Reads a part of the audit log, the oldest line first; with ``follow``, it goes on waiting for new lines.
+        """Reads a part of the audit log, the oldest line first; with ``follow``, it keeps waiting for new lines.
 
         ``"cluster"`` has changes of access, configuration and members, ``"tasks"`` everything else.
         """

@@ -1,4 +1,4 @@
-"""Runs one attempt: a function under its limits, and what came of it."""
+"""Runs one attempt: calls a function, enforces its limits, and returns its result."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ Answer = Tuple[int, str, int, bytes]
 
 
 def run(function: Callable[[Job], Any], job: Job, grace: float) -> pb.Result:
-    """Runs a function to its end. One that is told to stop has the grace to do so. Then it is interrupted, and left behind if it is inside a
-    call that cannot be interrupted."""
+    """Runs a function to its end. One that is asked to stop has the grace period to do so. Then it is interrupted, and left behind if it is
+    inside a call that cannot be interrupted."""
     started = time.time()
     answers: List[Answer] = []
     thread = threading.Thread(target=_call, args=(function, job, answers), name=f"sched-run-{job.run}", daemon=True)

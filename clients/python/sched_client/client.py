@@ -1,4 +1,4 @@
-"""The client: the calls of the original, and those that came since."""
+"""The client: the calls of the original scheduler, and the newer ones."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Accepted:
 
 @dataclass(frozen=True)
 class Progress:
-    """What an attempt said last while it runs."""
+    """The newest progress report of a running attempt."""
 
     percent: Optional[int]
     message: str
@@ -167,7 +167,7 @@ class SpoolOp:
 
 @dataclass(frozen=True)
 class Status:
-    """How the cluster is. Also read as a mapping, as the original's was: ``status["running"]``.
+    """Status of the cluster. It can also be read as a mapping, as the original's was: ``status["running"]``.
 
     The numbers of operations, tasks and runs are ``None`` for callers with access to some namespaces only.
     """
@@ -207,7 +207,7 @@ class Client:
     """Talks to a cluster: a proxy of its leader, wherever that is.
 
     ``endpoints`` are addresses of some nodes, as a list or separated by commas; without it, the environment's ``SCHED_ENDPOINT``, those
-    of the context of ``schedcli login``, or ``127.0.0.1:7400``. Any node will do: the client learns who leads and follows it. A call is
+    of the context of ``schedcli login``, or ``127.0.0.1:7400``. Any node works: the client finds the leader and follows it. A call is
     tried at one node after the other for ``deadline`` seconds, each time under one request key, so that it is carried out at most once.
 
     ``token`` is what it authenticates with. Without it, :class:`~sched_client.credentials.Credentials` finds one, as for schedcli.
@@ -286,7 +286,7 @@ class Client:
         """Submits a task: an object of :mod:`sched_client.tasks`, or a task document.
 
         Once it returns, a majority of the cluster holds the task. A :class:`~sched_client.tasks.Task` gets its ``id``. ``late_ok``
-        accepts an instant in the past, and runs at once. A ``request_id`` of one's own makes a repeat harmless for 24 hours, also
+        accepts an instant in the past, and runs at once. Your own ``request_id`` makes it safe to repeat the call for 24 hours, also
         after a crash of this process: the same id gets the first answer.
 
         Raises :class:`~sched_client.errors.Invalid`, :class:`~sched_client.errors.NameTaken`.
@@ -305,7 +305,7 @@ class Client:
         return Accepted(reply.id, name, _task_state(reply.state), _next(reply.next_run))
 
     def dequeue(self, task: TaskName, *, kill: bool = False) -> Accepted:
-        """Takes a task out of the queue: a periodic one does not come back. ``kill`` cancels its live runs, too."""
+        """Removes a task from the queue permanently, also a periodic one. ``kill`` cancels its live runs, too."""
         return self._accepted(self._change("Dequeue", pb.DequeueRequest(task=self._ref(task), kill=kill)))
 
     def move_task(self, task: TaskName, start: Union[Instant, None] = None, *, delay: Optional[Duration] = None) -> Accepted:
@@ -336,7 +336,7 @@ class Client:
     def run_task(
         self, task: TaskName, params: Optional[Mapping[str, str]] = None, *, request_id: Optional[str] = None
     ) -> Optional[str]:
-        """Runs a task now, beside its schedule. Returns the run; nothing when the scheduler is shut down and it waits in the spool."""
+        """Runs a task now, beside its schedule. Returns the run; ``None`` when the scheduler is shut down and it waits in the spool."""
         request = pb.TriggerRequest(task=self._ref(task))
         for key, value in (params or {}).items():
             request.params.add(key=key, value=value)
@@ -359,7 +359,7 @@ class Client:
             request.cursor = reply.cursor
 
     def explain(self, what: TaskName) -> List[str]:
-        """Says in words why a task or a run (``"42:3"``) is where it is, what comes next, and what could prevent it."""
+        """Explains in words the state of a task or a run (``"42:3"``), what comes next, and what could prevent it."""
         if isinstance(what, str) and ":" in what:
             return list(self._read("Explain", pb.ExplainRequest(run=self._run(what))).lines)
         return list(self._read("Explain", pb.ExplainRequest(task=self._ref(what))).lines)
@@ -410,7 +410,7 @@ class Client:
                 yield chunk.data
 
     def wait(self, what: TaskName, timeout: Optional[float] = None) -> Run:
-        """Waits until a task or a run (``"42:3"``) has ended, and returns the run: that of a task is its newest.
+        """Waits until a task or a run (``"42:3"``) has ended, and returns the run: for a task, its newest run.
 
         Raises ``TimeoutError`` when ``timeout`` seconds pass first.
         """
@@ -432,7 +432,7 @@ class Client:
     # ---- the scheduler as a whole ----
 
     def get_status(self) -> Status:
-        """Describes the cluster; also without a quorum, which it then says."""
+        """Describes the cluster; also without a quorum, which the result then shows."""
         reply = self._read("Status", pb.StatusRequest())
 
         def counted(number: int) -> Optional[int]:
@@ -469,11 +469,11 @@ class Client:
             request.cursor = reply.cursor
 
     def clear_spool(self) -> int:
-        """Removes every operation from the spool, and says how many there were."""
+        """Removes every operation from the spool, and returns their number."""
         return int(self._change("ClearSpool", pb.ClearSpoolRequest()).removed)
 
     def shutdown(self, msg: str = "") -> None:
-        """Shuts the scheduler down: nothing is fired, operations stay in the spool, the nodes go on running."""
+        """Shuts the scheduler down: nothing is fired, operations stay in the spool, the nodes keep running."""
         self._change("Shutdown", pb.ShutdownRequest(message=msg))
 
     def start(self) -> None:

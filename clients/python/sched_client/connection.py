@@ -96,7 +96,7 @@ def _undated(certificate: bytes) -> bytes:
     """Returns the certificate with the widest dates that fit into its bytes: until 2049, or until 9999.
 
     The fingerprint alone decides whether a certificate is trusted, and one from a company's authority expires. gRPC would then refuse it.
-    It does not check the signature of the certificate that it is told to trust.
+    It does not check the signature of the certificate that it is given to trust.
     """
 
     def widest(found: "re.Match[bytes]") -> bytes:

@@ -62,8 +62,8 @@ def _iso_duration(text: str) -> Optional[int]:
 
 
 def instant_ms(field: str, value: Instant, zone: Optional[tzinfo] = None) -> int:
-    """Returns an instant in milliseconds since 1970 UTC. What has no offset is a local time in ``zone``, and refused without one: a guess
-    would start tasks hours off."""
+    """Returns an instant in milliseconds since 1970 UTC. A time without an offset is a local time in ``zone``, and refused without one: a
+    guess would start tasks hours off."""
     if isinstance(value, str):
         text = value.strip()
         text = text[:-1] + "+00:00" if text[-1:] in ("Z", "z") else text
@@ -97,7 +97,7 @@ def _zone(name: Optional[str]) -> Optional[tzinfo]:
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError):
-        raise invalid("schedule.tz", f"{name!r} is no known time zone; expected an IANA name such as Europe/Zurich") from None
+        raise invalid("schedule.tz", f"{name!r} is not a known time zone; expected an IANA name such as Europe/Zurich") from None
 
 
 class _Fields:
@@ -144,7 +144,7 @@ class _Fields:
 
 
 def spec_of(document: Document, namespace: str = "default") -> Tuple[pb.TaskSpec, bool, Optional[str]]:
-    """Returns the task that a document describes, whether late is all right, and its own request id."""
+    """Returns the task that a document describes, its ``late_ok``, and its own request id."""
     fields = _Fields("", document)
     namespace = fields.take("namespace", namespace)
     schedule, bounds, zone = _schedule(_Fields("schedule", fields.take("schedule", {})), namespace)
@@ -249,7 +249,7 @@ def _schedule(fields: _Fields, namespace: str) -> Tuple[pb.Schedule, pb.Bounds, 
 
 
 def json_bytes(field: str, value: Any) -> bytes:
-    """Returns a payload: bytes as they are, anything else as JSON in its one form."""
+    """Returns a payload: bytes as they are, anything else as normalized JSON."""
     if isinstance(value, (bytes, bytearray)):
         return bytes(value)
     try:

@@ -55,7 +55,7 @@ def boot_ms() -> int:
 
 
 def action_of(encoded: bytes) -> Action:
-    """Returns an empty action for one with a part that only a newer release knows: done without it, it would be something else."""
+    """Returns an empty action for one with a part that only a newer release knows: without that part, it would do something else."""
     try:
         action = Action.FromString(encoded)
     except DecodeError:
@@ -71,7 +71,7 @@ class Stream:
         self.address = address
         self._credentials = credentials
         self._events = events
-        # Few: what waits longer is gathered into larger messages.
+        # Few, so that further messages are gathered into larger ones.
         self._outgoing: queue.Queue = queue.Queue(maxsize=4)
         self._lock = threading.Lock()
         self._channel: Optional[grpc.Channel] = None
@@ -112,7 +112,7 @@ class Stream:
         return not self._outgoing.full()
 
     def send(self, message: Optional[pb.FromWorker]) -> None:
-        """Sends a message, if there is room; ``None`` ends this side of the stream."""
+        """Sends a message, if it fits into the queue; ``None`` ends this side of the stream."""
         try:
             self._outgoing.put_nowait(message)
         except queue.Full:
@@ -169,7 +169,7 @@ class Driver:
         self._say_farewell()
 
     def _handle(self, source: Any, event: str, value: Any) -> None:
-        """Takes an event. ``source`` is its stream, or nothing for events that concern no stream."""
+        """Takes an event. ``source`` is its stream, or ``None`` for events that concern no stream."""
         if source is self._stream or source is None:
             if event == "progress":
                 self._progress.add(value)
@@ -223,7 +223,8 @@ class Driver:
             self._stream.send(message)
 
     def _say_farewell(self) -> None:
-        """Tells the leader that nothing is held any more, and lets it end the stream: one that is dropped may lose its last message."""
+        """Reports to the leader that the worker holds no attempts, and lets it end the stream: one that is dropped may lose its last
+        message."""
         stream = self._stream
         if stream is None:
             return
@@ -304,7 +305,7 @@ class Driver:
             log.warning("worker %s is refused: %s", self._name, message.refused.reason)
             self._has_warned = True
         if message.HasField("welcome") and self._stream is not None:
-            # After a warning, its reader learns that the trouble is over.
+            # After a warning, the recovery is logged as a warning, too.
             level = logging.WARNING if self._has_warned else logging.INFO
             log.log(level, "worker %s: session open with %s, term %d", self._name, self._stream.address, message.welcome.term)
             self._has_warned, self._errors = False, {}

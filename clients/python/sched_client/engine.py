@@ -22,7 +22,7 @@ PAUSE_MIN, PAUSE_MAX, PAUSE_IN_CONTACT = 100, 2_000, 400
 HELD_MAX, REFUSED_MAX, SETTLED_MAX = 10_000, 100_000, 100_000
 #: A report has up to 32 KiB, and the leader accepts messages of 4 MiB.
 BATCH_ATTEMPTS = 64
-#: Why an attempt is told to end.
+#: Why an attempt is asked to stop.
 CANCELLED, CONTACT_LOST, LEAVING = "cancelled", "the worker lost contact with the cluster", "the worker is stopping"
 
 
@@ -38,7 +38,7 @@ class Attempt:
 
 
 class Engine:
-    """Takes events with :meth:`handle`. ``orders`` is what is to be done, :meth:`next_message` what the leader is to be told."""
+    """Takes events with :meth:`handle`. ``orders`` has the actions to carry out, :meth:`next_message` the messages for the leader."""
 
     def __init__(self, identity: pb.Hello, nodes: List[str], now: int, pause_factor: float = 1.0) -> None:
         self.orders: List[Tuple[Any, ...]] = []
@@ -48,7 +48,7 @@ class Engine:
         self._turn, self._hint, self._silent = 0, "", ""
         self._address, self._hello_at, self._dial_at, self._pause = "", 0, now, PAUSE_MIN
         self._settled: Dict[Token, None] = {}
-        #: Attempts about which the leader is to be told something, in order.
+        #: Attempts with a pending message to the leader, in order.
         self._untold: Dict[Token, None] = {}
         self._lease, self._age = 10_000, 10
         self._contact: Optional[int] = None
@@ -59,7 +59,7 @@ class Engine:
         self._gone_by: Optional[int] = None
 
     def handle(self, now: int, event: str, value: Any = None) -> None:
-        """Takes what has happened: ``connected``, ``message``, ``disconnected``, ``ended`` with the token and the result of an attempt,
+        """Handles an event: ``connected``, ``message``, ``disconnected``, ``ended`` with the token and the result of an attempt,
         ``leave`` with the time that attempts have to end, and ``tick``, every 100 ms."""
         self._now = now
         if event != "tick":
@@ -134,7 +134,7 @@ class Engine:
         if pause is None:
             pause = int(self._next_pause(PAUSE_IN_CONTACT if self._age < 10 else PAUSE_MAX) * self._pause_factor)
         self._address, self._hello_at, self.welcomed, self._dial_at = "", 0, False, self._now + pause
-        # Everything that is unanswered is told again after the next Welcome.
+        # Everything that is unanswered is sent again after the next Welcome.
         self._untold.clear()
         self._heartbeat = self._goodbye = False
         self.orders.append(("hang up",))
@@ -195,7 +195,7 @@ class Engine:
         self._tell_again(self._now + 1)
 
     def next_message(self, now: int) -> pb.FromWorker:
-        """Returns the next message for the leader, empty if there is nothing to say. To be called when it can be sent."""
+        """Returns the next message for the leader, empty if there is nothing to send. Call it when it can be sent."""
         message = pb.FromWorker()
         if not self.welcomed:
             return message
@@ -216,7 +216,7 @@ class Engine:
         return message
 
     def _tell_again(self, before: int) -> None:
-        """Queues everything that the leader has not answered and was not told since ``before``."""
+        """Queues everything that the leader has not answered and that was not sent since ``before``."""
         self._untold.update({token: None for token, attempt in self.held.items() if attempt.told < before})
 
     # ---- attempts ----

@@ -1,4 +1,4 @@
-"""What can go wrong, each kind a class of its own."""
+"""Exceptions, with one class for each kind of error."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ class SchedError(Exception):
 class Unreachable(SchedError):
     """No node gave an answer in time.
 
-    ``outcome_unknown`` says that the call changes something and may have been carried out: look before you repeat it, or repeat
-    it under the same ``request_id``. ``said`` is what each node said last.
+    ``outcome_unknown`` says that the call changes something and may have been carried out: check before you repeat it, or repeat
+    it under the same ``request_id``. ``said`` has the last answer of each node.
     """
 
     def __init__(self, waited: float, said: Dict[str, str], outcome_unknown: bool) -> None:
@@ -37,7 +37,7 @@ class Untrusted(SchedError):
 
 
 class Refused(SchedError):
-    """The cluster answered: no. The subclass says of what kind, the message what would be accepted."""
+    """The cluster refused the call. The subclass gives the kind of refusal, and the message says what would be accepted."""
 
     def __init__(self, failure: pb.Failure) -> None:
         super().__init__(failure.message)
@@ -67,7 +67,7 @@ class Conflict(Refused):
 
 
 class Invalid(Refused, ValueError):
-    """Something is not acceptable; ``field`` says what."""
+    """A value is not acceptable; ``field`` names it."""
 
     def __init__(self, failure: pb.Failure) -> None:
         super().__init__(failure)
@@ -87,7 +87,7 @@ class RequestExpired(Refused):
 
 
 class Overloaded(Refused):
-    """A bound is reached: nothing was done, try again after ``retry_after``."""
+    """A limit is reached: nothing was done, try again after ``retry_after``."""
 
 
 class WorkerUnreachable(Refused):
@@ -121,5 +121,5 @@ def refusal(failure: pb.Failure) -> Refused:
 
 
 def invalid(field: str, problem: str) -> Invalid:
-    """Returns the refusal of something that was found wrong before it was sent."""
+    """Returns the refusal of a request that was found invalid before it was sent."""
     return Invalid(pb.Failure(kind=pb.FAILURE_KIND_INVALID, message=f"{field}: {problem}", field=field))

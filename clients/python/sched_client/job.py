@@ -1,4 +1,4 @@
-"""What a function of a worker gets, and how it says that it is not done."""
+"""The input of a worker's function, and the exceptions that snooze or stop it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LINE_BYTES_MAX = 4 * 1024
 
 
 class DelayMe(Exception):  # noqa: N818
-    """Raised by a function: not now, again after ``delay``, without using up a try."""
+    """Raised by a function to snooze its run: it starts again after ``delay``, without using up a try."""
 
     def __init__(self, delay: Duration, reason: str = "") -> None:
         super().__init__(reason)
@@ -27,21 +27,21 @@ class DelayMe(Exception):  # noqa: N818
 
 
 class Cancelled(BaseException):  # noqa: N818
-    """The attempt shall stop: :meth:`Job.raise_if_cancelled` raises it, and so does the worker, in the function's thread, when the grace
-    is over. No ``Exception``, so that a function's own ``except Exception`` does not take it for an error of its work."""
+    """The attempt must stop: :meth:`Job.raise_if_cancelled` raises it, and so does the worker, in the function's thread, when the grace
+    is over. It is not an ``Exception``, so that a function's own ``except Exception`` does not take it for an error of its work."""
 
 
 @dataclass(frozen=True, order=True)
 class Token:
-    """The attempt's place in the cluster's log. Tokens of later attempts, of whatever run, are greater: who keeps the greatest that it
-    has seen can refuse what an attempt does that was given up."""
+    """The attempt's place in the cluster's log. Tokens of later attempts, of whatever run, are greater: a system that keeps the greatest
+    token it has seen can refuse requests of attempts that were given up."""
 
     index: int
     position: int
 
 
 class Output:
-    """The newest output of an attempt, and where it stands. The caller holds the job's lock."""
+    """The newest output of an attempt, and its offset. The caller holds the job's lock."""
 
     def __init__(self) -> None:
         self.dropped = 0
@@ -110,7 +110,7 @@ class Job:
         """The trace to which the attempt belongs, as the value of the header ``traceparent``, for the function's own spans and calls."""
         self._heard = heard
         self._wire = pb.Attempt()
-        #: Notified when the function ends, is told to stop, tells its progress or writes output.
+        #: Notified when the function ends, is asked to stop, reports progress or writes output.
         self._changed = threading.Condition()
         self._stop = threading.Event()
         self._is_killed = False
@@ -125,7 +125,7 @@ class Job:
         return json.loads(self.payload) if self.payload else None
 
     def progress(self, percent: Optional[int] = None, message: str = "") -> None:
-        """Says how far it is: ``schedcli get`` and ``schedcli runs`` show the newest, ``schedcli logs`` all. Cheap."""
+        """Reports progress: ``schedcli get`` and ``schedcli runs`` show the newest, ``schedcli logs`` all. Cheap."""
         if percent is not None:
             percent = max(0, min(100, int(percent)))
         with self._changed:
@@ -143,21 +143,21 @@ class Job:
 
     @property
     def cancelled(self) -> bool:
-        """Whether it shall stop: it was cancelled, its time is over, it told no progress for too long, the worker lost contact with the
+        """Whether it must stop: it was cancelled, its time is over, it reported no progress in time, the worker lost contact with the
         cluster, or it is leaving."""
         return self._stop.is_set()
 
     @property
     def cancel_reason(self) -> str:
-        """Why it shall stop; empty while it goes on."""
+        """Why it must stop; empty while it may continue."""
         return self._cause
 
     def wait_cancelled(self, timeout: Optional[float] = None) -> bool:
-        """Waits until it shall stop, at most so many seconds: what ``time.sleep`` is elsewhere. Returns whether it shall."""
+        """Waits until it must stop, for at most the given seconds. Use it in place of ``time.sleep``. Returns whether it must stop."""
         return self._stop.wait(timeout)
 
     def raise_if_cancelled(self) -> None:
-        """Raises :class:`Cancelled` when it shall stop."""
+        """Raises :class:`Cancelled` when it must stop."""
         if self._stop.is_set():
             raise Cancelled(self._cause)
 
@@ -188,13 +188,13 @@ class Job:
         return pb.Progress(attempt=self._wire, percent=percent, message=message)
 
     def _read(self, offset: int, limit: int, wait: float) -> Tuple[int, bytes, int, bool]:
-        """Reads output, and waits for some at the end of what there is."""
+        """Reads output, and waits for more at its current end."""
         with self._changed:
             self._changed.wait_for(lambda: self._output.ended or offset < self._output.written, wait)
             return self._output.read(offset, limit)
 
     def _end(self) -> bytes:
-        """Ends the output, and returns what is kept of it."""
+        """Ends the output, and returns the part that is kept."""
         with self._changed:
             self._output.ended = True
             self._changed.notify_all()

@@ -7,7 +7,7 @@
 >>> SamplePeriodicTask("MINUTELY", bysecond=(40,)).document()["schedule"]
 {'rrule': ['FREQ=MINUTELY;BYSECOND=40']}
 
-What a task does is data, not a method of the object: the cluster runs it long after this process has ended. Work of one's own is a
+What a task does is data, not a method of the object: the cluster runs it long after this process has ended. Your own work is a
 command, or the payload of a queue that a :class:`~sched_client.Worker` serves.
 """
 
@@ -20,7 +20,7 @@ from .documents import Duration, Instant, rule_text
 
 
 class Task:
-    """What a document says, as an object. ``id`` is set by :meth:`Client.enqueue <sched_client.Client.enqueue>`.
+    """A task document, as an object. ``id`` is set by :meth:`Client.enqueue <sched_client.Client.enqueue>`.
 
     ``action`` and ``policy`` are those of a task document (docs/tasks.md): ``{"queue": "images", "payload": {...}}``,
     ``{"tries": 3}``. ``name`` is unique in the namespace.
@@ -49,7 +49,7 @@ class Task:
         self.late_ok = late_ok
 
     def document(self) -> Dict[str, Any]:
-        """Returns the task document; what is not set is left out."""
+        """Returns the task document; fields that are not set are left out."""
         fields = {
             "name": self.name,
             "schedule": self.schedule,

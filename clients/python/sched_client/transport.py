@@ -89,7 +89,7 @@ def metadata_value(metadata: Optional[Sequence[Tuple[str, Any]]], key: str) -> A
 
 
 def failure_of(error: grpc.RpcError) -> Optional[pb.Failure]:
-    """Returns the failure that an error carries; nothing when no node of the scheduler made it."""
+    """Returns the failure that an error carries; ``None`` when no node of the scheduler made it."""
     details = metadata_value(error.trailing_metadata(), "grpc-status-details-bin")
     if not details:
         return None
@@ -156,7 +156,7 @@ class Transport:
                     if failure is None:
                         said[address] = f"{error.code().name.lower()}: {error.details()}"
                         if error.code() == grpc.StatusCode.UNAVAILABLE:
-                            # Another server may have the address now: connecting again tells.
+                            # Another server may have the address now: a new connection will show that.
                             self._forget(address, connection)
                         else:
                             maybe_done = True

@@ -1,9 +1,9 @@
-"""A remote worker: takes the runs of queues from the cluster and does them in threads of this process.
+"""A remote worker: takes the runs of queues from the cluster and executes them in threads of this process.
 
-A run is done at least once: an attempt whose worker died or was cut off is given to another worker, by default within 12 s. An attempt
+A run is executed at least once: an attempt whose worker died or was cut off is given to another worker, by default within 12 s. An attempt
 is begun at most once by a worker, and its end is sent again until the cluster has recorded it. A worker that has lost contact begins
-nothing after 4 s, tells its handlers to stop after 6 s, interrupts them after 8 s and has given everything up after 10 s. A process
-that is started again is a new worker, which claims nothing of what the old one held.
+nothing after 4 s, asks its handlers to stop after 6 s, interrupts them after 8 s and has given everything up after 10 s. A process
+that is started again is a new worker, which does not claim the runs of the old one.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ NAME_BYTES_MAX = 256
 
 
 class Worker:
-    """Serves queues, each with a function of one's own.
+    """Serves queues, each with one of your functions.
 
     ::
 
@@ -50,16 +50,16 @@ class Worker:
         worker.run()
 
     What a function returns is recorded with the run: bytes as they are, anything else as JSON, at most 16 KiB. An exception fails
-    the attempt, with its text as the reason and its traceback as the end of the output; :class:`DelayMe` puts it off without using up
+    the attempt, with its text as the reason and its traceback as the end of the output; :class:`DelayMe` snoozes the run without using up
     a try.
 
     The logger ``sched_client.worker`` gets the start and each session as INFO, a cluster that does not answer as WARNING, and a
     function's exception as ERROR. Python prints the last two if a program has not configured logging.
 
-    ``endpoints`` and ``token`` as for :class:`~sched_client.Client`; a token of the role worker is enough. ``slots`` is how many runs it
-    does at once, each in a thread. ``name`` must be unique in the cluster; without it, it is the first queue and a random number.
-    ``labels`` are for tasks to select by. ``grace`` is what a function that was told to stop has before it is interrupted, ``patience``
-    what functions have to come to an end by themselves when the worker leaves.
+    ``endpoints`` and ``token`` as for :class:`~sched_client.Client`; a token of the role worker is enough. ``slots`` is the maximum number
+    of concurrent runs, each in a thread. ``name`` must be unique in the cluster; without it, it is the first queue and a random number.
+    ``labels`` are for tasks to select by. ``grace`` is the time between asking a function to stop and interrupting it. ``patience`` is the
+    time for functions to finish by themselves when the worker leaves.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class Worker:
         self._thread: Optional[threading.Thread] = None
 
     def task(self, queue: str) -> Callable[[H], H]:
-        """Makes a function the one that does the runs of a queue. The function stays what it is."""
+        """Registers a function that executes the runs of a queue. The function itself is unchanged."""
         if not queue or len(queue.encode()) > NAME_BYTES_MAX:
             raise invalid("queue", f"has {len(queue.encode())} bytes, expected 1 to {NAME_BYTES_MAX}")
         if queue in self._handlers:
@@ -102,7 +102,7 @@ class Worker:
         return register
 
     def start(self) -> None:
-        """Works in a thread of its own, until :meth:`stop`. Nodes that do not answer are no error: it goes on looking for the leader."""
+        """Works in a thread of its own, until :meth:`stop`. Unreachable nodes are not an error: it keeps looking for the leader."""
         if self._thread is not None:
             raise RuntimeError("the worker was started already")
         if not self._handlers:
@@ -124,8 +124,8 @@ class Worker:
         self._thread.start()
 
     def stop(self) -> None:
-        """Leaves: nothing new is taken, what runs has the patience to end and is then told to stop, results are recorded. Returns when
-        the worker has left; some seconds after patience and grace it leaves in any case."""
+        """Leaves: accepts no new runs, gives current ones ``patience`` to finish, then asks them to stop. Results are recorded. Returns
+        when the worker has left; some seconds after patience and grace it leaves in any case."""
         if self._driver is None or self._thread is None:
             return
         self._driver.leave()
@@ -134,7 +134,7 @@ class Worker:
     def run(self) -> None:
         """Works until the process is asked to end (SIGTERM, SIGINT), then leaves as :meth:`stop` does.
 
-        In another thread than the main one no signal arrives, and it works until :meth:`stop`.
+        Outside the main thread no signal arrives, and it works until :meth:`stop`.
         """
         self.start()
         driver, thread = self._driver, self._thread
