@@ -3,8 +3,8 @@
 #   docker compose -f deploy/compose.yaml up -d
 #   docker compose -f deploy/compose.yaml exec node1 schedcli status
 #
-# All members get the same member list, and the cluster forms once all three are up. The client ports are published on loopback. To use them
-# from this machine, log in with a token: `schedcli token create` in a container prints the command.
+# All members get the same member list, and the cluster bootstraps once all three are up. The client ports are published on loopback. To use
+# them from this machine, log in with a token: `schedcli token create` in a container prints the command.
 
 x-image: &image
   image: ${SCHED_IMAGE:-sched:latest}

@@ -10,7 +10,7 @@ image:
 nodes:
   # 1, 3 or 5, for a new cluster. Later, use `schedcli cluster`: a cluster does not follow a changed number by itself.
   replicas: 3
-  # Runs that the worker of each node takes at once; 0 for none, if only other workers shall execute tasks.
+  # Maximum number of concurrent runs on each node's worker; 0 if only other workers execute tasks.
   slots: 64
   # Other settings, by the names that `schednode config` prints. For example:
   #   smtp_relay: mail.example.org:587
@@ -21,7 +21,7 @@ nodes:
   env: []
   storage:
     size: 10Gi
-    # Default: that of the cluster. It must keep what it has synced.
+    # Default: the Kubernetes cluster's default class. It must not lose synced data.
     className: ""
   resources:
     requests:

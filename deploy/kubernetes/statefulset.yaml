@@ -7,7 +7,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: sched-peers
-  # Start all pods at once: the cluster forms only when all initial members are up, so none may wait for another to be ready.
+  # Start all pods at once: the cluster bootstraps only when all initial members are up, so none may wait for another to be ready.
   podManagementPolicy: Parallel
   # Update one pod at a time, each once the previous one knows a leader again.
   updateStrategy:

@@ -4,7 +4,7 @@
 groups:
   - name: sched
     rules:
-      # Places that work needs now: the runs that have one, and those that wait. Divided by the slots of a worker, it is the number of workers.
+      # Slots that are needed now, by running and waiting runs. Divided by the slots of a worker, it is the number of workers.
       - record: job:sched_slots_wanted:max
         expr: max by (job) (sched_runs{state="ready"} + ignoring (state) sched_runs{state="running"})
       - record: job:sched_runs_ready:max

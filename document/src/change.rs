@@ -7,10 +7,10 @@ use sched_core::Reject;
 use sched_core::task::TaskSpec;
 use serde_json::{Map, Value};
 
-/// Returns the stored task with what is given, and without the fields that are `unset`.
+/// Returns the stored task with the given fields, and without the fields that are `unset`.
 ///
-/// The task is written as a document, what is given is laid over it, and the result is read like any other document. The schedule and the
-/// action are taken from the stored task where nothing of them changes.
+/// The task is written as a document, the given fields are merged into it, and the result is read like any other document. The schedule and
+/// the action are taken from the stored task where nothing of them changes.
 ///
 /// # Errors
 /// Names the field and what would be accepted.
@@ -61,7 +61,7 @@ fn read(json: &Value) -> Result<Document, Reject> {
     })
 }
 
-/// Returns a patch without what it removes, which must be places that a document can have.
+/// Returns a patch without its removals, which must name places that a document can have.
 fn given_by(patch: &Value, place: &str) -> Result<Value, Reject> {
     let Value::Object(entries) = patch else {
         return Ok(patch.clone());
@@ -85,7 +85,7 @@ fn given_by(patch: &Value, place: &str) -> Result<Value, Reject> {
     Ok(Value::Object(given))
 }
 
-/// Refuses to remove what no document has: it is a slip of the pen.
+/// Refuses to remove a field that no document has: it is a typing error.
 fn check_place(place: &str) -> Result<(), Reject> {
     // Mappings whose values can be secrets, and another name for a list.
     const MORE: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
@@ -144,7 +144,7 @@ fn read_anew(
     Ok(task)
 }
 
-/// Leaves out what has no place beside a new form of the schedule, and everything of an action of another kind.
+/// Removes the fields that do not fit a new form of the schedule, and all fields of an action of another kind.
 fn make_way(merged: &mut Document, given: &Document) {
     if let Some(form) = SCHEDULES.into_iter().find(|form| given.has(form)) {
         merged.retain(|field| !field.name.starts_with("schedule.") || field.name == form || field.with.contains(&form));

@@ -13,13 +13,13 @@ const RANGE_DAYS_MAX: i32 = 10_000;
 /// Reads a day, or the days from one to another: `2027-12-24..2027-12-26`. They count from 1970-01-01.
 ///
 /// # Errors
-/// Says what is wrong, with an example.
+/// Describes the problem, with an example.
 pub fn closed_days(text: &str) -> Result<RangeInclusive<i32>, String> {
     let problem = |what: &str| format!("{text:?} {what}");
     let (first, last) = text.split_once("..").unwrap_or((text, text));
     let (Some(first), Some(last)) = (day_of(first.trim()), day_of(last.trim())) else {
         return Err(problem(
-            "is no day; expected for example 2027-01-01, or 2027-12-24..2027-12-26",
+            "is not a day; expected for example 2027-01-01, or 2027-12-24..2027-12-26",
         ));
     };
     if first > last {
@@ -38,7 +38,7 @@ pub fn closed_days(text: &str) -> Result<RangeInclusive<i32>, String> {
 /// Reads an interval, `FROM/TO`. Local times are in `zone`.
 ///
 /// # Errors
-/// Says what is wrong, with an example.
+/// Describes the problem, with an example.
 pub fn closed_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
     let problem =
         |what: &str| format!("{text:?} {what}; expected for example 2027-03-01T18:00:00Z/2027-03-02T06:00:00Z");
@@ -58,7 +58,7 @@ pub fn closed_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> 
 pub fn open_times(texts: &[String], zone: &str, zones: &dyn Zones) -> Result<Vec<Interval>, String> {
     let local = zones
         .zone(zone)
-        .ok_or_else(|| format!("{zone:?} is no known time zone"))?;
+        .ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
     let mut open = Vec::new();
     for text in texts {
         if text.contains('/') {

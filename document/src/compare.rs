@@ -1,5 +1,5 @@
-//! What distinguishes a stored task from the one that a document describes. What a document leaves to the cluster's defaults is no difference,
-//! whatever those are by now.
+//! Differences between a stored task and the one that a document describes. Policies that a document leaves to the cluster's defaults never
+//! count as a difference, even if the defaults have changed.
 
 use sched_core::Timestamp;
 use sched_core::schedule::Schedule;
@@ -8,7 +8,7 @@ use sched_core::task::{Bounds, TaskSpec};
 /// How far the leader's clock may have moved between computing a relative start and accepting the task.
 const RESOLVED_WITHIN_MS: i64 = 60_000;
 
-/// Returns the parts in which a stored task differs from what is wanted. `starts_when_accepted` is that of [`crate::Task`].
+/// Returns the parts in which a stored task differs from the requested one. `starts_when_accepted` is as in [`crate::Task`].
 pub fn differences(
     wanted: &TaskSpec,
     starts_when_accepted: bool,
@@ -45,7 +45,7 @@ fn is_same_bounds(wanted: &Bounds, stored: &Bounds) -> bool {
     plain(wanted) == plain(stored)
 }
 
-/// Whether a stored schedule is what is wanted, as it was resolved when it was accepted.
+/// Whether a stored schedule is the requested one, as it was resolved when it was accepted.
 fn is_same_schedule(wanted: &TaskSpec, starts_when_accepted: bool, stored: &Schedule, accepted_at: Timestamp) -> bool {
     match (&wanted.schedule, stored) {
         (Schedule::In { .. }, Schedule::At(at)) => match wanted.schedule.clone().resolved(accepted_at) {

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 
-/// What was written for a task: a text for each item of each field. What is absent has its default.
+/// A task as it was written: a text for each item of each field. Absent fields have their defaults.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Document {
     texts: BTreeMap<&'static str, Vec<String>>,
-    /// Contents that are no texts, of fields that can have them.
+    /// Contents that are not text, of fields that can have them.
     bytes: BTreeMap<&'static str, Vec<u8>>,
 }
 
@@ -37,7 +37,7 @@ impl Document {
         names.any(|name| name.strip_prefix(part).is_some_and(|rest| rest.starts_with('.')))
     }
 
-    /// Returns what is written for a field; the first item of a list.
+    /// Returns the text of a field; the first item of a list.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.list(name).first().map(String::as_str)
     }
@@ -109,7 +109,7 @@ impl Document {
         }
     }
 
-    /// Leaves out what another document gives in another way: as a secret instead of a text, or the other way round.
+    /// Removes the values that another document gives in another way: as a secret instead of a text, or the other way round.
     pub(crate) fn make_way_for(&mut self, over: &Document) {
         let key = |name: &str, item: &String| match name.ends_with("env") {
             true => item.split('=').next().unwrap_or_default().to_owned(),
@@ -146,7 +146,7 @@ impl Document {
         }
     }
 
-    /// Takes the contents that are no texts from the document of which this one is the JSON form, where they are the same.
+    /// Takes the contents that are not text from the document of which this one is the JSON form, where they are the same.
     pub(crate) fn restore_bytes(&mut self, original: &Document) {
         for (name, bytes) in &original.bytes {
             let Some(field) = field(name) else { continue };
@@ -289,7 +289,7 @@ fn secrets(items: &[String]) -> impl Iterator<Item = (&str, serde_json::Value)> 
     pairs.map(|(key, text)| (key, secret::to_value(text)))
 }
 
-/// What other tools call our fields.
+/// Names that other tools have for our fields.
 const ELSEWHERE: [(&str, &str); 8] = [
     ("retries", "tries"),
     ("timeout", "time_limit"),
@@ -469,7 +469,7 @@ fn is_part_of_cron(key: &str) -> bool {
     first.starts_with(|c: char| c.is_ascii_digit() || c == '*') || NAMES.split(' ').any(|name| name == first)
 }
 
-/// Says what was probably meant by a field that does not exist.
+/// Returns the error for an unknown field, with the field that was probably meant.
 pub(crate) fn unknown(prefix: &str, key: &str) -> String {
     let mut known: Vec<&str> = Vec::new();
     for rest in fields().iter().filter_map(|field| field.name.strip_prefix(prefix)) {
@@ -499,7 +499,7 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<String>, D::Error> {
         match self.form {
-            // A text that looks like a number is a text all the same.
+            // A text that looks like a number is still a text.
             Form::Text | Form::Content | Form::Word(_) => deserializer.deserialize_option(self),
             Form::Json => Ok(vec![serde_json::Value::deserialize(deserializer)?.to_string()]),
             _ => deserializer.deserialize_any(self),

@@ -10,7 +10,7 @@ use sched_core::text::shortened;
 /// A local time in a gap moves behind it, one that occurs twice is the first: as schedules do.
 ///
 /// # Errors
-/// Says what is wrong, with an example.
+/// Describes the problem, with an example.
 pub fn instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, String> {
     let trimmed = text.trim();
     let at = match trimmed.parse::<jiff::Timestamp>() {

@@ -1,9 +1,9 @@
 //! Tasks as people write them: from flags, YAML and JSON to a task, and back.
 //!
-//! A [`Document`] maps the names of fields ([`fields()`]) to what was written. [`Document::task`] reads it, and [`Document::of`] writes a
-//! task. Errors name fields by their place in a document, also within their texts, there in backticks; a command line puts its flags there.
+//! A [`Document`] maps the names of fields ([`fields()`]) to their texts. [`Document::task`] reads it, and [`Document::of`] writes a task.
+//! Errors name fields by their place in a document, also within their texts, there in backticks; a command line puts its flags there.
 //!
-//! [`view`] has the JSON form of everything else that a cluster says. The crate prints nothing, and reads no files.
+//! [`view`] has the JSON form of all other answers of a cluster. The crate prints nothing, and reads no files.
 #![forbid(unsafe_code)]
 
 mod change;

@@ -5,15 +5,15 @@ use sched_core::schedule::{Clock, Next, Occurrences, Recurrence, Schedule};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// How far ahead changes of the local clock are told.
+/// How far ahead changes of the local clock are listed.
 const CHANGES_MS: i64 = 2 * 366 * 86_400_000;
 
 /// A schedule in words, with its next occurrences.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct Explained {
-    /// What the schedule means.
+    /// Meaning of the schedule.
     pub meaning: String,
-    /// What changes of the local clock do in general: `untouched`, `wall` or `absolute`.
+    /// General effect of clock changes: `untouched`, `wall` or `absolute`.
     pub clock: &'static str,
     /// The next occurrences.
     pub times: Vec<String>,

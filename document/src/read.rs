@@ -12,13 +12,13 @@ use serde::de::{self, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, 
 use std::collections::HashSet;
 use std::fmt;
 
-/// Reads every task of a text. The ending of `name` says whether it is JSON. Without an ending, a text that begins like JSON and is JSON is
-/// taken for JSON.
+/// Reads every task of a text. The ending of `name` decides whether it is JSON. Without an ending, a text that begins like JSON and is JSON
+/// is taken for JSON.
 ///
 /// # Errors
-/// Says what cannot be read, and where.
+/// Names the invalid part and its position.
 pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
-    // Some editors put a byte order mark first, which is no part of the text. Of files that were joined, each may begin with one.
+    // Some editors put a byte order mark first, which is not part of the text. Of files that were joined, each may begin with one.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let joined = text.contains("\n\u{feff}").then(|| text.replace("\n\u{feff}", "\n"));
     let text = joined.as_deref().unwrap_or(text);
@@ -69,7 +69,7 @@ fn read_json(name: &str, text: &str) -> Result<Vec<Document>, String> {
     some(name, tasks)
 }
 
-/// Why JSON from the network is no task document.
+/// Why JSON from the network is not a task document.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unreadable {
     /// Place of the mistake, for example `[3].policy.tries`. Empty for the whole text.
@@ -98,7 +98,7 @@ impl Unreadable {
 /// Reads every task of a JSON text: one, or a list of them.
 ///
 /// # Errors
-/// Says what cannot be read, and where.
+/// Names the invalid part and its position.
 pub fn parse(json: &[u8]) -> Result<Vec<Document>, Unreadable> {
     let mut text = serde_json::Deserializer::from_slice(json);
     let tasks = serde_path_to_error::deserialize::<_, Tasks>(&mut text);
@@ -131,7 +131,7 @@ fn some(name: &str, tasks: Vec<Document>) -> Result<Vec<Document>, String> {
     Ok(tasks)
 }
 
-/// Says where an error is: the parsers add the line and, for YAML, the field.
+/// Adds the location to an error: the parsers add the line and, for YAML, the field.
 fn at(name: &str, read: usize, error: &dyn fmt::Display) -> String {
     let error = in_words(error);
     if read == 0 {

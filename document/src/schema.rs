@@ -97,7 +97,7 @@ fn with_secrets(properties: &mut Map<String, Value>) {
     properties.insert("input".to_owned(), input);
 }
 
-/// Returns the help text of a field without what concerns only a command line.
+/// Returns the help text of a field without the parts that concern only a command line.
 fn description(field: &Field) -> String {
     let help = field.help.split(", or @FILE").next().unwrap_or_default();
     let is_general = |part: &&str| {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
-/// What documents are read with.
+/// Context for reading documents.
 pub struct Context<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
@@ -36,7 +36,7 @@ pub struct Context<'a> {
 pub struct Task {
     /// The task.
     pub spec: TaskSpec,
-    /// Accept an instant that is past, and run at once.
+    /// Accept an instant in the past, and run at once.
     pub late_ok: bool,
     /// The caller's own request id.
     pub request_id: Option<String>,
@@ -85,7 +85,8 @@ impl Document {
         PolicySpec::read(policies.flat_map(|(field, name)| self.list(&field.name).iter().map(move |text| (name, text))))
     }
 
-    /// Refuses what would be silently ignored: unknown words, a second schedule or action, and fields that have no meaning beside the others.
+    /// Refuses input that would be silently ignored: unknown words, a second schedule or action, and fields that have no meaning beside the
+    /// others.
     fn check(&self) -> Result<(), Reject> {
         for field in fields() {
             let checked = self.text(&field.name).map_or(Ok(()), |text| field.form.check(text));
@@ -106,7 +107,7 @@ impl Document {
             "action.command" => self.has("action.command") && !self.has("action.image"),
             name => self.has(name),
         };
-        // A mail without recipients is one all the same.
+        // A mail without recipients still counts as a mail.
         let is_mail = |with: &[&str]| with == ["action.mail.to"] && !ACTIONS.iter().any(|kind| self.has(kind));
         let stray = |field: &&Field| {
             let with = field.with;
@@ -162,7 +163,7 @@ impl Document {
 
     fn zone(&self, context: &Context<'_>) -> Result<Option<TimeZone>, Reject> {
         self.read("schedule.tz", |name| {
-            let problem = || format!("{name:?} is no known time zone; expected an IANA name such as Europe/Zurich");
+            let problem = || format!("{name:?} is not a known time zone; expected an IANA name such as Europe/Zurich");
             context.zones.zone(name).ok_or_else(problem)
         })
     }
@@ -251,7 +252,7 @@ impl Document {
             .collect()
     }
 
-    /// Reads what the schedule is cut down to.
+    /// Reads the bounds of the schedule.
     ///
     /// # Errors
     /// Names the field and what would be accepted.

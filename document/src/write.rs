@@ -1,4 +1,4 @@
-//! From a task to a document: what it says, read again, is the same task.
+//! Writes a task as a document, which gives the same task when it is read again.
 
 use crate::document::Document;
 use crate::field::{Form, field};

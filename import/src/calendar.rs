@@ -1,14 +1,14 @@
 //! Reads iCalendar files (RFC 5545): the times that their events take, for calendars that are closed then, or open only then.
 //!
-//! Real files contain much that the standard does not: zones of Windows, dates without a type, events without an end. Whatever can be
+//! Real files contain much that the standard does not: Windows zones, dates without a type, events without an end. Whatever can be
 //! understood is read as libical, ical.js and recurring-ical-events read it. An event that cannot be read is left out and named
-//! ([`Events::left_out`]); only a file that is incomplete, no calendar or too large is refused.
+//! ([`Events::left_out`]); only a file that is incomplete, not a calendar or too large is refused.
 //!
 //! The cluster stores closed times, not rules, so recurring events are expanded, up to [`Options::until`]. `schedcli check` warns before
 //! they run out.
 //!
-//! The crate `calcard` also reads such files, but it does not say in which line something is, and expands rules without a limit. Recurrence
-//! rules are those of `core`.
+//! The crate `calcard` also reads such files, but it reports no line numbers, and expands rules without a limit. Recurrence rules are those
+//! of `core`.
 
 mod closed;
 mod event;
@@ -46,7 +46,7 @@ const INSTANCE_STEPS: u64 = 20;
 const LONG_EVENT_MS: i64 = 366 * DAY_MS;
 const DAY_MS: i64 = 86_400_000;
 
-/// What a file is read with.
+/// Options for reading a file.
 pub struct Options<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
@@ -73,7 +73,7 @@ pub struct Events {
     pub assumes_utc: bool,
     /// Number of events that count, including those that were left out.
     pub count: usize,
-    /// What could not be read, in the order of the file.
+    /// Entries that could not be read, in the order of the file.
     pub left_out: Vec<LeftOut>,
     /// Whole days: the first one, and the day after the last.
     days: Vec<(i32, i32)>,
@@ -243,7 +243,7 @@ impl Reader<'_> {
                 instances.entry(&event.uid).or_default().push(event);
             }
         }
-        // Series come first: they tell which of the events that replace a time are obsolete.
+        // Series come first: they determine which of the events that replace a time are obsolete.
         let (single, series): (Vec<&Event>, Vec<&Event>) = events
             .iter()
             .filter(|event| event.counts)

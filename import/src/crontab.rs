@@ -14,7 +14,7 @@ pub fn crontab(files: &[File], dialect: Dialect, context: &Context<'_>) -> Vec<J
     with_unique_names(jobs.collect(), context)
 }
 
-/// A crontab while it is read, with what the lines above say.
+/// A crontab while it is read, with the settings of the lines above.
 struct Crontab<'a> {
     file: &'a File,
     dialect: Dialect,
@@ -178,7 +178,7 @@ impl<'a> Crontab<'a> {
         }
     }
 
-    /// Returns what runs: the shell, with the variables and in the folder that the cron gives it.
+    /// Returns the action: the shell, with the variables and in the folder that the cron gives it.
     fn action(&self, command: &str, stdin: String, user: &str) -> Action {
         let mut env = self.variables.clone();
         env.remove("MAILTO");
@@ -249,7 +249,7 @@ fn split_input(text: &str) -> (String, String) {
     (command, input)
 }
 
-/// Returns the name of the program that a shell command is about: what only checks or changes the folder does not count.
+/// Returns the name of the program that a shell command is about: commands that only check or change the folder do not count.
 fn program(command: &str) -> String {
     let is_break = |c: char| "&|;{}()".contains(c);
     let commands = command.split(is_break).map(|part| {
@@ -264,7 +264,7 @@ fn program(command: &str) -> String {
     let name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_owned();
     let folder = words.iter().rfind(|word| word.starts_with('/'));
     match (words.first(), folder) {
-        // The folder says what runs.
+        // The folder's name describes the job.
         (Some(&"run-parts"), Some(folder)) => name(folder),
         (Some(program), _) if !name(program).is_empty() => name(program),
         _ => "job".to_owned(),

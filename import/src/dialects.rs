@@ -47,7 +47,7 @@ fn split<const N: usize>(text: &str) -> Result<[&str; N], Problem> {
     let found = fields.len();
     fields.try_into().map_err(|_| {
         let what = match text.strip_prefix('@') {
-            Some(_) => format!("{text:?} is no word that it knows"),
+            Some(_) => format!("{text:?} is not a word that it knows"),
             None => format!("{found} fields; expected {N}"),
         };
         Problem::Refused(what)

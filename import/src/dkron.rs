@@ -47,7 +47,7 @@ pub fn dkron(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> 
     let mut jobs = Vec::new();
     for file in files {
         let records = serde_json::from_str(&file.text);
-        let records = match records.map_err(|error| format!("{}: is no list of Dkron jobs: {error}", file.path))? {
+        let records = match records.map_err(|error| format!("{}: is not a list of Dkron jobs: {error}", file.path))? {
             OneOrMany::Many(records) => records,
             OneOrMany::One(record) => vec![*record],
         };

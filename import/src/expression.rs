@@ -1,4 +1,4 @@
-//! One schedule of another system: what it is here, and when it runs in both places.
+//! One schedule of another system: its translation, and its runs in both systems.
 
 use crate::clock::{self, is_second_pass, local, second};
 use crate::dialects::apscheduler::Trigger;
@@ -21,7 +21,7 @@ pub enum Problem {
     Unsupported(String),
 }
 
-/// What an expression is read with.
+/// Context for reading an expression.
 pub struct Context<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
@@ -37,7 +37,7 @@ pub(crate) struct Translated {
     /// The zone that it names itself.
     pub(crate) zone: Option<String>,
     pub(crate) answers: Answers,
-    /// What a search there chooses from, by the local clock; empty if that is `form`.
+    /// The candidates of a search in the other system, by the local clock; empty if that is `form`.
     pub(crate) pool: Vec<Written>,
 }
 
@@ -98,7 +98,7 @@ const LEFT_OUT_MAX: usize = 2 * 3600;
 struct There {
     answers: Answers,
     zone: TimeZone,
-    /// All that the answers are chosen from.
+    /// All candidates for the answers.
     runs: Recurrence,
 }
 

@@ -61,7 +61,7 @@ pub(crate) const WEEKDAY_7: Unit = Unit { most: 7, ..WEEKDAY };
 /// The same, but wildcards and steps without an end include 7.
 pub(crate) const WEEKDAY_TO_7: Unit = Unit { end: 7, ..WEEKDAY_7 };
 
-/// What a system makes of the forms on which they disagree.
+/// A system's handling of the forms on which systems disagree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Forms {
     /// Characters that stand for every number.
@@ -175,7 +175,7 @@ impl Unit {
         Ok(self.of(text, self.list(text, forms)?))
     }
 
-    /// Returns a field with these numbers; `text` is what stands for them there.
+    /// Returns a field with these numbers; `text` is their text in the other system.
     pub(crate) fn of(&self, text: &str, numbers: u64) -> Field {
         Field {
             numbers: without_seven(self, numbers),
@@ -184,7 +184,7 @@ impl Unit {
         }
     }
 
-    /// Writes a set of numbers as this system reads them: as it stands there if it means the same here.
+    /// Writes a set of numbers as this system reads them: in its original form if it means the same here.
     fn write(&self, text: &str, numbers: u64) -> String {
         let here = if self.most == 6 { &WEEKDAY_7 } else { self };
         if numbers == self.all() {
@@ -241,9 +241,9 @@ pub(crate) fn stepped(first: u8, last: u8, step: u8) -> u64 {
 pub(crate) struct Field {
     /// Bit n is number n.
     pub(crate) numbers: u64,
-    /// Forms that are no fixed numbers, as this system writes them: `L`, `15W`, `5#2`, `H(0-9)`.
+    /// Forms that are not fixed numbers, as this system writes them: `L`, `15W`, `5#2`, `H(0-9)`.
     pub(crate) special: Vec<String>,
-    /// What stands there for the numbers.
+    /// Text of the numbers in the other system.
     pub(crate) text: String,
 }
 

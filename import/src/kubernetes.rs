@@ -1,4 +1,4 @@
-//! CronJobs of Kubernetes, as manifests or as `kubectl get -o yaml` prints them.
+//! Kubernetes CronJobs, as manifests or as `kubectl get -o yaml` prints them.
 
 mod container;
 
@@ -17,7 +17,7 @@ const RETRIES: u64 = 6;
 /// Pauses between the tries of a Job. The factor is that of tasks.
 const RETRY_DELAY: (&str, &str) = ("10s", "6m");
 
-/// What a CronJob becomes.
+/// The kind of action that a CronJob becomes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Carrier {
     /// A task that runs its Jobs, in a cluster of Kubernetes.

@@ -1,4 +1,4 @@
-//! Reads the schedules and jobs of other schedulers, and says what each of them is here.
+//! Reads the schedules and jobs of other schedulers, and translates them into tasks.
 //!
 //! The input is text, the output a plan: for each job the schedule in words, the next starts there and here, what differs, and the task. An
 //! expression is read by the rules of its own system (`dialects/`) and written as an expression of this one (`fields.rs`). The scheduler

@@ -1,4 +1,4 @@
-//! The jobs of an import: what each of them is here, and what differs.
+//! The jobs of an import: their tasks, and the differences.
 
 use crate::expression::{Context, Expression, Problem, runs};
 use sched_core::Timestamp;
@@ -17,9 +17,9 @@ const RUNS_SHOWN: usize = 3;
 pub struct File {
     /// Its path there, or `-`.
     pub path: String,
-    /// What it contains.
+    /// Its content.
     pub text: String,
-    /// Whose crontab it is, if its path does not say so.
+    /// Owner of the crontab, if its path does not name one.
     pub owner: Option<String>,
 }
 
@@ -38,7 +38,7 @@ impl File {
 /// A job of another system.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Job {
-    /// Where it stands, such as `/etc/crontab:12`.
+    /// Its location, such as `/etc/crontab:12`.
     pub source: String,
     /// The name of the task.
     pub name: String,
@@ -54,9 +54,9 @@ pub struct Job {
     pub there: Vec<Timestamp>,
     /// The next runs here.
     pub here: Vec<Timestamp>,
-    /// What is not the same here.
+    /// Differences in behaviour here.
     pub differences: Vec<String>,
-    /// What has no counterpart here; without a task, the reason for that.
+    /// Settings without a counterpart here; without a task, the reason for that.
     pub left_out: Vec<String>,
     /// The task, if there is one.
     pub task: Option<TaskSpec>,

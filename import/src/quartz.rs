@@ -15,7 +15,7 @@ const GRACE: &str = "3650d";
 ///
 /// # Errors
 ///
-/// When a file is no such XML.
+/// When a file is not XML of this format.
 pub fn quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {

@@ -176,7 +176,7 @@ fn job(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'_>, contex
     if !is_enabled {
         return draft.without_task("is not enabled there");
     }
-    // What comes due while the service is active is dropped.
+    // Occurrences are dropped while the service is active.
     draft.policy("overlap", "skip");
     if is_yes(timer.last("Timer", "Persistent")) {
         draft.policy("missed", "latest");
@@ -287,7 +287,7 @@ fn span(text: &str) -> Option<u64> {
             "y" | "year" | "years" => 31_557_600_000.0,
             _ => return None,
         };
-        // Spans beyond the range get its end.
+        // Spans beyond the range are clamped.
         let part = (number.parse::<f64>().ok()? * unit_ms).round() as u64;
         total = total.checked_add(part)?;
         rest = after.trim_start();

@@ -1,4 +1,4 @@
-//! What a task does: the messages of `task.proto`, their checks, and their encoded form.
+//! Actions of tasks: the messages of `task.proto`, their checks, and their encoded form.
 
 pub use crate::v1::action::Kind as Action;
 pub use crate::v1::{
@@ -26,7 +26,7 @@ use url::Url;
 
 /// Queue of the workers that run containers.
 pub const CONTAINER_QUEUE: &str = "@container";
-/// Queue of the workers that run Jobs of Kubernetes.
+/// Queue of the workers that run Kubernetes Jobs.
 pub const KUBERNETES_QUEUE: &str = "@kubernetes";
 
 /// Maximum number of secrets in an action. A worker gets all of them in one message.
@@ -46,7 +46,7 @@ impl Action {
         }
     }
 
-    /// Checks an action and encodes it. Equal actions have equal bytes: what is absent gets its default.
+    /// Checks an action and encodes it. Equal actions have equal bytes: absent fields get their defaults.
     ///
     /// # Errors
     /// Names the field of a task document, what is wrong with it, and what is accepted.
@@ -321,7 +321,7 @@ fn is_header_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= limits::NAME_BYTES_MAX && name.bytes().all(is_token)
 }
 
-/// Returns what an unknown outcome of a request means: only a request that can be repeated without harm is tried again.
+/// Returns the default delivery of a request: only a request that can be repeated without harm is tried again.
 fn delivery_of(action: &HttpAction) -> Delivery {
     // RFC 9110, 9.2.2. With a key of the caller, the other side recognises a repeat.
     let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
@@ -341,7 +341,7 @@ fn mail(action: &mut MailAction) -> Result<(), Reject> {
         return Err(Reject::invalid("action.mail.to", problem));
     }
     if given > most {
-        let problem = format!("{given} recipients with those of cc, at most {most}; use the address of a list");
+        let problem = format!("{given} recipients including cc, at most {most}; use the address of a list");
         return Err(Reject::invalid("action.mail.to", problem));
     }
     let addresses = action.from.iter().map(|from| ("from", from));

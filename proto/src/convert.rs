@@ -1,9 +1,8 @@
 //! Conversions between the wire and `sched-core`, and the one table from refusals to status codes.
 //!
-//! [`to_wire`] cannot fail. [`from_wire`] refuses what no task could mean (an absent schedule, an unknown enumeration value, an
-//! instant outside the years 1 to 9999) with a [`Reject`] that names the field; bounds on sizes are
-//! [`sched_core::validate`]'s, which the caller runs on the result. [`worker`] does the same for the stream of a worker, and [`access`] for
-//! tokens and all that belongs to them.
+//! [`to_wire`] cannot fail. [`from_wire`] refuses invalid values (an absent schedule, an unknown enumeration value, an instant outside the
+//! years 1 to 9999) with a [`Reject`] that names the field; the caller checks sizes afterwards, with [`sched_core::validate`]. [`worker`]
+//! does the same for the stream of a worker, and [`access`] for tokens and all that belongs to them.
 
 pub mod access;
 pub mod from_wire;
@@ -70,7 +69,7 @@ pub fn failure(kind: FailureKind, message: impl Into<String>) -> Failure {
     }
 }
 
-/// Returns the failure of a node that is not the leader and does not pass the call on.
+/// Returns the failure of a node that is not the leader and does not forward the call.
 pub fn not_leader(leader: Option<&str>) -> Failure {
     let message = match leader {
         Some(address) => format!("this node is not the leader; the leader is at {address}"),
@@ -82,7 +81,7 @@ pub fn not_leader(leader: Option<&str>) -> Failure {
     }
 }
 
-/// The table: what each refusal is on the wire.
+/// Maps each refusal to its form on the wire.
 pub fn reject(reject: &Reject) -> Failure {
     let kind = match reject {
         Reject::NotFound { .. } => FailureKind::NotFound,
@@ -126,7 +125,7 @@ pub fn reject_status(refusal: &Reject) -> Status {
     status(&reject(refusal))
 }
 
-/// Returns the failure that a status carries; nothing when it comes from elsewhere (a proxy, the transport, another service).
+/// Returns the failure that a status carries; `None` when it comes from elsewhere (a proxy, the transport, another service).
 pub fn failure_of(status: &Status) -> Option<Failure> {
     let failure = Failure::decode(status.details()).ok()?;
     let kind = failure.kind();

@@ -1,4 +1,4 @@
-//! What viewers see in place of secret values, and how it is recognized when it comes back.
+//! Placeholders that viewers see in place of secret values, and their detection when they are sent back.
 //!
 //! A stored placeholder would replace the value, so [`refuse`] finds whatever [`hide`] has hidden.
 

@@ -31,11 +31,11 @@ mod sched {
     }
 }
 
-/// What nodes of one cluster say to each other.
+/// Messages between the nodes of one cluster.
 pub use sched::peer::v1 as peer;
-/// What clients ask of a cluster.
+/// The client API.
 pub use sched::v1;
-/// What a worker and the leader say to each other.
+/// Messages between a worker and the leader.
 pub use sched::worker::v1 as worker;
 
 impl v1::Param {

@@ -1,17 +1,17 @@
-//! The metadata that travels beside the messages: who leads, and which call was already passed on.
+//! Metadata of calls: the leader's address, and marks of forwarded calls.
 
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// Response metadata: the leader's client address, `host:port`.
 pub const LEADER: &str = "sched-leader";
-/// Request metadata: the node that passed the call on and its term, `node,term`. Such a call is never passed on again.
+/// Request metadata: the node that forwarded the call and its term, `node,term`. Such a call is never forwarded again.
 pub const FORWARDED_FOR: &str = "sched-forwarded-for";
-/// Request metadata of a call that was passed on: a number that stands for the client it came from.
+/// Request metadata of a forwarded call: a number that stands for the client it came from.
 pub const ORIGIN: &str = "sched-origin";
-/// Request metadata of a call that was passed on: the IP address of the client it came from. A call that a node makes itself has none.
+/// Request metadata of a forwarded call: the IP address of the client it came from. A call that a node makes itself has none.
 pub const ADDRESS: &str = "sched-address";
-/// Request metadata, whatever its value: a read of runs is answered by the node that is asked. It is as fresh as any, but only the
-/// leader knows what a run under way says of its progress. Who compares the nodes asks so.
+/// Request metadata, whatever its value: a read of runs is answered by the node that is asked. It is as fresh as any, but only the leader
+/// knows the progress of running attempts. Callers use it to compare nodes.
 pub const HERE: &str = "sched-here";
 /// Request metadata, whatever its value: a read is answered from the tables of the node that is asked, as they are. The node asks no quorum
 /// whether they are up to date, so there is an answer without one, too.
@@ -23,14 +23,14 @@ pub const CLUSTER_HOST: &str = "sched.internal";
 /// Longest address taken from metadata, in bytes: a DNS name and a port.
 const ADDRESS_BYTES_MAX: usize = 262;
 
-/// States the leader's client address; leaves the metadata alone when the address cannot stand in a header.
+/// States the leader's client address; leaves the metadata alone when the address is not valid in a header.
 pub fn set_leader(metadata: &mut MetadataMap, client_address: &str) {
     if let Ok(value) = MetadataValue::<Ascii>::try_from(client_address) {
         metadata.insert(LEADER, value);
     }
 }
 
-/// Returns the leader's client address, unless it is absent or is no address.
+/// Returns the leader's client address, unless it is absent or is not an address.
 pub fn leader(metadata: &MetadataMap) -> Option<&str> {
     let text = metadata.get(LEADER)?.to_str().ok()?;
     is_address(text).then_some(text)
@@ -48,7 +48,7 @@ pub fn is_address(text: &str) -> bool {
         && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
-/// Marks a call as passed on.
+/// Marks a call as forwarded.
 pub fn set_forwarded_for(metadata: &mut MetadataMap, node: u64, term: u64) {
     if let Ok(value) = MetadataValue::<Ascii>::try_from(format!("{node},{term}")) {
         metadata.insert(FORWARDED_FOR, value);

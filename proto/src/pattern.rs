@@ -1,4 +1,4 @@
-//! Regular expressions that tasks bring along: compiled the same way by who accepts them and by who uses them.
+//! Regular expressions in tasks. The code that accepts them and the code that uses them compile them the same way.
 
 pub use regex::bytes::Regex;
 
@@ -7,10 +7,10 @@ use regex::bytes::RegexBuilder;
 /// Memory of a compiled expression: a short text can ask for very much.
 const COMPILED_BYTES_MAX: usize = 1024 * 1024;
 
-/// Compiles an expression. Matching takes time in proportion to what is searched, whatever the expression is.
+/// Compiles an expression. Matching takes time in proportion to the searched text, whatever the expression is.
 ///
 /// # Errors
-/// Says what is wrong with it, and what would be accepted.
+/// Describes the problem, and what would be accepted.
 pub fn pattern(text: &str) -> Result<Regex, String> {
     let compiled = RegexBuilder::new(text)
         .size_limit(COMPILED_BYTES_MAX)

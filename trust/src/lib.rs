@@ -1,11 +1,11 @@
-//! Keys, certificates, fingerprints and tokens: who may talk to a cluster, and how a client recognizes it.
+//! Keys, certificates, fingerprints and tokens: authentication of callers, and of the cluster to its clients.
 //!
 //! - The [`ClusterKey`] creates a cluster. It is a certificate authority, and the [`Fingerprint`] of its certificate identifies the cluster.
 //! - Each node has a [`NodeKey`]. The cluster key certifies it at every start ([`NodeCertificate`]).
 //! - Everyone else has a [`Token`], which contains the fingerprint. [`Credentials`] finds the one to use.
 //!
-//! [`Listener`] serves a port with TLS, and [`Peer`] says which node has connected. [`endpoint`] dials a port, and [`Trusted`] decides
-//! whether the server may be trusted.
+//! [`Listener`] serves a port with TLS, and [`Peer`] identifies the node that has connected. [`endpoint`] dials a port, and [`Trusted`]
+//! decides whether the server may be trusted.
 //!
 //! **Nothing that the cluster depends on expires.** Its certificates are valid from 1970 to 4096, and [`Trusted`] checks them at a fixed
 //! time. The only other certificate is the [`WebCertificate`], for browsers and monitoring.

@@ -6,7 +6,7 @@ use crate::trusted::verify_chain;
 use tokio_rustls::server::TlsStream;
 use webpki::EndEntityCert;
 
-/// What a client has proved about itself by its certificate.
+/// The identity that a client has proved by its certificate.
 ///
 /// It has the key with the hash `key`. Only the membership says whether that is the key of node `node`: compare both. A node without the
 /// cluster key, for example one that joins, certifies itself, so any program can claim any number.

@@ -109,7 +109,8 @@ pub(crate) fn web_config(
     config(chain, key, Arc::new(NoClientAuth))
 }
 
-/// Accepts clients with any certificate or none. rustls makes each prove that it has the key; who it is decides [`Peer`](crate::Peer).
+/// Accepts clients with any certificate or none. rustls makes each prove that it has the key; [`Peer`](crate::Peer) determines its
+/// identity.
 #[derive(Debug)]
 struct AnyClient;
 

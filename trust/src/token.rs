@@ -144,7 +144,7 @@ pub enum TokenError {
     /// The authorization does not have the expected scheme.
     #[error("the authorization is not a token; expected `Bearer {PREFIX}…`")]
     NoBearer,
-    /// Not three parts follow the prefix.
+    /// The prefix is not followed by three parts.
     #[error("the token has {0} of 3 parts after `{PREFIX}`; was it copied completely?")]
     Parts(usize),
     /// The fingerprint is damaged.
@@ -156,7 +156,7 @@ pub enum TokenError {
     /// The secret has another length.
     #[error("the token's secret has {0} characters, expected {SECRET_CHARACTERS}; was it copied completely?")]
     Length(usize),
-    /// The secret has characters that none has.
+    /// The secret has invalid characters.
     #[error("the token's secret is damaged; copy the token again")]
     Secret,
 }

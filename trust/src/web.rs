@@ -20,7 +20,7 @@ const DAY_S: u64 = 24 * 60 * 60;
 const GENERATED_S: u64 = 30 * DAY_S;
 /// Age at which a generated certificate is replaced, so that it is always valid for weeks.
 const RENEWED_AFTER_S: u64 = 10 * DAY_S;
-/// A clock that is behind accepts a new certificate all the same.
+/// A client whose clock is behind still accepts a new certificate.
 const BACKDATED_S: u64 = DAY_S;
 /// End of the time for which certificates can be generated, far before the last year that their format can express.
 const TIME_S_MAX: u64 = 2000 * 365 * DAY_S;
@@ -45,7 +45,7 @@ pub struct WebCertificate {
     served: Mutex<Served>,
 }
 
-/// What is being served.
+/// The certificate that is being served.
 #[derive(Clone, Copy)]
 enum Served {
     Generated { at: u64 },

@@ -6,7 +6,7 @@ metadata:
 spec:
   replicas: {{ .Values.nodes.replicas }}
   serviceName: {{ .Release.Name }}-peers
-  # The cluster forms only when all initial members are up, so none may wait for another to be ready.
+  # The cluster bootstraps only when all initial members are up, so none may wait for another to be ready.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate

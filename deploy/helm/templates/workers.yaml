@@ -91,7 +91,7 @@ spec:
           emptyDir: {}
 {{- if $workers.autoscaling.enabled }}
 ---
-# As many workers as the runs need that are ready or running.
+# Scales the workers with the number of ready and running runs.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:

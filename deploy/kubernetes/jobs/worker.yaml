@@ -1,4 +1,4 @@
-# What distinguishes these workers from those of workers/.
+# Differences from the workers of workers/.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

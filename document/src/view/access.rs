@@ -19,7 +19,7 @@ pub struct TokenView {
     pub role: String,
     /// `null` means all, like in the next three.
     pub namespaces: Option<Vec<String>>,
-    /// Beginnings of worker names.
+    /// Prefixes of worker names.
     pub workers: Option<Vec<String>>,
     pub queues: Option<Vec<String>>,
     pub labels: Option<Vec<String>>,
@@ -86,7 +86,7 @@ impl From<v1::Namespace> for NamespaceView {
     }
 }
 
-/// What may be known of a secret.
+/// A secret, without its value.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct SecretView {
     pub namespace: String,
@@ -114,7 +114,7 @@ impl From<v1::SecretInfo> for SecretView {
     }
 }
 
-/// The cluster keys, and how far a rotation is.
+/// The cluster keys, and the progress of a rotation.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct TrustView {
     /// The newest last.

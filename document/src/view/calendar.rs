@@ -12,7 +12,7 @@ pub struct CalendarHandle {
     pub generation: u64,
     pub days: u32,
     pub intervals: u32,
-    /// What was left out of its source, and what was assumed.
+    /// Ignored parts of its source, and assumptions.
     pub warnings: Vec<String>,
 }
 
@@ -28,7 +28,7 @@ impl CalendarHandle {
     }
 }
 
-/// A calendar with all there is to know.
+/// A calendar with all details.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct CalendarView {
     pub name: String,
@@ -44,7 +44,7 @@ pub struct CalendarView {
     pub used_by: Vec<u64>,
 }
 
-/// An iCalendar file that a calendar follows, and how its readings go.
+/// An iCalendar file that a calendar follows, and the status of its readings.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct SourceView {
     pub url: String,

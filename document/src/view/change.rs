@@ -9,9 +9,9 @@ use serde::Serialize;
 pub struct Applied {
     #[serde(flatten)]
     pub task: Handle,
-    /// `created`, `updated`, `unchanged` or `removed`; of a dry run with `would be` before it.
+    /// `created`, `updated`, `unchanged` or `removed`; in a dry run with the prefix `would be`.
     pub result: String,
-    /// What its owner may not expect.
+    /// A warning about behaviour that its owner may not expect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
@@ -26,20 +26,20 @@ impl Applied {
     }
 }
 
-/// What deleting history did.
+/// Result of deleting history.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct Deleted {
     pub runs: u64,
     pub ledger_lines: u64,
 }
 
-/// What clearing the spool did.
+/// Result of clearing the spool.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct Cleared {
     pub removed: u64,
 }
 
-/// What the scheduler as a whole does now.
+/// State of the scheduler as a whole.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct SchedulerState {
     /// `RUNNING` or `SHUTDOWN`.
@@ -52,7 +52,7 @@ pub struct ClockView {
     pub now: String,
 }
 
-/// What a worker gets from now on.
+/// A worker after it was drained or undrained.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct Switched {
     pub worker: String,
@@ -74,6 +74,6 @@ pub struct NewToken {
     pub name: String,
     pub role: String,
     pub token: String,
-    /// What its user types; nothing for a program.
+    /// The command that its user types; absent for a program.
     pub command: Option<String>,
 }

@@ -5,7 +5,7 @@ use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// How the cluster is. Numbers of tasks, runs and occurrences are `null` for callers with access to some namespaces only.
+/// Status of the cluster. Numbers of tasks, runs and occurrences are `null` for callers with access to some namespaces only.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct StatusView {
     /// `RUNNING`, `SHUTDOWN`, or `NO QUORUM` when no majority confirms anything: then no task is started.
@@ -21,15 +21,15 @@ pub struct StatusView {
     pub running: Option<u64>,
     pub failed: Option<u64>,
     pub finished: Option<u64>,
-    /// Wait for a delay, for an earlier run, or for room in their group.
+    /// Wait for a delay, for an earlier run, or for capacity in their group.
     pub delayed: Option<u64>,
     pub lost: Option<u64>,
     pub missed: Option<u64>,
     pub skipped: Option<u64>,
     pub stale_reports: Option<u64>,
-    /// Too few nodes have room on their disks.
+    /// Too few nodes have enough free disk space.
     pub refuses_work: bool,
-    /// The clocks of no majority confirm leader time: nothing that waits for a time is started.
+    /// No majority of the clocks confirms leader time: nothing that waits for a time is started.
     pub clocks_apart: bool,
     pub lateness: Option<Vec<LatenessView>>,
     pub workers: u32,
@@ -44,10 +44,10 @@ pub struct StatusView {
     pub now: String,
 }
 
-/// Runs that were so late.
+/// Runs in one bucket of lateness.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct LatenessView {
-    /// The longest lateness of them; nothing for those that were later than all bounds.
+    /// Upper bound of the bucket; absent for runs that were later than all bounds.
     pub late_ms_max: Option<u64>,
     pub runs: u64,
 }
@@ -159,18 +159,18 @@ impl SpoolView {
     }
 }
 
-/// What a check found.
+/// Result of a check.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct CheckView {
     /// No error was found.
     pub ok: bool,
     pub summary: String,
-    /// False: not everything was looked at.
+    /// False: not everything was checked.
     pub complete: bool,
     pub findings: Vec<FindingView>,
 }
 
-/// One thing that is wrong.
+/// One problem.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct FindingView {
     /// `error`, `warning` or `note`.
@@ -182,7 +182,7 @@ pub struct FindingView {
 
 impl CheckView {
     pub fn new(reply: v1::CheckReply) -> Self {
-        // An unknown severity comes from a newer node and counts as an error: better one look too many.
+        // An unknown severity comes from a newer node and counts as an error: a false alarm is better than a missed one.
         let harmless = |finding: &v1::Finding| {
             matches!(
                 v1::Severity::try_from(finding.severity),
@@ -216,7 +216,7 @@ pub struct SettingView {
     pub key: String,
     pub value: String,
     pub built_in: String,
-    /// It was set, to whatever value.
+    /// It was set explicitly, even if to the built-in value.
     pub set: bool,
 }
 

@@ -28,16 +28,16 @@ pub struct MissedView {
     pub line: LedgerView,
 }
 
-/// What was deleted.
+/// A deleted task or run.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct GoneView {
     pub task: u64,
-    /// Nothing for the task itself.
+    /// Absent for the task itself.
     pub run: Option<String>,
 }
 
 impl EventView {
-    /// Returns the name of the event, and what it tells.
+    /// Returns the name of the event, and its data.
     pub fn new(event: Event) -> (&'static str, Self) {
         match event {
             Event::Task(task) => ("task", Self::Task(Box::new(TaskView::new(task)))),

@@ -1,4 +1,4 @@
-//! A task's ledger: its lines, and all that became of its occurrences.
+//! A task's ledger: its lines, and the outcomes of all its occurrences.
 
 use super::{RunView, instant, instant_or_none, run_id};
 use sched_proto::v1;
@@ -69,10 +69,10 @@ pub(super) fn ledger_line(line: v1::LedgerLine) -> LedgerView {
     }
 }
 
-/// What became of an occurrence, or of several one after the other.
+/// Outcome of an occurrence, or of several consecutive ones.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct OccurrenceView {
-    /// When it was due; the first of several. Of a line about something else, when that was noted.
+    /// When it was due; the first of several. For a line about another event, the time of that event.
     pub scheduled_at: String,
     /// When the last of several was due.
     pub last: Option<String>,
@@ -86,7 +86,7 @@ pub struct OccurrenceView {
     pub reason: String,
 }
 
-/// Tells all of them, the newest first.
+/// Returns all occurrences, the newest first.
 pub fn occurrences(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLine>) -> Vec<OccurrenceView> {
     let mut list: Vec<_> = runs.into_iter().map(|run| of_run(RunView::new(run))).collect();
     list.extend(lines.into_iter().map(|line| of_line(ledger_line(line))));
@@ -95,7 +95,7 @@ pub fn occurrences(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLine>) -> Vec<Occurr
 }
 
 impl OccurrenceView {
-    /// When the last of it was due. All instants are written alike, so that their order is that of the words.
+    /// Returns when its last occurrence was due. All instants have the same format, so they sort as texts.
     fn newest(&self) -> &str {
         self.last.as_deref().unwrap_or(&self.scheduled_at)
     }
@@ -137,7 +137,7 @@ fn of_line(line: LedgerView) -> OccurrenceView {
     }
 }
 
-/// What was to start by an instant and did not says so in its reason.
+/// An occurrence that did not start before its expiry has that in its reason.
 fn expired_or(fact: &'static str, reason: &str) -> &'static str {
     if reason.starts_with("expired") { "expired" } else { fact }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// A run after a change.
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
 pub struct RunHandle {
-    /// Nothing when the operation went into the spool.
+    /// Absent when the operation went into the spool.
     pub run: Option<String>,
     pub task: u64,
 }
@@ -30,7 +30,7 @@ pub struct RunView {
     pub task: u64,
     pub name: Option<String>,
     pub state: String,
-    /// Why a pending run does not run: `ready`, `delayed` or `deferred`.
+    /// Why a pending run does not run: `ready`, `delayed`, `deferred` or `blocked`.
     pub pending: Option<String>,
     pub delayed_until: Option<String>,
     /// The zone of its task's times, by its IANA name.
@@ -40,7 +40,7 @@ pub struct RunView {
     pub assigned_at: Option<String>,
     pub started_at: Option<String>,
     pub ended_at: Option<String>,
-    /// How long its newest attempt ran, by the worker's clock; nothing until it has ended.
+    /// How long its newest attempt ran, by the worker's clock; absent until it has ended.
     pub ran_ms: Option<u64>,
     pub late_ms: Option<i64>,
     pub worker: Option<String>,
@@ -54,11 +54,11 @@ pub struct RunView {
     pub params: BTreeMap<String, String>,
     /// The queue whose workers take it.
     pub queue: Option<String>,
-    /// What its worker said last, while it runs.
+    /// Its newest progress report, while it runs.
     pub progress: Option<ProgressView>,
 }
 
-/// How far a run is.
+/// Progress of a run.
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
 pub struct ProgressView {
     pub percent: Option<u32>,
@@ -80,7 +80,7 @@ impl RunView {
     pub fn new(run: v1::Run) -> Self {
         let id = run.id.unwrap_or_default();
         let is_alive = matches!(run.state(), v1::RunState::Assigned | v1::RunState::Running);
-        // Of an attempt that is under way its worker has told neither.
+        // The worker reports neither value while the attempt is in progress.
         let started = if is_alive {
             run.attempts.last().map(|attempt| attempt.assigned_at_unix_ms)
         } else {
@@ -122,7 +122,7 @@ impl RunView {
     }
 }
 
-/// A run with all there is to know.
+/// A run with all details.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct RunDetails {
     #[serde(flatten)]
@@ -131,7 +131,7 @@ pub struct RunDetails {
     pub attempt_list: Vec<AttemptView>,
     /// The end of the output; bytes that are no text are replaced.
     pub output_tail: String,
-    /// What a remote worker answered: the value when it is JSON, else as text.
+    /// Result of a remote worker: the value if it is JSON, otherwise a text.
     pub result: Option<serde_json::Value>,
 }
 
@@ -141,7 +141,7 @@ pub struct AttemptView {
     pub token: String,
     pub worker: String,
     pub assigned_at: String,
-    /// Nothing while it is under way.
+    /// Absent while it is in progress.
     pub ended: Option<String>,
 }
 

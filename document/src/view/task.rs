@@ -95,7 +95,7 @@ pub struct TaskView {
     pub action: String,
     pub labels: BTreeMap<String, String>,
     pub owner: String,
-    /// Who created it: the name of the caller's token.
+    /// Its creator: the name of the caller's token.
     pub by: String,
     pub description: String,
     pub generation: u64,
@@ -119,7 +119,7 @@ pub struct PauseView {
     pub since: String,
 }
 
-/// Returns the task as it was asked for; nothing when this release does not understand it.
+/// Returns the task's definition; `None` when this release does not understand it.
 pub fn spec_of(task: &v1::Task) -> Option<TaskSpec> {
     from_wire::task_spec(task.spec.clone()?, Timestamp::from_millis(task.created_at_unix_ms)).ok()
 }
@@ -175,7 +175,7 @@ impl TaskView {
     }
 }
 
-/// A task with all there is to know.
+/// A task with all details.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct TaskDetails {
     #[serde(flatten)]

@@ -1,4 +1,4 @@
-//! What comes, and what waits for capacity.
+//! Upcoming runs, and runs that wait for capacity.
 
 use super::instant;
 use sched_proto::v1;
@@ -56,7 +56,7 @@ impl From<v1::Group> for GroupView {
     }
 }
 
-/// What happened in a minute, or what is expected of one to come. A minute without an entry had no leader, or nothing to do.
+/// Totals of a past minute, or the expected starts of a future one. A minute without an entry had no leader, or nothing to do.
 #[derive(Serialize, JsonSchema, Default, Debug)]
 pub struct MinuteView {
     /// Its beginning.

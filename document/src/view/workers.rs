@@ -22,7 +22,7 @@ pub struct WorkerView {
     pub labels: BTreeMap<String, String>,
     pub session: Option<String>,
     pub last_contact_ms: Option<u64>,
-    /// What is wrong with it.
+    /// Its fault, if it has one.
     pub fault: Option<String>,
 }
 

@@ -9,7 +9,7 @@ use sched_core::schedule::{Zones, day_bounds};
 /// Longest row of days that is stored as days. A longer one is stored as an interval, which is a single entry.
 const DAY_RUN_MAX: i32 = 100;
 
-/// What events do.
+/// Effect of events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// They close their time: holidays.
@@ -91,7 +91,7 @@ impl Events {
         runs
     }
 
-    /// Cuts off what is over, and what is outside the years that the cluster accepts.
+    /// Cuts off past times, and times outside the years that the cluster accepts.
     fn cut(&self, interval: Interval) -> Interval {
         Interval {
             from: interval.from.max(self.from).max(Timestamp::MIN.plus_millis(1)),

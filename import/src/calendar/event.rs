@@ -1,4 +1,4 @@
-//! The events of a file, as far as they say when they are.
+//! The events of a file, with their times.
 
 use super::line::{Line, Problem, decoded, is_timed, lines, shortened};
 use super::zone::{Definition, Observance};
@@ -33,7 +33,7 @@ pub(super) struct Event {
     /// Why the event cannot be read.
     pub(super) problem: Option<Problem>,
     cancelled: bool,
-    /// What the event is chosen by, in lower case.
+    /// Text by which the event is chosen, in lower case.
     text: String,
 }
 
@@ -93,14 +93,14 @@ impl Event {
         self.text = String::new();
     }
 
-    /// Returns what all versions of an event have in common.
+    /// Returns the identity that all versions of an event share.
     fn identity(&self) -> (String, String) {
         let instance = self.instance.as_ref().map(|line| line.value.clone());
         (self.uid.clone(), instance.unwrap_or_default())
     }
 }
 
-/// What a file contains.
+/// Content of a file.
 #[derive(Debug, Default)]
 pub(super) struct File {
     pub(super) events: Vec<Event>,

@@ -4,7 +4,7 @@ use jiff::civil::{Date, DateTime, Time};
 use std::borrow::Cow;
 use std::fmt;
 
-/// Properties that say when something is.
+/// Properties that contain times.
 const TIMED: [&str; 8] = [
     "DTEND",
     "DTSTART",
@@ -17,12 +17,12 @@ const TIMED: [&str; 8] = [
 ];
 /// Longest quote of a file in a message, in characters.
 const QUOTED_CHARS_MAX: usize = 60;
-/// Parameters of one line; real ones have up to ten. Each item of a list looks at all of them: without a limit, one line could take hours.
+/// Parameters of one line; real ones have up to ten. Each item of a list checks all of them: without a limit, one line could take hours.
 const PARAMETERS_MAX: usize = 32;
 /// Longest date or time, with spaces around it. It is read again for each event that it is compared with, so no longer text is searched.
 const MOMENT_BYTES_MAX: usize = 32;
 
-/// What is wrong in a file, and where.
+/// A problem in a file, with its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Problem {
     pub(super) line: usize,
@@ -183,7 +183,7 @@ impl Line {
     }
 }
 
-/// Whether a line that could not be split says when something is.
+/// Whether a line that could not be split is a property with a time.
 pub(super) fn is_timed(bytes: &[u8]) -> bool {
     TIMED.iter().any(|name| {
         bytes

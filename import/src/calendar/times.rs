@@ -198,7 +198,7 @@ impl Work {
         let calendars = Calendars::default();
         let mut occurrences = Occurrences::new(&recurrence, &calendars);
         occurrences.end(until.min(rule.until));
-        // Compiling has searched for the first time. The same search again tells what that has cost.
+        // Compiling has searched for the first time. The same search again measures its cost.
         occurrences.next_after(series.first.plus_millis(-1));
         // COUNT includes the times that are over.
         let begin = match rule.count {

@@ -276,7 +276,7 @@ mod tests {
             let at = jiff::Timestamp::from_second(second).expect("an instant");
             assert_eq!(zone.to_offset(at), hours(expected), "{second}");
         }
-        // The changes end, also for those who ask for the next one.
+        // The changes end, also for callers that ask for the next one.
         assert_eq!(zone.following(jiff::Timestamp::UNIX_EPOCH).take(5).count(), 2);
         assert!(zone_of(&[]).is_none());
     }

@@ -8,7 +8,7 @@ use crate::fields::{
 };
 use sched_core::schedule::{Fold, Gap};
 
-/// What the libraries disagree about.
+/// Behaviour in which the libraries differ.
 struct Library {
     forms: Forms,
     /// Whether `L`, `5L` and `1#1` are understood.
@@ -75,7 +75,7 @@ impl Library {
         Ok(field)
     }
 
-    /// Reads a day that is no fixed number.
+    /// Reads a day that is not a fixed number.
     fn special(&self, unit: &Unit, item: &str) -> Result<Option<String>, Problem> {
         let upper = item.to_ascii_uppercase();
         let number = |text: &str| Ok(unit.number(text)? % if *unit == MONTH_DAY { 32 } else { 7 });

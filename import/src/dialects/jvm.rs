@@ -66,7 +66,7 @@ fn quartz_list(unit: &Unit, text: &str) -> Result<u64, Problem> {
     items.try_fold(0, |bits, item| Ok(bits | item?))
 }
 
-/// Reads an item of a list. What follows a name, or a range of names, is ignored. A range has two names or two numbers.
+/// Reads an item of a list. Text after a name, or a range of names, is ignored. A range has two names or two numbers.
 fn quartz_item(unit: &Unit, item: &str) -> Result<u64, Problem> {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {

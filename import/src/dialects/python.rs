@@ -61,7 +61,7 @@ pub(super) fn apscheduler(text: &str) -> Result<Translated, Problem> {
     })
 }
 
-/// Reads an item of a list. What follows a range of names is ignored, and any step must fit its range.
+/// Reads an item of a list. Text after a range of names is ignored, and any step must fit its range.
 fn apscheduler_item(unit: &Unit, item: &str) -> Result<u64, Problem> {
     const FORMS: Forms = Forms {
         open: "*",
@@ -113,7 +113,11 @@ pub(super) fn celery(text: &str) -> Result<Translated, Problem> {
             "day_of_month" => fields.days = MONTH_DAY.field(value, FORMS)?,
             "month_of_year" => fields.months = MONTH.field(value, FORMS)?,
             "day_of_week" => fields.weekdays = WEEKDAY.field(&short_names(value), FORMS)?,
-            _ => return Err(Problem::Refused(format!("{name:?} is no argument of crontab() there"))),
+            _ => {
+                return Err(Problem::Refused(format!(
+                    "{name:?} is not an argument of crontab() there"
+                )));
+            }
         }
     }
     Ok(by_clock(fields.write()?, (Gap::Later, Fold::First)))

@@ -278,7 +278,7 @@ fn every_nth_week(
     let first = (-1 - weeks.plus).rem_euclid(weeks.every);
     let start = FIRST_WEEK.checked_add(jiff::Span::new().weeks(first)).ok();
     let start = start.and_then(|start| start.to_zoned(context.zones.zone(name)?).ok());
-    let start = start.ok_or_else(|| Problem::Refused(format!("{name:?} is no known time zone")))?;
+    let start = start.ok_or_else(|| Problem::Refused(format!("{name:?} is not a known time zone")))?;
     Ok(Schedule::Rrule {
         rules,
         dtstart: Timestamp::from_millis(start.timestamp().as_millisecond()),
@@ -360,7 +360,7 @@ fn php_field(unit: &Unit, text: &str) -> Result<(Field, bool), Problem> {
     Ok((Field { special, ..field }, fails))
 }
 
-/// Reads a day that is no fixed number.
+/// Reads a day that is not a fixed number.
 fn php_special(unit: &Unit, item: &str) -> Result<Option<String>, Problem> {
     let weekday = |day: &str| Ok(PHP_WEEKDAY.number(day)? % 7);
     Ok(match (*unit, item.split_once('#')) {

@@ -135,7 +135,7 @@ fn rights(context: &Value, action: &mut ContainerAction, draft: &mut Draft) {
     }
 }
 
-/// Carries over folders of the machine. What else a pod can see belongs to its cluster.
+/// Carries over folders of the machine. All other volumes belong to the pod's cluster.
 fn volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut Draft) {
     let known = pod["volumes"].as_array().map_or(&[][..], Vec::as_slice);
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
@@ -161,7 +161,7 @@ fn limits(resources: &Value, action: &mut ContainerAction, draft: &mut Draft) {
     for (name, value) in resources["limits"].as_object().into_iter().flatten() {
         let amount = quantity(value);
         match (name.as_str(), amount) {
-            // Amounts beyond the range get its end.
+            // Amounts beyond the range are clamped.
             ("memory", Some(bytes)) => limits.memory_bytes = Some(bytes as u64),
             ("cpu", Some(processors)) => limits.millicpus = Some((processors * 1000.0).round() as u32),
             _ => draft.left_out.push(format!("limit {name}: {value}")),

@@ -134,7 +134,7 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
     }
 }
 
-/// Returns what may be known of a secret. `locked` says that the cluster has lost the key that opens it.
+/// Returns a secret's record without its value. `locked` means that the cluster has lost the key that opens it.
 pub fn secret_to_wire(namespace: &str, name: &str, secret: &Secret, locked: bool) -> v1::SecretInfo {
     v1::SecretInfo {
         namespace: namespace.to_owned(),

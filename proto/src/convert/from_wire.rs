@@ -1,4 +1,4 @@
-//! From the wire to `sched-core`: anything may come, what makes no sense is refused by the name of its field.
+//! From the wire to `sched-core`. Input is untrusted: an invalid value is refused with the name of its field.
 
 use crate::v1;
 use sched_core::Timestamp;
@@ -28,7 +28,7 @@ fn enumeration<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Reject> {
     })
 }
 
-/// Returns an instant, refusing what lies outside the years 1 to 9999.
+/// Returns an instant, refusing one outside the years 1 to 9999.
 pub fn instant(field: &str, unix_ms: i64) -> Result<Timestamp, Reject> {
     let at = Timestamp::from_millis(unix_ms);
     if at.as_millis() == unix_ms {
@@ -89,7 +89,7 @@ pub fn bounds(wire: v1::Bounds) -> Result<Bounds, Reject> {
     })
 }
 
-/// A calendar, in its one form.
+/// A calendar, normalized.
 ///
 /// # Errors
 ///
@@ -134,7 +134,7 @@ fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
 ///
 /// # Errors
 ///
-/// When one of them cannot be one.
+/// When one of them is not a valid name.
 pub fn calendar_name(namespace: String, name: String) -> Result<(String, String), Reject> {
     let namespace = or_default(namespace, NAMESPACE_DEFAULT);
     sched_core::validate::name("namespace", &namespace)?;
@@ -235,7 +235,7 @@ fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Reject> {
     Ok(found.map_or_else(DstPolicy::default, |(dst, _)| dst))
 }
 
-/// What an operator says became of a lost run.
+/// The outcome that an operator sets for a lost run.
 ///
 /// # Errors
 ///
@@ -258,7 +258,7 @@ pub fn resolution(number: i32) -> Result<Resolution, Reject> {
 ///
 /// # Errors
 ///
-/// When the task is not named at all, or the name cannot be one.
+/// When the task is not named at all, or the name is not valid.
 pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Reject> {
     use v1::task_ref::By;
     match wire.and_then(|task| task.by) {
@@ -286,8 +286,8 @@ pub fn run_id(wire: Option<v1::RunId>) -> Result<RunId, Reject> {
     Ok(RunId::new(TaskId(id.task), id.number))
 }
 
-/// What makes a repeated call recognisable. Every call that changes something must have it: without it, a repeat could not be
-/// told from a second request.
+/// The key that identifies a repeated call. Every call that changes something must have it: without it, a repeat could not be distinguished
+/// from a second request.
 ///
 /// # Errors
 ///
@@ -321,7 +321,7 @@ pub fn params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
     wire.into_iter().map(|param| (param.key, param.value)).collect()
 }
 
-/// A change of the cluster's settings: what is set, and what gets the value that is built in.
+/// A change of the cluster's settings: the new values, and the keys to reset to their built-in values.
 ///
 /// # Errors
 ///

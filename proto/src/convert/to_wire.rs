@@ -19,7 +19,7 @@ use sched_core::task::{
     TaskStatus,
 };
 
-/// A task as it is asked for. An action that only a newer release knows is left out.
+/// A task's definition. An action that only a newer release knows is left out.
 pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
     v1::TaskSpec {
         namespace: spec.namespace.clone(),
@@ -41,7 +41,8 @@ pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
     }
 }
 
-/// Returns a task that a caller submits. With `starts_when_accepted`, the leader's clock says where its rules begin, instead of their dtstart.
+/// Returns a task that a caller submits. With `starts_when_accepted`, the leader's clock decides where its rules begin, instead of their
+/// dtstart.
 pub fn submitted(spec: &TaskSpec, starts_when_accepted: bool) -> v1::TaskSpec {
     let mut task = task_spec(spec);
     if starts_when_accepted
@@ -226,7 +227,7 @@ pub fn next_run(next: NextRun) -> v1::NextRun {
     v1::NextRun { next: Some(next) }
 }
 
-/// A task with its run-time state. What depends on its runs and on zone data is the caller's to add.
+/// A task with its run-time state. The caller adds the fields that depend on its runs and on zone data.
 pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
     v1::Task {
         id: id.0,
@@ -266,7 +267,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
     }
 }
 
-/// What became of an occurrence.
+/// Outcome of an occurrence.
 fn mark(mark: Mark) -> v1::Mark {
     match mark {
         Mark::Finished => v1::Mark::Finished,
@@ -285,7 +286,7 @@ pub fn run_id(id: RunId) -> v1::RunId {
     }
 }
 
-/// What an operator says became of a lost run.
+/// The outcome that an operator sets for a lost run.
 pub fn resolution(resolution: Resolution) -> v1::Resolution {
     match resolution {
         Resolution::Failed => v1::Resolution::Failed,
@@ -294,7 +295,7 @@ pub fn resolution(resolution: Resolution) -> v1::Resolution {
     }
 }
 
-/// A run's state; what it is pending for is [`run`]'s to say.
+/// A run's state. [`run`] adds why it is pending.
 pub fn run_state(state: RunState) -> v1::RunState {
     match state {
         RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked => v1::RunState::Pending,
@@ -307,7 +308,7 @@ pub fn run_state(state: RunState) -> v1::RunState {
     }
 }
 
-/// What a run shows of its task.
+/// Data of a task that its runs show.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OfTask {
     name: Option<String>,
@@ -399,7 +400,7 @@ fn last_line(output: &[u8]) -> String {
     line.unwrap_or_default().trim().chars().take(CHARS).collect()
 }
 
-/// Why a run is where it is. What a ready run waits for is said here, because nothing changes its record while it waits.
+/// Returns the reason for a run's state. The reason of a ready run is derived here, because nothing changes its record while it waits.
 fn reason(run: &Run) -> String {
     let wanted = sched_core::explain::demands(run);
     if run.state == RunState::Ready && !wanted.is_empty() && run.reason.is_empty() {
@@ -407,7 +408,7 @@ fn reason(run: &Run) -> String {
     }
     match &run.policy.group {
         Some(group) if run.state == RunState::Blocked && run.reason.is_empty() => {
-            format!("waiting for room in group {}", group.name)
+            format!("waiting for capacity in group {}", group.name)
         }
         _ => run.reason.clone(),
     }
@@ -465,7 +466,7 @@ pub fn task_ref(task: &TaskRef) -> v1::TaskRef {
     v1::TaskRef { by: Some(by) }
 }
 
-/// What makes a repeated call recognisable.
+/// The key that identifies a repeated call.
 pub fn request_key(key: &RequestKey) -> v1::RequestKey {
     use v1::request_key::Key;
     let key = match key {

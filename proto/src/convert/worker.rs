@@ -20,10 +20,10 @@ use std::time::Duration;
 /// The version of the protocol that this build speaks.
 pub const PROTOCOL_VERSION: u32 = 2;
 
-/// A message that cannot be what its sender meant.
+/// An invalid message.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
-    /// A field that must be there is not.
+    /// A required field is missing.
     #[error("{0} is missing")]
     Missing(&'static str),
     /// The action has a kind or a field that only a newer release knows.
@@ -35,19 +35,19 @@ pub enum WireError {
     /// A field has a value that this build does not know.
     #[error("{field} has the value {value}, which this version does not know")]
     Unknown {
-        /// Which.
+        /// Name of the field.
         field: &'static str,
-        /// What it was.
+        /// Its value.
         value: i64,
     },
     /// A field is outside its limits.
     #[error("{field} is {value}, expected {expected}")]
     OutOfRange {
-        /// Which.
+        /// Name of the field.
         field: &'static str,
-        /// What it was.
+        /// Its value.
         value: u64,
-        /// What would be accepted.
+        /// Accepted values.
         expected: String,
     },
 }
@@ -67,7 +67,7 @@ pub struct Job {
     pub scheduled_at: Timestamp,
     /// Which attempt of the run this is, from 1.
     pub attempt_number: u32,
-    /// What to do.
+    /// Action to execute.
     pub action: Action,
     /// Longest run, after which its whole process tree is killed.
     pub time_limit: Option<Duration>,
@@ -192,7 +192,7 @@ pub fn delivery_to_wire(delivery: Delivery) -> pb::Delivery {
     }
 }
 
-/// Returns the wire form of what happens without contact.
+/// Returns the wire form of the policy for lost contact.
 pub fn on_disconnect_to_wire(on_disconnect: OnDisconnect) -> pb::OnDisconnect {
     match on_disconnect {
         OnDisconnect::Kill => pb::OnDisconnect::Kill,
@@ -231,7 +231,7 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         },
         secrets: run.secrets.into_iter().collect(),
         try_number: run.try_number,
-        // What cannot be read counts as none: a trace is never a reason not to start.
+        // An invalid trace is ignored: it is never a reason not to start.
         trace: run.traceparent.parse().ok(),
     })
 }
@@ -262,7 +262,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
     }
 }
 
-/// Reads a result; what is too long in it is cut, so that no report is too large to be proposed.
+/// Reads a result; fields that are too long are cut, so that no report is too large to be proposed.
 ///
 /// # Errors
 /// The verdict is missing or not known.
