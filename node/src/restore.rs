@@ -193,7 +193,7 @@ impl<'a> Tables<'a> {
             now: Timestamp::MIN,
             items: vec![Item::internal(command)],
         };
-        let mut staged = Staged::new(self.group.state.latest());
+        let mut staged = Staged::new(self.group.state.view());
         let outcome = apply_entry(&mut staged, at, &entry)?.pop();
         let applied = Applied {
             last: Some(self.last),

@@ -2,28 +2,36 @@
 //!
 //! A batch of committed entries is applied to one staged view and written atomically, with the applied position and the current membership.
 //! After a crash, the tables therefore match some position of the log, never a mixture. All disk access runs on blocking threads.
+//!
+//! A small batch is first tried on the runtime's thread, because to wake another thread and be woken by it costs more than the batch. The try
+//! ends as soon as it would wait for the disk or has read too much. It leaves no trace: `apply` is pure, and nothing was written.
 
 use crate::fault::FaultCell;
 use crate::options::Apply;
 use crate::record::{Members, decode_members, encode_members, id_of, position_of};
 use crate::shared::{AppliedTo, Board};
 use crate::types::{Commands, LogEntry, LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig, term_of};
-use crate::views::Views;
+use crate::views::{Views, with_limit};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use sched_core::apply::Position;
 use sched_core::codec::{self, Kind};
 use sched_core::command::{Effect, Entry};
-use sched_core::tables::Staged;
-use sched_storage::{Applied, ReceivedSnapshot, SnapshotReader, Snapshots, StateStore, StorageError, offload};
+use sched_core::tables::{Changes, Staged};
+use sched_storage::{Applied, ReceivedSnapshot, SnapshotReader, Snapshots, StateView, StorageError, offload};
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 /// Maximum number of entries per batch. Limits the memory of staged changes and the delay of the first answer.
 const BATCH_ENTRIES_MAX: usize = 128;
 /// Maximum size of the entries per batch, for the same reasons.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of a batch that is tried in place: some tens of commands, which take less than 0.2 ms.
+const IN_PLACE_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of records that it may read. A small command can change many records, but not without reading them.
+const IN_PLACE_READS_MAX: usize = 256;
 
 /// A snapshot in openraft's hands, which does not look into it.
 pub(crate) enum SnapshotData {
@@ -45,15 +53,21 @@ pub(crate) struct Machine {
     members: Members,
 }
 
-type Item = (LogEntry, Option<ApplyResponder<TypeConfig>>);
+/// Committed entries, and for each the proposer that waits for its replies.
+#[derive(Default)]
+struct Batch {
+    entries: Vec<LogEntry>,
+    responders: Vec<Option<ApplyResponder<TypeConfig>>>,
+    bytes: usize,
+}
 
 /// The result of one batch.
 struct AppliedBatch {
     last: LogId,
     members: Members,
     effects: Vec<Effect>,
-    replies: Vec<(ApplyResponder<TypeConfig>, Replies)>,
-    entries: usize,
+    /// The replies of each entry.
+    replies: Vec<Replies>,
     items: usize,
 }
 
@@ -103,15 +117,19 @@ impl Machine {
         });
     }
 
-    async fn apply_batch(&mut self, batch: Vec<Item>) -> Result<(), io::Error> {
-        let (views, members, apply) = (self.views.clone(), self.members.clone(), self.apply);
-        let done = self
-            .blocking(move || views.change(|| apply_all(views.state(), apply, members, batch)))
-            .await?
-            .map_err(|e| self.faults.note(e))?;
-        let Some(done) = done else { return Ok(()) };
+    async fn apply_batch(&mut self, batch: Batch) -> Result<(), io::Error> {
+        let done = match self.stage_in_place(&batch) {
+            Some(staged) => write(&self.views, staged),
+            None => {
+                let (views, members, apply, entries) =
+                    (self.views.clone(), self.members.clone(), self.apply, batch.entries);
+                self.blocking(move || write(&views, stage(views.state().view(), apply, members, &entries)?))
+                    .await?
+            }
+        };
+        let done = done.map_err(|e| self.faults.note(e))?;
         let counters = &self.board.counters;
-        counters.applied_entries.add(done.entries);
+        counters.applied_entries.add(done.replies.len());
         counters.applied_items.add(done.items);
         counters.applied_batches.add(1);
         self.members = done.members;
@@ -121,12 +139,24 @@ impl Machine {
             index: done.last.index(),
             term: term_of(&done.last),
         });
-        for (responder, replies) in done.replies {
-            responder.send(replies);
+        for (responder, replies) in batch.responders.into_iter().zip(done.replies) {
+            if let Some(responder) = responder {
+                responder.send(replies);
+            }
         }
         // Without receivers, the effects are not needed.
         let _ = self.board.effects.send(done.effects.into());
         Ok(())
+    }
+
+    /// Stages a batch if that is quick. The second try, on a blocking thread, reports errors and panics.
+    fn stage_in_place(&self, batch: &Batch) -> Option<(Changes, AppliedBatch)> {
+        if batch.bytes > IN_PLACE_BYTES_MAX {
+            return None;
+        }
+        let view = self.views.state().view_without_waiting()?;
+        let stage = |view| stage(view, self.apply, self.members.clone(), &batch.entries).ok();
+        catch_unwind(AssertUnwindSafe(|| with_limit(view, IN_PLACE_READS_MAX, stage))).ok()??
     }
 
     /// Runs blocking work on its own thread. A panic in it is a fatal failure.
@@ -145,32 +175,32 @@ fn snapshot_of(reader: Arc<dyn SnapshotReader>, faults: &FaultCell) -> Result<Sn
     })
 }
 
-/// Applies a batch of entries and writes the result.
-fn apply_all(
-    state: &dyn StateStore,
+/// Applies entries to a view, and returns the changes.
+fn stage(
+    view: StateView,
     apply: Apply,
     mut members: Members,
-    batch: Vec<Item>,
-) -> Result<Option<AppliedBatch>, ApplyError> {
-    let mut staged = Staged::new(state.latest());
+    entries: &[LogEntry],
+) -> Result<(Changes, AppliedBatch), ApplyError> {
+    let last = entries.last().ok_or(ApplyError::Empty)?.id();
+    let mut staged = Staged::new(view);
     let mut effects = Vec::new();
-    let mut replies = Vec::new();
-    let (mut last, mut items) = (None, 0);
-    let entries = batch.len();
-    for (entry, responder) in batch {
+    let mut replies = Vec::with_capacity(entries.len());
+    let mut items = 0;
+    for entry in entries {
         let id = entry.id();
         let mut answers = Vec::new();
-        match entry.payload {
+        match &entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Membership(new) => members = members.after(StoredMembership::new(Some(id), new)),
+            EntryPayload::Membership(new) => members = members.after(StoredMembership::new(Some(id), new.clone())),
             EntryPayload::Normal(Commands(bytes)) => {
-                let entry: Entry =
-                    codec::decode(Kind::Entry, &bytes).map_err(|e| ApplyError::Unknown(id.index(), e))?;
+                let entry: Entry = codec::decode(Kind::Entry, bytes).map_err(|e| ApplyError::Unknown(id.index(), e))?;
                 let at = Position {
                     index: id.index(),
                     term: term_of(&id),
                 };
                 items += entry.items.len();
+                answers.reserve_exact(entry.items.len());
                 for outcome in apply(&mut staged, at, &entry)? {
                     effects.extend(outcome.effects);
                     answers.push(outcome.reply);
@@ -178,25 +208,26 @@ fn apply_all(
             }
         }
         effects.push(Effect::Applied { index: id.index() });
-        if let Some(responder) = responder {
-            replies.push((responder, Replies(answers)));
-        }
-        last = Some(id);
+        replies.push(Replies(answers));
     }
-    let Some(last) = last else { return Ok(None) };
-    let applied = Applied {
-        last: Some(position_of(&last)),
-        membership: encode_members(&members),
-    };
-    state.write(staged.into_changes(), &applied)?;
-    Ok(Some(AppliedBatch {
+    let done = AppliedBatch {
         last,
         members,
         effects,
         replies,
-        entries,
         items,
-    }))
+    };
+    Ok((staged.into_changes(), done))
+}
+
+/// Writes the changes of a batch, with its position.
+fn write(views: &Views, (changes, done): (Changes, AppliedBatch)) -> Result<AppliedBatch, ApplyError> {
+    let applied = Applied {
+        last: Some(position_of(&done.last)),
+        membership: encode_members(&done.members),
+    };
+    views.change(|| views.state().write(changes, &applied))?;
+    Ok(done)
 }
 
 /// Why a committed entry could not be applied. Each of these stops the node.
@@ -206,6 +237,8 @@ enum ApplyError {
     Fault(#[from] sched_core::Fault),
     #[error(transparent)]
     Storage(#[from] StorageError),
+    #[error("a batch has no entries")]
+    Empty,
     #[error(
         "log entry {0} cannot be read by this release: {1}; if another node of the cluster runs a newer release, run that one here too"
     )]
@@ -240,19 +273,20 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         let mut more = true;
         while more {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
-            while batch.len() < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_MAX {
+            let mut batch = Batch::default();
+            while batch.entries.len() < BATCH_ENTRIES_MAX && batch.bytes < BATCH_BYTES_MAX {
                 let Some(next) = entries.next().await else {
                     more = false;
                     break;
                 };
                 let (entry, responder) = next?;
                 if let EntryPayload::Normal(Commands(commands)) = &entry.payload {
-                    bytes += commands.len();
+                    batch.bytes += commands.len();
                 }
-                batch.push((entry, responder));
+                batch.entries.push(entry);
+                batch.responders.push(responder);
             }
-            if !batch.is_empty() {
+            if !batch.entries.is_empty() {
                 self.apply_batch(batch).await?;
             }
         }

@@ -118,6 +118,56 @@ impl View for SharedView {
     }
 }
 
+/// Runs `read` on a view that allows at most `records` in all. Returns `None` if there were more or a read failed, whatever `read` made of it.
+pub(crate) fn with_limit<T>(view: StateView, records: usize, read: impl FnOnce(StateView) -> T) -> Option<T> {
+    let left = Arc::new(Mutex::new(Some(records)));
+    let result = read(Box::new(Limited {
+        view,
+        left: left.clone(),
+    }));
+    left.lock().ok()?.map(|_| result)
+}
+
+struct Limited {
+    view: StateView,
+    /// Records that may still be read; `None` after a failure.
+    left: Arc<Mutex<Option<usize>>>,
+}
+
+impl Limited {
+    /// Runs a read, which gets the number of records that are left. Each read counts as one in addition to its `records`.
+    fn spend<T>(
+        &self,
+        read: impl FnOnce(usize) -> Result<T, Fault>,
+        records: impl FnOnce(&T) -> usize,
+    ) -> Result<T, Fault> {
+        let exceeded = || Fault::Storage("too many reads".to_owned());
+        let mut left = self.left.lock().map_err(|_| exceeded())?;
+        let before = left.take().and_then(|left| left.checked_sub(1)).ok_or_else(exceeded)?;
+        let found = read(before)?;
+        *left = Some(before.checked_sub(records(&found)).ok_or_else(exceeded)?);
+        Ok(found)
+    }
+}
+
+impl View for Limited {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+        self.spend(|_| self.view.get(table, key), |_| 0)
+    }
+
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+        // One more than is left shows whether the whole scan would have read too many.
+        self.spend(|left| self.view.scan(table, from, to, limit.min(left + 1)), Vec::len)
+    }
+
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+        self.spend(
+            |left| self.view.scan_back(table, from, to, limit.min(left + 1)),
+            Vec::len,
+        )
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -163,8 +213,8 @@ mod tests {
             Box::new(Counting(self.tables.lock().unwrap().clone(), self.reads.clone()))
         }
 
-        fn latest(&self) -> StateView {
-            self.view()
+        fn view_without_waiting(&self) -> Option<StateView> {
+            None
         }
     }
 
@@ -175,6 +225,31 @@ mod tests {
             value: value.to_vec(),
         }];
         views.change(|| views.state().write(changes, &Applied::default()).unwrap());
+    }
+
+    #[test]
+    fn a_limited_view_fails_and_never_returns_too_little() {
+        let mut tables = MemTables::new();
+        let put = |key| Change::Put {
+            table: Table::Ready,
+            key: vec![key],
+            value: Vec::new(),
+        };
+        tables.write((0..5).map(put).collect());
+        for (records, limit, found) in [(6, 100, Some(5)), (5, 100, None), (5, 4, Some(4)), (0, 1, None)] {
+            // The reader ignores errors.
+            let count = |pairs: Result<Vec<Pair>, Fault>| pairs.unwrap_or_default().len();
+            let up = with_limit(Box::new(tables.clone()), records, |view| {
+                count(view.scan(Table::Ready, &[], &[9], limit))
+            });
+            let down = with_limit(Box::new(tables.clone()), records, |view| {
+                count(view.scan_back(Table::Ready, &[], &[9], limit))
+            });
+            assert_eq!((up, down), (found, found), "{records}, {limit}");
+        }
+        let twice = |view: StateView| [0, 1].map(|key| view.get(Table::Ready, &[key]).is_ok());
+        assert_eq!(with_limit(Box::new(tables.clone()), 2, twice), Some([true; 2]));
+        assert_eq!(with_limit(Box::new(tables), 1, twice), None);
     }
 
     #[test]

@@ -219,9 +219,8 @@ impl StateStore for Tables {
         Box::new(Frozen(self.image()))
     }
 
-    /// The only writer gets a new view for each batch, so this one shows the latest data.
-    fn latest(&self) -> StateView {
-        self.view()
+    fn view_without_waiting(&self) -> Option<StateView> {
+        Some(self.view())
     }
 }
 

@@ -178,7 +178,7 @@ fn queue(group: &Group) -> Outcome {
         let looked = Instant::now();
         group
             .state
-            .latest()
+            .view()
             .scan(Table::Ready, &[], &[0xff; 9], 10)
             .map_err(fault)?;
         looking += looked.elapsed();

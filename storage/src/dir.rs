@@ -42,6 +42,8 @@ const LOG_BUFFER_BYTES_MAX: usize = 256 << 20;
 /// Largest total size of the write buffers of all tables. After a crash, the node applies what was in them again: about 150,000 tasks, in
 /// one or two seconds.
 const STATE_BUFFER_BYTES_MAX: usize = 128 << 20;
+/// Largest write-back buffer: some thousand runs. A larger one would save few writes, and be slower to search.
+const WRITE_BACK_BYTES_MAX: usize = 16 << 20;
 
 /// Memory and disk limits. With the defaults, a node with a million tasks needs less than 200 MiB in all.
 #[derive(Clone, Debug)]
@@ -52,6 +54,9 @@ pub struct StorageOptions {
     pub log_buffer_bytes: usize,
     /// Total size of the write buffers of all tables, in bytes. The same amount may be in use while buffers are flushed.
     pub state_buffer_bytes: usize,
+    /// Size of a write-back buffer, which collects changes of the tables before they go to the write buffers, in bytes. Two are in use,
+    /// and a copy of one while it is written.
+    pub write_back_bytes: usize,
     /// Size of the block cache shared by both databases, in bytes.
     pub block_cache_bytes: usize,
     /// Number of snapshots kept. Each one keeps database files that the tables no longer need.
@@ -70,13 +75,16 @@ impl StorageOptions {
     pub fn for_memory(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let log_cache_bytes = (bytes / 8).min(LOG_CACHE_BYTES_MAX);
-        let log_buffer_bytes = (bytes / 12).min(LOG_BUFFER_BYTES_MAX);
+        let log_buffer_bytes = (bytes / 24).min(LOG_BUFFER_BYTES_MAX);
         let state_buffer_bytes = (bytes / 16 * 3).min(STATE_BUFFER_BYTES_MAX);
+        let write_back_bytes = (bytes / 24).min(WRITE_BACK_BYTES_MAX);
+        let buffers = 3 * log_buffer_bytes + 2 * state_buffer_bytes + 3 * write_back_bytes;
         Self {
             log_cache_bytes,
             log_buffer_bytes,
             state_buffer_bytes,
-            block_cache_bytes: bytes - log_cache_bytes - 3 * log_buffer_bytes - 2 * state_buffer_bytes,
+            write_back_bytes,
+            block_cache_bytes: bytes - log_cache_bytes - buffers,
             snapshots_kept: 1,
             disk_reserve_bytes: 0,
         }

@@ -150,7 +150,7 @@ pub trait StateStore: Send + Sync {
     /// Writes changes and their log position in one batch.
     ///
     /// # Errors
-    /// The database fails. No part of the batch is visible.
+    /// The database has failed, perhaps on earlier batches. No part of this batch is visible.
     fn write(&self, changes: Changes, applied: &Applied) -> Result<()>;
 
     /// Returns the log position of the tables.
@@ -161,12 +161,12 @@ pub trait StateStore: Send + Sync {
 
     /// Returns a consistent view of the current tables. It remains valid if the tables are replaced.
     ///
-    /// Drop it soon: until then, the database keeps all older versions of keys that the view may read.
+    /// Drop it soon: until then, memory and the database keep all older versions of keys that the view may read.
     fn view(&self) -> StateView;
 
-    /// Returns a view that always reads the latest data, for the thread that writes the tables. Get a new one for each batch,
-    /// because the view does not follow when the tables are replaced.
-    fn latest(&self) -> StateView;
+    /// Returns a view for the writer, whose reads fail if they would wait for the disk. Returns `None` if the next
+    /// [`write`](Self::write) would wait.
+    fn view_without_waiting(&self) -> Option<StateView>;
 }
 
 /// Snapshots of the tables. All calls block, so do not make them on async threads.

@@ -1,33 +1,70 @@
-//! Keys of staged changes, which are compared and copied many times.
+//! Keys of changes in memory, which are compared and copied many times.
 
-/// Bytes that need no allocation: enough for nearly all keys without a text.
-const HEAD_BYTES: usize = 32;
+use std::cmp::Ordering;
+
+const WORDS: usize = 5;
+/// Bytes that need no allocation: enough for all keys without a text. The last byte of the words is their number.
+const HEAD_BYTES: usize = 8 * WORDS - 1;
 
 /// A key whose first bytes are stored as numbers. Keys are ordered like their bytes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct InlineKey {
-    /// The first bytes, big-endian and padded with zeros.
-    head: [u64; HEAD_BYTES / 8],
-    /// Number of bytes in `head`. It tells padding from zeros of the key.
-    head_len: usize,
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct InlineKey {
+    /// The first bytes, big-endian and padded with zeros, then their number, which tells padding from zeros of the key.
+    head: [u64; WORDS],
     tail: Box<[u8]>,
 }
 
 impl InlineKey {
-    pub(super) fn new(key: &[u8]) -> Self {
+    /// Returns the key with these bytes.
+    #[inline]
+    pub fn new(key: &[u8]) -> Self {
         let (head, tail) = key.split_at(key.len().min(HEAD_BYTES));
-        let mut words = [[0; 8]; HEAD_BYTES / 8];
-        words.as_flattened_mut()[..head.len()].copy_from_slice(head);
+        let mut words = [[0; 8]; WORDS];
+        let bytes = words.as_flattened_mut();
+        bytes[..head.len()].copy_from_slice(head);
+        bytes[HEAD_BYTES] = head.len() as u8;
         Self {
             head: words.map(u64::from_be_bytes),
-            head_len: head.len(),
-            tail: tail.into(),
+            tail: if tail.is_empty() { Box::default() } else { tail.into() },
         }
     }
 
-    pub(super) fn to_vec(&self) -> Vec<u8> {
+    /// Replaces the contents of `bytes` with the key.
+    pub fn copy_to(&self, bytes: &mut Vec<u8>) {
         let words = self.head.map(u64::to_be_bytes);
-        [&words.as_flattened()[..self.head_len], &self.tail].concat()
+        let head = words.as_flattened();
+        let head = &head[..usize::from(head[HEAD_BYTES])];
+        bytes.clear();
+        bytes.reserve(head.len() + self.tail.len());
+        bytes.extend_from_slice(head);
+        bytes.extend_from_slice(&self.tail);
+    }
+
+    /// Returns the bytes of the key.
+    pub fn to_vec(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.copy_to(&mut bytes);
+        bytes
+    }
+}
+
+/// Written out, because the derived order calls `memcmp` for two empty tails.
+impl Ord for InlineKey {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        for (a, b) in self.head.iter().zip(&other.head) {
+            if a != b {
+                return a.cmp(b);
+            }
+        }
+        self.tail.iter().cmp(other.tail.iter())
+    }
+}
+
+impl PartialOrd for InlineKey {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -38,7 +75,7 @@ mod tests {
     #[test]
     fn keys_keep_their_bytes_and_their_order() {
         let mut keys = Vec::new();
-        for len in [0, 1, 7, 8, 9, 30, 31, 32, 33] {
+        for len in [0, 1, 7, 8, 9, 31, 32, 37, 38, 39, 40, 41] {
             for end in [&[][..], &[0], &[1], &[0, 0], &[0, 255], &[255]] {
                 keys.extend([0, 1, 255].map(|byte| [&vec![byte; len], end].concat()));
             }

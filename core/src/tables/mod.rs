@@ -8,6 +8,7 @@ mod key;
 mod memory;
 mod staged;
 
+pub use inline_key::InlineKey;
 pub use key::{
     Key, TaskList, TaskOutcome, Waiting, decode_calendar, decode_due, decode_ended, decode_group, decode_label,
     decode_label_task, decode_listed, decode_minute, decode_ready, decode_run, decode_task, decode_u64,

@@ -54,7 +54,7 @@ impl Snapshots for RocksSnapshots {
     fn build(&self) -> Result<Arc<dyn SnapshotReader>> {
         let ctx = self.state.context();
         let scratch = Scratch::reserve(ctx.tmp.join(format!("checkpoint-{:016x}", random(&ctx.tmp)?)))?;
-        let applied = self.state.db().checkpoint(ctx, scratch.path())?;
+        let applied = self.state.checkpoint(scratch.path())?;
         Ok(Arc::new(self.seal(scratch, applied)?))
     }
 

@@ -1,9 +1,7 @@
 //! A database of state tables.
 
-use super::cache::Cache;
 use super::current::Current;
-use super::gaps::Gaps;
-use crate::dir::{GroupContext, locked};
+use crate::dir::GroupContext;
 use crate::error::{REBUILD, Result, StorageError};
 use crate::files::{self, Scratch};
 use crate::interface::SnapshotReader;
@@ -13,25 +11,20 @@ use crate::snapshot::StoredReader;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{ColumnFamily, DB, WriteBatch, WriteOptions};
 use sched_core::codec::{self, Kind};
-use sched_core::tables::{Change, Changes, Table};
+use sched_core::tables::Table;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
 /// The only key in the default column family.
 const KEY_APPLIED: &[u8] = b"applied";
 /// Size of a batch in addition to its changes: the header and the log position.
 const BATCH_OVERHEAD: usize = 512;
-/// Size of a change in a batch in addition to its bytes: its kind, its table and two lengths.
-const CHANGE_OVERHEAD: usize = 12;
 
 /// An open database of state tables.
 pub(crate) struct StateDb {
     /// `None` only during `drop`, which closes the database before it removes the folder.
     db: Option<DB>,
     folder: PathBuf,
-    gaps: Mutex<Gaps>,
-    cache: Mutex<Cache>,
     remove_when_closed: AtomicBool,
     _context: GroupContext,
 }
@@ -48,7 +41,7 @@ impl StateDb {
         let (number, folder) = current.next();
         let scratch = Scratch::new(folder.clone())?;
         let db = Self::new(ctx.shared.open_state(&folder, true, REBUILD)?, folder, ctx);
-        db.write(Changes::new(), &Applied::default())?;
+        db.write(Self::batch(0, &Applied::default()))?;
         // From here on, a missing `applied` record means damage.
         db.flush()?;
         scratch.keep();
@@ -84,8 +77,6 @@ impl StateDb {
         Self {
             db: Some(db),
             folder,
-            gaps: Mutex::new(Gaps::new()),
-            cache: Mutex::default(),
             remove_when_closed: AtomicBool::new(false),
             _context: ctx.clone(),
         }
@@ -98,7 +89,7 @@ impl StateDb {
             .ok_or_else(|| StorageError::misuse(&self.folder, "the tables are closed"))
     }
 
-    pub(super) fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {
+    fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {
         let missing = || StorageError::damaged(&self.folder, format!("table {name:?} is missing"), REBUILD);
         self.db()?.cf_handle(name).ok_or_else(missing)
     }
@@ -107,46 +98,21 @@ impl StateDb {
         rocks::use_error(&self.folder, action, e, REBUILD)
     }
 
-    /// Writes one batch.
-    pub(super) fn write(&self, changes: Changes, applied: &Applied) -> Result<()> {
-        // With its final size, so that it is not copied while it grows.
-        let mut batch = WriteBatch::with_capacity_bytes(BATCH_OVERHEAD + changes.iter().map(bytes_of).sum::<usize>());
-        // RocksDB finds a table by its name. Changes arrive table by table, so it rarely has to.
-        let mut last = (Table::Tasks, self.table(Table::Tasks)?);
-        for change in &changes {
-            if change.table() != last.0 {
-                last = (change.table(), self.table(change.table())?);
-            }
-            match change {
-                Change::Put { key, value, .. } => batch.put_cf(last.1, key, value),
-                Change::Delete { key, .. } => batch.delete_cf(last.1, key),
-                // RocksDB rejects ranges with `from > to`.
-                Change::DeleteRange { from, to, .. } if from >= to => {}
-                Change::DeleteRange { from, to, .. } => batch.delete_range_cf(last.1, from, to),
-            }
-        }
+    /// Returns a batch with a log position, and with space for its changes, so that it is not copied while it grows.
+    pub(super) fn batch(bytes: usize, applied: &Applied) -> WriteBatch {
+        let mut batch = WriteBatch::with_capacity_bytes(BATCH_OVERHEAD + bytes);
         batch.put(KEY_APPLIED, codec::encode(Kind::Applied, applied));
+        batch
+    }
+
+    pub(super) fn write(&self, batch: WriteBatch) -> Result<()> {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.gaps().before_write(&changes);
         let written = self.db()?.write_opt(batch, &options);
-        written.map_err(|e| self.use_error("write the tables", &e))?;
-        self.gaps().after_write(&changes);
-        locked(&self.cache).update(changes);
-        Ok(())
+        written.map_err(|e| self.use_error("write the tables", &e))
     }
 
-    /// Returns the value of a key after the last complete write, if it is cached.
-    pub(super) fn cached(&self, table: Table, key: &[u8]) -> Option<Vec<u8>> {
-        locked(&self.cache).get(table, key)
-    }
-
-    /// Locks the known gaps. Hold the lock only briefly.
-    pub(super) fn gaps(&self) -> MutexGuard<'_, Gaps> {
-        locked(&self.gaps)
-    }
-
-    fn table(&self, table: Table) -> Result<&ColumnFamily> {
+    pub(super) fn table(&self, table: Table) -> Result<&ColumnFamily> {
         self.cf(table.name())
     }
 
@@ -204,15 +170,6 @@ impl Drop for StateDb {
             tracing::warn!(error = %e, "could not remove replaced tables");
         }
     }
-}
-
-fn bytes_of(change: &Change) -> usize {
-    CHANGE_OVERHEAD
-        + match change {
-            Change::Put { key, value, .. } => key.len() + value.len(),
-            Change::Delete { key, .. } => key.len(),
-            Change::DeleteRange { from, to, .. } => from.len() + to.len(),
-        }
 }
 
 fn decode_applied(folder: &Path, bytes: Option<Vec<u8>>, remedy: &'static str) -> Result<Applied> {

@@ -5,12 +5,17 @@
 //! (`atomic_flush`). So after a crash the tables are in a consistent earlier state with a known position. The log is purged
 //! only up to a durable snapshot, and taking a snapshot flushes the tables, so they never end before the log begins, unless
 //! a file is lost. A write-ahead log would write every change twice, only to avoid replaying what was in the write buffers.
+//!
+//! A batch goes to a write-back buffer in memory first (`buffer.rs`). A full buffer is written to RocksDB as one batch, in the background
+//! (`writer.rs`). A view reads the two newest buffers, and below them the database as it was before these (`view.rs`, `base.rs`).
 
-mod cache;
+mod base;
+mod buffer;
 mod current;
 mod db;
 mod gaps;
 mod view;
+mod writer;
 
 use crate::dir::{GroupContext, locked};
 use crate::error::{DROP_SNAPSHOT, REBUILD, REJOIN, Result, StorageError};
@@ -19,11 +24,13 @@ use crate::interface::{SnapshotReader, StateStore, StateView};
 use crate::record::{Applied, LogPosition};
 use crate::snapshot::{StoredReader, StoredSnapshots};
 use arc_swap::ArcSwap;
+use base::Reach;
 use current::Current;
 use db::StateDb;
 use sched_core::tables::Changes;
 use std::sync::{Arc, Mutex};
-use view::{ConsistentView, LatestView};
+use view::{LayeredView, Layers};
+use writer::Writer;
 
 /// Subfolder of the tables in the group's folder.
 const FOLDER: &str = "state";
@@ -35,10 +42,42 @@ pub(crate) struct RocksState {
 }
 
 struct Inner {
-    db: ArcSwap<StateDb>,
+    /// The layers of the writer, for readers.
+    layers: ArcSwap<Layers>,
     /// Locked while tables are written or replaced, so that no batch is written to replaced tables.
-    writing: Mutex<Current>,
+    writing: Mutex<(Writer, Current)>,
     context: GroupContext,
+}
+
+impl Inner {
+    fn seal(&self, writer: &mut Writer) -> Result<()> {
+        writer.seal()?;
+        self.layers.store(writer.layers().clone());
+        Ok(())
+    }
+
+    /// Writes all batches so far to the database, and returns it. Other batches can be added meanwhile.
+    fn write_back(&self) -> Result<Arc<StateDb>> {
+        let before = locked(&self.writing).0.write_back();
+        before.finish()?;
+        let last = {
+            let writer = &mut locked(&self.writing).0;
+            // Otherwise the buffer is sealed already, or the tables are replaced.
+            if Arc::ptr_eq(&writer.write_back(), &before) {
+                self.seal(writer)?;
+            }
+            writer.write_back()
+        };
+        Ok(last.finish()?.db().clone())
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if let Err(e) = self.write_back() {
+            tracing::warn!(error = %e, "could not write the newest changes of the tables; the next start applies them again");
+        }
+    }
 }
 
 impl RocksState {
@@ -60,47 +99,62 @@ impl RocksState {
             db = StateDb::from_snapshot(ctx, &mut current, &snapshot, REJOIN)?;
         }
         current.remove_others()?;
+        let writer = Writer::new(db)?;
         let inner = Inner {
-            db: ArcSwap::from_pointee(db),
-            writing: Mutex::new(current),
+            layers: ArcSwap::new(writer.layers().clone()),
+            writing: Mutex::new((writer, current)),
             context: ctx.clone(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    pub(crate) fn db(&self) -> Arc<StateDb> {
-        self.inner.db.load_full()
+    /// Creates a checkpoint with at least all batches so far, in a new folder, and returns its log position.
+    pub(crate) fn checkpoint(&self, to: &std::path::Path) -> Result<Applied> {
+        self.inner.write_back()?.checkpoint(self.context(), to)
     }
 
     pub(crate) fn context(&self) -> &GroupContext {
         &self.inner.context
     }
 
+    fn is_full(&self, writer: &Writer) -> bool {
+        let bytes_max = self.context().shared.options().write_back_bytes;
+        writer.layers().open.read().is_full(bytes_max)
+    }
+
     /// Atomically replaces the tables with those of a stored, verified snapshot. Durable when this returns.
     pub(crate) fn replace(&self, snapshot: &StoredReader) -> Result<()> {
-        let mut current = locked(&self.inner.writing);
-        let db = StateDb::from_snapshot(&self.inner.context, &mut current, snapshot, DROP_SNAPSHOT)?;
-        self.inner.db.swap(Arc::new(db)).remove_when_closed();
+        let (writer, current) = &mut *locked(&self.inner.writing);
+        let db = StateDb::from_snapshot(&self.inner.context, current, snapshot, DROP_SNAPSHOT)?;
+        let replaced = std::mem::replace(writer, Writer::new(db)?);
+        replaced.layers().base.db().remove_when_closed();
+        self.inner.layers.store(writer.layers().clone());
         Ok(())
     }
 }
 
 impl StateStore for RocksState {
     fn write(&self, changes: Changes, applied: &Applied) -> Result<()> {
-        let _writing = locked(&self.inner.writing);
-        self.inner.db.load().write(changes, applied)
+        let writer = &mut locked(&self.inner.writing).0;
+        if self.is_full(writer) {
+            self.inner.seal(writer)?;
+        }
+        writer.layers().open.write().add(changes, applied);
+        Ok(())
     }
 
     fn applied(&self) -> Result<Applied> {
-        self.inner.db.load().applied()
+        Ok(self.inner.layers.load().open.read().applied().clone())
     }
 
     fn view(&self) -> StateView {
-        Box::new(ConsistentView::new(self.inner.db.load_full()))
+        Box::new(LayeredView::new(self.inner.layers.load_full(), Reach::Disk))
     }
 
-    fn latest(&self) -> StateView {
-        Box::new(LatestView::new(self.inner.db.load_full()))
+    fn view_without_waiting(&self) -> Option<StateView> {
+        let writer = &locked(&self.inner.writing).0;
+        let must_wait = writer.is_busy() && self.is_full(writer);
+        (!must_wait).then(|| Box::new(LayeredView::new(writer.layers().clone(), Reach::Memory)) as StateView)
     }
 }
 

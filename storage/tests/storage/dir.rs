@@ -115,7 +115,7 @@ fn an_unknown_format_or_damaged_identity_stops_the_node() {
 fn caches_and_write_buffers_together_have_the_given_memory() {
     for mib in [32, 160, 1 << 10, 1 << 20] {
         let options = StorageOptions::for_memory(mib << 20);
-        let buffers = 3 * options.log_buffer_bytes + 2 * options.state_buffer_bytes;
+        let buffers = 3 * options.log_buffer_bytes + 2 * options.state_buffer_bytes + 3 * options.write_back_bytes;
         let all = options.log_cache_bytes + options.block_cache_bytes + buffers;
         assert_eq!(all as u64, mib << 20);
         assert!(

@@ -92,7 +92,7 @@ fn old_and_new_views_stay_consistent() {
         let batch = batch(&mut rng, KEYS);
         model.write(batch.clone());
         state.write(batch, &Applied::default()).unwrap();
-        assert_same(&state.latest(), &model, &mut rng, KEYS);
+        assert_same(&state.view(), &model, &mut rng, KEYS);
         if rng.random_bool(0.2) {
             older.push_back((state.view(), model.clone()));
         }

@@ -422,9 +422,9 @@ fn views_can_outlive_the_store() {
     let tmp = folder();
     let (dir, group) = open(tmp.path()).unwrap();
     apply(&group.state, 1..=10);
-    let (view, latest) = (group.state.view(), group.state.latest());
+    let view = group.state.view();
     drop((dir, group));
     assert_eq!(dump(&view), model(10));
     let key = 9u64.to_be_bytes();
-    assert!(latest.get(Table::Tasks, &key).unwrap().is_some());
+    assert!(view.get(Table::Tasks, &key).unwrap().is_some());
 }

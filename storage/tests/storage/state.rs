@@ -22,10 +22,7 @@ impl conformance::Store for OnDisk {
     }
 
     fn view(&self) -> Result<StateView, Fault> {
-        // The writing thread's view must return the same data.
-        let (view, latest) = (self.state.view(), self.state.latest());
-        assert_eq!(dump(&view), dump(&latest));
-        Ok(view)
+        Ok(self.state.view())
     }
 }
 

@@ -21,6 +21,7 @@ pub(crate) fn small() -> StorageOptions {
         log_buffer_bytes: 256 << 10,
         // Each table allocates a part of it at once. With less, every write would cause a flush.
         state_buffer_bytes: 4 << 20,
+        write_back_bytes: 16 << 10,
         block_cache_bytes: 1 << 20,
         snapshots_kept: 2,
         disk_reserve_bytes: 0,

@@ -1,0 +1,250 @@
+//! The base of the views: the tables in RocksDB at one moment, below the write-back buffers.
+
+use super::buffer::{Buffer, Hidden, Outcome, Query};
+use super::db::StateDb;
+use super::gaps::{Found, Gaps, SKIPPED_MIN, after};
+use crate::dir::locked;
+use crate::error::Result;
+use rocksdb::perf::PerfContext;
+use rocksdb::{DBRawIterator, PerfMetric, ReadOptions, ReadTier, Snapshot};
+use sched_core::tables::{Pair, Table};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, OnceLock};
+
+self_cell::self_cell!(
+    /// A RocksDB snapshot together with its database, in one owned value.
+    struct OwnedSnapshot {
+        owner: Arc<StateDb>,
+        #[not_covariant]
+        dependent: Snapshot,
+    }
+);
+
+/// A key above all that the tables have. A key from here on is always looked up.
+const END: [u8; 40] = [0xff; 40];
+
+type AllGaps = [Arc<Gaps>; Table::ALL.len()];
+
+/// Where a read may look.
+#[derive(Clone, Copy)]
+pub(super) enum Reach {
+    Disk,
+    /// Write buffers and the block cache. A read that needs more fails.
+    Memory,
+}
+
+/// An unchanging state of the database. It keeps replaced tables on disk until it is dropped.
+pub(super) struct Base {
+    /// Options of all reads of single keys, by [`Reach`]. They refer to the snapshot, so they are dropped first.
+    options: [ReadOptions; 2],
+    snapshot: OwnedSnapshot,
+    gaps: Mutex<AllGaps>,
+    /// For each table, the empty range around the first key that was not found. New keys are mostly ordered by time, as are those of
+    /// requests, so nearly all later reads of missing keys end here.
+    vacant: [OnceLock<Range<Vec<u8>>>; Table::ALL.len()],
+}
+
+impl Base {
+    /// Returns the current state of a database.
+    pub(super) fn of(db: Arc<StateDb>) -> Result<Self> {
+        Self::with_gaps(db, AllGaps::default())
+    }
+
+    fn with_gaps(db: Arc<StateDb>, gaps: AllGaps) -> Result<Self> {
+        let snapshot = OwnedSnapshot::try_new(db, |db| db.db().map(|db| db.snapshot()))?;
+        Ok(Self {
+            options: [Reach::Disk, Reach::Memory].map(|reach| options_at(&snapshot, reach)),
+            snapshot,
+            gaps: Mutex::new(gaps),
+            vacant: Default::default(),
+        })
+    }
+
+    pub(super) fn db(&self) -> &Arc<StateDb> {
+        self.snapshot.borrow_owner()
+    }
+
+    /// Writes a buffer to the database in one batch, and returns the new state. The database must be in this state.
+    pub(super) fn write(&self, buffer: &Buffer) -> Result<Self> {
+        let db = self.db();
+        let mut gaps = locked(&self.gaps).clone();
+        let mut batch = StateDb::batch(buffer.batch_bytes(), buffer.applied());
+        for range in buffer.ranges() {
+            batch.delete_range_cf(db.table(range.table)?, &range.from, &range.to);
+        }
+        let mut key = Vec::new();
+        for (table, gaps) in Table::ALL.into_iter().zip(&mut gaps) {
+            let (cf, gaps) = (db.table(table)?, Arc::make_mut(gaps));
+            for (inline, outcome) in buffer.outcomes(table) {
+                inline.copy_to(&mut key);
+                match outcome {
+                    Outcome::Put(value) => {
+                        batch.put_cf(cf, &key, value);
+                        gaps.put(&key);
+                    }
+                    // A read that finds nothing costs less than a tombstone.
+                    Outcome::Transient if self.get(table, &key, Reach::Disk)?.is_none() => {}
+                    Outcome::Transient | Outcome::Deleted => {
+                        batch.delete_cf(cf, &key);
+                        gaps.deleted(&key);
+                    }
+                }
+            }
+        }
+        db.write(batch)?;
+        Self::with_gaps(db.clone(), gaps)
+    }
+
+    pub(super) fn get(&self, table: Table, key: &[u8], reach: Reach) -> Result<Option<Vec<u8>>> {
+        let vacant = &self.vacant[table as usize];
+        if vacant
+            .get()
+            .is_some_and(|range| range.start.as_slice() <= key && key < range.end.as_slice())
+        {
+            return Ok(None);
+        }
+        let db = self.db();
+        let value = db
+            .db()?
+            .get_cf_opt(db.table(table)?, key, &self.options[reach as usize]);
+        let value = value.map_err(|e| db.use_error("read the tables", &e))?;
+        if value.is_none() && vacant.get().is_none() && key < END.as_slice() {
+            // Another thread may have set its own range meanwhile.
+            let _ = vacant.set(self.empty_around(table, key, reach)?);
+        }
+        Ok(value)
+    }
+
+    /// Returns the range between the neighbours of a key that does not exist.
+    fn empty_around(&self, table: Table, key: &[u8], reach: Reach) -> Result<Range<Vec<u8>>> {
+        let nearest = |from, to, is_descending| {
+            let query = Query {
+                table,
+                from,
+                to,
+                limit: 1,
+                is_descending,
+            };
+            Ok(self.scan(query, &|_| false, reach)?.pop().map(|(key, _)| key))
+        };
+        let (before, next) = (nearest(&[], key, true)?, nearest(key, &END, false)?);
+        Ok(before.map_or_else(Vec::new, |before| after(&before))..next.unwrap_or_else(|| END.to_vec()))
+    }
+
+    /// Returns the pairs of a query that are not hidden, and remembers the gaps on the way.
+    pub(super) fn scan(&self, query: Query<'_>, is_hidden: Hidden<'_>, reach: Reach) -> Result<Vec<Pair>> {
+        let db = self.db();
+        let mut options = options_at(&self.snapshot, reach);
+        options.set_iterate_range(query.from.to_vec()..query.to.to_vec());
+        let known = locked(&self.gaps)[query.table as usize].clone();
+        let mut scan = Scan {
+            iterator: db.db()?.raw_iterator_cf_opt(db.table(query.table)?, options),
+            query,
+            is_hidden,
+            found: Vec::new(),
+            counters: PerfContext::default(),
+        };
+        let pairs = match query.is_descending {
+            false => scan.forward(&known),
+            true => scan.backward(&known),
+        };
+        // The iterator stops at the end of the range or when a read fails.
+        let status = scan.iterator.status();
+        status.map_err(|e| db.use_error("scan the tables", &e))?;
+        if !scan.found.is_empty() {
+            Arc::make_mut(&mut locked(&self.gaps)[query.table as usize]).learn(scan.found);
+        }
+        Ok(pairs)
+    }
+}
+
+fn options_at(snapshot: &OwnedSnapshot, reach: Reach) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_read_tier(match reach {
+        Reach::Disk => ReadTier::All,
+        Reach::Memory => ReadTier::BlockCache,
+    });
+    snapshot.with_dependent(|_, snapshot| options.set_snapshot(snapshot));
+    options
+}
+
+/// A scan in progress.
+struct Scan<'a> {
+    iterator: DBRawIterator<'a>,
+    query: Query<'a>,
+    is_hidden: Hidden<'a>,
+    found: Vec<Found>,
+    /// RocksDB's counters of this thread. It counts by default.
+    counters: PerfContext,
+}
+
+impl Scan<'_> {
+    fn forward(&mut self, known: &Gaps) -> Vec<Pair> {
+        let mut pairs = Vec::new();
+        let mut at = self.query.from.to_vec();
+        while pairs.len() < self.query.limit {
+            let jump = known.gap_end(&at);
+            if jump.is_some_and(|end| end >= self.query.to) {
+                break;
+            }
+            let skipped = skipped(&self.counters, || match jump {
+                Some(end) => self.iterator.seek(end),
+                None if self.iterator.valid() => self.iterator.next(),
+                None => self.iterator.seek(&at),
+            });
+            let key = self.iterator.key();
+            if is_worth_noting(skipped, jump.is_some()) {
+                let (from, to) = (at, key.unwrap_or(self.query.to).to_vec());
+                self.found.push(Found { from, to, skipped });
+            }
+            let Some(key) = key else { break };
+            at = after(key);
+            pairs.extend(self.pair());
+        }
+        pairs
+    }
+
+    fn backward(&mut self, known: &Gaps) -> Vec<Pair> {
+        let mut pairs = Vec::new();
+        let mut before = self.query.to.to_vec();
+        while pairs.len() < self.query.limit {
+            let jump = known.gap_start(&before);
+            if jump.is_some_and(|start| start <= self.query.from) {
+                break;
+            }
+            let skipped = skipped(&self.counters, || match jump {
+                // The gap's first key does not exist, so this finds the last key before it.
+                Some(start) => self.iterator.seek_for_prev(start),
+                None if self.iterator.valid() => self.iterator.prev(),
+                None => self.iterator.seek_to_last(),
+            });
+            let key = self.iterator.key();
+            if is_worth_noting(skipped, jump.is_some()) {
+                let (from, to) = (key.map_or_else(|| self.query.from.to_vec(), after), before);
+                self.found.push(Found { from, to, skipped });
+            }
+            let Some(key) = key else { break };
+            before = key.to_vec();
+            pairs.extend(self.pair());
+        }
+        pairs
+    }
+
+    /// Returns the current pair, unless it is hidden.
+    fn pair(&self) -> Option<Pair> {
+        let (key, value) = self.iterator.item()?;
+        (!(self.is_hidden)(key)).then(|| (key.to_vec(), value.to_vec()))
+    }
+}
+
+/// Whether a gap was expensive to cross, or extends a known one.
+fn is_worth_noting(skipped: u64, has_jumped: bool) -> bool {
+    skipped >= SKIPPED_MIN || (has_jumped && skipped > 0)
+}
+
+/// Returns the number of tombstones that a step skipped.
+fn skipped(counters: &PerfContext, step: impl FnOnce()) -> u64 {
+    let before = counters.metric(PerfMetric::InternalDeleteSkippedCount);
+    step();
+    counters.metric(PerfMetric::InternalDeleteSkippedCount) - before
+}

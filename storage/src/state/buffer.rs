@@ -1,0 +1,231 @@
+//! The write-back buffer: the newest changes of the tables, before RocksDB gets them.
+//!
+//! Most changes are short-lived. A run is written when it is created, assigned and completed, and enters and leaves three indexes on the way.
+//! RocksDB would store, flush and compact every version, and a tombstone for each index entry. It gets only the last version from here, and
+//! nothing for a key that came and went.
+//!
+//! The buffer keeps all versions, numbered by their batch, so that a view stays consistent while later batches are added.
+
+use crate::record::Applied;
+use sched_core::tables::{Change, Changes, InlineKey, Pair, Table};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// Memory of a key in its tree, whose nodes are about half full.
+const KEY_BYTES: usize = 2 * size_of::<InlineKey>();
+/// Maximum number of deletions in one table. A scan steps over all of them.
+const DELETIONS_MAX: usize = 4096;
+/// Maximum number of range deletions. A read checks all of them.
+const RANGES_MAX: usize = 16;
+
+/// Number of a batch in its buffer, from 1.
+pub(super) type Batch = usize;
+
+/// The changes of consecutive batches.
+pub(super) struct Buffer {
+    /// For each key, the place of its newest version in `versions`.
+    keys: [BTreeMap<InlineKey, usize>; Table::ALL.len()],
+    versions: Vec<Version>,
+    /// The bytes of all values. One allocation is freed much faster than one for each.
+    values: Vec<u8>,
+    /// Deleted ranges. They hide keys of older buffers and of the database.
+    ranges: Vec<DeletedRange>,
+    deletions: [usize; Table::ALL.len()],
+    key_bytes: usize,
+    batches: Batch,
+    applied: Applied,
+}
+
+struct Version {
+    batch: Batch,
+    /// Place in `values`, or `None` for a deletion.
+    value: Option<Range<usize>>,
+    /// Place of the version before, in `versions`.
+    older: Option<usize>,
+}
+
+/// A deletion of `from <= key < to`.
+pub(super) struct DeletedRange {
+    batch: Batch,
+    pub(super) table: Table,
+    pub(super) from: Vec<u8>,
+    pub(super) to: Vec<u8>,
+}
+
+/// What all batches of a buffer do to a key.
+pub(super) enum Outcome<'a> {
+    Put(&'a [u8]),
+    Deleted,
+    /// Put first, and deleted last. Most likely the key did not exist before either.
+    Transient,
+}
+
+/// Parameters of a scan: up to `limit` pairs with `from <= key < to`.
+#[derive(Clone, Copy)]
+pub(super) struct Query<'a> {
+    pub(super) table: Table,
+    pub(super) from: &'a [u8],
+    pub(super) to: &'a [u8],
+    pub(super) limit: usize,
+    pub(super) is_descending: bool,
+}
+
+/// Says whether a newer buffer has replaced or deleted a key.
+pub(super) type Hidden<'a> = &'a dyn Fn(&[u8]) -> bool;
+
+impl Buffer {
+    /// Returns an empty buffer for the batches after a log position.
+    pub(super) fn after(applied: Applied) -> Self {
+        Self {
+            keys: Default::default(),
+            versions: Vec::new(),
+            values: Vec::new(),
+            ranges: Vec::new(),
+            deletions: Default::default(),
+            key_bytes: 0,
+            batches: 0,
+            applied,
+        }
+    }
+
+    /// Returns an empty buffer for the batches after this one's. It most likely needs as much space, and is not copied while it grows.
+    pub(super) fn successor(&self) -> Self {
+        Self {
+            versions: Vec::with_capacity(self.versions.len() + self.versions.len() / 8),
+            values: Vec::with_capacity(self.values.len() + self.values.len() / 8),
+            ..Self::after(self.applied.clone())
+        }
+    }
+
+    /// Returns the number of the newest batch, or 0 if there is none.
+    pub(super) fn batches(&self) -> Batch {
+        self.batches
+    }
+
+    /// Returns the log position after the newest batch.
+    pub(super) fn applied(&self) -> &Applied {
+        &self.applied
+    }
+
+    /// Whether the next batch belongs into a new buffer.
+    pub(super) fn is_full(&self, bytes_max: usize) -> bool {
+        self.key_bytes + self.values.len() + size_of_val(self.versions.as_slice()) >= bytes_max
+            || self.ranges.len() >= RANGES_MAX
+            || self.deletions.iter().any(|count| *count >= DELETIONS_MAX)
+    }
+
+    /// Adds a batch.
+    pub(super) fn add(&mut self, changes: Changes, applied: &Applied) {
+        self.batches += 1;
+        self.applied.clone_from(applied);
+        for change in changes {
+            match change {
+                Change::Put { table, key, value } => self.set(table, &key, Some(&value)),
+                Change::Delete { table, key } => self.set(table, &key, None),
+                Change::DeleteRange { from, to, .. } if from >= to => {}
+                Change::DeleteRange { table, from, to } => {
+                    let inside = self.keys[table as usize].range(InlineKey::new(&from)..InlineKey::new(&to));
+                    let inside: Vec<Vec<u8>> = inside.map(|(key, _)| key.to_vec()).collect();
+                    inside.iter().for_each(|key| self.set(table, key, None));
+                    let batch = self.batches;
+                    self.ranges.push(DeletedRange { batch, table, from, to });
+                }
+            }
+        }
+    }
+
+    fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
+        let older = self.keys[table as usize].insert(InlineKey::new(key), self.versions.len());
+        if older.is_none() {
+            self.key_bytes += KEY_BYTES.max(key.len());
+        }
+        self.deletions[table as usize] += usize::from(value.is_none());
+        let value = value.map(|value| {
+            self.values.extend_from_slice(value);
+            self.values.len() - value.len()..self.values.len()
+        });
+        let batch = self.batches;
+        self.versions.push(Version { batch, value, older });
+    }
+
+    /// Returns the versions of a key, the newest first.
+    fn history(&self, newest: usize) -> impl Iterator<Item = &Version> {
+        std::iter::successors(self.versions.get(newest), |version| self.versions.get(version.older?))
+    }
+
+    /// Returns the value of a key after a batch: `Some(None)` if it is deleted, `None` if only later batches change it.
+    fn value_after(&self, newest: usize, batch: Batch) -> Option<Option<&[u8]>> {
+        let version = self.history(newest).find(|version| version.batch <= batch)?;
+        Some(version.value.clone().map(|place| &self.values[place]))
+    }
+
+    fn ranges_after(&self, table: Table, batch: Batch) -> impl Iterator<Item = &DeletedRange> {
+        let applies = move |range: &&DeletedRange| range.table == table && range.batch <= batch;
+        self.ranges.iter().filter(applies)
+    }
+
+    /// Returns the value of a key after a batch: `Some(None)` if it is deleted, `None` if it is unchanged.
+    pub(super) fn get(&self, table: Table, key: &[u8], batch: Batch) -> Option<Option<&[u8]>> {
+        let newest = self.keys[table as usize].get(&InlineKey::new(key));
+        newest.and_then(|newest| self.value_after(*newest, batch)).or_else(|| {
+            let mut ranges = self.ranges_after(table, batch);
+            let is_deleted = ranges.any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
+            is_deleted.then_some(None)
+        })
+    }
+
+    /// Returns the pairs that this buffer has put up to a batch. The range must not be empty.
+    pub(super) fn scan(&self, query: Query<'_>, batch: Batch, is_hidden: Hidden<'_>) -> Vec<Pair> {
+        let keys = self.keys[query.table as usize].range(InlineKey::new(query.from)..InlineKey::new(query.to));
+        let pair = |(key, newest): (&InlineKey, &usize)| {
+            let value = self.value_after(*newest, batch)??;
+            let key = key.to_vec();
+            (!is_hidden(&key)).then(|| (key, value.to_vec()))
+        };
+        if query.is_descending {
+            keys.rev().filter_map(pair).take(query.limit).collect()
+        } else {
+            keys.filter_map(pair).take(query.limit).collect()
+        }
+    }
+
+    /// Returns the parts of a query's range that no range deletion up to a batch covers, in the order of the scan.
+    pub(super) fn undeleted(&self, query: Query<'_>, batch: Batch) -> Vec<Range<Vec<u8>>> {
+        let mut deleted: Vec<&DeletedRange> = self.ranges_after(query.table, batch).collect();
+        deleted.sort_by_key(|range| &range.from);
+        let (mut parts, mut from) = (Vec::new(), query.from);
+        for range in deleted {
+            parts.push(from.to_vec()..query.to.min(&range.from).to_vec());
+            from = from.max(&range.to);
+        }
+        parts.push(from.to_vec()..query.to.to_vec());
+        parts.retain(|part| !part.is_empty());
+        if query.is_descending {
+            parts.reverse();
+        }
+        parts
+    }
+
+    /// Returns the range deletions. They take effect before the [`outcomes`](Self::outcomes).
+    pub(super) fn ranges(&self) -> &[DeletedRange] {
+        &self.ranges
+    }
+
+    /// Returns the changed keys of a table, in order.
+    pub(super) fn outcomes(&self, table: Table) -> impl Iterator<Item = (&InlineKey, Outcome<'_>)> {
+        self.keys[table as usize].iter().map(|(key, newest)| {
+            let was_put = || self.history(*newest).last().is_some_and(|first| first.value.is_some());
+            let outcome = match self.value_after(*newest, self.batches).flatten() {
+                Some(value) => Outcome::Put(value),
+                None if was_put() => Outcome::Transient,
+                None => Outcome::Deleted,
+            };
+            (key, outcome)
+        })
+    }
+
+    /// Returns an upper bound of the size of the changes as a batch of RocksDB, without range deletions.
+    pub(super) fn batch_bytes(&self) -> usize {
+        self.key_bytes + self.values.len()
+    }
+}
