@@ -16,6 +16,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::watch;
 
 /// Maximum size of the entries in one message to a follower, and in one read for apply: far below the message limit of peers, and large
 /// enough to make the cost per message negligible.
@@ -30,6 +31,8 @@ pub(crate) struct Log {
     store: Arc<dyn LogStore>,
     faults: FaultCell,
     sizes: Sizes,
+    /// Index of the last entry.
+    end: watch::Sender<u64>,
 }
 
 impl Log {
@@ -38,6 +41,7 @@ impl Log {
             store,
             faults,
             sizes: Sizes::default(),
+            end: watch::Sender::default(),
         }
     }
 
@@ -46,8 +50,13 @@ impl Log {
         self.sizes.clone()
     }
 
+    /// Returns a watch of the index of the last entry.
+    pub(crate) fn end(&self) -> watch::Receiver<u64> {
+        self.end.subscribe()
+    }
+
     async fn read_some(&self, from: u64, to: u64) -> Result<Vec<LogEntry>, io::Error> {
-        let records = if from + RECENT_ENTRIES < self.sizes.last() {
+        let records = if from + RECENT_ENTRIES < *self.end.borrow() {
             let store = self.store.clone();
             let read = offload(move || store.read(from, to, READ_BYTES_MAX)).await;
             read.map_err(|e| self.faults.note(e))?
@@ -144,7 +153,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             .map(|(index, record)| self.decode(index, record))
             .transpose()?
             .map(|entry| entry.id());
-        self.sizes.start(last.map_or(0, |last| last.index()));
+        self.end.send_replace(last.map_or(0, |last| last.index()));
         Ok(LogState {
             last_purged_log_id: purged,
             last_log_id: last.or(purged),
@@ -182,13 +191,18 @@ impl RaftLogStorage<TypeConfig> for Log {
         let done = move |result: Result<(), sched_storage::StorageError>| {
             callback.io_completed(result.map_err(|e| faults.note(e)));
         };
+        let end = records.last().map(|(index, _)| *index);
         self.store.append(records, Box::new(done));
+        if let Some(end) = end {
+            self.end.send_replace(end);
+        }
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let last = last.map(|id| id.index());
         self.sizes.truncated(last);
+        self.end.send_replace(last.unwrap_or(0));
         self.store.truncate_after(last).await.map_err(|e| self.faults.note(e))
     }
 
@@ -209,7 +223,6 @@ pub(crate) struct Sizes(Arc<Mutex<SizesInner>>);
 
 #[derive(Default)]
 struct SizesInner {
-    last: u64,
     /// Index, and total bytes up to it since the start of the process.
     sums: VecDeque<(u64, u64)>,
 }
@@ -220,17 +233,11 @@ impl Sizes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start(&self, last: u64) {
-        let mut inner = self.lock();
-        inner.last = inner.last.max(last);
-    }
-
     fn appended(&self, records: &[(u64, Bytes)]) {
         let mut inner = self.lock();
         for (index, record) in records {
             let before = inner.sums.back().map_or(0, |(_, sum)| *sum);
             inner.sums.push_back((*index, before + record.len() as u64));
-            inner.last = *index;
         }
     }
 
@@ -243,7 +250,6 @@ impl Sizes {
         {
             inner.sums.pop_back();
         }
-        inner.last = last.unwrap_or(0);
     }
 
     fn purged(&self, upto: u64) {
@@ -252,11 +258,6 @@ impl Sizes {
         while inner.sums.len() > 1 && inner.sums.front().is_some_and(|(index, _)| *index < upto) {
             inner.sums.pop_front();
         }
-    }
-
-    /// Returns the last index.
-    pub(crate) fn last(&self) -> u64 {
-        self.lock().last
     }
 
     /// Returns the size of the entries after `index`, as far as this process appended them.
@@ -309,12 +310,12 @@ mod tests {
         assert_eq!(sizes.first_within(10, 250), 8);
         assert_eq!(sizes.first_within(10, 5000), 0, "all entries fit");
         sizes.truncated(Some(8));
-        assert_eq!((sizes.last(), sizes.bytes_after(0)), (8, 800));
+        assert_eq!(sizes.bytes_after(0), 800);
         append(&sizes, [(9, 50)]);
         assert_eq!(sizes.bytes_after(8), 50);
         sizes.purged(5);
         assert_eq!(sizes.bytes_after(5), 350);
         sizes.truncated(None);
-        assert_eq!((sizes.last(), sizes.bytes_after(0)), (0, 0));
+        assert_eq!(sizes.bytes_after(0), 0);
     }
 }

@@ -389,6 +389,7 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
     let factory = Factory {
         peers: peers.clone(),
         counters: board.counters.clone(),
+        log_end: log.end(),
     };
     let config = config(&options)?;
     let raft = Raft::new(node, Arc::new(config), factory, log.clone(), machine);

@@ -1,4 +1,9 @@
 //! The log stream to one follower: several appends in flight, replies in order.
+//!
+//! A follower gets a new commit index at most once in [`COMMIT_DELAY`], and so applies many entries together. When the commit index advances
+//! and there are no new entries, openraft produces an append without any, which under load would double the messages. So it is asked for its
+//! next append only when the log has new entries, or after the delay. A read on a follower does not wait for that: its quorum round carries
+//! the commit index.
 
 use super::client::{RpcError, error_of};
 use super::peers::Client;
@@ -11,10 +16,10 @@ use openraft::raft::AppendEntriesRequest;
 use sched_proto::peer::{AppendReply, AppendRequest, Route};
 use std::collections::VecDeque;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::Status;
 
 /// Maximum number of appends in flight to one follower: enough to overlap round trips and syncs.
 const IN_FLIGHT_MAX: usize = 32;
@@ -22,6 +27,8 @@ const IN_FLIGHT_MAX: usize = 32;
 const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Time for a follower to write one append. After it, the stream is opened again.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which the commit index is held back. Watchers on followers learn of a change that much later.
+const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 /// An append without a reply so far.
 struct Sent {
@@ -31,13 +38,21 @@ struct Sent {
     at: Instant,
 }
 
-struct Exchange<S> {
+struct Exchange<S, R> {
     /// `None` once openraft has no more appends for this stream.
     input: Option<S>,
     outbound: Option<mpsc::Sender<AppendRequest>>,
-    inbound: Streaming<AppendReply>,
+    inbound: R,
     in_flight: VecDeque<Sent>,
     bytes: usize,
+    /// Index of the last entry of this node's log.
+    log_end: watch::Receiver<u64>,
+    /// Last entry that was sent.
+    sent_end: Option<LogId>,
+    /// The commit index that appends carry, and since when.
+    announced: Option<(Option<LogId>, Instant)>,
+    /// Time of the last reply.
+    replied_at: Instant,
     ended: bool,
 }
 
@@ -49,6 +64,7 @@ pub(crate) async fn exchange<'s, S, T>(
     mut client: Client,
     route: Route,
     mut input: S,
+    log_end: watch::Receiver<u64>,
     timeout: T,
 ) -> Result<impl Stream<Item = Result<wire::StreamAppendResult, RpcError>> + Send + use<'s, S, T>, RpcError>
 where
@@ -57,12 +73,8 @@ where
 {
     let (outbound, requests) = mpsc::channel(IN_FLIGHT_MAX);
     let first = input.next().await;
-    let mut in_flight = VecDeque::new();
-    let mut bytes = 0;
+    let sent = first.as_ref().map(Sent::now);
     if let Some(request) = &first {
-        let sent = Sent::now(request);
-        bytes += sent.bytes;
-        in_flight.push_back(sent);
         // Cannot fail: the channel is new and has room.
         let _ = outbound.try_send(wire::append_request(Some(route), request));
     }
@@ -71,15 +83,7 @@ where
         .map_err(|_| timeout(DIAL_TIMEOUT * 2))?
         .map_err(|e| error_of(&e))?
         .into_inner();
-    let ended = first.is_none();
-    let exchange = Exchange {
-        input: Some(input),
-        outbound: Some(outbound),
-        inbound,
-        in_flight,
-        bytes,
-        ended,
-    };
+    let exchange = Exchange::new(input, outbound, inbound, sent, log_end);
     Ok(stream::unfold(
         (exchange, timeout),
         |(mut exchange, timeout)| async move {
@@ -104,10 +108,33 @@ impl Sent {
     }
 }
 
-impl<S> Exchange<S>
+impl<S, R> Exchange<S, R>
 where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    R: Stream<Item = Result<AppendReply, Status>> + Unpin,
 {
+    /// Continues a stream whose first append, if there is one, is sent.
+    fn new(
+        input: S,
+        outbound: mpsc::Sender<AppendRequest>,
+        inbound: R,
+        first: Option<Sent>,
+        log_end: watch::Receiver<u64>,
+    ) -> Self {
+        Self {
+            input: Some(input),
+            outbound: Some(outbound),
+            inbound,
+            bytes: first.as_ref().map_or(0, |sent| sent.bytes),
+            log_end,
+            sent_end: first.as_ref().and_then(|sent| sent.last),
+            announced: None,
+            replied_at: Instant::now(),
+            ended: first.is_none(),
+            in_flight: first.into_iter().collect(),
+        }
+    }
+
     /// Returns the next reply and meanwhile sends appends. Returns `None` when the stream has ended.
     async fn next(
         &mut self,
@@ -117,23 +144,52 @@ where
             if self.ended || (self.input.is_none() && self.in_flight.is_empty()) {
                 return None;
             }
-            let room = self.in_flight.len() < IN_FLIGHT_MAX && self.bytes < IN_FLIGHT_BYTES_MAX;
-            let late = self.in_flight.front().map(|sent| sent.at + REPLY_TIMEOUT);
+            let has_room = self.in_flight.len() < IN_FLIGHT_MAX && self.bytes < IN_FLIGHT_BYTES_MAX;
+            let has_entries = Some(*self.log_end.borrow_and_update()) > self.sent_end.map(|id| id.index());
+            let oldest = self.in_flight.front().map(|sent| sent.at);
+            let wake_at = oldest.map_or(self.replied_at + COMMIT_DELAY, |at| at + REPLY_TIMEOUT);
+            let is_quiet = oldest.is_none() && wake_at <= Instant::now();
+            let may_send = has_room && (has_entries || is_quiet) && self.input.is_some();
             tokio::select! {
-                reply = self.inbound.message() => return Some(self.handle_reply(reply)),
-                request = next_of(&mut self.input), if room && self.input.is_some() => self.send(request),
-                () = until(late), if late.is_some() => return Some(Err(timeout(REPLY_TIMEOUT))),
+                reply = self.inbound.next() => {
+                    let reply = self.handle_reply(reply);
+                    if !self.is_ambiguous(&reply) {
+                        return Some(reply);
+                    }
+                }
+                request = next_of(&mut self.input), if may_send => self.send(request),
+                changed = self.log_end.changed(), if !has_entries && !is_quiet => changed.ok()?,
+                () = tokio::time::sleep_until(wake_at), if !is_quiet => if oldest.is_some() {
+                    return Some(Err(timeout(REPLY_TIMEOUT)));
+                },
             }
         }
     }
 
+    /// Whether an acknowledgement would also fit the next append, which then has no entries. The reply to that one replaces it.
+    ///
+    /// openraft 0.10.0-alpha.37 matches replies to appends by their last entry. It would take this one as proof that the follower still
+    /// accepted this leader when the next one was sent, and could answer a read although another node leads by then.
+    fn is_ambiguous(&self, reply: &Result<wire::StreamAppendResult, RpcError>) -> bool {
+        matches!((reply, self.in_flight.front()), (Ok(Ok(matched)), Some(next)) if *matched >= next.last)
+    }
+
     fn send(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) {
-        let Some(request) = request else {
+        let Some(mut request) = request else {
             self.input = None;
             self.outbound = None;
             return;
         };
         let sent = Sent::now(&request);
+        match self.announced {
+            // Another append follows when these entries are committed.
+            Some((commit, at))
+                if sent.at < at + COMMIT_DELAY && request.leader_commit < sent.last && !request.entries.is_empty() =>
+            {
+                request.leader_commit = commit;
+            }
+            _ => self.announced = Some((request.leader_commit, sent.at)),
+        }
         let wire = wire::append_request(None, &request);
         // The channel holds all appends that may be in flight. If it is closed, the reply stream has ended.
         if self
@@ -142,6 +198,7 @@ where
             .is_some_and(|outbound| outbound.try_send(wire).is_ok())
         {
             self.bytes += sent.bytes;
+            self.sent_end = sent.last;
             self.in_flight.push_back(sent);
         } else {
             self.input = None;
@@ -150,10 +207,11 @@ where
 
     fn handle_reply(
         &mut self,
-        reply: Result<Option<AppendReply>, tonic::Status>,
+        reply: Option<Result<AppendReply, Status>>,
     ) -> Result<wire::StreamAppendResult, RpcError> {
         let broken = |why: &str| RPCError::Network(NetworkError::from_string(why));
         let reply = reply
+            .transpose()
             .map_err(|e| error_of(&e))?
             .ok_or_else(|| broken("the follower ended the stream"))?;
         let sent = self
@@ -161,6 +219,7 @@ where
             .pop_front()
             .ok_or_else(|| broken("a reply without a request"))?;
         self.bytes -= sent.bytes;
+        self.replied_at = Instant::now();
         wire::append_result(reply, sent.previous, sent.last).map_err(|e| error_of(&e))
     }
 }
@@ -172,9 +231,106 @@ async fn next_of<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
     }
 }
 
-async fn until(instant: Option<Instant>) {
-    match instant {
-        Some(instant) => tokio::time::sleep_until(instant).await,
-        None => std::future::pending().await,
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::vote_of;
+    use crate::types::{LogEntry, log_id};
+    use futures::FutureExt;
+    use openraft::EntryPayload;
+    use openraft::entry::RaftEntry;
+
+    type Replies = ReceiverStream<Result<AppendReply, Status>>;
+
+    /// An exchange whose entry 1 is in flight, and the other ends of its streams.
+    struct Scene {
+        exchange: Exchange<ReceiverStream<AppendEntriesRequest<TypeConfig>>, Replies>,
+        openraft: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
+        sent: mpsc::Receiver<AppendRequest>,
+        follower: mpsc::Sender<Result<AppendReply, Status>>,
+        log_end: watch::Sender<u64>,
+    }
+
+    /// Returns the append of the entries after `previous`, up to `last`.
+    fn append(previous: u64, last: u64) -> AppendEntriesRequest<TypeConfig> {
+        let entry = |index| LogEntry::new(log_id(1, index), EntryPayload::Blank);
+        AppendEntriesRequest {
+            vote: vote_of(1, 1, true),
+            prev_log_id: Some(log_id(1, previous)),
+            entries: (previous + 1..=last).map(entry).collect(),
+            leader_commit: Some(log_id(1, previous)),
+        }
+    }
+
+    impl Scene {
+        fn new() -> Self {
+            let ((openraft, input), (outbound, sent)) = (mpsc::channel(8), mpsc::channel(8));
+            let ((follower, inbound), (log_end, end)) = (mpsc::channel(8), watch::channel(1));
+            let first = Some(Sent::now(&append(0, 1)));
+            Self {
+                exchange: Exchange::new(input.into(), outbound, inbound.into(), first, end),
+                openraft,
+                sent,
+                follower,
+                log_end,
+            }
+        }
+
+        /// Lets the exchange work. Returns the entry that it reports as acknowledged.
+        fn poll(&mut self) -> Option<u64> {
+            let timeout = |_| RPCError::Network(NetworkError::from_string("timeout"));
+            let reply = self.exchange.next(&timeout).now_or_never()?;
+            reply.unwrap().unwrap().unwrap().map(|id| id.index())
+        }
+
+        fn acknowledge(&mut self, last: u64) -> Option<u64> {
+            let reply = wire::append_reply(&Ok(Some(log_id(1, last))));
+            self.follower.try_send(Ok(reply)).unwrap();
+            self.poll()
+        }
+
+        /// Returns the number of entries of the next append that was sent.
+        fn sent(&mut self) -> Option<usize> {
+            assert_eq!(self.poll(), None);
+            self.sent.try_recv().ok().map(|request| request.entries.len())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_index_alone_waits_and_entries_do_not() {
+        let mut scene = Scene::new();
+        scene.openraft.try_send(append(1, 2)).unwrap();
+        scene.log_end.send_replace(2);
+        assert_eq!(scene.sent(), Some(1));
+        scene.openraft.try_send(append(2, 2)).unwrap();
+        tokio::time::advance(COMMIT_DELAY).await;
+        assert_eq!(scene.sent(), None, "appends are in flight");
+        assert_eq!((scene.acknowledge(1), scene.acknowledge(2)), (Some(1), Some(2)));
+        assert_eq!(scene.sent(), None, "entries may follow");
+        tokio::time::advance(COMMIT_DELAY).await;
+        assert_eq!(scene.sent(), Some(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_carry_a_new_commit_index_once_in_the_delay() {
+        let mut scene = Scene::new();
+        for (last, pause, committed) in [(2, 0, 1), (3, 0, 1), (4, 1, 3), (5, 0, 3)] {
+            tokio::time::advance(COMMIT_DELAY * pause).await;
+            scene.openraft.try_send(append(last - 1, last)).unwrap();
+            scene.log_end.send_replace(last);
+            assert_eq!(scene.poll(), None);
+            let sent = scene.sent.try_recv().unwrap().committed;
+            assert_eq!(sent.map(|at| at.index), Some(committed), "with entry {last}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_reply_does_not_count_for_a_later_append_without_entries() {
+        let mut scene = Scene::new();
+        // The log has an entry that openraft has not announced to its stream yet.
+        scene.log_end.send_replace(2);
+        scene.openraft.try_send(append(1, 1)).unwrap();
+        assert_eq!(scene.sent(), Some(0));
+        assert_eq!((scene.acknowledge(1), scene.acknowledge(1)), (None, Some(1)));
     }
 }

@@ -20,6 +20,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 use tonic::{Code, Status};
 
 pub(crate) type RpcError = RPCError<TypeConfig>;
@@ -28,12 +29,15 @@ pub(crate) type RpcError = RPCError<TypeConfig>;
 pub(crate) struct Factory {
     pub(crate) peers: Arc<Peers>,
     pub(crate) counters: Arc<Counters>,
+    /// Index of the last entry of this node's log.
+    pub(crate) log_end: watch::Receiver<u64>,
 }
 
 /// The network client for one member.
 pub(crate) struct Net {
     peers: Arc<Peers>,
     counters: Arc<Counters>,
+    log_end: watch::Receiver<u64>,
     target: u64,
     addresses: Addresses,
     heartbeat: bool,
@@ -45,6 +49,7 @@ impl Factory {
         Net {
             peers,
             counters,
+            log_end: self.log_end.clone(),
             target,
             addresses: addresses.clone(),
             heartbeat,
@@ -204,7 +209,7 @@ impl RaftNetworkV2<TypeConfig> for Net {
                 let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
                     seen.store(request.vote.leader_id().term, Ordering::Relaxed);
                 });
-                let exchange = append::exchange(peer.log, route, input, limit).await?;
+                let exchange = append::exchange(peer.log, route, input, self.log_end.clone(), limit).await?;
                 let (peers, target) = (self.peers.clone(), self.target);
                 let replies =
                     exchange.map(move |reply| peers.check_append_result(target, term.load(Ordering::Relaxed), reply?));
