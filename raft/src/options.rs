@@ -28,12 +28,12 @@ pub type FatalHook = Arc<dyn Fn(&Fatal) + Send + Sync>;
 /// Exit code after a replica failure: "internal software error" in `sysexits.h`.
 pub const FATAL_EXIT_CODE: i32 = 70;
 
-/// Default heartbeat interval. A heartbeat has a few hundred bytes and costs tens of microseconds.
-pub const HEARTBEAT_MS_DEFAULT: u64 = 50;
+/// Default heartbeat interval. Heartbeats, and the timer that consensus derives from them, are most of the work of an idle node.
+pub const HEARTBEAT_MS_DEFAULT: u64 = 75;
 /// Default bounds of the election timeout.
 ///
 /// A follower waits for the lease (the upper bound) and then for its own random timeout. So an election begins 750 to 1000 ms after the
-/// last heartbeat, in half of all cases before 850 ms, and takes some tens of milliseconds. 15 heartbeats fit into this time, while on two
+/// last heartbeat, in half of all cases before 850 ms, and takes some tens of milliseconds. Ten heartbeats fit into this time, as in etcd, while on two
 /// busy cores single heartbeats are late by 100 ms and more. A follower that missed them all deposes no leader, because pre-vote requires
 /// that a majority missed them. The range keeps two followers from becoming candidates at once, which would cost another timeout.
 pub const ELECTION_TIMEOUT_MS_DEFAULT: Range<u64> = 250..500;

@@ -431,6 +431,8 @@ fn config(options: &Options) -> Result<Config, RaftError> {
     let config = Config {
         cluster_name: "sched".to_owned(),
         heartbeat_interval: options.heartbeat_ms,
+        // A follower that has just acknowledged entries needs no heartbeat.
+        heartbeat_min_interval: Some(options.heartbeat_ms),
         election_timeout_min: options.election_timeout_ms_min,
         election_timeout_max: options.election_timeout_ms_max,
         // `watch::limit_log_size` triggers snapshots and purges, by bytes as well as by entries.

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Shortest time between two looks at metrics that change with every message of consensus. A task that woke up for each change would wake
-/// another thread with it, several times for each command on each node.
+/// Shortest time between two looks at the size of the log. It changes with every entry, and a wake-up for each would cost every node
+/// processor time.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Publishes role changes and keeps the peer addresses up to date.
@@ -119,26 +119,19 @@ pub(crate) async fn removals(core: Arc<Core>) {
 
 /// Reports a fatal failure of consensus to the owner of the replica.
 pub(crate) async fn fatal(core: Arc<Core>) {
-    let mut metrics = core.raft.metrics();
-    loop {
-        let state = metrics.borrow_and_update().running_state.clone();
-        let reported = match state {
-            Ok(()) => None,
-            Err(error) => Some(error.to_string()),
-        };
-        if let Some(reported) = reported {
-            return report(&core, &reported);
-        }
-        if !pause(&core).await {
-            return;
-        }
-        tokio::select! {
-            changed = metrics.changed() => if changed.is_err() {
-                return report(&core, "its task ended");
-            },
-            () = core.stop.cancelled() => return,
-        }
+    // These metrics change seldom, and their sender ends with the task of consensus.
+    let mut server = core.raft.server_metrics();
+    tokio::select! {
+        () = async { while server.changed().await.is_ok() {} } => {}
+        () = core.stop.cancelled() => return,
     }
+    let state = core.raft.metrics().borrow_watched().running_state.clone();
+    report(
+        &core,
+        &state
+            .err()
+            .map_or_else(|| "its task ended".to_owned(), |error| error.to_string()),
+    );
 }
 
 /// Waits for [`LOOK_INTERVAL`]. Changes meanwhile are seen after it. Returns false when the replica stops.
@@ -163,16 +156,17 @@ fn report(core: &Core, reported: &str) {
 ///
 /// With this tail, a node that was briefly down can catch up without a snapshot.
 pub(crate) async fn limit_log_size(core: Arc<Core>) {
-    let (mut applied, mut metrics) = (core.board.applied.subscribe(), core.raft.data_metrics());
+    let (mut applied, metrics) = (core.board.applied.subscribe(), core.raft.data_metrics());
+    let mut snapshots = core.raft.watch_snapshot_progress();
     let sizes = core.log.sizes();
     // `asked` is the applied index at the last trigger. The next trigger needs the full distance from there.
     let (mut asked, mut purged_for) = (0, 0);
     loop {
         let at = applied.borrow_and_update().index;
         let (snapshot, purged) = {
-            let metrics = metrics.borrow_and_update();
+            let metrics = metrics.borrow_watched();
             (
-                metrics.snapshot.map_or(0, |id| id.index()),
+                snapshots.get().map_or(0, |id| id.index()),
                 metrics.purged.map_or(0, |id| id.index()),
             )
         };
@@ -198,7 +192,7 @@ pub(crate) async fn limit_log_size(core: Arc<Core>) {
         }
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
-            changed = metrics.changed() => if changed.is_err() { return },
+            changed = snapshots.changed() => if changed.is_err() { return },
             () = core.stop.cancelled() => return,
         }
     }
