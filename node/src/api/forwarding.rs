@@ -14,17 +14,14 @@ use sched_proto::metadata::{FORWARDED_FOR, HERE, LEADER, ORIGIN, UNCONFIRMED};
 use sched_proto::v1::FailureKind;
 use sched_raft::{Leader, Origin, Role};
 use std::convert::Infallible;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::server::NamedService;
-use tower::{Service, ServiceExt};
+use tonic::codegen::BoxFuture;
+use tower::ServiceExt;
 
 /// How long a call waits for an election. The client's deadline may be shorter.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
@@ -87,99 +84,61 @@ pub(super) fn has_one_message(path: &str) -> bool {
     call.is_none_or(|call| class(call).1 != Length::Stream)
 }
 
-/// Wraps a service with admission and leader forwarding.
-#[derive(Clone)]
-pub(super) struct Forwarding<S> {
-    shared: Arc<Shared>,
-    calls: Arc<Semaphore>,
-    inner: S,
-}
-
-impl<S> Forwarding<S> {
-    /// `calls` limits the short calls of all services together.
-    pub(super) fn new(shared: Arc<Shared>, calls: Arc<Semaphore>, inner: S) -> Self {
-        Self { shared, calls, inner }
+/// Admits a call, and has it answered by `service` or by the leader. `calls` limits the short calls of all services together.
+pub(super) async fn answer(
+    shared: &Shared,
+    calls: &Arc<Semaphore>,
+    request: Request<Body>,
+    service: impl FnOnce(Request<Body>) -> BoxFuture<Response<Body>, Infallible>,
+) -> Response<Body> {
+    let mut response = handle(shared, calls, request, service)
+        .await
+        .unwrap_or_else(Status::into_http);
+    if let Some(leader) = shared.leader_address()
+        && let Ok(value) = HeaderValue::try_from(leader)
+    {
+        response.headers_mut().insert(LEADER, value);
     }
+    response
 }
 
-impl<S: NamedService> NamedService for Forwarding<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S> Service<Request<Body>> for Forwarding<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // The generated service is always ready. Admission limits the calls below.
-        Poll::Ready(Ok(()))
+async fn handle(
+    shared: &Shared,
+    calls: &Arc<Semaphore>,
+    request: Request<Body>,
+    service: impl FnOnce(Request<Body>) -> BoxFuture<Response<Body>, Infallible>,
+) -> Result<Response<Body>, Status> {
+    shared.counters.calls.add(1);
+    let extensions = request.extensions();
+    let (Some(call), Some(caller)) = (extensions.get::<Call>(), extensions.get::<Caller>()) else {
+        return Err(errors::internal("a call that has not passed the gate"));
+    };
+    let (mut place, length) = class(*call);
+    if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(HERE) {
+        place = Place::Here;
     }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let service = self.clone();
-        Box::pin(async move {
-            let shared = service.shared.clone();
-            let mut response = match service.handle(request).await {
-                Ok(response) => response,
-                Err(status) => status.into_http(),
-            };
-            if let Some(leader) = shared.leader_address()
-                && let Ok(value) = HeaderValue::try_from(leader)
-            {
-                response.headers_mut().insert(LEADER, value);
-            }
-            Ok(response)
-        })
-    }
-}
-
-impl<S> Forwarding<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Send,
-    S::Future: Send,
-{
-    async fn handle(mut self, request: Request<Body>) -> Result<Response<Body>, Status> {
-        self.shared.counters.calls.add(1);
-        let extensions = request.extensions();
-        let (Some(call), Some(caller)) = (extensions.get::<Call>(), extensions.get::<Caller>()) else {
-            return Err(errors::internal("a call that has not passed the gate"));
-        };
-        let (mut place, length) = class(*call);
-        if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(HERE) {
-            place = Place::Here;
-        }
-        let unconfirmed = request.headers().contains_key(UNCONFIRMED);
-        let source = Source::of(request.headers(), request.extensions().get());
-        let source = source.of_flow(self.shared.gate.flow(caller));
-        let origin = source.origin();
-        let _admitted = match length {
-            Length::Short => Some(source.admit(&self.calls).map_err(|problem| {
-                self.shared.counters.overloaded.add(1);
-                errors::overloaded(problem, RETRY_AFTER_MS)
-            })?),
-            Length::Long | Length::Stream => None,
-        };
-        let elsewhere = match place {
-            Place::Here => None,
-            Place::Leader if self.shared.replica.roles().borrow().leading => None,
-            // Rare steps are boxed, because the state of each call is copied several times.
-            Place::Leader => Box::pin(find_leader(&self.shared, request.headers().contains_key(FORWARDED_FOR))).await?,
-        };
-        match elsewhere {
-            None => match self.inner.ready().await {
-                // The service cannot fail: its error type has no values.
-                Ok(service) => origin::reading(unconfirmed, origin::answering(origin, service.call(request)))
-                    .await
-                    .map_err(|never| match never {}),
-                Err(never) => match never {},
-            },
-            Some(leader) => Box::pin(forward(&self.shared, request, leader, origin)).await,
-        }
+    let unconfirmed = request.headers().contains_key(UNCONFIRMED);
+    let source = Source::of(request.headers(), request.extensions().get());
+    let source = source.of_flow(shared.gate.flow(caller));
+    let origin = source.origin();
+    let _admitted = match length {
+        Length::Short => Some(source.admit(calls).map_err(|problem| {
+            shared.counters.overloaded.add(1);
+            errors::overloaded(problem, RETRY_AFTER_MS)
+        })?),
+        Length::Long | Length::Stream => None,
+    };
+    let elsewhere = match place {
+        Place::Here => None,
+        Place::Leader if shared.replica.roles().borrow().leading => None,
+        // Rare steps are boxed, because the state of each call is copied several times.
+        Place::Leader => Box::pin(find_leader(shared, request.headers().contains_key(FORWARDED_FOR))).await?,
+    };
+    match elsewhere {
+        None => origin::reading(unconfirmed, origin::answering(origin, service(request)))
+            .await
+            .map_err(|never| match never {}),
+        Some(leader) => Box::pin(forward(shared, request, leader, origin)).await,
     }
 }
 

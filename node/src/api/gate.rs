@@ -19,11 +19,11 @@ use crate::keys::Keys;
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use futures::{Stream, StreamExt, stream};
 use notes::Notes;
 use rates::Rates;
@@ -40,6 +40,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::timeout;
+use tonic::body::Body;
 use tonic::{Code, Status};
 
 /// Paths that need no token. They reveal nothing secret.
@@ -244,21 +245,21 @@ pub(crate) fn split<T>(request: tonic::Request<T>) -> Result<(Caller, T), Status
 
 /// Adds the gate to routes: all of them need a token, except for [`OPEN_PATHS`].
 pub(super) fn guard(shared: &Arc<Shared>, routes: Router) -> Router {
-    routes.route_layer(middleware::from_fn_with_state(shared.clone(), check))
+    async fn checked(State(shared): State<Arc<Shared>>, request: axum::extract::Request, next: Next) -> Response<Body> {
+        let next = |request| async move { next.run(request).await.map(Body::new) };
+        check(&shared, request, next).await
+    }
+    routes.route_layer(middleware::from_fn_with_state(shared.clone(), checked))
 }
 
-/// Adds an admin as the caller to routes that only this process can reach.
-pub(super) fn within_process(shared: &Arc<Shared>, routes: Router) -> Router {
-    routes.route_layer(middleware::from_fn_with_state(shared.clone(), admit_admin))
-}
-
-async fn admit_admin(State(shared): State<Arc<Shared>>, mut request: Request, next: Next) -> Response {
-    let (Some(call), Ok(caller)) = (call_of(request.uri().path()), this_process(&shared)) else {
-        return Status::unimplemented("unknown method").into_http();
+/// Adds an admin as the caller to a request that this process has made.
+pub(super) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Result<(), Status> {
+    let (Some(call), Ok(caller)) = (call_of(request.uri().path()), this_process(shared)) else {
+        return Err(Status::unimplemented("unknown method"));
     };
     request.extensions_mut().insert(call);
     request.extensions_mut().insert(caller);
-    next.run(request).await
+    Ok(())
 }
 
 fn this_process(shared: &Shared) -> Result<Caller, Reject> {
@@ -285,31 +286,42 @@ fn call_of(path: &str) -> Option<Call> {
     }
 }
 
-async fn check(State(shared): State<Arc<Shared>>, mut request: Request, next: Next) -> Response {
+/// Passes a request to `next` if its caller may make the call.
+pub(super) async fn check<B, F: Future<Output = Response<Body>>>(
+    shared: &Shared,
+    mut request: Request<B>,
+    next: impl FnOnce(Request<B>) -> F,
+) -> Response<Body> {
     if OPEN_PATHS.contains(&request.uri().path()) {
-        return next.run(request).await;
+        // Boxed, so that the state of all other calls stays small.
+        return Box::pin(next(request)).await;
     }
     let Some(call) = call_of(request.uri().path()) else {
         let unknown = Status::unimplemented(format!("unknown method {}", request.uri().path()));
         return refuse(&unknown, is_grpc(request.headers()));
     };
-    let sender = sender(&shared, &mut request);
+    let sender = sender(shared, &mut request);
     // The caller is not known yet, so connections are told apart.
     let origin = Source::of(request.headers(), request.extensions().get()).origin();
     let permit = shared.gate.working.acquire(origin).await;
-    let passed = pin!(pass(&shared, request, next, call, &sender));
+    let passed = pin!(pass(shared, request, next, call, &sender));
     permit.until_it_waits(passed).await
 }
 
-/// Passes on a request if its caller may make the call.
-async fn pass(shared: &Shared, mut request: Request, next: Next, call: Call, sender: &Sender) -> Response {
+async fn pass<B, F: Future<Output = Response<Body>>>(
+    shared: &Shared,
+    mut request: Request<B>,
+    next: impl FnOnce(Request<B>) -> F,
+    call: Call,
+    sender: &Sender,
+) -> Response<Body> {
     let is_grpc = is_grpc(request.headers());
     let (principal, status, response) = match admit(shared, request.headers(), call, sender).await {
         Ok(caller) => {
             let principal = caller.principal;
             request.extensions_mut().insert(call);
             request.extensions_mut().insert(caller);
-            let response = next.run(request).await;
+            let response = next(request).await;
             (Some(principal), Status::from_header_map(response.headers()), response)
         }
         Err((principal, refusal)) => {
@@ -339,7 +351,7 @@ struct Sender {
 }
 
 /// Returns where a request comes from, and writes the client's address into its headers. Removes what only members may say.
-fn sender(shared: &Shared, request: &mut Request) -> Sender {
+fn sender<B>(shared: &Shared, request: &mut Request<B>) -> Sender {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
     let on_member = connection
         .as_ref()
@@ -414,7 +426,7 @@ async fn known(shared: &Shared, token: &Token, sender: &Sender) -> Result<Known,
 }
 
 /// Returns the answer to a refused request, over gRPC or plain HTTP.
-fn refuse(status: &Status, is_grpc: bool) -> Response {
+fn refuse(status: &Status, is_grpc: bool) -> Response<Body> {
     if is_grpc {
         return status.clone().into_http();
     }
@@ -425,7 +437,9 @@ fn refuse(status: &Status, is_grpc: bool) -> Response {
         _ => StatusCode::NOT_FOUND,
     };
     let text = format!("{}\n", status.message());
-    (code, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
+    (code, [(header::WWW_AUTHENTICATE, "Bearer")], text)
+        .into_response()
+        .map(Body::new)
 }
 
 /// Waits until a caller may no longer make a call, and returns the refusal. Checks when access records change, and every few seconds.

@@ -13,6 +13,7 @@ mod fair_semaphore;
 mod forwarding;
 pub(crate) mod gate;
 mod groups;
+mod grpc;
 mod hidden;
 mod http;
 mod incoming;
@@ -37,37 +38,26 @@ pub(crate) use self::http::plain;
 pub(crate) use self::origin::Connection;
 
 use crate::http::local::Local;
-use crate::leader::Gateway;
 use crate::shared::Shared;
-use access::AccessApi;
-use axum::extract::{Request, State};
-use axum::http::{HeaderValue, Version, header};
-use axum::middleware::{self, Next};
-use axum::response::Response;
+use ::http::{HeaderValue, Request, Response, Version, header};
+use axum::Router;
 use browsers::WebNames;
-use forwarding::Forwarding;
+use grpc::{Callers, Grpc, Service};
 use http_body_util::BodyExt;
 use incoming::Incoming;
-use maintenance::MaintenanceApi;
 use origin::InProgress;
 use receiving::{Memory, Receiving};
-use sched_proto::limits::MESSAGE_BYTES_MAX;
-use sched_proto::v1::access_server::AccessServer;
-use sched_proto::v1::maintenance_server::MaintenanceServer;
-use sched_proto::v1::scheduler_server::SchedulerServer;
-use sched_proto::worker::worker_gateway_server::WorkerGatewayServer;
 use sched_trust::Listener;
-use service::Api;
+use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tower::{ServiceExt, service_fn};
 
-/// Maximum message size of workers: a batch of results with their output tails.
-const WORKER_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// HTTP/2 window, large enough for a whole batch.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Maximum number of calls in progress per connection.
@@ -80,65 +70,60 @@ const HEADER_BYTES_MAX: u32 = 32 * 1024;
 
 /// Returns the gRPC services for callers within this process, who are admins.
 pub(crate) fn grpc(shared: &Arc<Shared>) -> Routes {
-    Routes::from(gate::within_process(shared, services(shared).into_axum_router()))
+    Routes::from(Grpc::new(shared, Callers::WithinProcess).into_router())
 }
 
-/// Returns the gRPC services for clients and workers, behind the gate.
-fn services(shared: &Arc<Shared>) -> Routes {
-    let limit = || Arc::new(Semaphore::new(shared.config.calls_max as usize));
-    let (short, long) = (limit(), limit());
-    let scheduler = SchedulerServer::new(Api::new(shared.clone(), long.clone()))
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let maintenance = MaintenanceServer::new(MaintenanceApi::new(shared.clone(), long.clone()));
-    let access = AccessServer::new(AccessApi::new(shared.clone(), long))
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let workers = WorkerGatewayServer::new(Gateway::new(shared.clone()))
-        .max_decoding_message_size(WORKER_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(WORKER_MESSAGE_BYTES_MAX);
-    Routes::new(Forwarding::new(shared.clone(), short.clone(), scheduler))
-        .add_service(Forwarding::new(shared.clone(), short.clone(), access))
-        .add_service(Forwarding::new(shared.clone(), short, maintenance))
-        .add_service(workers)
-}
-
-/// Checks that apply to every request first.
-#[derive(Clone)]
-struct RequestChecks {
-    names: Arc<WebNames>,
+/// Everything that the client port serves.
+struct Port {
+    names: WebNames,
     memory: Arc<Memory>,
+    grpc: Arc<Grpc>,
+    /// Health checks, metrics, the HTTP API and the dashboard.
+    web: Router,
 }
 
-async fn check_request(State(checks): State<RequestChecks>, request: Request, next: Next) -> Response {
-    let connection = request.extensions().get::<Arc<Connection>>().cloned();
-    let in_progress = connection.map(InProgress::on);
-    let (parts, body) = request.into_parts();
-    let body = if browsers::is_grpc(&parts.headers) {
-        let single = forwarding::has_one_message(parts.uri.path());
-        Receiving::new(body, single, checks.memory)
-    } else {
-        Receiving::plain(body, checks.memory)
-    };
-    let (version, is_read) = (parts.version, body.is_read());
-    let mut response = match checks.names.refuse(&parts) {
-        Some(refused) => refused,
-        None => next.run(Request::from_parts(parts, axum::body::Body::new(body))).await,
-    };
-    if version < Version::HTTP_2 && !is_read.load(Ordering::Acquire) {
-        // The server closes such a connection, because the rest of the body is in the way of the next request. A client that is not told
-        // may send that request nevertheless, and it fails.
-        response
-            .headers_mut()
-            .insert(header::CONNECTION, HeaderValue::from_static("close"));
-    }
-    response.map(|body| {
-        axum::body::Body::new(body.map_frame(move |frame| {
-            // Keep the request counted until the response is complete.
-            let _ = &in_progress;
-            frame
+impl Port {
+    /// Applies the checks of every request, and answers it.
+    async fn answer(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Infallible> {
+        let connection = request.extensions().get::<Arc<Connection>>().cloned();
+        let in_progress = connection.map(InProgress::on);
+        let (parts, body) = request.into_parts();
+        let body = if browsers::is_grpc(&parts.headers) {
+            let single = forwarding::has_one_message(parts.uri.path());
+            Receiving::new(body, single, self.memory.clone())
+        } else {
+            Receiving::plain(body, self.memory.clone())
+        };
+        let (version, is_read) = (parts.version, body.is_read());
+        let mut response = match (self.names.refuse(&parts), Service::of(parts.uri.path())) {
+            (Some(refused), _) => refused.map(Body::new),
+            (None, Some(service)) => {
+                self.grpc
+                    .answer(service, Request::from_parts(parts, Body::new(body)))
+                    .await
+            }
+            (None, None) => self
+                .web
+                .clone()
+                .oneshot(Request::from_parts(parts, body))
+                .await?
+                .map(Body::new),
+        };
+        if version < Version::HTTP_2 && !is_read.load(Ordering::Acquire) {
+            // The server closes such a connection, because the rest of the body is in the way of the next request. Without this header, the
+            // client may send that request nevertheless, and it fails.
+            response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                // Keep the request counted until the response is complete.
+                let _ = &in_progress;
+                frame
+            }))
         }))
-    })
+    }
 }
 
 /// Serves the client port until `stop`, then finishes the calls in progress.
@@ -147,18 +132,23 @@ pub(crate) async fn serve(
     listener: Listener,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let grpc = services(&shared).into_axum_router();
+    let grpc = Grpc::new(&shared, Callers::WithToken);
     // The pages and the HTTP API have no gate of their own: their calls pass the one of gRPC.
-    let local = Local::new(gate::guard(&shared, grpc.clone()));
-    let routes = gate::guard(&shared, grpc.merge(http::router(shared.clone())));
-    let routes = routes.merge(crate::http::routes(&shared, &local));
-    let routes = routes.merge(crate::ui::routes(&shared, &local));
-    let checks = RequestChecks {
-        names: Arc::new(WebNames::new(&shared.config)),
+    let local = Local::new(grpc.clone().into_router());
+    let web = gate::guard(&shared, http::router(shared.clone()))
+        .merge(crate::http::routes(&shared, &local))
+        .merge(crate::ui::routes(&shared, &local))
+        .fallback(http::unknown_path)
+        // Prepares the routes once. Otherwise each request would.
+        .with_state(());
+    let port = Arc::new(Port {
+        names: WebNames::new(&shared.config),
         memory: Memory::new(receiving::MEMORY_BYTES_MAX),
-    };
-    let routes = routes.fallback(http::unknown_path);
-    let routes = Routes::from(routes.layer(middleware::from_fn_with_state(checks, check_request)));
+        grpc,
+        web,
+    });
+    // Boxed at once, because the server moves the future several times.
+    let service = service_fn(move |request| Box::pin(port.clone().answer(request)));
     let incoming = Incoming::new(listener, shared.clone());
     Server::builder()
         .accept_http1(true)
@@ -168,7 +158,6 @@ pub(crate) async fn serve(
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming.accept(), stop)
+        .serve_with_incoming_shutdown(service, incoming.accept(), stop)
         .await
 }

@@ -3,7 +3,7 @@
 //! A client that announces a large message and sends half of it would hold memory for nothing. When memory runs out, the oldest incomplete
 //! message is dropped; honest ones are complete within milliseconds.
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Bytes, HttpBody};
 use futures::task::AtomicWaker;
 use http_body::{Frame, SizeHint};
 use std::collections::BTreeMap;
@@ -14,6 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
+use tonic::body::Body;
 
 /// Memory for all incomplete messages.
 pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -229,9 +230,9 @@ impl Receiving {
 
 impl HttpBody for Receiving {
     type Data = Bytes;
-    type Error = axum::Error;
+    type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match Pin::new(&mut self.inner).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref() {
@@ -240,7 +241,7 @@ impl HttpBody for Receiving {
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
-            Poll::Pending => self.poll_limits(cx).map(|status| Some(Err(axum::Error::new(status)))),
+            Poll::Pending => self.poll_limits(cx).map(|status| Some(Err(status))),
             Poll::Ready(None) => {
                 self.is_read.store(true, Ordering::Release);
                 Poll::Ready(None)
@@ -292,13 +293,13 @@ mod tests {
 
     fn body(memory: &Arc<Memory>, single: bool) -> (mpsc::Sender<Result<Bytes, axum::Error>>, Receiving) {
         let (tx, rx) = mpsc::channel(8);
-        let inner = Body::from_stream(ReceiverStream::new(rx));
+        let inner = Body::new(axum::body::Body::from_stream(ReceiverStream::new(rx)));
         (tx, Receiving::new(inner, single, memory.clone()))
     }
 
     async fn error(body: &mut Receiving) -> String {
         let error = body.frame().await.unwrap().unwrap_err();
-        error.into_inner().to_string()
+        error.message().to_owned()
     }
 
     #[tokio::test(start_paused = true)]
@@ -328,7 +329,7 @@ mod tests {
     async fn a_plain_body_is_one_message() {
         let memory = Memory::new(1000);
         let (tx, rx) = mpsc::channel(8);
-        let inner = Body::from_stream(ReceiverStream::new(rx));
+        let inner = Body::new(axum::body::Body::from_stream(ReceiverStream::new(rx)));
         let mut half = Receiving::plain(inner, memory.clone());
         let begun = Instant::now();
         // Its first bytes would announce a huge message of gRPC.

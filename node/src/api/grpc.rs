@@ -1,0 +1,136 @@
+//! The gRPC services, and the way of a call to them: gate, leader forwarding, service.
+//!
+//! These steps are plain function calls. As layers of a router, each would clone and box the services and futures behind it, for every call.
+
+use super::access::AccessApi;
+use super::maintenance::MaintenanceApi;
+use super::service::Api;
+use super::{forwarding, gate};
+use crate::leader::Gateway;
+use crate::shared::Shared;
+use axum::Router;
+use http::{Request, Response};
+use sched_proto::limits::MESSAGE_BYTES_MAX;
+use sched_proto::v1::access_server::{self, AccessServer};
+use sched_proto::v1::maintenance_server::{self, MaintenanceServer};
+use sched_proto::v1::scheduler_server::{self, SchedulerServer};
+use sched_proto::worker::worker_gateway_server::{self, WorkerGatewayServer};
+use std::convert::Infallible;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tower::Service as _;
+
+/// Maximum message size of workers: a batch of results with their output tails.
+const WORKER_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// A gRPC service of the client port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Service {
+    Scheduler,
+    Access,
+    Maintenance,
+    Workers,
+}
+
+impl Service {
+    /// Returns the service that a path names.
+    pub(super) fn of(path: &str) -> Option<Self> {
+        let (name, _method) = path.strip_prefix('/')?.split_once('/')?;
+        match name {
+            scheduler_server::SERVICE_NAME => Some(Self::Scheduler),
+            access_server::SERVICE_NAME => Some(Self::Access),
+            maintenance_server::SERVICE_NAME => Some(Self::Maintenance),
+            worker_gateway_server::SERVICE_NAME => Some(Self::Workers),
+            _ => None,
+        }
+    }
+}
+
+/// How the caller of a service is known.
+#[derive(Clone, Copy)]
+pub(super) enum Callers {
+    /// By the token of each call.
+    WithToken,
+    /// Only this process can call, as an admin.
+    WithinProcess,
+}
+
+/// The services for clients and workers.
+pub(super) struct Grpc {
+    shared: Arc<Shared>,
+    callers: Callers,
+    /// Limits the short calls of all services together.
+    short: Arc<Semaphore>,
+    scheduler: SchedulerServer<Api>,
+    access: AccessServer<AccessApi>,
+    maintenance: MaintenanceServer<MaintenanceApi>,
+    workers: WorkerGatewayServer<Gateway>,
+}
+
+impl Grpc {
+    pub(super) fn new(shared: &Arc<Shared>, callers: Callers) -> Arc<Self> {
+        let limit = || Arc::new(Semaphore::new(shared.config.calls_max as usize));
+        let long = limit();
+        Arc::new(Self {
+            shared: shared.clone(),
+            callers,
+            short: limit(),
+            scheduler: SchedulerServer::new(Api::new(shared.clone(), long.clone()))
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+            access: AccessServer::new(AccessApi::new(shared.clone(), long.clone()))
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+            maintenance: MaintenanceServer::new(MaintenanceApi::new(shared.clone(), long)),
+            workers: WorkerGatewayServer::new(Gateway::new(shared.clone()))
+                .max_decoding_message_size(WORKER_MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(WORKER_MESSAGE_BYTES_MAX),
+        })
+    }
+
+    /// Answers a call.
+    pub(super) async fn answer(&self, service: Service, mut request: Request<Body>) -> Response<Body> {
+        let admitted = |request| async move {
+            match service {
+                // Any node answers a worker, with a redirect if need be.
+                Service::Workers => self.call(service, request).await.unwrap_or_else(|never| match never {}),
+                _ => {
+                    forwarding::answer(&self.shared, &self.short, request, |request| {
+                        self.call(service, request)
+                    })
+                    .await
+                }
+            }
+        };
+        match self.callers {
+            Callers::WithToken => gate::check(&self.shared, request, admitted).await,
+            Callers::WithinProcess => match gate::admit_admin(&self.shared, &mut request) {
+                Ok(()) => Box::pin(admitted(request)).await,
+                Err(status) => status.into_http(),
+            },
+        }
+    }
+
+    /// The generated services are always ready.
+    fn call(&self, service: Service, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
+        match service {
+            Service::Scheduler => self.scheduler.clone().call(request),
+            Service::Access => self.access.clone().call(request),
+            Service::Maintenance => self.maintenance.clone().call(request),
+            Service::Workers => self.workers.clone().call(request),
+        }
+    }
+
+    /// Returns the services as a router, for callers that have no connection.
+    pub(super) fn into_router(self: Arc<Self>) -> Router {
+        Router::new().fallback(move |request: axum::extract::Request| async move {
+            match Service::of(request.uri().path()) {
+                Some(service) => self.answer(service, request.map(Body::new)).await,
+                None => Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http(),
+            }
+        })
+    }
+}
