@@ -457,11 +457,14 @@ fn every_crate_forbids_unsafe_code() {
     let holes = sources
         .iter()
         .filter(|s| s.is_rust() && s.path != "tests/tests/tidy.rs")
-        .flat_map(|s| s.places(&["allow(unsafe_code"]));
+        .flat_map(|s| s.places(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]));
     let holes: Vec<String> = holes
-        .filter(|place| !place.starts_with("worker/supervisor/src/birth.rs"))
+        .filter(|place| !place.starts_with("worker/supervisor/src/") && !place.starts_with("node/src/allocator.rs"))
         .collect();
-    none("unsafe code is in worker/supervisor/src/birth.rs or nowhere", holes);
+    none(
+        "unsafe code is in the supervisor, or the settings of the allocator",
+        holes,
+    );
 }
 
 /// Returns the parts of a document outside of its code blocks.

@@ -65,12 +65,19 @@ pub fn main(
     })
 }
 
-/// Returns the runtime of a daemon.
+/// Returns the runtime of a daemon, with a thread for every second core unless `TOKIO_WORKER_THREADS` says otherwise.
+///
+/// The log, the tables and the tasks need cores too. Threads of the runtime wake each other for every message, which pays only if the other
+/// one has a free core.
 ///
 /// # Errors
 /// The system refuses threads or files.
 pub fn runtime() -> io::Result<Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        builder.worker_threads(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)));
+    }
+    builder
         .event_interval(EVENT_INTERVAL)
         .enable_all()
         .thread_name("sched")
