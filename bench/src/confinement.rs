@@ -22,8 +22,8 @@ pub(super) fn rows() -> Result<Vec<Row>> {
     let view = View {
         covered: data,
         shown: work.clone(),
-        emptied: Vec::new(),
         in_user_namespace: !geteuid().is_root(),
+        ..View::default()
     };
     let confinement = Confinement {
         view: Some(view),

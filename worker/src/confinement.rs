@@ -260,16 +260,17 @@ impl Confinement {
             _ => None,
         };
         let work = self.folders.of(namespace, owner);
-        let work = work.map_err(|e| format!("the work folder of namespace {namespace:?} cannot be made: {e}"))?;
-        let start = dir.map_or_else(|| work.clone(), |dir| work.join(dir));
+        let (work, work_id) =
+            work.map_err(|e| format!("the work folder of namespace {namespace:?} cannot be made: {e}"))?;
+        let start = dir.map_or_else(|| Ok(work.clone()), |dir| existing(work.join(dir)))?;
         let place = Place {
             name: self.name.clone(),
             home: self.home.clone(),
-            dirs: vec![existing(start)?],
+            dirs: vec![start],
             umask: Some(UMASK),
             ..Place::default()
         };
-        let place = self.confined(place, work, dir.is_some())?;
+        let place = self.confined(place, work, work_id, dir.is_some())?;
         if let (Some(view), Some(dir)) = (place.view(), place.dirs.last())
             && view.hides(dir)
         {
@@ -294,11 +295,12 @@ impl Confinement {
         }
     }
 
-    fn confined(&self, place: Place, work: PathBuf, elsewhere: bool) -> Result<Place, String> {
+    fn confined(&self, place: Place, work: PathBuf, work_id: (u64, u64), elsewhere: bool) -> Result<Place, String> {
         let kept = |covered: &Path, emptied: &[PathBuf], in_user_namespace, rules| Kept {
             view: Some(View {
                 covered: covered.to_owned(),
                 shown: work.clone(),
+                shown_id: work_id,
                 emptied: emptied.iter().chain(&self.sockets).cloned().collect(),
                 in_user_namespace,
             }),
@@ -633,6 +635,8 @@ mod tests {
         assert_eq!(place.home, work, "a home in the data folder would be hidden");
         let view = place.view().unwrap();
         assert_eq!((&view.covered, &view.shown), (&data_dir, &work));
+        let folder = fs::metadata(&work).unwrap();
+        assert_eq!(view.shown_id, (folder.dev(), folder.ino()));
         assert!(view.in_user_namespace && view.emptied == [Path::new("/etc/token")]);
         for (path, is_hidden) in [
             ("keys/node.key", true),

@@ -194,9 +194,18 @@ fn runs_survive_the_fork_server_and_a_restarted_worker_waits_for_them_too() {
         cluster.cli(&["enqueue", "--wait", "--", "true"]).await?.done()?;
         let next = fork_server(&worker)?;
         ensure!(next != server, "it is the same: {server:?}");
-        // A stopped fork server does not hold up commands.
-        kill_process(next, Signal::STOP)?;
-        cluster.cli(&["enqueue", "--wait", "--", "true"]).await?.done()?;
+        // Neither a stopped supervisor nor a stopped fork server holds up commands. Without idle supervisors, a command needs the server.
+        for signal in [Signal::STOP, Signal::KILL] {
+            for supervisor in procfs::children(next.as_raw_pid().try_into()?)? {
+                // It may have exited, because it was idle for too long.
+                let _ = kill_process(
+                    Pid::from_raw(supervisor.try_into()?).context("a pid is positive")?,
+                    signal,
+                );
+            }
+            kill_process(next, Signal::STOP)?;
+            cluster.cli(&["enqueue", "--wait", "--", "true"]).await?.done()?;
+        }
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
         ensure!(runs[0]["state"] == "RUNNING" && runs[0]["attempts"] == 1, "{runs}");
         worker.kill9(cluster).await?;

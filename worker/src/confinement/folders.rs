@@ -46,20 +46,29 @@ impl Folders {
         &self.default
     }
 
-    /// Returns the folder of a namespace, and creates it if it is missing. It belongs to `owner`, or else to the worker's user.
-    pub(crate) fn of(&self, namespace: &str, owner: Option<&Credentials>) -> io::Result<PathBuf> {
-        let path = if namespace == DEFAULT_NAMESPACE {
+    /// Returns the folder of a namespace, which need not exist.
+    pub(crate) fn path(&self, namespace: &str) -> PathBuf {
+        if namespace == DEFAULT_NAMESPACE {
             self.default.clone()
         } else {
             self.others.join(folder_name(namespace))
+        }
+    }
+
+    /// Returns the folder of a namespace with its device and inode, and creates it if it is missing. It belongs to `owner`, or else to the
+    /// worker's user.
+    pub(crate) fn of(&self, namespace: &str, owner: Option<&Credentials>) -> io::Result<(PathBuf, (u64, u64))> {
+        let path = self.path(namespace);
+        let meta = match fs::metadata(&path) {
+            Ok(meta) if meta.is_dir() => meta,
+            _ => make(&path).and_then(|()| fs::metadata(&path))?,
         };
-        make(&path)?;
         if let Some(owner) = owner
-            && fs::metadata(&path)?.uid() != owner.uid
+            && meta.uid() != owner.uid
         {
             chown(&path, Some(owner.uid), Some(owner.gid))?;
         }
-        Ok(path)
+        Ok((path, (meta.dev(), meta.ino())))
     }
 }
 
@@ -86,12 +95,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folders = Folders::of_worker(dir.path()).unwrap();
         let worker = dir.path().canonicalize().unwrap();
-        assert_eq!(folders.of("default", None).unwrap(), worker.join("work"));
-        assert_eq!(folders.of("shop-1", None).unwrap(), worker.join("namespaces/shop-1"));
+        assert_eq!(folders.of("default", None).unwrap().0, worker.join("work"));
+        assert_eq!(folders.of("shop-1", None).unwrap().0, worker.join("namespaces/shop-1"));
         let long = "x".repeat(200);
         let mut found = std::collections::BTreeSet::new();
         for strange in ["..", "../work", "a/b", "~1", "ä", ".hidden", &long] {
-            let folder = folders.of(strange, None).unwrap();
+            let folder = folders.of(strange, None).unwrap().0;
             assert!(
                 folder.is_dir() && folder.parent() == Some(worker.join("namespaces").as_path()),
                 "{strange}"

@@ -37,7 +37,7 @@ const NOT_RUN_CODES: [i32; 3] = [2, 126, 127];
 const SHELL: &str = "/bin/sh";
 /// After the end of a process, others that hold its output have this long to write their last words.
 const LAST_WORDS: Duration = Duration::from_millis(1000);
-/// Fork servers that may die with the request for a process, before its run is postponed.
+/// Requests for a process that may be lost, before its run is postponed.
 const REQUESTS_MAX: u32 = 3;
 /// As much as a pipe holds.
 const READ_BYTES: usize = 64 * 1024;
@@ -100,7 +100,10 @@ impl CommandExecutor {
             |e: &io::Error| not_started::outcome(program, &dir, &self.surroundings.path, view.as_ref(), e);
         let mut requests = 1;
         let (ended, told) = loop {
-            match self.run_once(job, place.clone(), &input, stop, output).await {
+            match self
+                .run_once(job, place.clone(), &input, requests > 1, stop, output)
+                .await
+            {
                 None => return Outcome::stopped(),
                 // Nothing was started, so this also holds for at-most-once runs.
                 Some((ended, false)) if ended.is_request_lost() && requests < REQUESTS_MAX => requests += 1,
@@ -142,6 +145,7 @@ impl CommandExecutor {
         job: &Job,
         place: Place,
         input: &[u8],
+        is_repeated: bool,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Option<(Ended, bool)> {
@@ -152,7 +156,7 @@ impl CommandExecutor {
                 () = stop.reached(Urgency::Terminate) => return None,
             },
         };
-        let (mut process, pipe, stdin) = match self.start(job, place, !input.is_empty(), hold).await {
+        let (mut process, pipe, stdin) = match self.start(job, place, !input.is_empty(), hold, is_repeated).await {
             Ok(started) => started,
             Err(e) => return Some((Ended::before_start(e), false)),
         };
@@ -160,7 +164,7 @@ impl CommandExecutor {
         Some((process.reap().await, told))
     }
 
-    /// Returns where the process starts, and its input. Uses another thread, because a directory service may take its time.
+    /// Returns where the process starts, and its input. Uses another thread because a directory service may take its time.
     async fn prepare<'a>(&self, job: &'a Job) -> Result<(Place, Cow<'a, [u8]>), String> {
         let Action::Command(CommandAction {
             user,
@@ -191,6 +195,7 @@ impl CommandExecutor {
         place: Place,
         has_input: bool,
         hold: Option<(&Supervision, Leave)>,
+        is_repeated: bool,
     ) -> io::Result<(Process, pipe::Receiver, Option<pipe::Sender>)> {
         let Action::Command(CommandAction {
             argv,
@@ -228,7 +233,7 @@ impl CommandExecutor {
             output: writer,
         };
         let process = match hold {
-            Some((supervision, leave)) => Process::Supervised(supervision.start(job, birth, leave).await?),
+            Some((supervision, leave)) => Process::Supervised(supervision.start(job, birth, leave, is_repeated).await?),
             None => Process::Grouped(grouped(birth)?),
         };
         Ok((process, reader, input))

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 /// When this machine has no process, memory or file handle left for a start.
 const NO_RESOURCES_DELAY_MS: u64 = 5_000;
-/// When nothing was tried, because the lease was too old by then, or one fork server after the other has died.
+/// When nothing was tried, because the lease was too old by then, or one request after the other was lost.
 const NOT_TRIED_DELAY_MS: u64 = 1_000;
 /// The first line of a script is read so far, as the kernel does.
 const FIRST_LINE_BYTES_MAX: u64 = 255;

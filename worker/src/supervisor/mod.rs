@@ -1,6 +1,7 @@
-//! The worker's side of supervisors, one for each process of a run: see [`sched_supervisor`] for what they do.
+//! The worker's side of supervisors, each of which serves one run at a time: see [`sched_supervisor`] for what they do.
 
 mod cgroup;
+mod idle;
 mod program;
 mod supervised;
 
@@ -11,11 +12,12 @@ pub(super) use supervised::{End, Ended, Overruled, Supervised};
 
 use super::wire::{Job, OnDisconnect};
 use cgroup::Cgroups;
+use idle::{Idle, Supervisor};
 use rustix::io::Errno;
 use rustix::process::{Signal, kill_process};
 use sched_supervisor::birth::{Credentials, Limits};
 use sched_supervisor::container::ContainerSpec;
-use sched_supervisor::{Confinement, Files, ForkServer, PROGRAM, Ruleset, SUPERVISOR_ARG, Spec};
+use sched_supervisor::{Confinement, Files, ForkServer, PROGRAM, Ruleset, SUPERVISOR_ARG, Spec, View, request};
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind, PipeReader, PipeWriter};
@@ -25,7 +27,6 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -63,6 +64,7 @@ struct Inner {
     births: Arc<Semaphore>,
     /// Started with the first process, and again when it has died.
     server: Mutex<Option<ForkServer>>,
+    idle: Mutex<Idle>,
 }
 
 /// Leave to start one process, until it has started. Without it hundreds of due commands would share the processors for so long
@@ -92,6 +94,7 @@ impl Supervision {
             lease: watch::Sender::new(None),
             births: Arc::new(Semaphore::new(BIRTHS_PER_CORE * cores)),
             server: Mutex::default(),
+            idle: Mutex::default(),
         })))
     }
 
@@ -171,11 +174,18 @@ impl Supervision {
         }
     }
 
-    /// Starts a process with its supervisor.
+    /// Starts a process under an idle supervisor or a new one. The repetition of a lost request gets a new one, because what has made one idle
+    /// supervisor useless often concerns all of them.
     ///
     /// # Errors
     /// As the system says. What goes wrong later is [told](Supervised::ended) by the supervisor.
-    pub(super) async fn start(&self, job: &Job, birth: Birth, leave: Leave) -> io::Result<Supervised> {
+    pub(super) async fn start(
+        &self,
+        job: &Job,
+        birth: Birth,
+        leave: Leave,
+        is_repeated: bool,
+    ) -> io::Result<Supervised> {
         let inner = &*self.0;
         let needs_contact = job.on_disconnect == OnDisconnect::Kill;
         let mut renewals = inner.lease.subscribe();
@@ -205,19 +215,35 @@ impl Supervision {
             input: birth.stdin.as_ref().map(AsFd::as_fd),
             rules: birth.rules.as_deref().map(AsFd::as_fd),
         };
-        let (mut socket, taken) = inner.supervise(&description, &files)?;
-        // A worker whose server is stopped would keep its lease and its runs, and start none of them.
-        self.wake_server();
+        let idle = (!is_repeated).then(|| inner.ask_idle(spec.view(), &description, &files));
+        let (supervisor, taken) = match idle.flatten() {
+            Some(asked) => asked,
+            None => {
+                let (socket, taken) = inner.supervise(&description, &files)?;
+                let supervisor = Supervisor {
+                    socket: Arc::new(socket),
+                    pid: None,
+                    view: spec.view().cloned().map(Arc::new),
+                };
+                (supervisor, taken)
+            }
+        };
+        if supervisor.pid.is_none() || taken < description.len() {
+            self.wake(&supervisor);
+        }
         // Without its whole description, a supervisor starts nothing. One that does not read has ended, and the socket says why.
-        let written = timeout(READING, socket.write_all(&description[taken..])).await;
+        let written = timeout(READING, write_all(&supervisor.socket, &description[taken..])).await;
         let _ = written.map_err(|_| Errno::AGAIN)?;
         let renewals = needs_contact.then_some(renewals);
-        Ok(Supervised::new(self.clone(), socket, renewals, leaf, leave))
+        Ok(Supervised::new(self.clone(), supervisor, renewals, leaf, leave))
     }
 
-    /// Continues the fork server if it was stopped.
-    fn wake_server(&self) {
-        if let Some(pid) = self.0.server().as_ref().and_then(ForkServer::pid) {
+    /// Continues a supervisor and the fork server if they were stopped. Otherwise the worker would keep its lease and its runs, and start none
+    /// of them. The supervisor's socket must be open: until it closes, the process id is its own.
+    fn wake(&self, supervisor: &Supervisor) {
+        // The server may not have forked the supervisor yet, or may still have its end of the socket.
+        let server = self.0.server().as_ref().and_then(ForkServer::pid);
+        for pid in supervisor.pid.into_iter().chain(server) {
             let _ = kill_process(pid, Signal::CONT);
         }
     }
@@ -229,12 +255,32 @@ impl Inner {
         self.server.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn idle(&self) -> MutexGuard<'_, Idle> {
+        // Each change is a single step.
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a [`request`] to an idle supervisor with this view, if there is one. Drops those that have exited.
+    fn ask_idle(
+        &self,
+        view: Option<&View>,
+        description: &[u8],
+        files: &Files<BorrowedFd<'_>>,
+    ) -> Option<(Supervisor, usize)> {
+        loop {
+            let supervisor = self.idle().take(view)?;
+            if let Ok(taken) = request(&*supervisor.socket, description, files) {
+                return Some((supervisor, taken));
+            }
+        }
+    }
+
     /// Has a supervisor forked. See [`ForkServer::supervise`]. Replaces a server that has died; its supervisors do not need it.
     fn supervise(&self, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<(UnixStream, usize)> {
         let mut server = self.server();
         if let Some(running) = &*server {
             match running.supervise(description, files, UnixStream::from_std) {
-                Err(e) if has_server_died(&e) => {
+                Err(e) if is_lost(&e) => {
                     tracing::warn!("the process that starts commands was killed; starting another one");
                 }
                 done => return done,
@@ -248,8 +294,19 @@ impl Inner {
     }
 }
 
-/// Whether a request has failed because the fork server died before or after it was sent.
-fn has_server_died(error: &io::Error) -> bool {
+async fn write_all(socket: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        socket.writable().await?;
+        match socket.try_write(bytes) {
+            Err(e) if e.kind() == ErrorKind::WouldBlock => {}
+            written => bytes = &bytes[written?..],
+        }
+    }
+    Ok(())
+}
+
+/// Whether a request has failed because the fork server or the supervisor ended before or after it was sent.
+fn is_lost(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 

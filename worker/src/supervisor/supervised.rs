@@ -1,14 +1,13 @@
 //! The worker's end: a process with its supervisor.
 
-use super::{Lease, Leave, Supervision, has_server_died};
+use super::{Lease, Leave, Supervision, Supervisor, is_lost};
 use rustix::net::{SendFlags, send};
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group};
 use sched_supervisor::Leaf;
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
-use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -17,7 +16,7 @@ use tokio::time::{sleep, timeout};
 const INBOX_BYTES_MAX: usize = 4096;
 /// What cannot be killed is waited for, with a line in the log this often: a process in the middle of a broken disk or mount.
 const SAID_AGAIN: Duration = Duration::from_secs(10);
-/// Until the process has started, the fork server is continued this often: it can be stopped at any moment.
+/// Until the process has started, its supervisor and the fork server are continued this often: they can be stopped at any moment.
 const WAKE_AGAIN: Duration = Duration::from_millis(100);
 
 /// How a process ended.
@@ -51,9 +50,9 @@ impl Ended {
         }
     }
 
-    /// Whether the fork server has died with the request. Then nothing was started, and the request can be repeated.
+    /// Whether no supervisor has taken the request. Then nothing was started, and the request can be repeated.
     pub(crate) fn is_request_lost(&self) -> bool {
-        matches!(&self.end, End::NotStarted(e) if has_server_died(e))
+        matches!(&self.end, End::NotStarted(e) if is_lost(e))
     }
 }
 
@@ -70,8 +69,7 @@ pub(crate) enum Overruled {
 #[derive(Debug)]
 pub(crate) struct Supervised {
     supervision: Supervision,
-    /// Open at the other end until the supervisor has ended.
-    socket: UnixStream,
+    supervisor: Supervisor,
     inbox: Vec<u8>,
     /// Newer leases; absent for a process that goes on without contact.
     renewals: Option<watch::Receiver<Option<Lease>>>,
@@ -79,34 +77,32 @@ pub(crate) struct Supervised {
     /// Until the process has started, or never will.
     leave: Option<Leave>,
     main: Option<Pid>,
-    supervisor: Option<Pid>,
     /// Orders for after the start. Before it, only the description is in the socket, so unread bytes prove that nothing was started.
     orders: String,
     end: Option<End>,
     overruled: Option<Overruled>,
     left: Vec<String>,
-    /// The supervisor has ended.
+    /// The supervisor has ended, or is idle and may have another run.
     closed: bool,
 }
 
 impl Supervised {
-    /// Returns a process whose supervisor reads the description at the other end of the socket, or will.
+    /// Returns a process whose supervisor reads the description from its socket, or will.
     pub(super) fn new(
         supervision: Supervision,
-        socket: UnixStream,
+        supervisor: Supervisor,
         renewals: Option<watch::Receiver<Option<Lease>>>,
         leaf: Option<Leaf>,
         leave: Leave,
     ) -> Self {
         Self {
             supervision,
-            socket,
+            supervisor,
             inbox: Vec::new(),
             renewals,
             leaf,
             leave: Some(leave),
             main: None,
-            supervisor: None,
             orders: String::new(),
             end: None,
             overruled: None,
@@ -131,8 +127,8 @@ impl Supervised {
             tokio::select! {
                 lease = renewed => self.pass_on(lease),
                 // An error shows in the reading.
-                _ = self.socket.readable() => self.read(),
-                () = sleep(WAKE_AGAIN), if !has_started => self.supervision.wake_server(),
+                _ = self.supervisor.socket.readable() => self.read(),
+                () = sleep(WAKE_AGAIN), if !has_started => self.supervision.wake(&self.supervisor),
             }
         }
     }
@@ -145,6 +141,10 @@ impl Supervised {
 
     /// Gives an order, once the process has started: before that, its supervisor reads none.
     fn order(&mut self, what: &str) {
+        // The order would reach the supervisor's next run.
+        if self.closed {
+            return;
+        }
         self.orders.push_str(what);
         self.orders.push('\n');
         if self.main.is_some() {
@@ -155,13 +155,17 @@ impl Supervised {
     /// Sends the orders. A supervisor that does not read has ended, or will kill by itself.
     fn send_orders(&mut self) {
         // Not with `try_write`: it writes nothing before the runtime has looked at the socket, and orders can come right after the start.
-        let _ = send(&self.socket, self.orders.as_bytes(), SendFlags::NOSIGNAL);
+        let _ = send(&*self.supervisor.socket, self.orders.as_bytes(), SendFlags::NOSIGNAL);
         self.orders.clear();
     }
 
     fn read(&mut self) {
+        // The messages would be those of the supervisor's next run.
+        if self.closed {
+            return;
+        }
         let mut buffer = [0; 512];
-        match self.socket.try_read(&mut buffer) {
+        match self.supervisor.socket.try_read(&mut buffer) {
             Ok(0) => self.closed = true,
             Ok(count) => self.inbox.extend_from_slice(&buffer[..count]),
             Err(e) if e.kind() == ErrorKind::WouldBlock => {}
@@ -192,10 +196,14 @@ impl Supervised {
         match word {
             "started" => {
                 let mut pids = rest.split(' ').map(|pid| Pid::from_raw(pid.parse().ok()?));
-                (self.main, self.supervisor) = (pids.next().flatten(), pids.next().flatten());
+                (self.main, self.supervisor.pid) = (pids.next().flatten(), pids.next().flatten());
                 self.send_orders();
             }
             "ended" => self.end = number().map(|raw| End::Exited(ExitStatus::from_raw(raw))),
+            "idle" => {
+                self.closed = true;
+                self.supervision.0.idle().add(self.supervisor.clone());
+            }
             "failed" => {
                 let error = number().map_or_else(|| io::Error::other(rest.to_owned()), io::Error::from_raw_os_error);
                 self.end = Some(End::NotStarted(error));
@@ -216,24 +224,20 @@ impl Supervised {
     /// Has every process of the tree killed.
     pub(crate) fn kill(&mut self) {
         self.order("kill");
-        // One that was stopped hears nothing. Its number is its own until the socket closes.
-        if let Some(supervisor) = self.supervisor {
-            let _ = kill_process(supervisor, Signal::CONT);
+        // One that was stopped hears nothing.
+        if !self.closed {
+            self.supervision.wake(&self.supervisor);
         }
-        // Before the supervisor has started, or if it has ended while the server still had its end of the socket.
-        self.supervision.wake_server();
     }
 
     /// Kills what is left of the tree, unless it may stay, and waits until nothing is.
     pub(crate) async fn reap(mut self) -> Ended {
-        // Mostly, it has ended by now.
+        // Mostly, it is idle by now.
         self.read();
-        if !self.closed {
-            self.kill();
-        }
+        self.kill();
         while !self.closed {
             // An error shows in the reading.
-            if timeout(SAID_AGAIN, self.socket.readable()).await.is_err() {
+            if timeout(SAID_AGAIN, self.supervisor.socket.readable()).await.is_err() {
                 tracing::warn!(process = ?self.main, "processes of a run do not die; waiting for them");
             }
             self.read();
@@ -287,8 +291,12 @@ mod tests {
         let program = "/no/such/program".into();
         let supervision = Supervision::new(program, dir.path(), Duration::ZERO, Containment::Subreaper).unwrap();
         let leave = supervision.leave().await;
-        let socket = UnixStream::from_std(ours).unwrap();
-        (Supervised::new(supervision, socket, None, None, leave), theirs)
+        let supervisor = Supervisor {
+            socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
+            pid: None,
+            view: None,
+        };
+        (Supervised::new(supervision, supervisor, None, None, leave), theirs)
     }
 
     #[tokio::test]
@@ -335,6 +343,41 @@ mod tests {
         let mut received = String::new();
         supervisor.read_to_string(&mut received).unwrap();
         assert_eq!(received, "descriptionterminate\nkill\n");
+    }
+
+    #[tokio::test]
+    async fn a_run_that_is_over_leaves_the_next_run_of_its_supervisor_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut process, mut supervisor) = supervised(&dir).await;
+        let supervision = process.supervision.clone();
+        let started = format!("started {0} {0}\n", std::process::id());
+        supervisor
+            .write_all(format!("{started}ended 0\nidle\n").as_bytes())
+            .unwrap();
+        process.ended().await;
+        let next = supervision.0.idle().take(None).expect("idle");
+        supervisor.write_all(started.as_bytes()).unwrap();
+        next.socket.readable().await.unwrap();
+        process.terminate();
+        process.kill();
+        let ended = process.reap().await;
+        assert!(matches!(ended.end, End::Exited(_)), "{ended:?}");
+        assert_eq!(next.socket.try_read(&mut [0; 512]).unwrap(), started.len());
+        drop(next);
+        let mut received = String::new();
+        supervisor.read_to_string(&mut received).unwrap();
+        assert_eq!(received, "description");
+    }
+
+    #[tokio::test]
+    async fn a_supervisor_that_has_not_said_that_it_is_idle_gets_no_other_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut process, mut supervisor) = supervised(&dir).await;
+        let supervision = process.supervision.clone();
+        supervisor.write_all(b"ended 0\n").unwrap();
+        process.ended().await;
+        drop(process);
+        assert!(supervision.0.idle().take(None).is_none());
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Sets up a process between fork and exec.
+//! Sets up a process before its program starts.
 #![allow(unsafe_code, reason = "`pre_exec` is unsafe: see the block for what makes it safe")]
 
 use crate::fork;
@@ -12,7 +12,7 @@ use rustix::process::{
 };
 use rustix::thread::{
     CapabilitySet, CapabilitySets, Gid, Uid, clear_ambient_capability_set, set_capabilities, set_no_new_privs,
-    set_thread_gid, set_thread_groups, set_thread_uid,
+    set_thread_gid, set_thread_groups, set_thread_res_uid,
 };
 use std::ffi::CString;
 use std::io;
@@ -48,7 +48,7 @@ pub struct Limits {
 }
 
 /// Process settings applied before its program starts. Child processes inherit the limits, each with its own count.
-pub struct Birth {
+pub struct Birth<'a> {
     /// Working directory: the last of these that the process may enter.
     dirs: Vec<CString>,
     /// User and groups, if they differ from this process's.
@@ -65,12 +65,12 @@ pub struct Birth {
     /// Folder to enter before the change of user.
     entry: Option<CString>,
     /// Rules that the process accepts.
-    rules: Option<Ruleset>,
+    rules: Option<&'a Ruleset>,
     /// Whether to end instead of starting the program.
     is_trial: bool,
 }
 
-impl Birth {
+impl<'a> Birth<'a> {
     /// Returns settings for a process in a new session.
     ///
     /// # Errors
@@ -104,7 +104,7 @@ impl Birth {
     ///
     /// # Errors
     /// The name of a folder contains a zero byte.
-    pub(crate) fn confined(self, confinement: &Confinement, rules: Option<Ruleset>) -> io::Result<Self> {
+    pub(crate) fn confined(self, confinement: &Confinement, rules: Option<&'a Ruleset>) -> io::Result<Self> {
         let entry = confinement.entry.as_ref();
         let entry = entry.map(|folder| CString::new(folder.as_os_str().as_bytes()));
         Ok(Self {
@@ -132,7 +132,8 @@ impl Birth {
         }
     }
 
-    fn apply(&self) -> io::Result<()> {
+    /// Applies the settings to this process, which must start its program next. Allocates nothing and takes no lock.
+    pub(crate) fn apply(&self) -> io::Result<()> {
         fork::unblock_child_signal()?;
         // A new session has no terminal, so programs that ask for a password there fail at once instead of waiting.
         setsid()?;
@@ -149,7 +150,11 @@ impl Birth {
         if let Some((uid, gid, groups)) = &self.credentials {
             set_thread_groups(groups)?;
             set_thread_gid(*gid)?;
-            set_thread_uid(*uid)?;
+            // The saved id stays root until the start of the program replaces it. Until then this process can share the supervisor's memory,
+            // so the user must not be able to trace it, whatever `fs.suid_dumpable` says.
+            set_thread_res_uid(*uid, *uid, None)?;
+            // The kernel does this by itself only when the saved id changes, too.
+            clear_ambient_capability_set()?;
         }
         // After the change of user, so that the user's access rights apply.
         enter(&self.dirs)?;
@@ -204,7 +209,7 @@ fn enter(dirs: &[CString]) -> io::Result<()> {
 }
 
 /// Applies the settings to the process that `command` starts.
-pub fn at_birth(command: &mut Command, birth: Birth) {
+pub fn at_birth(command: &mut Command, birth: Birth<'static>) {
     // SAFETY: between fork and exec, only async-signal-safe functions are allowed, because other threads may have held locks. `apply` makes
     // system calls on numbers and text that the closure owns. It takes no lock and allocates nothing, even if it fails.
     unsafe {

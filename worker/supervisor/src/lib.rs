@@ -1,18 +1,19 @@
-//! The process supervisor: one small process per run, which enforces the run's limits even if the worker fails.
+//! The process supervisor: a small process that serves one run at a time, and enforces the run's limits even if the worker fails.
 //!
 //! ```text
 //! worker -- orders, lease -->  supervisor  -- parent, subreaper -->  the run's process  ->  its descendants
 //!        <-- events --------
 //! ```
 //!
-//! Supervisors are forked by a [`ForkServer`], which saves the start of a program for each.
+//! Supervisors are forked by a [`ForkServer`], which saves the start of a program for each. A supervisor whose run has left nothing behind
+//! takes another [`request()`], which saves the fork and the set-up of a [`View`].
 //!
 //! The supervisor starts the run's process and receives the lease with every acknowledged heartbeat. It ends the process tree on its own
 //! when the lease or the time limit expires, even if the worker is stopped or starved. When the worker dies, their socket closes and the
 //! supervisor ends the tree at once. The process is supervised from its first moment, because the supervisor exists before it.
 //!
-//! No process can leave the tree. The supervisor is a *subreaper*: processes that lose their parent become its children, and it exits
-//! only when the kernel reports that it has no children. If the worker is configured to use cgroups, the tree also has its own cgroup.
+//! No process can leave the tree. The supervisor is a *subreaper*: processes that lose their parent become its children, and a run
+//! is over only when the kernel reports that it has none. If the worker is configured to use cgroups, the tree also has its own cgroup.
 //! Then even processes that fork faster than the supervisor finds them are killed at once, and processes that outlive a killed
 //! supervisor are still found.
 //!
@@ -36,9 +37,12 @@ mod landlock;
 mod leaf;
 mod lease;
 mod procs;
+mod request;
 mod run;
 mod server;
+mod spawn;
 mod spec;
+mod supervisor;
 mod tree;
 mod trial;
 mod view;
@@ -48,7 +52,8 @@ pub use landlock::Ruleset;
 pub use leaf::{Leaf, Version};
 pub use lease::Lease;
 pub use procs::{Stat, processes};
-pub use server::{Files, ForkServer, main};
+pub use request::{Files, request};
+pub use server::{ForkServer, main};
 pub use spec::{Confinement, Rules, Spec};
 pub use trial::{TRIED, try_out};
 pub use view::View;
@@ -56,4 +61,4 @@ pub use view::View;
 /// First argument of a fork server, and of the supervisor of a container. The daemon also becomes one when it gets this argument.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
 /// Name of the supervisor program. The number is the version of its messages, so that the daemon never starts an incompatible one.
-pub const PROGRAM: &str = "sched-supervise-4";
+pub const PROGRAM: &str = "sched-supervise-5";

@@ -1,22 +1,23 @@
-//! The supervisor of one run, in a process that the [fork server](crate::server) has forked for it.
+//! One run of a [supervisor](crate::supervisor).
 //!
-//! It has a single thread, which waits for the first of three events: a process of the tree has ended, the worker gives an order, or a
-//! deadline has come. It exits when the kernel reports that it has no children, because then no process is left and none can appear.
+//! A single thread waits for the first of three events: a process of the tree has ended, the worker gives an order, or a deadline has come.
+//! The run is over when the kernel reports that the supervisor has no children, because then no process is left and none can appear.
 
 use crate::Lease;
-use crate::birth::{self, Birth};
+use crate::birth::Birth;
 use crate::clock;
 use crate::landlock::Ruleset;
-use crate::server::Files;
-use crate::spec::{Confinement, Rules, Spec};
+use crate::request::Files;
+use crate::spawn::spawn;
+use crate::spec::Spec;
 use crate::tree::Tree;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::process::{Pid, WaitOptions, getpid, set_child_subreaper, setpgid, wait};
+use rustix::process::{Pid, WaitOptions, getpid, wait};
+use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// Time between SIGTERM and SIGKILL after the worker has died. The worker's lease continues to run.
@@ -32,46 +33,41 @@ const COLLECT_MAX: usize = 1000;
 /// Size of what a signal file returns for one signal.
 const SIGNAL_BYTES: usize = 128;
 
-/// Supervises the process that the worker describes, until it and all its descendants have ended. `ends` is readable when a child has
-/// ended.
-pub(crate) fn main(worker: &UnixStream, files: Files<OwnedFd>, ends: OwnedFd) {
-    if let Err(e) = Spec::read(worker).and_then(|spec| supervise(&spec, files, worker, ends)) {
-        refuse(worker, &e);
-    }
-}
-
-/// Tells the worker that its process was not started.
-pub(crate) fn refuse(worker: &UnixStream, error: &io::Error) {
-    let error = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
-    send(worker, &format!("failed {error}"));
-}
-
 /// Sends a line to the worker. Errors are ignored, because the worker may be dead.
-fn send(mut worker: &UnixStream, message: &str) {
+pub(crate) fn send(mut worker: &UnixStream, message: &str) {
     let _ = worker.write_all(format!("{message}\n").as_bytes());
 }
 
-fn supervise(spec: &Spec, files: Files<OwnedFd>, worker: &UnixStream, ends: OwnedFd) -> io::Result<()> {
-    let this = getpid();
-    set_child_subreaper(Some(this))?;
-    // When the worker dies, the kernel sends SIGHUP to each group with a stopped process. That must not reach other supervisors.
-    setpgid(None, None)?;
+/// Supervises a process until it and all its descendants have ended, or the remaining ones may stay. Returns whether none is left. This
+/// process must be a subreaper without children, and in the view of the process. `ends` is readable when a child has ended.
+///
+/// # Errors
+/// The process was not started.
+pub(crate) fn supervise(
+    spec: &Spec,
+    files: Files<OwnedFd>,
+    rules: Option<&Ruleset>,
+    worker: &UnixStream,
+    ends: BorrowedFd<'_>,
+) -> io::Result<bool> {
     let tree = Tree::below_this_process(spec.leaf.clone());
-    let orders = worker.try_clone()?;
     if spec.starts_by.is_some_and(|by| by <= clock::boot()) {
         // The worker was suspended between its decision to start and now.
         return Err(Errno::TIME.into());
     }
     let started = clock::boot();
-    let main = start(spec, files, worker, &tree).inspect_err(|_| {
+    let main = start(spec, files, rules, worker, &tree).inspect_err(|_| {
         if let Some(leaf) = tree.leaf() {
             leaf.remove();
         }
     })?;
-    send(worker, &format!("started {} {}", main.as_raw_pid(), this.as_raw_pid()));
+    send(
+        worker,
+        &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()),
+    );
     let mut watch = Watch {
         tree,
-        worker: orders,
+        worker,
         ends,
         main,
         keep_processes: spec.keep_processes,
@@ -85,15 +81,17 @@ fn supervise(spec: &Spec, files: Files<OwnedFd>, worker: &UnixStream, ends: Owne
         killing: None,
         has_failed: false,
     };
-    watch.run();
-    if let Some(leaf) = watch.tree.leaf() {
-        leaf.kill_all();
-    }
-    Ok(())
+    Ok(watch.run())
 }
 
 /// Starts the process and closes the supervisor's copies of its files, so that readers of its output see the end.
-fn start(spec: &Spec, files: Files<OwnedFd>, worker: &UnixStream, tree: &Tree) -> io::Result<Pid> {
+fn start(
+    spec: &Spec,
+    files: Files<OwnedFd>,
+    rules: Option<&Ruleset>,
+    worker: &UnixStream,
+    tree: &Tree,
+) -> io::Result<Pid> {
     let cgroup = match tree.leaf().map(crate::leaf::Leaf::create) {
         Some(Ok(file)) => Some(file),
         Some(Err(e)) => {
@@ -102,43 +100,16 @@ fn start(spec: &Spec, files: Files<OwnedFd>, worker: &UnixStream, tree: &Tree) -
         }
         None => None,
     };
-    let (program, args) = spec.argv.split_first().ok_or(Errno::INVAL)?;
-    let mut command = Command::new(program);
-    command
-        .args(args)
-        .env_clear()
-        .envs(spec.env.iter().map(|(name, value)| (name, value)));
-    let errors = files.output.try_clone()?;
-    command
-        .stdin(files.input.map_or_else(Stdio::null, Stdio::from))
-        .stdout(files.output)
-        .stderr(errors);
     let mut birth = Birth::new(&spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
     if let Some(confinement) = &spec.confinement {
-        let rules = confine(confinement, files.rules)
-            .inspect_err(|e| send(worker, &format!("warning the command cannot be confined: {e}")))?;
         birth = birth.confined(confinement, rules)?;
     }
     let birth = birth.supervised(cgroup.map(Into::into)).on_trial(spec.is_trial);
-    birth::at_birth(&mut command, birth);
-    let child = command.spawn()?;
-    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    // `collect` takes its exit status.
-    pid.ok_or_else(|| Errno::CHILD.into())
-}
-
-/// Enters the view, and returns the rules for the process. This process is not bound by them, and keeps its capabilities, so that the process
-/// cannot trace it.
-fn confine(confinement: &Confinement, sent: Option<OwnedFd>) -> io::Result<Option<Ruleset>> {
-    let rules = match confinement.rules {
-        Rules::None => None,
-        Rules::Separate => Some(Ruleset::separate()?),
-        Rules::Sent => Some(Ruleset::from(sent.ok_or(Errno::BADMSG)?)),
+    let input = match files.input {
+        Some(input) => input,
+        None => File::open("/dev/null")?.into(),
     };
-    if let Some(view) = &confinement.view {
-        view.enter()?;
-    }
-    Ok(rules)
+    spawn(spec, input.as_fd(), files.output.as_fd(), &birth)
 }
 
 /// How to end the process tree.
@@ -149,11 +120,11 @@ enum Urgency {
 }
 
 /// Watches over a process tree.
-struct Watch {
+struct Watch<'a> {
     tree: Tree,
-    worker: UnixStream,
+    worker: &'a UnixStream,
     /// Readable when a process of the tree has ended.
-    ends: OwnedFd,
+    ends: BorrowedFd<'a>,
     /// The run's own process.
     main: Pid,
     /// Whether others may continue after it.
@@ -177,35 +148,61 @@ struct Watch {
     has_failed: bool,
 }
 
-impl Watch {
-    /// Returns when no process is left, or when the remaining ones may stay.
-    fn run(&mut self) {
-        while !self.collect() {
+impl Watch<'_> {
+    /// Returns `true` when no process is left, or `false` when the remaining ones may stay.
+    fn run(&mut self) -> bool {
+        loop {
+            let (status, is_empty) = self.collect();
+            let ended = status.map(|status| format!("ended {status}"));
+            if is_empty {
+                self.finish(ended);
+                return true;
+            }
+            if let Some(ended) = ended {
+                send(self.worker, &ended);
+                // If the process was told to end, the others were too, or are about to be.
+                if self.keep_processes && !self.is_ending {
+                    return false;
+                }
+            }
             let now = clock::boot();
             self.act(now);
             self.wait(now);
         }
     }
 
-    /// Collects the status of processes that have ended, and reports that of the run's own. Returns whether the supervisor is done.
-    fn collect(&mut self) -> bool {
+    /// Collects the status of processes that have ended. Returns that of the run's own if it is among them, and whether none is left.
+    fn collect(&mut self) -> (Option<i32>, bool) {
+        let mut own = None;
         for _ in 0..COLLECT_MAX {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == self.main && !self.is_over => {
                     self.is_over = true;
-                    send(&self.worker, &format!("ended {}", status.as_raw()));
-                    // If the process was told to end, the others were too, or are about to be.
-                    if self.keep_processes && !self.is_ending {
-                        return true;
-                    }
+                    own = Some(status.as_raw());
                 }
                 Ok(Some(_)) | Err(Errno::INTR) => {}
-                Ok(None) => return false,
+                Ok(None) => break,
                 // No children are left. This is the only other error.
-                Err(_) => return true,
+                Err(_) => return (own, true),
             }
         }
-        false
+        (own, false)
+    }
+
+    /// Removes the cgroup, and tells the worker that the supervisor is idle. `ended` is a report that is not sent yet.
+    fn finish(&self, mut ended: Option<String>) {
+        if let Some(leaf) = self.tree.leaf() {
+            // The removal can take long.
+            if let Some(ended) = ended.take() {
+                send(self.worker, &ended);
+            }
+            leaf.kill_all();
+        }
+        match ended {
+            // One message wakes the worker only once.
+            Some(ended) => send(self.worker, &format!("{ended}\nidle")),
+            None => send(self.worker, "idle"),
+        }
     }
 
     /// Does what is due.
@@ -219,7 +216,7 @@ impl Watch {
         if let Some((urgency, why)) = self.due(now) {
             if !self.is_ending {
                 // Tells the worker that the supervisor ends the tree without an order.
-                send(&self.worker, &format!("overruled {why}"));
+                send(self.worker, &format!("overruled {why}"));
             }
             match urgency {
                 Urgency::Terminate => self.terminate(),
@@ -257,8 +254,8 @@ impl Watch {
             tv_nsec: timeout.subsec_nanos().into(),
         };
         let mut files = [
-            PollFd::new(&self.ends, PollFlags::IN),
-            PollFd::new(&self.worker, PollFlags::IN),
+            PollFd::from_borrowed_fd(self.ends, PollFlags::IN),
+            PollFd::new(self.worker, PollFlags::IN),
         ];
         // The socket of a dead worker is always readable.
         let count = if self.abandoned.is_some() { 1 } else { 2 };
@@ -272,7 +269,7 @@ impl Watch {
         }
         if has_ended {
             // One signal can stand for several processes, so it is taken before they are collected.
-            let _ = rustix::io::read(&self.ends, &mut [0_u8; SIGNAL_BYTES]);
+            let _ = rustix::io::read(self.ends, &mut [0_u8; SIGNAL_BYTES]);
         }
         if has_order {
             self.read_orders();
@@ -281,7 +278,7 @@ impl Watch {
 
     fn read_orders(&mut self) {
         let mut buffer = [0; ORDER_BYTES_MAX];
-        match (&self.worker).read(&mut buffer) {
+        match self.worker.read(&mut buffer) {
             Ok(count) if count > 0 => self.inbox.extend_from_slice(&buffer[..count]),
             Err(e) if e.kind() == ErrorKind::Interrupted => return,
             _ => return self.abandon(),
@@ -330,7 +327,7 @@ impl Watch {
         }
         if let Err(e) = self.tree.terminate() {
             send(
-                &self.worker,
+                self.worker,
                 &format!("warning not all processes were asked to end: {e}"),
             );
         }
@@ -350,7 +347,7 @@ impl Watch {
             && !std::mem::replace(&mut self.has_failed, true)
         {
             send(
-                &self.worker,
+                self.worker,
                 &format!("warning not all processes were killed at once: {e}"),
             );
         }
@@ -362,7 +359,7 @@ impl Watch {
         if self.is_over {
             let names = self.tree.names();
             if !names.is_empty() {
-                send(&self.worker, &format!("left {}", names.join(" ")));
+                send(self.worker, &format!("left {}", names.join(" ")));
             }
         }
     }
@@ -384,12 +381,11 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn watch(lease: Option<Lease>, limit: Option<Duration>) -> (Watch, UnixStream) {
-        let (ours, theirs) = UnixStream::pair().unwrap();
-        let watch = Watch {
+    fn watch(worker: &UnixStream, lease: Option<Lease>, limit: Option<Duration>) -> Watch<'_> {
+        Watch {
             tree: Tree::below_this_process(None),
-            ends: ours.try_clone().unwrap().into(),
-            worker: ours,
+            ends: worker.as_fd(),
+            worker,
             main: getpid(),
             keep_processes: false,
             lease,
@@ -401,8 +397,7 @@ mod tests {
             abandoned: None,
             killing: None,
             has_failed: false,
-        };
-        (watch, theirs)
+        }
     }
 
     #[test]
@@ -423,7 +418,8 @@ mod tests {
             (None, None, 1_000_000, None, 1_000_001),
         ];
         for (lease, limit, now, due, next) in table {
-            let (watch, _worker) = watch(lease, limit);
+            let (worker, _) = UnixStream::pair().unwrap();
+            let watch = watch(&worker, lease, limit);
             assert!(watch.due(s(now)) == due, "{lease:?} {limit:?} at {now}");
             assert_eq!(watch.next_deadline(s(now)), s(next), "{lease:?} {limit:?} at {now}");
         }
@@ -435,7 +431,8 @@ mod tests {
             since: s(100),
             length: s(10),
         };
-        let (mut watch, _worker) = watch(Some(lease), None);
+        let (worker, _) = UnixStream::pair().unwrap();
+        let mut watch = watch(&worker, Some(lease), None);
         for invalid in [
             &b"\n"[..],
             b"lease\n",

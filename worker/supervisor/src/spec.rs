@@ -87,6 +87,11 @@ pub struct Spec {
 }
 
 impl Spec {
+    /// Returns the process's view of the file system, if it is not the worker's.
+    pub fn view(&self) -> Option<&View> {
+        self.confinement.as_ref()?.view.as_ref()
+    }
+
     /// Encodes the description: its length, and texts that end with a zero byte.
     ///
     /// # Errors
@@ -145,6 +150,8 @@ impl Spec {
         number("starts_by_ms", self.starts_by.map(millis));
         number("lease_since_ms", self.lease.map(|lease| millis(lease.since)));
         number("lease_ms", self.lease.map(|lease| millis(lease.length)));
+        number("shown_device", self.view().map(|view| view.shown_id.0));
+        number("shown_inode", self.view().map(|view| view.shown_id.1));
         let mut path = |name: &str, path: &std::path::Path| {
             let mut arg = OsString::from(name);
             arg.push("=");
@@ -211,6 +218,8 @@ impl Spec {
                     view.in_user_namespace = name == "covered_as_user";
                 }
                 "shown" => view.shown = value.into(),
+                "shown_device" => view.shown_id.0 = number()?,
+                "shown_inode" => view.shown_id.1 = number()?,
                 "emptied" => view.emptied.push(value.into()),
                 "keep_processes" => spec.keep_processes = number()? == 1,
                 "cpu_s" => spec.limits.cpu_s = Some(number()?),
@@ -269,6 +278,7 @@ mod tests {
                 view: Some(View {
                     covered: "/data".into(),
                     shown: "/data/work".into(),
+                    shown_id: (8, u64::MAX),
                     emptied: vec!["/etc/key".into(), "/a=b".into()],
                     in_user_namespace: true,
                 }),

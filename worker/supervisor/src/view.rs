@@ -7,7 +7,8 @@
     reason = "leaving a namespace is unsafe in programs with several threads: see the block"
 )]
 
-use rustix::fs::{Mode, OFlags};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{FileType, Mode, OFlags, makedev, stat};
 use rustix::io::Errno;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, mount, mount_bind, mount_bind_recursive, mount_change, mount_remount,
@@ -17,11 +18,13 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// The covering folder contains only the way to the visible one.
 const COVER_OPTIONS: &std::ffi::CStr = c"mode=755,size=64k,nr_inodes=64";
+/// Major and minor number of `/dev/null`.
+const NULL_DEVICE: (u32, u32) = (1, 3);
 
 /// A view of the file system. All paths are absolute.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -30,6 +33,8 @@ pub struct View {
     pub covered: PathBuf,
     /// A folder below it that remains visible, at its place.
     pub shown: PathBuf,
+    /// Device and inode of that folder, as the worker sees it. A supervisor cannot see from inside the view that it was replaced.
+    pub shown_id: (u64, u64),
     /// Files that seem to be empty, and sockets that seem to be closed. They need not exist.
     pub emptied: Vec<PathBuf>,
     /// Whether to create a user namespace, for a process that is not root.
@@ -43,7 +48,8 @@ impl View {
     }
 
     /// Gives this process the view, and all processes that it starts. It must have only one thread.
-    pub(crate) fn enter(&self) -> io::Result<()> {
+    pub(crate) fn enter(&self) -> io::Result<Entered> {
+        let mounts = File::open("/proc/self/mounts")?;
         let mut namespaces = UnshareFlags::NEWNS;
         if self.in_user_namespace {
             namespaces |= UnshareFlags::NEWUSER;
@@ -69,7 +75,11 @@ impl View {
                 done => done?,
             }
         }
-        Ok(())
+        Ok(Entered {
+            view: self.clone(),
+            cover: id(&self.covered)?,
+            mounts,
+        })
     }
 
     fn cover(&self) -> io::Result<()> {
@@ -85,5 +95,44 @@ impl View {
         // A file written there would be lost, so writing fails.
         let flags = flags | MountFlags::BIND | MountFlags::RDONLY;
         Ok(mount_remount(&self.covered, flags, c"")?)
+    }
+}
+
+/// The view that this process has.
+///
+/// It holds no folder outside of the view open, because a new process could enter that through `/proc`.
+pub(crate) struct Entered {
+    view: View,
+    /// Device and inode of the covering folder.
+    cover: (u64, u64),
+    /// The worker's table of mounts. It has an event when it has changed.
+    mounts: File,
+}
+
+impl Entered {
+    /// Whether entering `view` now would have the same result. It would not if a file to hide has appeared or was replaced, if a folder was
+    /// replaced, or if the system's mounts have changed. The last is reported only once.
+    pub(crate) fn equals_new(&self, view: &View) -> bool {
+        let mut mounts = [PollFd::new(&self.mounts, PollFlags::PRI)];
+        self.view == *view
+            && poll(&mut mounts, Some(&Timespec::default())) == Ok(0)
+            && id(&view.covered).is_ok_and(|id| id == self.cover)
+            && id(&view.shown).is_ok_and(|id| id == view.shown_id)
+            && view.emptied.iter().all(|file| is_emptied(file))
+    }
+}
+
+fn id(path: &Path) -> io::Result<(u64, u64)> {
+    fs::metadata(path).map(|meta| (meta.dev(), meta.ino()))
+}
+
+/// Whether [`View::enter`] would find nothing to hide at a path.
+fn is_emptied(file: &Path) -> bool {
+    match stat(file) {
+        Ok(found) => match FileType::from_raw_mode(found.st_mode) {
+            FileType::CharacterDevice => found.st_rdev == makedev(NULL_DEVICE.0, NULL_DEVICE.1),
+            kind => kind == FileType::Directory,
+        },
+        Err(e) => matches!(e, Errno::NOENT | Errno::NOTDIR | Errno::ACCESS),
     }
 }

@@ -5,16 +5,17 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use sched_supervisor::birth::Credentials;
-use sched_supervisor::{Confinement, Files, ForkServer, Rules, Ruleset, SUPERVISOR_ARG, Spec, View, try_out};
+use sched_supervisor::{Confinement, Files, ForkServer, Rules, Ruleset, SUPERVISOR_ARG, Spec, View, request, try_out};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-4");
+const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-5");
 
 #[test]
 fn the_program_has_the_name_that_the_daemon_looks_for() {
@@ -51,9 +52,10 @@ fn supervise(server: &ForkServer, description: &[u8], rules: Option<&Ruleset>) -
     socket
 }
 
-/// Returns everything that a supervisor sends until it ends.
+/// Returns everything that a supervisor sends until it is idle or ends.
 fn lines(supervisor: &UnixStream) -> Vec<String> {
-    BufReader::new(supervisor).lines().map(Result::unwrap).collect()
+    let lines = BufReader::new(supervisor).lines().map(Result::unwrap);
+    lines.take_while(|line| line != "idle").collect()
 }
 
 /// Has a process supervised and returns everything that the supervisor sends to the worker.
@@ -76,15 +78,15 @@ fn script(text: &str, dir: &Path) -> Spec {
 }
 
 #[test]
-fn it_reports_start_and_end_and_exits_after_the_last_process() {
+fn it_reports_start_and_end_and_is_idle_after_the_last_process() {
     let dir = tempfile::tempdir().unwrap();
     let marker = dir.path().join("late");
-    // The background process outlives its parent. The supervisor exits after the last process, not the first.
+    // The background process outlives its parent. The run ends with the last process, not the first.
     let lines = messages(&script("(sleep 0.3; : > late) & exit 3", dir.path()));
     assert!(lines[0].starts_with("started "), "{lines:?}");
     assert_eq!(lines[1], format!("ended {}", 3 << 8), "{lines:?}");
     assert_eq!(lines.len(), 2, "{lines:?}");
-    assert!(marker.exists(), "it exited before all processes had ended");
+    assert!(marker.exists(), "it was idle before all processes had ended");
 }
 
 #[test]
@@ -144,7 +146,7 @@ fn many_starts_at_once_are_told_apart_and_leave_nothing_open() {
 }
 
 /// A server can still hold the files of its last request.
-const FILES_OF_ONE_REQUEST: usize = 2;
+const FILES_OF_ONE_REQUEST: usize = 1;
 
 #[test]
 fn a_process_inherits_neither_files_nor_blocked_signals() {
@@ -215,8 +217,9 @@ fn supervisors_need_no_server_and_hold_its_lock() {
         "the next worker would not wait for {started:?}"
     );
     std::fs::write(dir.path().join("go"), "").unwrap();
+    // Its socket stays open: an idle supervisor ends by itself.
     let rest: Vec<String> = reader.lines().map(Result::unwrap).collect();
-    assert_eq!(rest, [format!("ended {}", 4 << 8)]);
+    assert_eq!(rest, [format!("ended {}", 4 << 8), "idle".to_owned()]);
     next.lock().unwrap();
 }
 
@@ -285,11 +288,6 @@ fn a_process_begins_in_the_last_folder_that_it_may_enter() {
     std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
     let home = hidden.path().join("home");
     std::fs::create_dir(&home).unwrap();
-    let nobody = || Credentials {
-        uid: 65534,
-        gid: 65534,
-        groups: vec![65534],
-    };
     let is_root = rustix::process::geteuid().is_root();
     for (dir, user, expected) in [
         (
@@ -353,10 +351,12 @@ impl Data {
     }
 
     fn view(&self, in_user_namespace: bool) -> Confinement {
+        let work = std::fs::metadata(&self.work).unwrap();
         Confinement {
             view: Some(View {
                 covered: self.data.clone(),
                 shown: self.work.clone(),
+                shown_id: (work.dev(), work.ino()),
                 emptied: vec![self.token.clone(), "/no/such/file".into()],
                 in_user_namespace,
             }),
@@ -509,4 +509,243 @@ fn a_process_begins_in_a_folder_that_its_user_cannot_reach() {
     let lines = messages(&spec);
     let out = std::fs::read_to_string(data.work.join("out")).unwrap();
     assert_eq!(out, format!("65534\n{}\n", data.work.display()), "{lines:?}");
+}
+
+/// Sends an idle supervisor its next request, and returns its messages.
+fn again(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Vec<String>> {
+    let nothing = File::options().write(true).open("/dev/null").unwrap();
+    let files = Files {
+        output: nothing.as_fd(),
+        input: None,
+        rules: None,
+    };
+    request(supervisor, &spec.encode().unwrap(), &files)?;
+    let lines = BufReader::new(supervisor).lines();
+    lines
+        .take_while(|line| !line.as_ref().is_ok_and(|line| line == "idle"))
+        .collect()
+}
+
+/// Has a new supervisor serve one run. Returns its socket and its process id.
+fn after_one_run(server: &ForkServer, spec: &Spec) -> (UnixStream, Pid) {
+    let supervisor = supervise(server, &spec.encode().unwrap(), None);
+    let lines = lines(&supervisor);
+    assert_eq!(lines.last().unwrap(), "ended 0", "{lines:?}");
+    let pid = lines[0].split(' ').nth(2).unwrap().parse().unwrap();
+    (supervisor, Pid::from_raw(pid).unwrap())
+}
+
+fn declined() -> [String; 1] {
+    [format!("failed {}", rustix::io::Errno::CONNRESET.raw_os_error())]
+}
+
+#[test]
+fn a_run_gets_nothing_of_the_run_before_it() {
+    let data = Data::new();
+    let state = "exec > state; echo $PPID; env; umask; ulimit -a; id; ls /proc/self/fd; grep -E '^(Sig[BI]|Cap|NoNew)' /proc/self/status";
+    let state = script(state, &data.work);
+    let read = || std::fs::read_to_string(data.work.join("state")).unwrap();
+    let (mut supervisor, _) = after_one_run(&server(None), &state);
+    let first = read();
+    let mut other = Spec {
+        env: vec![("SECRET".into(), "x".into())],
+        umask: Some(0o777),
+        dirs: vec!["/".into()],
+        user: rustix::process::geteuid().is_root().then(nobody),
+        ..data.spec("true", Confinement::default())
+    };
+    other.limits.files = Some(20);
+    assert_eq!(again(&supervisor, &other).unwrap()[1..], ["ended 0"]);
+    // Orders that are too late for their run.
+    supervisor.write_all(b"lease 1 2\nterminate\nkill\n").unwrap();
+    std::fs::remove_file(data.work.join("state")).unwrap();
+    assert_eq!(again(&supervisor, &state).unwrap()[1..], ["ended 0"]);
+    assert_eq!(read(), first);
+}
+
+/// Writes a script. Another process does it, because a file that a child of this one has inherited for writing cannot be started.
+fn write_program(path: &Path, text: &str) {
+    let mut command = Command::new("/bin/sh");
+    command
+        .args(["-c", "echo \"$1\" > $0; chmod +x $0"])
+        .arg(path)
+        .arg(text);
+    assert!(command.status().unwrap().success());
+}
+
+fn nobody() -> Credentials {
+    Credentials {
+        uid: 65534,
+        gid: 65534,
+        groups: vec![65534],
+    }
+}
+
+#[test]
+fn a_program_is_found_and_started_as_by_a_shell() {
+    let (lines, out) = run("", |spec| {
+        // Without `#!`, and with more arguments than the fixed part of the stack holds.
+        let program = spec.dirs[0].join("program");
+        write_program(&program, "echo $# $A > out; kill -PIPE $$; echo ignored >> out");
+        spec.argv = std::iter::once("program")
+            .chain(std::iter::repeat_n("x", 50_000))
+            .map(str::to_owned)
+            .collect();
+        let path = ("PATH".into(), format!("/nowhere:{}", spec.dirs[0].display()).into());
+        spec.env = vec![("A".into(), "first".into()), path, ("A".into(), "last".into())];
+    });
+    assert_eq!(out, "50000 last\n", "{lines:?}");
+    let (lines, _) = run("", |spec| spec.argv = vec!["no-such-program".into()]);
+    assert_eq!(lines, [format!("failed {}", rustix::io::Errno::NOENT.raw_os_error())]);
+}
+
+#[test]
+fn a_process_of_another_user_keeps_nothing_of_root() {
+    if !rustix::process::geteuid().is_root() {
+        println!("skipped: only root can change the user");
+        return;
+    }
+    let (lines, out) = run("", |spec| {
+        // A shell could change its ids by itself.
+        spec.argv = ["/bin/cp", "/proc/self/status", "out"].map(str::to_owned).to_vec();
+        spec.user = Some(nobody());
+    });
+    for expected in ["Uid:\t65534\t65534\t65534\t65534", "CapPrm:\t0000000000000000"] {
+        assert!(out.lines().any(|line| line == expected), "{out} {lines:?}");
+    }
+}
+
+#[test]
+fn the_memory_of_a_supervisor_is_closed_to_processes_with_the_same_rights() {
+    // Root without capabilities stands for a user. Its supervisor has none either.
+    let dir = tempfile::tempdir().unwrap();
+    let mut program = PathBuf::from(PROGRAM);
+    if rustix::process::geteuid().is_root() {
+        program = dir.path().join("program");
+        write_program(
+            &program,
+            &format!("#!/bin/sh\nexec /usr/bin/setpriv --bounding-set=-all {PROGRAM} $1"),
+        );
+    }
+    let server = ForkServer::start(&program, Path::new("/"), None).unwrap();
+    let text = "cat /proc/$$/environ && ! cat /proc/$PPID/environ";
+    after_one_run(&server, &script(text, dir.path()));
+}
+
+#[test]
+fn a_supervisor_whose_processes_stay_takes_no_other_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let keeping = |text| Spec {
+        keep_processes: true,
+        ..script(text, dir.path())
+    };
+    let (supervisor, _) = after_one_run(&server(None), &keeping("true"));
+    assert_eq!(
+        again(&supervisor, &keeping("sleep 60 & echo $! > out")).unwrap()[1..],
+        ["ended 0"]
+    );
+    let refused = again(&supervisor, &keeping("true"));
+    let pid = std::fs::read_to_string(dir.path().join("out")).unwrap();
+    kill_process(Pid::from_raw(pid.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::BrokenPipe);
+}
+
+#[test]
+fn a_request_that_dies_with_an_idle_supervisor_starts_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut supervisor, pid) = after_one_run(&server(None), &script("true", dir.path()));
+    kill_process(pid, Signal::STOP).unwrap();
+    let nothing = File::open("/dev/null").unwrap();
+    let files = Files {
+        output: nothing.as_fd(),
+        input: None,
+        rules: None,
+    };
+    request(
+        &supervisor,
+        &script(": > started", dir.path()).encode().unwrap(),
+        &files,
+    )
+    .unwrap();
+    kill_process(pid, Signal::KILL).unwrap();
+    assert_eq!(
+        supervisor.read(&mut [0]).unwrap_err().kind(),
+        ErrorKind::ConnectionReset
+    );
+    assert!(!dir.path().join("started").exists());
+}
+
+#[test]
+fn a_view_is_used_again_only_while_a_new_one_would_be_the_same() {
+    let is_root = rustix::process::geteuid().is_root();
+    let server = server(None);
+    type Change = fn(&Data, &mut Spec);
+    fn view(spec: &mut Spec) -> &mut View {
+        spec.confinement.as_mut().unwrap().view.as_mut().unwrap()
+    }
+    let changes: [(&str, Change); 6] = [
+        ("a file to hide appears", |data, _| {
+            std::fs::write(data.token.with_file_name("later"), "secret").unwrap();
+        }),
+        ("a hidden file is replaced", |data, _| {
+            std::fs::write(data.data.join("new"), "secret").unwrap();
+            std::fs::rename(data.data.join("new"), &data.token).unwrap();
+        }),
+        ("the covered folder is replaced", |data, _| {
+            let old = data.data.with_file_name("old");
+            std::fs::rename(&data.data, &old).unwrap();
+            std::fs::create_dir(&data.data).unwrap();
+            std::fs::rename(old.join("worker"), data.data.join("worker")).unwrap();
+        }),
+        ("the work folder is replaced", |data, spec| {
+            std::fs::rename(&data.work, data.data.join("old")).unwrap();
+            std::fs::create_dir(&data.work).unwrap();
+            view(spec).shown_id.1 = std::fs::metadata(&data.work).unwrap().ino();
+        }),
+        ("more is to be hidden", |_, spec| {
+            view(spec).emptied.push("/no/other/file".into())
+        }),
+        ("nothing is to be hidden", |_, spec| spec.confinement = None),
+    ];
+    for in_user_namespace in [true, false] {
+        for (what, change) in changes {
+            let data = Data::new();
+            if !(in_user_namespace || is_root) || !data.can("a view", data.view(in_user_namespace), None) {
+                continue;
+            }
+            let text = format!("! grep -rs secret {}", data.token.parent().unwrap().display());
+            let mut spec = data.spec(&text, data.view(in_user_namespace));
+            view(&mut spec).emptied.push(data.token.with_file_name("later"));
+            let (supervisor, _) = after_one_run(&server, &spec);
+            assert_eq!(again(&supervisor, &spec).unwrap()[1..], ["ended 0"], "{what}");
+            change(&data, &mut spec);
+            assert_eq!(again(&supervisor, &spec).unwrap(), declined(), "{what}");
+        }
+    }
+    let data = Data::new();
+    let (supervisor, _) = after_one_run(&server, &script("true", &data.work));
+    assert_eq!(
+        again(&supervisor, &data.spec("true", data.view(true))).unwrap(),
+        declined()
+    );
+}
+
+#[test]
+fn a_view_is_not_used_again_after_a_mount() {
+    let data = Data::new();
+    if !rustix::process::geteuid().is_root() || !data.can("a view", data.view(false), None) {
+        println!("skipped: only root can mount");
+        return;
+    }
+    // The mount is in a namespace of the server, where it does not disturb other tests.
+    let program = data.token.with_file_name("program");
+    write_program(
+        &program,
+        &format!("#!/bin/sh\nexec /usr/bin/unshare --mount {PROGRAM} $1"),
+    );
+    let server = ForkServer::start(&program, Path::new("/"), None).unwrap();
+    let spec = data.spec("true", data.view(false));
+    let (supervisor, _) = after_one_run(&server, &spec);
+    after_one_run(&server, &script("/bin/mount -t tmpfs new .", &data.data));
+    assert_eq!(again(&supervisor, &spec).unwrap(), declined());
 }
