@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, mount, mount_bind, mount_bind_recursive, mount_change, mount_remount,
 };
-use rustix::process::{getegid, geteuid, umask};
+use rustix::process::{chdir, getegid, geteuid, umask};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use std::fs::{self, File};
 use std::io;
@@ -75,6 +75,8 @@ impl View {
                 done => done?,
             }
         }
+        // A process could begin in `/proc/self/cwd`, which is the worker's folder, below the cover.
+        chdir("/")?;
         Ok(Entered {
             view: self.clone(),
             cover: id(&self.covered)?,

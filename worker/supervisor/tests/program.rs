@@ -749,3 +749,17 @@ fn a_view_is_not_used_again_after_a_mount() {
     after_one_run(&server, &script("/bin/mount -t tmpfs new .", &data.data));
     assert_eq!(again(&supervisor, &spec).unwrap(), declined());
 }
+
+#[test]
+fn a_process_cannot_begin_in_the_hidden_folder_of_its_supervisor() {
+    let data = Data::new();
+    if !data.can("a view", data.view(true), None) {
+        return;
+    }
+    let server = ForkServer::start(Path::new(PROGRAM), &data.data, None).unwrap();
+    let spec = Spec {
+        dirs: vec!["/proc/self/cwd".into()],
+        ..data.spec("! grep secret key", data.view(true))
+    };
+    after_one_run(&server, &spec);
+}
