@@ -246,6 +246,12 @@ impl Confinement {
         }
     }
 
+    /// Whether [`place`](Self::place) needs only a few cached inodes for a command that names neither user nor folder. That takes less time
+    /// than a change of threads.
+    pub(crate) fn is_ready(&self, namespace: &str) -> bool {
+        !matches!(self.method, Method::UnderRules { .. }) && self.folders.path(namespace).is_dir()
+    }
+
     /// Returns where a command of a namespace starts. Blocks: it uses files, and may ask a directory service for users.
     pub(crate) fn place(&self, namespace: &str, user: Option<&str>, dir: Option<&str>) -> Result<Place, String> {
         if let Method::Refused(reason) = &self.method {

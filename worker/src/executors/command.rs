@@ -164,7 +164,7 @@ impl CommandExecutor {
         Some((process.reap().await, told))
     }
 
-    /// Returns where the process starts, and its input. Uses another thread because a directory service may take its time.
+    /// Returns where the process starts, and its input. Uses another thread if that may take time.
     async fn prepare<'a>(&self, job: &'a Job) -> Result<(Place, Cow<'a, [u8]>), String> {
         let Action::Command(CommandAction {
             user,
@@ -180,6 +180,9 @@ impl CommandExecutor {
             Some(secret) => Cow::Owned(secrets::value(secret, &job.secrets)?),
             None => Cow::Borrowed(&stdin[..]),
         };
+        if user.is_none() && dir.is_none() && self.confinement.is_ready(&job.namespace) {
+            return Ok((self.confinement.place(&job.namespace, None, None)?, input));
+        }
         let (confinement, namespace) = (self.confinement.clone(), job.namespace.clone());
         let (user, dir) = (user.clone(), dir.clone());
         let place =
