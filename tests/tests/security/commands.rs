@@ -73,6 +73,23 @@ fn commands_reach_neither_keys_nor_other_namespaces() {
     });
 }
 
+#[test]
+fn a_supervisor_serves_several_commands_and_a_replaced_key_stays_hidden() {
+    scenario(Plan::empty(), LIMIT, async |cluster| {
+        start(cluster).await?;
+        // On a busy machine, a supervisor can exit before the next command comes.
+        while run(cluster, "default", "echo $PPID").await? != run(cluster, "default", "echo $PPID").await? {}
+        let key = cluster.keys.file()?;
+        let new = key.with_extension("new");
+        std::fs::copy(&key, &new)?;
+        std::fs::rename(&new, &key)?;
+        let script = format!("{TRY}\ntry key-file grep -q . '{}'", key.display());
+        let said = run(cluster, "default", &script).await?;
+        ensure!(said == "key-file fails\n", "{said}");
+        Ok(())
+    });
+}
+
 /// Starts a node that other machines could reach.
 async fn start(cluster: &mut Cluster) -> Result<()> {
     let ports = ports::free(2)?;
