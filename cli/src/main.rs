@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     if let Some(written) = sched_manual::write_if_asked(args::Cli::command) {
         return written.map_or_else(
             |error| {
-                output::talk(&format!("schedcli: {error}"));
+                output::print_message(&format!("schedcli: {error}"));
                 ExitCode::FAILURE
             },
             |()| ExitCode::SUCCESS,
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
             }
             let _ = error.print();
             if let Some(hint) = hint {
-                output::talk(&format!("\nschedcli: {hint}"));
+                output::print_message(&format!("\nschedcli: {hint}"));
             }
             std::process::exit(error.exit_code());
         }
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if !error.is_silent() {
-                output::talk(&format!("schedcli: {error}"));
+                output::print_message(&format!("schedcli: {error}"));
             }
             ExitCode::from(error.code())
         }

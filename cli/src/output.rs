@@ -33,14 +33,14 @@ pub(crate) fn is_terminal() -> bool {
 }
 
 /// Writes a message to standard error. A closed one is ignored.
-pub(crate) fn talk(text: &str) {
+pub(crate) fn print_message(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", visible(text));
 }
 
 /// Prints a hint that is only useful to a person.
 pub(crate) fn hint(text: &str) {
     if std::io::stderr().is_terminal() {
-        talk(text);
+        print_message(text);
     }
 }
 

@@ -93,7 +93,7 @@ fn file(path: &Path, left: &mut u64) -> Result<File, CliError> {
     let owner = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
     Ok(File {
         path: path.display().to_string(),
-        text: text.ok_or_else(|| problem(path, "is no text in UTF-8"))?,
+        text: text.ok_or_else(|| problem(path, "is not UTF-8 text"))?,
         owner: owner.filter(|_| is_stdin),
     })
 }

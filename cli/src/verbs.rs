@@ -331,7 +331,7 @@ impl Cluster {
             .iter()
             .map(|state| sched_document::view::run_state(*state))
             .collect();
-        output::talk(&format!(
+        output::print_message(&format!(
             "schedcli: task {word} has no run that is {}",
             states.join(" or ")
         ));
@@ -389,7 +389,7 @@ async fn each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
                 if is_single {
                     return (results, Err(error));
                 }
-                output::talk(&format!("schedcli: {}", output::visible(&error.to_string())));
+                output::print_message(&format!("schedcli: {}", output::visible(&error.to_string())));
                 outcome = outcome.and(Err(CliError::Said(error.code())));
             }
         }
@@ -404,7 +404,7 @@ where
 {
     let (list, cursor) = pages_up_to(paging.limit, paging.cursor.clone(), read).await?;
     if !cursor.is_empty() {
-        output::talk(&format!("more: --cursor {}", output::visible(&cursor)));
+        output::print_message(&format!("more: --cursor {}", output::visible(&cursor)));
     }
     Ok(list)
 }

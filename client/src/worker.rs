@@ -13,7 +13,7 @@
 //!     // What is not as expected fails the attempt, with the error as its reason.
 //!     let Resize { width } = job.json()?;
 //!     if width > 10_000 {
-//!         return Ok(Answer::delay_me(Duration::from_secs(60), "too large for now"));
+//!         return Ok(Answer::snooze(Duration::from_secs(60), "too large for now"));
 //!     }
 //!     for percent in [25, 50, 75] {
 //!         job.progress(percent, "resizing");

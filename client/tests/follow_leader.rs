@@ -202,7 +202,7 @@ async fn when_nobody_answers_the_error_says_what_each_node_said() {
     );
     let text = error.to_string();
     let endpoints = cluster.endpoints();
-    for (endpoint, words) in endpoints.iter().zip(["knows none", "no answer within", "refused"]) {
+    for (endpoint, words) in endpoints.iter().zip(["knows no leader", "no answer within", "refused"]) {
         let line = text
             .lines()
             .find(|line| line.contains(endpoint.as_str()))
@@ -354,7 +354,7 @@ async fn a_pipeline_gives_up_in_time() {
     let began = std::time::Instant::now();
     let error = pipeline.submit(&sample()).await.expect_err("nobody leads");
     assert!(error.is_unreachable());
-    assert!(error.to_string().contains("knows none"), "{error}");
+    assert!(error.to_string().contains("knows no leader"), "{error}");
     assert!(began.elapsed() < options().deadline * 2);
 }
 

@@ -129,7 +129,7 @@ async fn errors_panics_and_delays_are_answers() {
         match job.payload() {
             b"fail" => Err("no disk".to_owned()),
             b"panic" => panic!("a slip"),
-            b"later" => Ok(Answer::delay_me(Duration::from_secs(90), "busy")),
+            b"later" => Ok(Answer::snooze(Duration::from_secs(90), "busy")),
             b"huge" => Ok(Answer::Done(vec![0; 16 * 1024 + 1])),
             _ => Ok(Answer::done()),
         }

@@ -13,8 +13,8 @@ use crate::minute::Minute;
 use crate::run::{Run, RunState};
 use crate::session::Session;
 use crate::tables::{
-    Change, GroupRoom, Key, Meta, Table, TaskList, View, decode_calendar, decode_minute, decode_run, decode_session,
-    decode_task, decode_u64,
+    Change, GroupCapacity, Key, Meta, Table, TaskList, View, decode_calendar, decode_minute, decode_run,
+    decode_session, decode_task, decode_u64,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ struct State {
     runs: BTreeMap<RunId, Run>,
     spool: BTreeMap<u64, SpoolOp>,
     sessions: BTreeMap<crate::ids::SessionId, Session>,
-    groups: BTreeMap<Vec<u8>, GroupRoom>,
+    groups: BTreeMap<Vec<u8>, GroupCapacity>,
     /// Namespaces and names.
     calendars: BTreeSet<(String, String)>,
     calendar_counts: BTreeMap<Vec<u8>, u64>,
@@ -376,15 +376,15 @@ fn names_belong_to_one_task(state: &State, findings: &mut Vec<String>) {
 
 /// A group's counters match its runs. Runs are blocked only while others use the group's capacity.
 fn groups_count_their_runs(state: &State, findings: &mut Vec<String>) {
-    let mut expected: BTreeMap<Vec<u8>, GroupRoom> = BTreeMap::new();
+    let mut expected: BTreeMap<Vec<u8>, GroupCapacity> = BTreeMap::new();
     for run in state.runs.values() {
         let Some(group) = &run.policy.group else { continue };
         let key = Key::Group(&run.namespace, &group.name).encode();
         let room = expected.entry(key).or_default();
-        room.taken += u64::from(run.state.takes_room());
+        room.taken += u64::from(run.state.uses_capacity());
         room.blocked += u64::from(run.state == RunState::Blocked);
     }
-    expected.retain(|_, room| *room != GroupRoom::default());
+    expected.retain(|_, room| *room != GroupCapacity::default());
     if expected != state.groups {
         findings.push(format!("groups count {:?}, expected {expected:?}", state.groups));
     }
@@ -409,7 +409,11 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
         for parent in &status.waits_for {
             expected.insert(Key::Dependent(*parent, *id).encode());
             *counts.entry(*parent).or_default() += 1;
-            if state.statuses.get(parent).is_none_or(|parent| parent.has_told()) {
+            if state
+                .statuses
+                .get(parent)
+                .is_none_or(|parent| parent.has_final_outcome())
+            {
                 findings.push(format!("task {id} waits for task {parent}, which has ended"));
             }
         }
@@ -536,7 +540,7 @@ impl State {
                 at.insert(&mut self.sessions, decode_session, Kind::Session, value)?;
             }
             Table::Groups if is_within(key, Key::groups()) => {
-                let room = decode_record(table, key, Kind::GroupRoom, value)?;
+                let room = decode_record(table, key, Kind::GroupCapacity, value)?;
                 self.groups.insert(key.to_vec(), room);
             }
             Table::Calendars => {

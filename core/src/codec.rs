@@ -41,8 +41,8 @@ pub enum Kind {
     WorkerEntry = 11,
     /// A remembered reply in the expiry index.
     RequestExpiry = 12,
-    /// [`crate::tables::GroupRoom`].
-    GroupRoom = 13,
+    /// [`crate::tables::GroupCapacity`].
+    GroupCapacity = 13,
     /// [`crate::config::Config`].
     Config = 14,
     /// [`crate::calendar::Calendar`].

@@ -9,7 +9,7 @@ use crate::plan::{next_after_pause, next_run};
 use crate::run::{AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunState};
 use crate::schedule::{Occurrences, roughly};
 use crate::session::{Drained, KIND_QUEUE, Session, serves};
-use crate::tables::{GroupRoom, Key, Meta, Table, TaskOutcome, View, decode_session, decode_u64};
+use crate::tables::{GroupCapacity, Key, Meta, Table, TaskOutcome, View, decode_session, decode_u64};
 use crate::task::{NextRun, Overlap, ScheduleKind, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
@@ -528,7 +528,7 @@ fn why_blocked(view: &impl View, run: &Run) -> Result<String, Fault> {
         return Ok("It waits for capacity in its group.".to_owned());
     };
     let key = Key::Group(&run.namespace, &group.name);
-    let room: GroupRoom = read_record(view, &key, Kind::GroupRoom)?.unwrap_or_default();
+    let room: GroupCapacity = read_record(view, &key, Kind::GroupCapacity)?.unwrap_or_default();
     Ok(format!(
         "It waits for capacity in group {:?}: limit {}, in use {}, waiting {}.",
         group.name, group.limit, room.taken, room.blocked

@@ -92,7 +92,7 @@ impl RunState {
     }
 
     /// Whether the run uses group capacity: it has started or may start at any moment.
-    pub fn takes_room(self) -> bool {
+    pub fn uses_capacity(self) -> bool {
         matches!(
             self,
             RunState::Ready

@@ -73,7 +73,7 @@ pub fn failure(kind: FailureKind, message: impl Into<String>) -> Failure {
 pub fn not_leader(leader: Option<&str>) -> Failure {
     let message = match leader {
         Some(address) => format!("this node is not the leader; the leader is at {address}"),
-        None => "this node is not the leader and knows none; an election may be under way".to_owned(),
+        None => "this node is not the leader and knows no leader; an election may be under way".to_owned(),
     };
     Failure {
         leader: leader.unwrap_or_default().to_owned(),

@@ -79,7 +79,7 @@ pub(super) async fn apply_text(
             pruned = surplus(cluster, prune, &submissions).await?;
             pruned.retain(|task| task.name.as_ref().is_none_or(|name| !args.spared.contains(name)));
         } else {
-            output::talk("schedcli: nothing is dequeued, because tasks of the file were refused");
+            output::print_message("schedcli: nothing is dequeued, because tasks of the file were refused");
         }
     }
     if !args.dry_run {
@@ -150,7 +150,7 @@ async fn submit(
     progress.finish_and_clear();
     if cluster.global.output.is_for_people() {
         for warning in warnings::of_file(cluster, &mut accepted).await {
-            output::talk(&format!("schedcli: warning: {warning}"));
+            output::print_message(&format!("schedcli: warning: {warning}"));
         }
     }
     Ok(accepted.into_iter().map(|(_, applied)| applied).collect())
@@ -459,13 +459,13 @@ impl Refusals {
         if self.told <= REFUSALS_TOLD_MAX {
             let called = spec.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
             let text = format!("schedcli: {}, task {}{called}: {error}", self.name, self.numbers[index]);
-            output::talk(&output::visible(&text));
+            output::print_message(&output::visible(&text));
         }
     }
 
     fn outcome(&self) -> Result<(), CliError> {
         if self.told > REFUSALS_TOLD_MAX {
-            output::talk(&format!("schedcli: {}: {} tasks were refused", self.name, self.told));
+            output::print_message(&format!("schedcli: {}: {} tasks were refused", self.name, self.told));
         }
         self.code.map_or(Ok(()), |code| Err(CliError::Said(code)))
     }

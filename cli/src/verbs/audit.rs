@@ -84,7 +84,7 @@ pub(super) async fn audit(cluster: &Cluster, args: &Audit) -> Result<(), CliErro
     }
     if let Some(next) = lines.get(limit) {
         let next = AuditLineView::from(next.clone()).at;
-        output::talk(&format!("more: --since {next}"));
+        output::print_message(&format!("more: --since {next}"));
         lines.truncate(limit);
     }
     let lines: Vec<_> = lines.into_iter().map(AuditLineView::from).collect();

@@ -96,10 +96,10 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
     send(cluster, &args.name, &spec, &args.change).await?;
     if events.assumes_utc {
         let warning = "the file names no time zone, so days and local times are in UTC; --tz sets another";
-        output::talk(&format!("schedcli: warning: {warning}"));
+        output::print_message(&format!("schedcli: warning: {warning}"));
     }
     if spec.entries() == 0 {
-        output::talk(&format!(
+        output::print_message(&format!(
             "schedcli: warning: the calendar closes no time from {from} to {until}"
         ));
     }
@@ -150,10 +150,10 @@ fn of_flag(flag: &str) -> impl Fn(String) -> CliError {
 /// Lists the entries that were not read, or refuses the file because of them.
 fn tell_left_out(file: &str, left_out: &[LeftOut], is_strict: bool) -> Result<(), CliError> {
     for one in left_out.iter().take(LEFT_OUT_MAX) {
-        output::talk(&format!("schedcli: left out: {file}, {one}"));
+        output::print_message(&format!("schedcli: left out: {file}, {one}"));
     }
     if let Some(more) = left_out.len().checked_sub(LEFT_OUT_MAX).filter(|more| *more > 0) {
-        output::talk(&format!("schedcli: left out: {more} more"));
+        output::print_message(&format!("schedcli: left out: {more} more"));
     }
     if is_strict && !left_out.is_empty() {
         return Err(CliError::Usage(format!(
@@ -195,7 +195,7 @@ async fn send(cluster: &Cluster, name: &str, spec: &CalendarSpec, change: &Chang
         .await?;
     let handle = CalendarHandle::new(name, reply);
     for warning in &handle.warnings {
-        output::talk(&format!("schedcli: warning: {warning}"));
+        output::print_message(&format!("schedcli: warning: {warning}"));
     }
     output::data(cluster.global.output, &handle, view::handle)
 }

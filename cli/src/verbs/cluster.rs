@@ -28,7 +28,7 @@ pub(super) async fn nodes(cluster: &Cluster) -> Result<(), CliError> {
 
 fn unconfirmed(confirmed: bool) {
     if !confirmed {
-        output::talk("schedcli: no quorum confirmed this; it is what one node knows, and may be old");
+        output::print_message("schedcli: no quorum confirmed this; it is what one node knows, and may be old");
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) async fn show(cluster: &Cluster, args: &Show) -> Result<(), CliError>
 
 pub(super) async fn clear_spool(cluster: &Cluster, args: &ClearSpool) -> Result<(), CliError> {
     if !args.yes && !confirmed(cluster).await? {
-        output::talk("schedcli: nothing was removed");
+        output::print_message("schedcli: nothing was removed");
         return Err(CliError::Said(REFUSED));
     }
     let cleared = Cleared {

@@ -24,7 +24,7 @@ pub(super) fn context(global: &Global, verb: &ContextVerb) -> Result<(), CliErro
                 contexts.contexts.remove(name);
                 contexts.current = contexts.current.take().filter(|current| current != name);
             })?;
-            output::talk(&format!(
+            output::print_message(&format!(
                 "token {token} works until it expires or is revoked: schedcli token revoke {token}"
             ));
         }

@@ -37,7 +37,7 @@ async fn one(cluster: &Cluster, args: &Enqueue) -> Result<(), CliError> {
     if cluster.global.output.is_for_people() {
         tell(&spec, &args.task.0, &handle);
         for warning in warnings::of(cluster, id, &spec, &args.task.0).await {
-            output::talk(&format!("schedcli: warning: {warning}"));
+            output::print_message(&format!("schedcli: warning: {warning}"));
         }
     }
     if args.wait {
@@ -64,7 +64,7 @@ fn tell(spec: &TaskSpec, document: &Document, handle: &Handle) {
                 .filter(|local| *local != clock);
             let local = local.map(|local| format!(" ({local} here)")).unwrap_or_default();
             let wait = u64::try_from(wait).map_or_else(|_| "now".to_owned(), |ms| format!("in {}", length(ms)));
-            output::talk(&format!("task {} is due {clock}{local}, {wait}", handle.id));
+            output::print_message(&format!("task {} is due {clock}{local}, {wait}", handle.id));
         }
         None => output::hint(&format!("task {} is {}", handle.id, handle.state)),
     }

@@ -23,7 +23,7 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
     };
     let mut is_complete = true;
     let mut leave_out = |id: u64, problem: &str| {
-        output::talk(&format!("schedcli: task {id} is left out: {problem}"));
+        output::print_message(&format!("schedcli: task {id} is left out: {problem}"));
         is_complete = false;
     };
     let mut specs = Vec::with_capacity(tasks.len());

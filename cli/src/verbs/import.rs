@@ -43,7 +43,7 @@ pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliErr
     }
     let documents = documents(&jobs);
     if documents.is_empty() {
-        output::talk("schedcli: no job can be imported");
+        output::print_message("schedcli: no job can be imported");
         return Err(CliError::Said(REFUSED));
     }
     if let Some(job) = jobs.iter().find(|job| args.prune && job.is_invalid) {

@@ -134,7 +134,7 @@ fn of_admin(name: String) -> v1::CreateTokenRequest {
 async fn exchanged(client: &Client, given: Token) -> Result<Token, ClientError> {
     match client.log_in().await {
         Ok((token, record)) => {
-            output::talk(&welcome(&record));
+            output::print_message(&welcome(&record));
             Ok(token)
         }
         Err(error) if error.refusal() == Some(v1::FailureKind::WrongState) => Ok(given),

@@ -87,7 +87,7 @@ async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64
                     return Err(CliError::Usage(problem));
                 }
                 if !said {
-                    output::talk(&format!("schedcli: waiting for a node to join: {problem}"));
+                    output::print_message(&format!("schedcli: waiting for a node to join: {problem}"));
                     said = true;
                 }
                 sleep(LOOK_AGAIN).await;
@@ -136,7 +136,7 @@ async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
         match ask().await {
             Err(error) if error.refusal() == Some(FailureKind::WrongState) && Instant::now() < end => {
                 if !said {
-                    output::talk(&format!("schedcli: waiting {what}: {error}"));
+                    output::print_message(&format!("schedcli: waiting {what}: {error}"));
                     said = true;
                 }
                 sleep(LOOK_AGAIN).await;

@@ -58,7 +58,7 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
     }
     match gave_up {
         Some(until) => {
-            output::talk(&format!(
+            output::print_message(&format!(
                 "schedcli: no further occurrence was found up to {}; there may be one later",
                 on_the_clock(until, zone)
             ));
@@ -66,7 +66,7 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
         }
         None if times.is_empty() => {
             let what = format!("schedcli: {schedule} does not occur after {after}");
-            output::talk(&in_text(&what, zone));
+            output::print_message(&in_text(&what, zone));
             Ok(())
         }
         None => Ok(()),

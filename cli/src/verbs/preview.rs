@@ -43,13 +43,13 @@ impl Surroundings {
 /// Prints the predicted result for the task that flags describe.
 pub(super) async fn one(cluster: &Cluster, submission: &Submission) -> Result<(), CliError> {
     if let Some(task) = apply::existing(cluster, submission).await? {
-        output::talk(&format!("schedcli: {}", enqueue::taken(&task)));
+        output::print_message(&format!("schedcli: {}", enqueue::taken(&task)));
         return Err(CliError::Said(REFUSED));
     }
     let surroundings = Surroundings::read(cluster).await?;
     let applied = match foresee(cluster, &surroundings, submission, &[]).await {
         Err(ClientError::Invalid(reject)) => {
-            output::talk(&format!("schedcli: {}", in_flags(&reject.to_string())));
+            output::print_message(&format!("schedcli: {}", in_flags(&reject.to_string())));
             return Err(CliError::Said(REFUSED));
         }
         applied => applied?,
@@ -86,7 +86,7 @@ pub(super) async fn all(
 async fn warn(cluster: &Cluster, changed: &[&Submission]) {
     if cluster.global.output.is_for_people() {
         for warning in warnings::of_specs(cluster, changed.iter().map(|submission| &submission.spec)).await {
-            output::talk(&format!("schedcli: warning: {warning}"));
+            output::print_message(&format!("schedcli: warning: {warning}"));
         }
     }
 }

@@ -30,13 +30,15 @@ pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError
         && let Some(spec) = reply.task.as_ref().and_then(spec_of)
     {
         for warning in warnings::no_worker(cluster, std::iter::once(&spec)).await {
-            output::talk(&format!("schedcli: warning: {warning}"));
+            output::print_message(&format!("schedcli: warning: {warning}"));
         }
     }
     match run {
         Some(run) if args.wait => wait_for_run(cluster, core_id(run), None).await,
         None if args.wait => {
-            output::talk("schedcli: the scheduler is shut down: the run waits in the spool until `schedcli start`");
+            output::print_message(
+                "schedcli: the scheduler is shut down: the run waits in the spool until `schedcli start`",
+            );
             Err(CliError::Said(REFUSED))
         }
         _ => Ok(()),
@@ -166,13 +168,13 @@ pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError>
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         if let Some(expected) = expected.filter(|expected| *expected < chunk.offset) {
-            output::talk(&format!(
+            output::print_message(&format!(
                 "schedcli: {} bytes are gone from the worker's file",
                 chunk.offset - expected
             ));
         }
         if chunk.tail_only && expected.is_none() && !chunk.data.is_empty() {
-            output::talk("schedcli: the worker's file is gone or out of reach; this is the end of the output");
+            output::print_message("schedcli: the worker's file is gone or out of reach; this is the end of the output");
         }
         if chunk.tail_only && expected.is_none() && chunk.data.is_empty() {
             output::hint("no output");
@@ -192,7 +194,7 @@ pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError>
 async fn newest_run(cluster: &Cluster, task: &TaskRef) -> Result<RunId, CliError> {
     let task = cluster.client.task(task).await?.task.unwrap_or_default();
     if task.runs_created == 0 {
-        output::talk(&format!("schedcli: task {} has had no run yet", task.id));
+        output::print_message(&format!("schedcli: task {} has had no run yet", task.id));
         return Err(CliError::Said(NOT_FOUND));
     }
     Ok(RunId::new(TaskId(task.id), task.runs_created))
@@ -233,7 +235,7 @@ pub(super) async fn wait_for_task(
     if cluster.global.output.is_for_people()
         && let Some(task) = &waited.task
     {
-        output::talk(&format!("task {} is {}", task.id, task_state(task.state())));
+        output::print_message(&format!("task {} is {}", task.id, task_state(task.state())));
     }
     judge_task(&waited)
 }
@@ -243,7 +245,7 @@ async fn wait_for_run(cluster: &Cluster, run: RunId, timeout: Option<Duration>) 
     if cluster.global.output.is_for_people()
         && let Some(state) = waited.run.as_ref().map(v1::Run::state)
     {
-        output::talk(&format!("run {run} is {}", run_state(state)));
+        output::print_message(&format!("run {run} is {}", run_state(state)));
     }
     judge_run(&waited)
 }
@@ -269,7 +271,7 @@ fn judge(waited: &Waited, finished: bool) -> Result<(), CliError> {
         return Ok(());
     }
     if !waited.ended {
-        output::talk("schedcli: the time passed before it ended");
+        output::print_message("schedcli: the time passed before it ended");
     } else if let Some(run) = &waited.run {
         let reason = match run.reason.as_str() {
             "" => "no reason is known".to_owned(),
@@ -282,7 +284,7 @@ fn judge(waited: &Waited, finished: bool) -> Result<(), CliError> {
             _ => format!("; output: schedcli logs {name}"),
         };
         let text = format!("schedcli: run {name} is {}: {reason}{logs}", run_state(run.state()));
-        output::talk(&output::visible(&text));
+        output::print_message(&output::visible(&text));
     }
     Err(CliError::Said(REFUSED))
 }
@@ -301,7 +303,7 @@ pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> R
             "Delete history of task {} for good?",
             output::visible(&args.task)
         ))? {
-            output::talk("schedcli: nothing was deleted");
+            output::print_message("schedcli: nothing was deleted");
             return Err(CliError::Said(REFUSED));
         }
     }

@@ -73,7 +73,7 @@ pub(super) async fn tell_survivors(cluster: &Cluster, tasks: &[u64]) {
             continue;
         };
         for number in reply.task.unwrap_or_default().live {
-            output::talk(&format!(
+            output::print_message(&format!(
                 "schedcli: run {id}:{number} is still running; to end it: schedcli cancel {id}:{number}"
             ));
         }

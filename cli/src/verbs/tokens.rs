@@ -53,7 +53,7 @@ async fn create(cluster: &Cluster, args: &CreateToken) -> Result<(), CliError> {
         format!("{}\n", created.command.as_ref().unwrap_or(&created.token))
     })?;
     if cluster.global.output.is_for_people() {
-        output::talk(match (args.role, args.program) {
+        output::print_message(match (args.role, args.program) {
             (RoleWord::Worker, _) => "the token is not shown again; it works for all replicas of the worker",
             (_, true) => {
                 "the token is not shown again; the program finds it in SCHED_TOKEN, or in the file SCHED_TOKEN_FILE"

@@ -22,7 +22,7 @@ fn show(cluster: &Cluster, reply: v1::TrustReply) -> Result<(), CliError> {
 
 async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
     if args.now && !args.yes && !confirmed()? {
-        output::talk("schedcli: the key is the same as before");
+        output::print_message("schedcli: the key is the same as before");
         return Err(CliError::Said(REFUSED));
     }
     let old = cluster.credentials.token().map_err(ClientError::from)?.cluster;
@@ -30,14 +30,14 @@ async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
     let newest = reply.keys.last().map(|key| key.fingerprint.clone()).unwrap_or_default();
     show(cluster, reply)?;
     if !args.now {
-        output::talk(
+        output::print_message(
             "copies of the old key keep working; replace them when convenient: the file of --cluster-key-file, the key of your user, \
              a Kubernetes Secret",
         );
         return Ok(());
     }
     // Before anything that can fail: without the new fingerprint, no user gets in.
-    output::talk(&format!(
+    output::print_message(&format!(
         "every client needs the new fingerprint: SCHED_TRUST={newest}. Copies of the old key are invalid: replace the file of \
          --cluster-key-file, the key of your user, a Kubernetes Secret"
     ));

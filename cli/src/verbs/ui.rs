@@ -248,7 +248,7 @@ impl Proxy {
         if *last != problem {
             problem.clone_into(&mut last);
             if !problem.is_empty() {
-                output::talk(problem);
+                output::print_message(problem);
             }
         }
         problem.to_owned()

@@ -122,7 +122,7 @@ fn judge(answer: Option<Answer>, cause: Option<Cause>, left_behind: bool) -> (Ve
         )),
         Some(Answer::Done(result)) => (Verdict::Success, result),
         Some(Answer::Failed(reason)) => failure(reason),
-        Some(Answer::DelayMe { delay, reason }) => {
+        Some(Answer::Snooze { delay, reason }) => {
             let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
             (Verdict::Snooze { delay_ms, reason }, Vec::new())
         }

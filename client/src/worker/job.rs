@@ -158,7 +158,7 @@ pub enum Answer {
     /// Failure; the run is tried again if tries are left.
     Failed(String),
     /// Snooze: run again after a delay, without using up a try.
-    DelayMe {
+    Snooze {
         /// How long.
         delay: Duration,
         /// For people.
@@ -182,8 +182,8 @@ impl Answer {
     }
 
     /// Returns a snooze: the run starts again after a delay.
-    pub fn delay_me(delay: Duration, reason: impl Into<String>) -> Self {
-        Answer::DelayMe {
+    pub fn snooze(delay: Duration, reason: impl Into<String>) -> Self {
+        Answer::Snooze {
             delay,
             reason: reason.into(),
         }
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(fine.into_answer(), Answer::Done(Vec::new()));
         let bad: Result<Answer, &str> = Err("no disk");
         assert_eq!(bad.into_answer(), Answer::Failed("no disk".into()));
-        let later = Answer::delay_me(Duration::from_secs(1), "busy");
+        let later = Answer::snooze(Duration::from_secs(1), "busy");
         assert_eq!(Ok::<_, String>(later.clone()).into_answer(), later);
         assert_eq!(
             Answer::json(&[1, 2]).map(IntoAnswer::into_answer).ok(),

@@ -10,17 +10,17 @@ Accepted(id=1, …)
 from . import access, errors, tasks
 from .client import Accepted, Client, Progress, Run, SpoolOp, Status, TaskInfo
 from .errors import SchedError
-from .worker import Cancelled, DelayMe, Job, Worker
+from .worker import Cancelled, Job, Snooze, Worker
 
 __all__ = [
     "Accepted",
     "Cancelled",
     "Client",
-    "DelayMe",
     "Job",
     "Progress",
     "Run",
     "SchedError",
+    "Snooze",
     "SpoolOp",
     "Status",
     "TaskInfo",

@@ -14,7 +14,7 @@ from ._proto import worker_pb2 as pb
 from .documents import json_bytes
 from .engine import CANCELLED, CONTACT_LOST, LEAVING
 from .errors import Invalid
-from .job import Cancelled, DelayMe, Job
+from .job import Cancelled, Job, Snooze
 
 log = logging.getLogger("sched_client.worker")
 
@@ -80,7 +80,7 @@ def _call(function: Callable[[Job], Any], job: Job, answers: List[Answer]) -> No
             answer = (pb.VERDICT_FAILURE, reason, 0, b"")
         else:
             answer = (pb.VERDICT_SUCCESS, "", 0, result)
-    except DelayMe as later:
+    except Snooze as later:
         answer = (pb.VERDICT_SNOOZE, later.reason, later.delay_ms, b"")
     except Cancelled:
         answer = (VERDICTS.get(job.cancel_reason, pb.VERDICT_FAILURE), job.cancel_reason, 0, b"")

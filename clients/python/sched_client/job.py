@@ -17,7 +17,7 @@ OUTPUT_BYTES_MAX = 64 * 1024
 LINE_BYTES_MAX = 4 * 1024
 
 
-class DelayMe(Exception):  # noqa: N818
+class Snooze(Exception):  # noqa: N818
     """Raised by a function to snooze its run: it starts again after ``delay``, without using up a try."""
 
     def __init__(self, delay: Duration, reason: str = "") -> None:
@@ -169,7 +169,7 @@ class Job:
         if self.deadline is not None:
             limits.append((self.deadline, "it ran longer than its time limit"))
         if self.progress_timeout is not None:
-            reason = f"it told no progress for {self.progress_timeout:g} s, its progress timeout"
+            reason = f"it reported no progress for {self.progress_timeout:g} s, its progress timeout"
             limits.append((self._progressed_at + self.progress_timeout, reason))
         return min(limits, default=(None, ""))
 

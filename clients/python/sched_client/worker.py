@@ -19,10 +19,10 @@ from .credentials import Credentials
 from .documents import Duration, duration_ms
 from .driver import Driver
 from .errors import invalid
-from .job import Cancelled, DelayMe, Job
+from .job import Cancelled, Job, Snooze
 from .transport import addresses
 
-__all__ = ["Cancelled", "DelayMe", "Job", "Worker"]
+__all__ = ["Cancelled", "Job", "Snooze", "Worker"]
 
 log = logging.getLogger("sched_client.worker")
 Handler = Callable[[Job], Any]
@@ -50,7 +50,7 @@ class Worker:
         worker.run()
 
     What a function returns is recorded with the run: bytes as they are, anything else as JSON, at most 16 KiB. An exception fails
-    the attempt, with its text as the reason and its traceback as the end of the output; :class:`DelayMe` snoozes the run without using up
+    the attempt, with its text as the reason and its traceback as the end of the output; :class:`Snooze` snoozes the run without using up
     a try.
 
     The logger ``sched_client.worker`` gets the start and each session as INFO, a cluster that does not answer as WARNING, and a

@@ -15,7 +15,7 @@ import pytest
 from conftest import Cluster, eventually
 from fake_node import token
 
-from sched_client import Client, DelayMe, Job, Worker, errors
+from sched_client import Client, Job, Snooze, Worker, errors
 from sched_client.attempt import TRACEBACK_BYTES_MAX, traceback_lines
 
 #: A run whose worker is gone begins elsewhere within this, in seconds.
@@ -43,7 +43,7 @@ def test_functions_answer(cluster: Cluster, client: Client) -> None:
         if what == "fail once" and job.attempt == 1:
             raise RuntimeError("not the first time")
         if what == "delay once" and job.attempt == 1:
-            raise DelayMe("200ms", "busy")
+            raise Snooze("200ms", "busy")
         if what == "bytes":
             return b"\x00\x01"
         if what == "huge":

@@ -73,7 +73,7 @@ impl<V: View> Ctx<'_, V> {
             };
             if let Some(problem) = parent_problem(parent, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
-            } else if !old.has_told() {
+            } else if !old.has_final_outcome() {
                 status.waits_for.push(parent);
                 self.put_key(&Key::Dependent(parent, id));
                 let mut new = old.clone();
@@ -186,7 +186,7 @@ impl<V: View> Ctx<'_, V> {
 
 /// Returns why waiting for a task is useless, if it has ended.
 fn parent_problem(parent: TaskId, status: &TaskStatus, on: Ending) -> Option<String> {
-    if status.has_told() {
+    if status.has_final_outcome() {
         ending_problem(parent, status.state, on)
     } else {
         None

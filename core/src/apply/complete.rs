@@ -250,7 +250,7 @@ fn requeue<V: View>(
             RunState::Deferred
         }
         // The run still uses the group capacity it got when it became ready.
-        (0, state) if state.takes_room() => RunState::Ready,
+        (0, state) if state.uses_capacity() => RunState::Ready,
         (0, _) => ctx.ready_or_blocked(&new)?,
         _ => RunState::Delayed { until },
     };

@@ -7,7 +7,7 @@ use crate::codec::Kind;
 use crate::command::Fault;
 use crate::limits;
 use crate::run::{Run, RunState};
-use crate::tables::{GroupRoom, Key, Table, View, decode_run};
+use crate::tables::{GroupCapacity, Key, Table, View, decode_run};
 
 impl<V: View> Ctx<'_, V> {
     /// Returns the new state of a run that is due and that its own task allows to start.
@@ -15,17 +15,17 @@ impl<V: View> Ctx<'_, V> {
         let Some(group) = &run.policy.group else {
             return Ok(RunState::Ready);
         };
-        let room = self.group_room(&run.namespace, &group.name)?;
+        let capacity = self.group_capacity(&run.namespace, &group.name)?;
         // Blocked runs come first.
-        if room.blocked > 0 || room.taken >= u64::from(group.limit) {
+        if capacity.blocked > 0 || capacity.taken >= u64::from(group.limit) {
             return Ok(RunState::Blocked);
         }
         Ok(RunState::Ready)
     }
 
-    fn group_room(&self, namespace: &str, group: &str) -> Result<GroupRoom, Fault> {
+    fn group_capacity(&self, namespace: &str, group: &str) -> Result<GroupCapacity, Fault> {
         Ok(self
-            .get(&Key::Group(namespace, group), Kind::GroupRoom)?
+            .get(&Key::Group(namespace, group), Kind::GroupCapacity)?
             .unwrap_or_default())
     }
 
@@ -34,25 +34,25 @@ impl<V: View> Ctx<'_, V> {
         let Some((run, group)) = old.or(new).and_then(|run| Some((run, run.policy.group.as_ref()?))) else {
             return Ok(());
         };
-        let takes = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state.takes_room()));
+        let takes = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state.uses_capacity()));
         let waits = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state == RunState::Blocked));
         let after = (takes(new), waits(new));
         let previous = (takes(old), waits(old));
         if after == previous {
             return Ok(());
         }
-        let before = self.group_room(&run.namespace, &group.name)?;
-        let room = GroupRoom {
+        let before = self.group_capacity(&run.namespace, &group.name)?;
+        let capacity = GroupCapacity {
             taken: before.taken + after.0 - previous.0,
             blocked: before.blocked + after.1 - previous.1,
         };
         let key = Key::Group(&run.namespace, &group.name);
-        if room == GroupRoom::default() {
+        if capacity == GroupCapacity::default() {
             self.delete(&key);
         } else {
-            self.put(&key, Kind::GroupRoom, &room);
+            self.put(&key, Kind::GroupCapacity, &capacity);
         }
-        if room.taken < before.taken {
+        if capacity.taken < before.taken {
             self.unblock_runs(&run.namespace, &group.name)?;
         }
         Ok(())
@@ -70,7 +70,7 @@ impl<V: View> Ctx<'_, V> {
                 return Err(Fault::Inconsistent(format!("blocked run {id} has no record")));
             };
             let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
-            if self.group_room(namespace, group)?.taken >= limit {
+            if self.group_capacity(namespace, group)?.taken >= limit {
                 break;
             }
             let mut new = old.clone();

@@ -106,7 +106,7 @@ impl<V: View> Ctx<'_, V> {
                 }
             }
         }
-        let over = new.filter(|status| status.has_told() && status.dependents > 0);
+        let over = new.filter(|status| status.has_final_outcome() && status.dependents > 0);
         match (new, over) {
             (_, Some(status)) => {
                 self.release_dependents(id, status.state)?;

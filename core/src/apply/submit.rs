@@ -28,7 +28,7 @@ pub(super) fn submit<V: View>(
     (spec, policy): (&TaskSpec, &Policy),
     first: NextRun,
 ) -> Result<Reply, Stop> {
-    ctx.require_room_for_task(&spec.namespace)?;
+    ctx.require_task_quota(&spec.namespace)?;
     let id = TaskId(ctx.meta.last_task + 1);
     if let Some(name) = &spec.name {
         let key = Key::Name(&spec.namespace, name);

@@ -145,7 +145,7 @@ impl<V: View + ?Sized> View for Box<V> {
 
 /// Capacity in use of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct GroupRoom {
+pub struct GroupCapacity {
     /// Ready, assigned and running runs.
     pub taken: u64,
     /// Blocked runs.

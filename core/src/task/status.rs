@@ -36,7 +36,7 @@ impl TaskStatus {
 
     /// Whether the task's outcome is final for the tasks that wait for it: it was dequeued, or has ended without a LOST run. A LOST run may
     /// still turn out to have finished.
-    pub fn has_told(&self) -> bool {
+    pub fn has_final_outcome(&self) -> bool {
         self.state == TaskState::Terminated || self.state.is_ended() && self.lost.is_empty()
     }
 

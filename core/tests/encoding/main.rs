@@ -25,7 +25,7 @@ use sched_core::notice::{Alarm, Event, Notice};
 use sched_core::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunResult, RunState, Verdict};
 use sched_core::schedule::{DstPolicy, Schedule};
 use sched_core::session::{Disposition, Drained, JournalPosition, Session};
-use sched_core::tables::{ClockReset, GroupRoom, Meta};
+use sched_core::tables::{ClockReset, GroupCapacity, Meta};
 use sched_core::task::{
     Bounds, Delivery, EncodedAction, Ending, Jitter, Mark, NextRun, NotifyOn, NotifyTo, OnClosed, OnDisconnect, Pause,
     Policy, PolicySpec, Recent, ScheduleKind, Strip, Task, TaskRef, TaskSpec, TaskState, TaskStatus,
@@ -446,7 +446,7 @@ fn encodings_match_the_golden_files() {
     golden(Kind::CalendarCount, &3u64);
     let status = SourceStatus::after_success(t(1)).after_failure(t(2), "p");
     golden(Kind::SourceStatus, &status);
-    golden(Kind::GroupRoom, &GroupRoom { taken: 2, blocked: 3 });
+    golden(Kind::GroupCapacity, &GroupCapacity { taken: 2, blocked: 3 });
     golden(Kind::NameEntry, &TaskId(7));
     golden(Kind::WorkerEntry, &SESSION);
     golden(Kind::JournalEntry, &SESSION);

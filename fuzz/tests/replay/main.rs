@@ -12,7 +12,7 @@ use sched_core::command::{Remembered, SpoolOp};
 use sched_core::run::{LedgerLine, Run};
 use sched_core::schedule::{DstPolicy, Next, Recurrence, Schedule, Zones, explain, format_duration, parse_duration};
 use sched_core::session::Session;
-use sched_core::tables::{GroupRoom, Meta, Staged};
+use sched_core::tables::{GroupCapacity, Meta, Staged};
 use sched_core::task::{Policy, Task, TaskStatus};
 use sched_core::{Entry, RunId, Timestamp, validate};
 use sched_proto::convert::from_wire;
@@ -284,7 +284,7 @@ fn fuzz_record() {
         "Reply",
         "Meta",
         "LedgerLine",
-        "GroupRoom",
+        "GroupCapacity",
         "Calendar",
     ];
     let numbered = kinds.iter().enumerate();
@@ -304,7 +304,7 @@ fn fuzz_record() {
             5 => decoded::<Remembered>(Kind::Reply, body),
             6 => decoded::<Meta>(Kind::Meta, body),
             7 => decoded::<LedgerLine>(Kind::LedgerLine, body),
-            8 => decoded::<GroupRoom>(Kind::GroupRoom, body),
+            8 => decoded::<GroupCapacity>(Kind::GroupCapacity, body),
             _ => decoded::<Calendar>(Kind::Calendar, body),
         };
         // Without the envelope, most inputs have a wrong checksum and must be refused.

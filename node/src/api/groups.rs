@@ -9,7 +9,7 @@ use sched_core::access::Access;
 use sched_core::apply::decode_record;
 use sched_core::codec::Kind;
 use sched_core::command::{Call, Fault};
-use sched_core::tables::{GroupRoom, Key, Table, View, decode_group};
+use sched_core::tables::{GroupCapacity, Key, Table, View, decode_group};
 use sched_proto::v1::{Group, ListGroupsReply, ListGroupsRequest};
 use tonic::Status;
 
@@ -39,14 +39,14 @@ fn page(view: &impl View, access: &Access, mut after: Vec<u8>, limit: usize) -> 
                 });
             }
             page.count_read();
-            let room: GroupRoom = decode_record(Table::Groups, &key, Kind::GroupRoom, &value)?;
+            let capacity: GroupCapacity = decode_record(Table::Groups, &key, Kind::GroupCapacity, &value)?;
             let (namespace, name) = decode_group(&key).unwrap_or_default();
             if access.sees(namespace) {
                 page.push(Group {
                     namespace: namespace.to_owned(),
                     name: name.to_owned(),
-                    taken: room.taken,
-                    blocked: room.blocked,
+                    taken: capacity.taken,
+                    blocked: capacity.blocked,
                 });
             }
             after = key;

@@ -34,7 +34,7 @@ async fn obey(job: Job) -> Result<Answer> {
     let order: Value = job.json()?;
     match order["do"].as_str() {
         Some("fail once") if job.attempt() == 1 => anyhow::bail!("not the first time"),
-        Some("delay once") if job.attempt() == 1 => Ok(Answer::delay_me(Duration::from_millis(300), "busy")),
+        Some("delay once") if job.attempt() == 1 => Ok(Answer::snooze(Duration::from_millis(300), "busy")),
         Some("hang once") if job.attempt() == 1 => {
             job.progress(1, "begun");
             std::future::pending().await

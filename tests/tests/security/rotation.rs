@@ -65,7 +65,11 @@ fn a_key_rotation_under_load_disturbs_nobody() {
         // The generator repeats nothing. On a machine that is too busy, the leader may lose contact with a quorum for a moment, or for good.
         // Meanwhile, calls are refused.
         let is_same_term = cluster.nodes[0].status().await?.term == term;
-        let had_leader = !calls.last_error.as_deref().unwrap_or_default().contains("knows none");
+        let had_leader = !calls
+            .last_error
+            .as_deref()
+            .unwrap_or_default()
+            .contains("knows no leader");
         ensure!(
             calls.ops > 0 && (calls.errors == 0 || !is_same_term || !is_thorough() && !had_leader),
             "{calls}"

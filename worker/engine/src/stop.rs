@@ -43,7 +43,7 @@ impl Cause {
             Cause::NoProgress(limit) => {
                 let ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
                 format!(
-                    "killed: it told no progress for {}, its progress timeout",
+                    "killed: it reported no progress for {}, its progress timeout",
                     format_duration(ms)
                 )
             }

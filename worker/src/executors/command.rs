@@ -28,9 +28,9 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// `EX_TEMPFAIL`: the process asks to be run again later.
-const DELAY_ME_CODE: i32 = 75;
+const SNOOZE_CODE: i32 = 75;
 /// For how long, as an exit code cannot say.
-const DELAY_ME_MS: u64 = 60_000;
+const SNOOZE_MS: u64 = 60_000;
 /// Of interpreters that reject an argument, and of `env` and shells that cannot start a program.
 const NOT_RUN_CODES: [i32; 3] = [2, 126, 127];
 /// POSIX has schedulers set `SHELL` to what interprets their commands. The login shell of a service's user often refuses to run.
@@ -408,8 +408,8 @@ fn judge(status: ExitStatus, success_codes: &[i32], limits: &ProcessLimits) -> O
         Outcome::failure(format!("ended by signal {signal}"))
     } else if success_codes.contains(&code) || (success_codes.is_empty() && code == 0) {
         Outcome::success()
-    } else if code == DELAY_ME_CODE {
-        Outcome::delay_me(DELAY_ME_MS, format!("exit code {DELAY_ME_CODE}"))
+    } else if code == SNOOZE_CODE {
+        Outcome::snooze(SNOOZE_MS, format!("exit code {SNOOZE_CODE}"))
     } else {
         Outcome::failure(format!("exit code {code}"))
     };

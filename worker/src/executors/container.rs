@@ -45,9 +45,9 @@ const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
 /// The log of a container, before the engine deletes its beginning. Each line takes some 75 bytes more there.
 const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
 /// `EX_TEMPFAIL`: the container asks to be run again later.
-const DELAY_ME_CODE: i32 = 75;
+const SNOOZE_CODE: i32 = 75;
 /// For how long, as an exit code cannot say.
-const DELAY_ME_MS: u64 = 60_000;
+const SNOOZE_MS: u64 = 60_000;
 /// When the engine does not answer before anything has started.
 const NO_ENGINE_DELAY_MS: u64 = 10_000;
 /// How often a container is created whose start has had no answer.
@@ -204,7 +204,7 @@ impl ContainerExecutor {
                 ));
             }
         }
-        Err(Outcome::delay_me(
+        Err(Outcome::snooze(
             NO_ENGINE_DELAY_MS,
             "the container engine does not answer when a container is to start",
         ))
@@ -370,7 +370,7 @@ fn describe(problem: Problem) -> String {
 fn not_started(problem: Problem) -> Outcome {
     match &problem {
         Problem::Absent(_) | Problem::Refused(_) => Outcome::failure(describe(problem)),
-        Problem::Silent(_) => Outcome::delay_me(NO_ENGINE_DELAY_MS, describe(problem)),
+        Problem::Silent(_) => Outcome::snooze(NO_ENGINE_DELAY_MS, describe(problem)),
     }
 }
 
@@ -501,8 +501,8 @@ fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, Strin
 fn judge(code: i32, out_of_memory: bool, success_codes: &[i32]) -> Outcome {
     let outcome = if success_codes.contains(&code) || (success_codes.is_empty() && code == 0) {
         Outcome::success()
-    } else if code == DELAY_ME_CODE {
-        Outcome::delay_me(DELAY_ME_MS, format!("exit code {DELAY_ME_CODE}"))
+    } else if code == SNOOZE_CODE {
+        Outcome::snooze(SNOOZE_MS, format!("exit code {SNOOZE_CODE}"))
     } else if out_of_memory {
         Outcome::failure(format!("exit code {code}, after the container had used up its memory"))
     } else {

@@ -232,7 +232,7 @@ fn judge(status: StatusCode, headers: &HeaderMap, success: &[u32], now: Timestam
             .get(RETRY_AFTER)
             .and_then(|value| retry_after_ms(value.to_str().ok()?, now))
     {
-        return Outcome::delay_me(delay_ms, format!("answered {status} with Retry-After"));
+        return Outcome::snooze(delay_ms, format!("answered {status} with Retry-After"));
     }
     match headers.get(LOCATION).filter(|_| status.is_redirection()) {
         Some(target) => {

@@ -156,7 +156,7 @@ impl KubernetesExecutor {
                 }
                 Err(Problem::Refused(reason)) => return Err(Outcome::failure(Problem::Refused(reason).describe())),
                 Err(problem) if Instant::now() >= give_up => {
-                    return Err(Outcome::delay_me(NO_ANSWER_DELAY_MS, problem.describe()));
+                    return Err(Outcome::snooze(NO_ANSWER_DELAY_MS, problem.describe()));
                 }
                 Err(_) => {}
             }

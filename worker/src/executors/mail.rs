@@ -404,7 +404,7 @@ fn failed(relay: &Relay, error: &smtp::Error) -> Outcome {
 fn not_taken(relay: &Relay, what: &str, errors: &[&smtp::Error]) -> Outcome {
     let reason = format!("the relay {}:{} did not take it{what}", relay.host, relay.port);
     let outcome = if errors.iter().any(|error| error.is_transient()) {
-        Outcome::delay_me(DELAY_MS, reason)
+        Outcome::snooze(DELAY_MS, reason)
     } else {
         Outcome::failure(reason)
     };

@@ -67,7 +67,7 @@ impl Outcome {
     }
 
     /// It asks to be tried again after a delay.
-    pub fn delay_me(delay_ms: u64, reason: impl Into<String>) -> Self {
+    pub fn snooze(delay_ms: u64, reason: impl Into<String>) -> Self {
         let reason = reason.into();
         Self::new(Some(Verdict::Snooze { delay_ms, reason }))
     }

@@ -25,14 +25,14 @@ pub(super) fn outcome(program: &str, dir: &Path, path: &OsStr, view: Option<&Vie
         // Its supervisor's word. Nothing was tried that could have failed.
         Some(Errno::TIME) => {
             let reason = format!("{program:?} was not started: the last heartbeat was acknowledged too long before");
-            Outcome::delay_me(NOT_TRIED_DELAY_MS, reason)
+            Outcome::snooze(NOT_TRIED_DELAY_MS, reason)
         }
         Some(Errno::CONNRESET | Errno::PIPE) => {
             let reason = format!("{program:?} was not started: the process that starts commands was killed");
-            Outcome::delay_me(NOT_TRIED_DELAY_MS, reason)
+            Outcome::snooze(NOT_TRIED_DELAY_MS, reason)
         }
         Some(errno) if passing.contains(&errno) => {
-            Outcome::delay_me(NO_RESOURCES_DELAY_MS, format!("{program:?} cannot be started: {error}"))
+            Outcome::snooze(NO_RESOURCES_DELAY_MS, format!("{program:?} cannot be started: {error}"))
         }
         errno => {
             let reason = errno.and_then(|errno| reason(program, dir, path, view, errno));

@@ -59,7 +59,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Rejects a new task if its namespace has the maximum number of tasks.
-    pub(in crate::apply) fn require_room_for_task(&self, namespace: &str) -> Result<(), Stop> {
+    pub(in crate::apply) fn require_task_quota(&self, namespace: &str) -> Result<(), Stop> {
         if self.meta.namespaces == 0 {
             return Ok(());
         }

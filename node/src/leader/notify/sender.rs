@@ -182,7 +182,7 @@ mod tests {
         }
         assert!(matches!(judge(StatusCode::NO_CONTENT), Sent::Taken));
         assert!(matches!(
-            judge_relay(Outcome::delay_me(1, "4xx").with_code(451)),
+            judge_relay(Outcome::snooze(1, "4xx").with_code(451)),
             Sent::Later(_)
         ));
         assert!(matches!(judge_relay(Outcome::failure("no connection")), Sent::Later(_)));
