@@ -1,4 +1,4 @@
-//! A supervisor: a process that serves one [run](crate::run) after the other, over one socket.
+//! A supervisor: a process that serves one [run] after the other, over one socket.
 //!
 //! When the kernel reports that no process of a run is left, the supervisor says `idle` and waits for the next request. In every other case
 //! it exits: a start has failed, processes of the run may stay, no request comes, or the worker has closed the socket.
