@@ -53,6 +53,7 @@ pub(super) struct DeletedRange {
 }
 
 /// What all batches of a buffer do to a key.
+#[derive(PartialEq, Eq, Debug)]
 pub(super) enum Outcome<'a> {
     Put(&'a [u8]),
     Deleted,
@@ -227,5 +228,63 @@ impl Buffer {
     /// Returns an upper bound of the size of the changes as a batch of RocksDB, without range deletions.
     pub(super) fn batch_bytes(&self) -> usize {
         self.key_bytes + self.values.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TABLE: Table = Table::Ready;
+
+    fn change(key: u8, value: Option<u8>) -> Change {
+        let (table, key) = (TABLE, vec![key]);
+        match value {
+            Some(value) => Change::Put {
+                table,
+                key,
+                value: vec![value],
+            },
+            None => Change::Delete { table, key },
+        }
+    }
+
+    #[test]
+    fn the_database_gets_only_the_outcome_of_each_key() {
+        let table = [
+            (&[Some(1), Some(2)][..], Outcome::Put(&[2])),
+            (&[None, Some(3)], Outcome::Put(&[3])),
+            (&[Some(1), None], Outcome::Transient),
+            (&[None], Outcome::Deleted),
+            (&[None, Some(1), None], Outcome::Deleted),
+        ];
+        for (values, expected) in table {
+            let mut buffer = Buffer::after(Applied::default());
+            for value in values {
+                buffer.add(vec![change(7, *value)], &Applied::default());
+            }
+            let outcomes: Vec<_> = buffer.outcomes(TABLE).map(|(_, outcome)| outcome).collect();
+            assert_eq!(outcomes, [expected], "{values:?}");
+        }
+    }
+
+    #[test]
+    fn bytes_deletions_and_ranges_each_fill_a_buffer() {
+        let range = Change::DeleteRange {
+            table: TABLE,
+            from: vec![1],
+            to: vec![2],
+        };
+        for (change, bytes_max, expected) in [
+            (change(7, Some(1)), KEY_BYTES + 10 * (1 + size_of::<Version>()), 10),
+            (change(7, None), usize::MAX, DELETIONS_MAX),
+            (range, usize::MAX, RANGES_MAX),
+        ] {
+            let mut buffer = Buffer::after(Applied::default());
+            while !buffer.is_full(bytes_max) && buffer.batches() <= expected {
+                buffer.add(vec![change.clone()], &Applied::default());
+            }
+            assert_eq!(buffer.batches(), expected, "{change:?}");
+        }
     }
 }

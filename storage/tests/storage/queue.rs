@@ -48,6 +48,8 @@ fn assert_same(view: &impl View, model: &MemTables, rng: &mut StdRng, keys: u64)
             down == model.scan_back(TABLE, &from, &to, limit),
             "back {from:?}..{to:?}, {limit}"
         );
+        let key = key(rng.random_range(0..keys));
+        assert_eq!(view.get(TABLE, &key), model.get(TABLE, &key), "{key:?}");
     }
     assert!(
         view.scan(TABLE, &[], END, 5) == model.scan(TABLE, &[], END, 5),

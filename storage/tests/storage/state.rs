@@ -54,6 +54,22 @@ fn closing_keeps_all_changes_without_syncs() {
 }
 
 #[test]
+fn a_view_without_waiting_reads_only_memory() {
+    let tmp = folder();
+    apply(&open(tmp.path()).unwrap().1.state, 1..=10);
+    let (_dir, group) = open(tmp.path()).unwrap();
+    let get = |view: StateView, index: u64| view.get(Table::Tasks, &index.to_be_bytes());
+    let quick = || group.state.view_without_waiting().unwrap();
+    assert!(get(quick(), 5).is_err(), "the block is on disk only");
+    assert!(quick().scan(Table::Tasks, b"", END, 1).is_err());
+    let stored = get(group.state.view(), 5).unwrap();
+    assert!(stored.is_some());
+    assert_eq!(get(quick(), 5), Ok(stored), "now it is cached");
+    apply(&group.state, 11..=11);
+    assert!(get(quick(), 11).unwrap().is_some());
+}
+
+#[test]
 fn a_view_is_consistent_during_writes() {
     let tmp = folder();
     let (_dir, group) = open(tmp.path()).unwrap();
