@@ -22,31 +22,6 @@ impl Fnv {
     }
 }
 
-/// A hash that takes eight bytes at a time, like `FxHash` of Firefox and rustc. It detects accidental differences only.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct WordHash(u64);
-
-impl WordHash {
-    pub(crate) fn add_word(&mut self, word: u64) {
-        // The constant keeps zeros from leaving a hash of zero unchanged.
-        self.0 = (self.0.rotate_left(26) ^ word ^ 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    }
-
-    /// Adds bytes and their number.
-    pub(crate) fn add(&mut self, bytes: &[u8]) {
-        let (words, rest) = bytes.as_chunks();
-        words.iter().for_each(|word| self.add_word(u64::from_le_bytes(*word)));
-        self.add_word(
-            rest.iter()
-                .fold(bytes.len() as u64, |word, byte| word << 8 | u64::from(*byte)),
-        );
-    }
-
-    pub(crate) fn finish(&self) -> u64 {
-        self.0
-    }
-}
-
 /// The finalizer of SplitMix64 (Steele, Lea, Flood 2014): every input bit affects all output bits.
 pub(crate) fn mix(bits: u64) -> u64 {
     let mut z = bits;

@@ -3,7 +3,7 @@
 use super::inline_key::InlineKey;
 use super::{Pair, Table, View};
 use crate::command::Fault;
-use crate::hash::WordHash;
+use crate::hash::Fnv;
 use std::collections::BTreeMap;
 
 /// A change to a table.
@@ -58,9 +58,9 @@ pub struct Staged<V> {
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
     undo: Vec<Undo>,
     /// Hash of the changes of the current entry, in order. Unlike the changes in a batch, they do not depend on which entries share it.
-    written: WordHash,
+    written: Fnv,
     /// The same at the last [`mark`](Self::mark).
-    kept: WordHash,
+    kept: Fnv,
     /// Number of changes of the current entry, including those that were undone.
     changes: usize,
 }
@@ -78,15 +78,15 @@ impl<V: View> Staged<V> {
             overlay: Table::ALL.map(|_| Overlay::new()),
             ranges: Vec::new(),
             undo: Vec::new(),
-            written: WordHash::default(),
-            kept: WordHash::default(),
+            written: Fnv::default(),
+            kept: Fnv::default(),
             changes: 0,
         }
     }
 
     /// Begins an entry: [`written`](Self::written) and [`changes`](Self::changes) cover the changes from here on.
     pub(crate) fn begin_entry(&mut self) {
-        (self.written, self.kept) = (WordHash::default(), WordHash::default());
+        (self.written, self.kept) = (Fnv::default(), Fnv::default());
         self.changes = 0;
     }
 
@@ -102,8 +102,9 @@ impl<V: View> Staged<V> {
 
     /// Counts a change and adds it to the hash. Of a record, its length and the checksum at its end are enough.
     fn note(&mut self, table: Table, key: &[u8], value: &[u8]) {
-        self.written.add_word((value.len() as u64) << 8 | table as u64);
+        self.written.add(&[table as u8]);
         self.written.add(key);
+        self.written.add(&(value.len() as u64).to_be_bytes());
         self.written.add(&value[value.len().saturating_sub(4)..]);
         self.changes += 1;
     }
