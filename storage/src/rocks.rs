@@ -41,6 +41,12 @@ const CACHE_SHARD_BITS: i32 = 2;
 /// Size of the filter for the write buffer of remembered replies, as a share of all write buffers. Nearly every search there finds nothing.
 const REQUESTS_FILTER_SHARE: f64 = 0.005;
 
+/// Options that the crate has no function for.
+///
+/// When any snapshot is released, RocksDB 11.8 rewrites each file that overlaps no older one, only to set its sequence numbers to zero
+/// (`ComputeBottommostFilesMarkedForCompaction`). With ascending ids, that is every file of tasks. The longest delay turns this off.
+const TEXT_OPTIONS: &str = "bottommost_file_compaction_delay=4294967295";
+
 /// State shared by the databases of a data folder.
 #[derive(Clone)]
 pub(crate) struct Shared {
@@ -64,7 +70,10 @@ impl Shared {
     }
 
     fn common(&self) -> Options {
-        let mut o = Options::default();
+        // Cannot fail: the text is constant, and every test opens a database with it.
+        let mut o = Options::default()
+            .get_options_from_string(TEXT_OPTIONS)
+            .expect("the options are valid");
         // The caller decides whether the database is new: one that lost its CURRENT file must not be created again.
         o.create_if_missing(false);
         o.create_missing_column_families(true);
