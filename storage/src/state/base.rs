@@ -23,13 +23,16 @@ self_cell::self_cell!(
 /// A key above all that the tables have. A key from here on is always looked up.
 const END: [u8; 40] = [0xff; 40];
 
+/// Tombstones in a row that a read may skip if it must be quick. They take about 0.1 ms.
+const QUICK_SKIPS_MAX: u64 = 1000;
+
 type AllGaps = [Arc<Gaps>; Table::ALL.len()];
 
 /// Where a read may look.
 #[derive(Clone, Copy)]
 pub(super) enum Reach {
     Disk,
-    /// Write buffers and the block cache. A read that needs more fails.
+    /// Write buffers and the block cache. A read that needs more fails, as does one that meets very many tombstones.
     Memory,
 }
 
@@ -47,15 +50,11 @@ pub(super) struct Base {
 impl Base {
     /// Returns the current state of a database.
     pub(super) fn of(db: Arc<StateDb>) -> Result<Self> {
-        Self::with_gaps(db, AllGaps::default())
-    }
-
-    fn with_gaps(db: Arc<StateDb>, gaps: AllGaps) -> Result<Self> {
         let snapshot = OwnedSnapshot::try_new(db, |db| db.db().map(|db| db.snapshot()))?;
         Ok(Self {
             options: [Reach::Disk, Reach::Memory].map(|reach| options_at(&snapshot, reach)),
             snapshot,
-            gaps: Mutex::new(gaps),
+            gaps: Mutex::default(),
             vacant: Default::default(),
         })
     }
@@ -67,32 +66,32 @@ impl Base {
     /// Writes a buffer to the database in one batch, and returns the new state. The database must be in this state.
     pub(super) fn write(&self, buffer: &Buffer) -> Result<Self> {
         let db = self.db();
-        let mut gaps = locked(&self.gaps).clone();
         let mut batch = StateDb::batch(buffer.batch_bytes(), buffer.applied());
         for range in buffer.ranges() {
             batch.delete_range_cf(db.table(range.table)?, &range.from, &range.to);
         }
         let mut key = Vec::new();
-        for (table, gaps) in Table::ALL.into_iter().zip(&mut gaps) {
-            let (cf, gaps) = (db.table(table)?, Arc::make_mut(gaps));
+        for table in Table::ALL {
+            let cf = db.table(table)?;
             for (inline, outcome) in buffer.outcomes(table) {
                 inline.copy_to(&mut key);
                 match outcome {
-                    Outcome::Put(value) => {
-                        batch.put_cf(cf, &key, value);
-                        gaps.put(&key);
-                    }
+                    Outcome::Put(value) => batch.put_cf(cf, &key, value),
                     // A read that finds nothing costs less than a tombstone.
                     Outcome::Transient if self.get(table, &key, Reach::Disk)?.is_none() => {}
-                    Outcome::Transient | Outcome::Deleted => {
-                        batch.delete_cf(cf, &key);
-                        gaps.deleted(&key);
-                    }
+                    Outcome::Transient | Outcome::Deleted => batch.delete_cf(cf, &key),
                 }
             }
         }
         db.write(batch)?;
-        Self::with_gaps(db.clone(), gaps)
+        Self::of(db.clone())
+    }
+
+    /// Takes over the gaps that scans have found in the state before a buffer was written.
+    pub(super) fn inherit_gaps(&self, before: &Self, written: &Buffer) {
+        let known = locked(&before.gaps).clone();
+        let rest = |table: Table| known[table as usize].without(|from, to| written.keys_put(table, from, to));
+        *locked(&self.gaps) = Table::ALL.map(rest).map(Arc::new);
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8], reach: Reach) -> Result<Option<Vec<u8>>> {
@@ -109,8 +108,13 @@ impl Base {
             .get_cf_opt(db.table(table)?, key, &self.options[reach as usize]);
         let value = value.map_err(|e| db.use_error("read the tables", &e))?;
         if value.is_none() && vacant.get().is_none() && key < END.as_slice() {
+            let range = match (self.empty_around(table, key, reach), reach) {
+                // Too many tombstones are in the way. A damaged file shows when it is really needed.
+                (Err(_), Reach::Disk) => Range::default(),
+                (range, _) => range?,
+            };
             // Another thread may have set its own range meanwhile.
-            let _ = vacant.set(self.empty_around(table, key, reach)?);
+            let _ = vacant.set(range);
         }
         Ok(value)
     }
@@ -125,7 +129,9 @@ impl Base {
                 limit: 1,
                 is_descending,
             };
-            Ok(self.scan(query, &|_| false, reach)?.pop().map(|(key, _)| key))
+            let mut options = options_at(&self.snapshot, reach);
+            options.set_max_skippable_internal_keys(QUICK_SKIPS_MAX);
+            Ok(self.scan_with(options, query, &|_| false)?.pop().map(|(key, _)| key))
         };
         let (before, next) = (nearest(&[], key, true)?, nearest(key, &END, false)?);
         Ok(before.map_or_else(Vec::new, |before| after(&before))..next.unwrap_or_else(|| END.to_vec()))
@@ -133,8 +139,11 @@ impl Base {
 
     /// Returns the pairs of a query that are not hidden, and remembers the gaps on the way.
     pub(super) fn scan(&self, query: Query<'_>, is_hidden: Hidden<'_>, reach: Reach) -> Result<Vec<Pair>> {
+        self.scan_with(options_at(&self.snapshot, reach), query, is_hidden)
+    }
+
+    fn scan_with(&self, mut options: ReadOptions, query: Query<'_>, is_hidden: Hidden<'_>) -> Result<Vec<Pair>> {
         let db = self.db();
-        let mut options = options_at(&self.snapshot, reach);
         options.set_iterate_range(query.from.to_vec()..query.to.to_vec());
         let known = locked(&self.gaps)[query.table as usize].clone();
         let mut scan = Scan {
@@ -160,10 +169,10 @@ impl Base {
 
 fn options_at(snapshot: &OwnedSnapshot, reach: Reach) -> ReadOptions {
     let mut options = ReadOptions::default();
-    options.set_read_tier(match reach {
-        Reach::Disk => ReadTier::All,
-        Reach::Memory => ReadTier::BlockCache,
-    });
+    if let Reach::Memory = reach {
+        options.set_read_tier(ReadTier::BlockCache);
+        options.set_max_skippable_internal_keys(QUICK_SKIPS_MAX);
+    }
     snapshot.with_dependent(|_, snapshot| options.set_snapshot(snapshot));
     options
 }

@@ -207,6 +207,18 @@ impl Buffer {
         parts
     }
 
+    /// Returns the keys with `from <= key < to` that have a value after all batches, in order. The range must not be empty.
+    pub(super) fn keys_put(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl DoubleEndedIterator<Item = Vec<u8>> + use<'_> {
+        let keys = self.keys[table as usize].range(InlineKey::new(from)..InlineKey::new(to));
+        let put = keys.filter(|(_, newest)| self.value_after(**newest, self.batches).flatten().is_some());
+        put.map(|(key, _)| key.to_vec())
+    }
+
     /// Returns the range deletions. They take effect before the [`outcomes`](Self::outcomes).
     pub(super) fn ranges(&self) -> &[DeletedRange] {
         &self.ranges

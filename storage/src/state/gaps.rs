@@ -13,6 +13,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 pub(super) const SKIPPED_MIN: u64 = 32;
 /// Maximum number of gaps per table. Beyond it, the gap that saves the least is dropped.
 const GAPS_MAX: usize = 64;
+/// Number of new keys at which a gap is split. With more, it loses the part between these and the last one.
+const SPLITS_MAX: usize = 16;
 
 /// Gaps of one table at one point in time.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
@@ -81,31 +83,21 @@ impl Gaps {
         }
     }
 
-    /// Notes a key that was put, which splits its gap.
-    pub(super) fn put(&mut self, key: &[u8]) {
-        let holds = |(start, (end, saves)): (&Vec<u8>, &(Vec<u8>, u64))| {
-            (key < end.as_slice()).then(|| (start.clone(), end.clone(), *saves))
-        };
-        let Some((start, end, saves)) = self
-            .ranges
-            .range::<[u8], _>((Unbounded, Included(key)))
-            .next_back()
-            .and_then(holds)
-        else {
-            return;
-        };
-        self.ranges.remove(&start);
-        self.insert(start, key.to_vec(), saves / 2);
-        self.insert(after(key), end, saves / 2);
-    }
-
-    /// Notes a deleted key, which extends a gap that ends right before it or begins right after it.
-    pub(super) fn deleted(&mut self, key: &[u8]) {
-        // The key after it is the same with a zero at its end.
-        let next = self.ranges.range::<[u8], _>((Excluded(key), Unbounded)).next();
-        if self.gap_start(key).is_some() || next.is_some_and(|(start, _)| start.split_last() == Some((&0, key))) {
-            self.insert(key.to_vec(), after(key), 1);
+    /// Returns the gaps after keys were put. `put_in` returns those in a range, in order.
+    pub(super) fn without<K: DoubleEndedIterator<Item = Vec<u8>>>(&self, put_in: impl Fn(&[u8], &[u8]) -> K) -> Self {
+        let mut rest = Self::default();
+        for (start, (end, saves)) in &self.ranges {
+            let (mut keys, mut from, mut saves) = (put_in(start, end), start.clone(), *saves);
+            for (number, key) in keys.by_ref().take(SPLITS_MAX).enumerate() {
+                // Queues get new keys at their ends, so most tombstones are before the first key or after the last.
+                let share = if number == 0 { saves / 2 } else { 0 };
+                saves -= share;
+                rest.insert(std::mem::replace(&mut from, after(&key)), key, share);
+            }
+            let from = keys.next_back().map_or(from, |last| after(&last));
+            rest.insert(from, end.clone(), saves);
         }
+        rest
     }
 
     /// Adds the gaps that a scan has found.
@@ -171,37 +163,42 @@ mod tests {
         assert_eq!([end(35), start(35)], [Some(key(40)), Some(key(30))]);
     }
 
+    fn without(gaps: &Gaps, put: &BTreeSet<Vec<u8>>) -> Gaps {
+        gaps.without(|from, to| put.range(from.to_vec()..to.to_vec()).cloned())
+    }
+
     #[test]
-    fn putting_a_key_splits_its_gap_and_deleting_it_merges_them() {
-        let mut gaps = known(&[(1, 9)]);
-        gaps.put(&key(5));
-        assert_eq!(ranges(&gaps), [(key(1), key(5)), (after(&key(5)), key(9))]);
-        gaps.deleted(&key(5));
-        assert_eq!(ranges(&gaps), [(key(1), key(9))]);
+    fn new_keys_split_a_gap_and_its_ends_remain() {
+        let gaps = known(&[(1, 900)]);
+        let split = ranges(&without(&gaps, &[key(5), key(900)].into()));
+        assert_eq!(split, [(key(1), key(5)), (after(&key(5)), key(900))]);
+        let split = ranges(&without(&gaps, &(100..800).map(key).collect()));
+        assert_eq!(split.len(), SPLITS_MAX + 1);
+        assert_eq!(
+            (&split[0], &split[SPLITS_MAX]),
+            (&(key(1), key(100)), &(after(&key(799)), key(900)))
+        );
     }
 
     #[test]
     fn gaps_are_bounded_and_never_contain_existing_keys() {
         let mut rng = StdRng::seed_from_u64(1);
-        let (mut gaps, mut live) = (Gaps::default(), BTreeSet::new());
-        for _ in 0..20_000 {
-            if rng.random_bool(0.3) {
+        let (mut gaps, mut live) = (Gaps::default(), BTreeSet::<Vec<u8>>::new());
+        for _ in 0..2000 {
+            for _ in 0..3 {
                 let from = key(rng.random_range(0..2000));
                 let to = live.range(from.clone()..).next().cloned().unwrap_or_else(|| key(2000));
                 gaps.learn(vec![Found { from, to, skipped: 40 }]);
             }
-            let key = key(rng.random_range(0..2000));
-            if rng.random_bool(0.5) {
-                gaps.put(&key);
-                live.insert(key.clone());
-            } else {
-                gaps.deleted(&key);
-                live.remove(&key);
-            }
+            live.retain(|_| rng.random_bool(0.5));
+            let put: BTreeSet<_> = (0..rng.random_range(0..60))
+                .map(|_| key(rng.random_range(0..2000)))
+                .collect();
+            gaps = without(&gaps, &put);
+            live.extend(put);
             assert!(gaps.ranges.len() <= GAPS_MAX);
-            assert!(gaps.gap_end(&key).is_none() || !live.contains(&key));
+            assert!(live.iter().all(|key| gaps.gap_end(key).is_none()));
         }
-        assert!(live.iter().all(|key| gaps.gap_end(key).is_none()));
         assert!(!gaps.ranges.is_empty());
     }
 }

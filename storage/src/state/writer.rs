@@ -73,6 +73,7 @@ impl Writer {
     pub(super) fn seal(&mut self) -> Result<()> {
         let base = self.write_back.finish()?;
         self.join();
+        base.inherit_gaps(&self.layers().base, &self.layers().sealed.read());
         let sealed = self.layers().open.clone();
         let open = SharedBuffer::new(sealed.read().successor());
         let next = Arc::new(WriteBack {

@@ -139,6 +139,43 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
     looking
 }
 
+/// The keys are in the database before they are deleted, so each leaves a tombstone there.
+#[test]
+fn reading_the_head_stays_fast_while_a_deep_queue_drains() {
+    const ROUND: u64 = 400;
+    const ROUNDS: u64 = 50;
+    let tmp = folder();
+    let options = sched_storage::StorageOptions {
+        // No flush, and so no compaction.
+        state_buffer_bytes: 256 << 20,
+        // Each batch fills a buffer.
+        write_back_bytes: 1,
+        ..small()
+    };
+    let dir = sched_storage::DataDir::open_with(tmp.path(), options).unwrap();
+    let state = dir.group(0).unwrap().state;
+    let keys = |round: u64| round * ROUND..(round + 1) * ROUND;
+    for round in 0..=ROUNDS {
+        state
+            .write(keys(round).map(put).collect(), &Applied::default())
+            .unwrap();
+    }
+    for round in 0..ROUNDS {
+        state
+            .write(keys(round).map(delete).collect(), &Applied::default())
+            .unwrap();
+        // This view fails if it has to skip a thousand tombstones.
+        let view = loop {
+            match state.view_without_waiting() {
+                Some(view) => break view,
+                None => std::thread::yield_now(),
+            }
+        };
+        let head = view.scan(TABLE, &[], END, 1).unwrap();
+        assert_eq!(head[0].0, key((round + 1) * ROUND));
+    }
+}
+
 #[test]
 fn reading_the_head_stays_fast_after_many_removals() {
     for urgent in [false, true] {
