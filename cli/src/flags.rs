@@ -230,7 +230,7 @@ pub(crate) fn with_files(document: &Document, folder: &Path) -> Result<Document,
                     && let Some(file) = value.strip_prefix(' ').unwrap_or(value).strip_prefix('@')
                 {
                     let text = String::from_utf8(input::without_newline(read(field, file)?));
-                    let problem = |_| usage(Reject::invalid(&field.name, format!("{file}: is not a text in UTF-8")));
+                    let problem = |_| usage(Reject::invalid(&field.name, format!("{file}: is not UTF-8 text")));
                     *item = format!("{key}{separator}{}", text.map_err(problem)?);
                 }
             }

@@ -51,7 +51,7 @@ async fn import_writes_documents_that_can_be_enqueued() {
 #[tokio::test]
 async fn import_refuses_what_holds_no_jobs() {
     import(&[], b"# nothing\n").await.failed(2, &["no job of crontab"]);
-    import(&[], b"\0\x01\xff").await.failed(2, &["no text in UTF-8"]);
+    import(&[], b"\0\x01\xff").await.failed(2, &["is not UTF-8 text"]);
     import(&["--as", "container"], CRONTAB)
         .await
         .failed(2, &["--as", "only for kubernetes"]);
