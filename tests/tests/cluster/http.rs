@@ -197,6 +197,15 @@ fn bad_input_gets_a_problem_document_and_changes_nothing() {
     });
 }
 
+/// Whether the bytes of an answer have as long a body as its head announces.
+fn is_complete(answer: &[u8]) -> bool {
+    let answer = String::from_utf8_lossy(answer);
+    answer.split_once("\r\n\r\n").is_some_and(|(head, body)| {
+        let length = format!("content-length: {}", body.len());
+        head.lines().any(|line| line == length)
+    })
+}
+
 #[test]
 fn an_answer_that_leaves_the_body_unread_ends_the_connection() {
     scenario(Plan::nodes(1), LIMIT, async |cluster| {
@@ -208,7 +217,7 @@ fn an_answer_that_leaves_the_body_unread_ends_the_connection() {
             let request = request.replace("Length: 0", &format!("Length: {length}"));
             stream.write_all(request.as_bytes()).await?;
             let mut answer = Vec::new();
-            while !answer.ends_with(b"\r\n0\r\n\r\n") {
+            while !is_complete(&answer) {
                 ensure!(stream.read_buf(&mut answer).await? > 0, "closed within {answer:?}");
             }
             let answer = String::from_utf8(answer)?.to_lowercase();
