@@ -1,9 +1,7 @@
 //! `schednode`: parses the command line, then starts and stops the node.
-#![deny(unsafe_code)]
+#![forbid(unsafe_code)]
 // These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
-
-mod allocator;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use rustix::fs::{FileType, Mode};
@@ -20,6 +18,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::runtime::Runtime;
+
+/// Used by RocksDB too. The system allocator takes an eighth of a busy node's processor time, and holds more memory.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const NAME: &str = "schednode";
 /// Exit code of a node removed from its cluster. Restarting it on the same folder is useless, and systemd is configured not to.

@@ -459,12 +459,9 @@ fn every_crate_forbids_unsafe_code() {
         .filter(|s| s.is_rust() && s.path != "tests/tests/tidy.rs")
         .flat_map(|s| s.places(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]));
     let holes: Vec<String> = holes
-        .filter(|place| !place.starts_with("worker/supervisor/src/") && !place.starts_with("node/src/allocator.rs"))
+        .filter(|place| !place.starts_with("worker/supervisor/src/"))
         .collect();
-    none(
-        "unsafe code is in the supervisor, or the settings of the allocator",
-        holes,
-    );
+    none("unsafe code is in the supervisor or nowhere", holes);
 }
 
 /// Returns the parts of a document outside of its code blocks.
