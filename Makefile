@@ -9,8 +9,8 @@ SHELL := /bin/bash
 # Optimised programs with assertions, in target/prove: for proofs and load generators. Always the whole workspace: a part of it selects
 # other features of the dependencies and compiles them again.
 PROGRAMS := cargo build --quiet --locked --profile prove --workspace --bins
-# What users run, in target/release.
-RELEASE := cargo build --locked --release -p schednode -p sched-worker -p sched-supervisor -p schedcli
+# What users run, in target/release. It trains the compiler with the benchmarks; PGO=0 leaves that out.
+RELEASE := scripts/release.sh
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-11s %s\n", $$1, $$2}' Makefile
