@@ -36,14 +36,19 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Returns a lost member and the one that has its name and address.
+///
+/// Only a refusal shows which is which. For a moment, the lost one still counts as reachable, and the new one not yet.
 fn find(members: &[Member]) -> Option<(NodeId, NodeId)> {
     let is_ready = |new: &&Member| {
-        new.reachable == Some(true) && new.lag_entries.is_some_and(|lag| lag <= LAG_ENTRIES_MAX) && !new.name.is_empty()
+        new.refuses.is_none()
+            && new.reachable == Some(true)
+            && new.lag_entries.is_some_and(|lag| lag <= LAG_ENTRIES_MAX)
+            && !new.name.is_empty()
     };
     members.iter().filter(is_ready).find_map(|new| {
         let is_place = |old: &&Member| {
             let same = old.name == new.name && old.peer_address == new.peer_address;
-            old.node != new.node && same && old.reachable == Some(false)
+            old.node != new.node && same && old.reachable == Some(false) && old.refuses.is_some()
         };
         members.iter().find(is_place).map(|old| (old.node, new.node))
     })
@@ -76,7 +81,7 @@ mod tests {
             reachable: Some(reachable),
             lag_entries: Some(lag),
             needs_snapshot: false,
-            refuses: None,
+            refuses: (!reachable).then(|| "another node answers at this address".to_owned()),
         }
     }
 
@@ -100,5 +105,14 @@ mod tests {
         assert_eq!(voters(&members, NodeId(2), NodeId(5)), None);
         members[1].reachable = Some(true);
         assert_eq!(find(&members), None);
+    }
+
+    #[test]
+    fn a_member_that_has_just_died_does_not_replace_its_successor() {
+        let (mut dead, mut successor) = (member(2, "b", true, true, 0), member(5, "b", false, false, 0));
+        successor.refuses = None;
+        assert_eq!(find(&[dead.clone(), successor.clone()]), None);
+        dead.refuses = Some("another node answers at this address".to_owned());
+        assert_eq!(find(&[dead, successor]), None);
     }
 }
