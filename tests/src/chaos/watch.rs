@@ -39,15 +39,18 @@ pub(super) async fn next_leader(nodes: &[&Node], since: Instant) -> Result<(usiz
 }
 
 async fn until_it_leads(mut api: SchedulerClient<Link>) {
-    loop {
-        if let Ok(status) = own_status(&mut api).await
-            && status.confirmed
-            && status.leader == Some(status.node)
-        {
-            return;
-        }
+    while !matches!(timeout(ANSWER_LIMIT, leads(&mut api)).await, Ok(Ok(true))) {
         sleep(LOOK_AGAIN).await;
     }
+}
+
+/// Whether a node leads, and answers a read that needs a quorum. A confirmed status would come too late: for its first second, a leader
+/// waits to hear from all members before it describes them.
+async fn leads(api: &mut SchedulerClient<Link>) -> Result<bool> {
+    let mut request = Request::new(StatusRequest {});
+    request.metadata_mut().insert(metadata::UNCONFIRMED, "1".parse()?);
+    let status = api.status(request).await?.into_inner();
+    Ok(status.leader == Some(status.node) && api.get_config(v1::GetConfigRequest {}).await.is_ok())
 }
 
 /// Returns the status of a node that does not ask others. If the node leads, a quorum has confirmed it. Only members can ask so: see
