@@ -424,6 +424,9 @@ pub(crate) enum WorkersWhat {
         /// Free text, shown with the drained worker
         #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
         note: String,
+        /// Wait until the worker has no more runs
+        #[arg(long)]
+        wait: bool,
     },
     /// Assign runs to a worker again
     Undrain {

@@ -9,7 +9,7 @@ use sched_core::ids::{RunId, TaskId, Token};
 use sched_core::task::Delivery;
 use sched_core::trace::TraceContext;
 use sched_proto::action::{Action, SampleAction, WorkerAction};
-use sched_proto::convert::worker::{self as wire, OnDisconnect, attempt_to_wire, job_to_wire};
+use sched_proto::convert::worker::{self as wire, attempt_to_wire, job_to_wire};
 use sched_proto::v1;
 use sched_proto::worker::{self as pb, ToWorker, Verdict};
 use std::sync::Arc;
@@ -53,7 +53,7 @@ fn job(number: u64, payload: &str) -> wire::Job {
         time_limit: None,
         params: vec![("k".into(), "v".into())],
         delivery: Delivery::AtLeastOnce,
-        on_disconnect: OnDisconnect::Kill,
+        lease: Duration::from_secs(10),
         last_result: Vec::new(),
         rules: NamespaceRules::default(),
         secrets: wire::Secrets::default(),

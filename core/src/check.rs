@@ -225,8 +225,7 @@ fn counters_count_records(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Each run that has not ended is in exactly one of its task's lists, `live` or `deferred`. Ended runs, and lost runs that no longer count
-/// towards limits, are in neither.
+/// Each run that has not ended is in exactly one of its task's lists, `live` or `deferred`. Ended and lost runs are in neither.
 fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     let mut listed: BTreeMap<RunId, bool> = BTreeMap::new();
     for (id, status) in &state.statuses {
@@ -245,7 +244,7 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
         let expected = match run.state {
             state if state.is_terminal() => None,
             RunState::Deferred => Some(true),
-            RunState::Lost { hold_until: None, .. } => None,
+            RunState::Lost { .. } => None,
             _ => Some(false),
         };
         if listed.remove(id) != expected {

@@ -229,19 +229,23 @@ pub enum Command {
         /// Random number of each opening recorded in the journal, from the last acknowledged one to this one. See [`crate::session`].
         openings: Vec<u64>,
     },
-    /// Ends a session whose lease has expired, or whose worker has left.
+    /// Takes back the runs of a silent worker whose leases have expired, and ends its session with the last of them.
     SessionExpire {
-        /// Session to end.
+        /// Session of the worker.
         session: SessionId,
         /// Newest `SessionOpen` that the leader saw; rejected if there is a newer one.
         bound: Token,
+        /// Time since the last contact in milliseconds, by the monotonic clocks of leaders that had a quorum.
+        silent_ms: u64,
     },
-    /// Closes a session. If it still holds runs, it only gets no new ones.
+    /// Takes back the runs of a worker that has left, and ends its session unless some of them survive the worker.
     SessionClose {
         /// Session to close.
         session: SessionId,
         /// The opening that the worker has left; rejected if there is a newer one.
         bound: Token,
+        /// Runs that continue under their leases.
+        kept: BTreeSet<RunId>,
     },
     /// Applies the retention rules.
     Retain {

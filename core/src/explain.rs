@@ -360,23 +360,32 @@ pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
             failure(&run, &mut lines);
         }
         RunState::Deferred => lines.push("It waits for an earlier run of its task.".to_owned()),
-        RunState::Assigned { .. } | RunState::Running { .. } => {
+        RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
                 let (worker, at, number) = (&attempt.worker, attempt.assigned_at, run.attempts_count);
                 lines.push(format!(
                     "It was assigned to worker {worker} at {at} (attempt {number})."
                 ));
+                let session = read_record::<Session>(view, &Key::Session(session), Kind::Session)?;
+                if let Some(no_contact) = session.and_then(|session| session.no_contact()) {
+                    let lease = crate::schedule::format_duration(attempt.lease_ms);
+                    let then = if attempt.at_most_once {
+                        "is LOST"
+                    } else {
+                        "starts elsewhere"
+                    };
+                    lines.push(format!(
+                        "There is {no_contact}. After its lease of {lease}, the run {then}."
+                    ));
+                    lines.push("If the machine is dead, `schedcli resolve` ends the wait.".to_owned());
+                }
             }
             if run.stopping.is_some() {
                 lines.push(format!("It is being cancelled{reason}."));
             }
         }
-        RunState::Lost { hold_until, .. } => {
+        RunState::Lost { .. } => {
             lines.push(format!("Its worker has not reported a result{reason}."));
-            lines.push(match hold_until {
-                Some(until) => format!("It counts towards overlap and group limits until {until}."),
-                None => "It no longer counts towards overlap and group limits.".to_owned(),
-            });
             lines.push(
                 "Its worker may still report one. Otherwise, set the outcome with `schedcli resolve`.".to_owned(),
             );

@@ -13,6 +13,7 @@ pub mod config;
 pub mod explain;
 pub mod hash;
 pub mod ids;
+pub mod lease;
 pub mod level;
 pub mod limits;
 pub mod minute;

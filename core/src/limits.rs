@@ -30,7 +30,7 @@ pub const ROUND_CHANGES_MAX: usize = 20_000;
 pub const ENTRY_CHANGES_MAX: usize = 100_000;
 /// Runs of one task that one `Fire` may create.
 pub const FIRE_RUNS_MAX: usize = 64;
-/// Runs of one session that one `SessionExpire` moves.
+/// Runs of one session that one `SessionExpire` or `SessionClose` looks at.
 pub const EXPIRE_RUNS_MAX: usize = 512;
 /// Live runs of one task, deferred ones included. Further occurrences are skipped, with a ledger line.
 pub const LIVE_RUNS_MAX: usize = 1000;

@@ -4,7 +4,7 @@ use crate::access::DEFAULT_NAMESPACE;
 use crate::hash::Fnv;
 use crate::ids::{RequestKey, RunId, SessionId, Token};
 use crate::limits;
-use crate::task::{OnDisconnect, RunPolicy};
+use crate::task::RunPolicy;
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,7 @@ pub enum RunState {
     },
     /// Deferred: waits for an earlier run of the same task.
     Deferred,
-    /// Assigned to a session, but not yet granted to start (at-most-once only).
+    /// Assigned to a session, but not yet granted to start ([`crate::lease::needs_grant`]).
     Assigned {
         /// Attempt.
         token: Token,
@@ -64,8 +64,6 @@ pub enum RunState {
     Lost {
         /// Attempt.
         token: Token,
-        /// Until when the run counts towards overlap and group limits; absent afterwards.
-        hold_until: Option<Timestamp>,
     },
     /// Succeeded.
     Finished,
@@ -95,13 +93,7 @@ impl RunState {
     pub fn uses_capacity(self) -> bool {
         matches!(
             self,
-            RunState::Ready
-                | RunState::Assigned { .. }
-                | RunState::Running { .. }
-                | RunState::Lost {
-                    hold_until: Some(_),
-                    ..
-                }
+            RunState::Ready | RunState::Assigned { .. } | RunState::Running { .. }
         )
     }
 
@@ -132,13 +124,13 @@ pub struct Attempt {
     pub ended: Option<AttemptEnd>,
     /// Whether it is at-most-once. Like the next two, later changes of the task do not affect it.
     pub at_most_once: bool,
-    /// What happens when its worker loses contact.
-    pub on_disconnect: OnDisconnect,
+    /// How long the cluster waits for its worker when that is silent, in milliseconds.
+    pub lease_ms: u64,
     /// Longest duration, in milliseconds.
     pub time_limit_ms: Option<u64>,
     /// Journal of the worker that was assigned the attempt. Only that worker may report it.
     pub journal: u128,
-    /// Length of that journal when an at-most-once start was granted, including the record of the start; otherwise 0.
+    /// Length of that journal when the start was granted, including the record of the start; otherwise 0.
     pub journal_length: u64,
 }
 
@@ -149,7 +141,7 @@ pub enum AttemptEnd {
     Success,
     /// The executor reported failure.
     Failure,
-    /// The session expired: the worker died or lost contact.
+    /// The lease expired: the worker died or lost contact.
     WorkerLost,
     /// The worker did not start it.
     Refused,

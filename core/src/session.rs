@@ -1,7 +1,7 @@
 //! Worker sessions in the replicated state.
 
 use crate::access::{AllowList, Principal};
-use crate::ids::{NodeId, Token};
+use crate::ids::{NodeId, RunId, Token};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +34,8 @@ pub struct Session {
     pub bound: Token,
     /// Whether the session is closing or expiring. It gets no new runs.
     pub closing: bool,
+    /// Set once the session's lease has expired. The session stays for the attempts that have longer leases.
+    pub silence: Option<Silence>,
     /// Queues that the worker serves: see [`serves`].
     pub queues: BTreeSet<String>,
     /// Highest journal position that the worker reported; absent if it keeps no journal on disk.
@@ -44,6 +46,27 @@ pub struct Session {
     pub principal: Principal,
     /// Namespaces whose runs the worker may get.
     pub namespaces: AllowList,
+}
+
+/// The silence of a worker whose session's lease has expired.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Silence {
+    /// Leader time of the last contact, for people.
+    pub since: Timestamp,
+    /// Its length as leaders have measured it, in milliseconds. A new leader continues from here.
+    pub ms: u64,
+    /// Length at which the next lease of an attempt ends, in milliseconds.
+    pub next_ms: u64,
+    /// Run at which the next `SessionExpire` continues, if the last one has not seen all.
+    pub resume: Option<RunId>,
+}
+
+impl Session {
+    /// Returns the text that the runs of a silent worker show.
+    pub fn no_contact(&self) -> Option<String> {
+        let since = self.silence?.since;
+        Some(format!("no contact with worker {} since {since}", self.worker))
+    }
 }
 
 /// Queue for the work of the cluster itself, such as backups. The workers of nodes serve it in addition to their other runs. Only admins

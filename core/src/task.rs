@@ -9,7 +9,7 @@ mod recent;
 mod status;
 mod value;
 
-pub use action::EncodedAction;
+pub use action::{EncodedAction, Site};
 pub use bounds::{Bounds, Jitter, OnClosed};
 pub use notify::{Notify, NotifyOn, NotifyTo};
 pub use placement::{Group, Placement};
@@ -273,16 +273,6 @@ pub enum Delivery {
     AtMostOnce,
 }
 
-/// What happens to a run whose worker loses contact with the cluster.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum OnDisconnect {
-    /// It is killed before its session ends, so that it can run elsewhere.
-    #[default]
-    Kill,
-    /// It continues, and is reported when contact is back.
-    Continue,
-}
-
 /// State of a task.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum TaskState {
@@ -403,7 +393,7 @@ pub struct TaskStatus {
     pub live: Vec<u64>,
     /// Runs waiting for the live ones to end, in order.
     pub deferred: Vec<u64>,
-    /// LOST runs, ascending; those that still keep their place are live, too.
+    /// LOST runs, ascending. They are not live.
     pub lost: Vec<u64>,
     /// Total of finished runs.
     pub finished: u64,

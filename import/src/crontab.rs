@@ -128,6 +128,7 @@ impl<'a> Crontab<'a> {
         // Runs start side by side, and those that the machine sleeps through are lost.
         draft.policy("overlap", "allow");
         draft.policy("missed", "skip");
+        draft.policy("delivery", "at-most-once");
         let mail_to = self.variables.get("MAILTO").map(String::as_str).unwrap_or_default();
         for address in mail_to.split(',').map(str::trim).filter(|address| !address.is_empty()) {
             draft.mail_failures(address);

@@ -178,6 +178,7 @@ fn job(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'_>, contex
     }
     // Occurrences are dropped while the service is active.
     draft.policy("overlap", "skip");
+    draft.policy("delivery", "at-most-once");
     if is_yes(timer.last("Timer", "Persistent")) {
         draft.policy("missed", "latest");
         draft.policy("grace", GRACE);

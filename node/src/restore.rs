@@ -156,7 +156,11 @@ fn end_sessions(group: &Group, message: String) -> Result<(), RestoreError> {
     for (session, record) in sessions {
         let bound = record.bound;
         while matches!(
-            tables.change(Command::SessionExpire { session, bound })?,
+            tables.change(Command::SessionExpire {
+                session,
+                bound,
+                silent_ms: u64::MAX
+            })?,
             Reply::Count { more: true, .. }
         ) {}
     }

@@ -18,7 +18,7 @@ use sched_core::access::Activity;
 use sched_core::command::Reject;
 use sched_core::limits;
 use sched_core::session::KIND_QUEUE;
-use sched_core::task::{Delivery, EncodedAction};
+use sched_core::task::{Delivery, EncodedAction, Site};
 use sched_core::text::{is_http_url, is_mail_address, shortened};
 use sched_core::validate::{duration, name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,13 +60,15 @@ impl Action {
             Action::Container(action) => container::check(action)?,
             Action::Kubernetes(action) => kubernetes::check(action)?,
         }
-        let (queue, delivery) = match &self {
-            Action::Worker(action) => (Some(action.queue.clone()), Delivery::AtLeastOnce),
-            Action::Mail(_) => (None, Delivery::AtMostOnce),
-            Action::Http(action) => (None, delivery_of(action)),
-            Action::Command(_) | Action::Sample(_) => (None, Delivery::AtLeastOnce),
-            Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), Delivery::AtLeastOnce),
-            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), Delivery::AtLeastOnce),
+        let (once, again) = (Delivery::AtMostOnce, Delivery::AtLeastOnce);
+        let (queue, delivery, site) = match &self {
+            Action::Worker(action) => (Some(action.queue.clone()), again, Site::Worker),
+            Action::Mail(_) => (None, once, Site::Worker),
+            Action::Http(action) => (None, delivery_of(action), Site::Worker),
+            Action::Sample(_) => (None, again, Site::Worker),
+            Action::Command(_) => (None, once, Site::Machine),
+            Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, Site::Machine),
+            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, Site::Machine),
         };
         let bytes = v1::Action { kind: Some(self) }.encode_to_vec();
         let most = limits::PAYLOAD_BYTES_MAX;
@@ -74,7 +76,12 @@ impl Action {
             let problem = format!("has {} bytes, at most {most}; pass a reference instead", bytes.len());
             return Err(Reject::invalid("action", problem));
         }
-        Ok(EncodedAction { queue, delivery, bytes })
+        Ok(EncodedAction {
+            queue,
+            delivery,
+            site,
+            bytes,
+        })
     }
 
     /// Decodes an action.
@@ -541,7 +548,7 @@ mod tests {
             });
         };
         for (action, delivery) in [
-            (command(|_| {}), Delivery::AtLeastOnce),
+            (command(|_| {}), Delivery::AtMostOnce),
             (mail(&["a@b"], &[], None, "s"), Delivery::AtMostOnce),
             (http(|_| {}), Delivery::AtLeastOnce),
             (http(|http| http.method = "PUT".to_owned()), Delivery::AtLeastOnce),

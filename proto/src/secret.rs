@@ -13,7 +13,7 @@ impl fmt::Debug for worker::Run {
             .field("attempt_number", &self.attempt_number)
             .field("action", &self.action)
             .field("delivery", &self.delivery)
-            .field("on_disconnect", &self.on_disconnect)
+            .field("lease_ms", &self.lease_ms)
             .field("secrets", &self.secrets.keys())
             .finish_non_exhaustive()
     }

@@ -60,7 +60,7 @@ use sched_client::worker::driver::drive;
 use sched_client::worker::link::{Dial, Grpc};
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::session::NODE_QUEUE;
-use sched_core::task::OnDisconnect;
+use sched_core::task::Delivery;
 use sched_core::{NodeId, Token};
 use sched_engine::{Engine, Identity, Record, Recovered, Status};
 use std::collections::BTreeMap;
@@ -276,9 +276,10 @@ fn find_outside(outside: &Outside, recovered: &mut Recovered) -> (Vec<outside::R
         match recovered.open.iter().find(|record| is_it(record)) {
             Some(Record::Started { .. }) => {
                 if let Some(record) = outside.live(token) {
-                    recovered
-                        .followed
-                        .insert(token, record.job.on_disconnect == OnDisconnect::Continue);
+                    recovered.followed.insert(
+                        token,
+                        (record.job.delivery == Delivery::AtLeastOnce).then_some(record.job.lease),
+                    );
                     followed.push(record);
                 }
             }

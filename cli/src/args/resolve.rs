@@ -6,7 +6,8 @@ use clap::{Args, ValueEnum};
 #[derive(Args, Debug)]
 #[command(
     after_help = "A run that was started at most once and whose worker vanished is LOST: its outcome is unknown. If the worker\n\
-                  comes back and reports it, that is noted as a stale report.\n\n\
+                  comes back and reports it, that is noted as a stale report. A run whose worker is silent can be resolved\n\
+                  before its lease ends, if you know that the machine is dead.\n\n\
                   Example:\n  schedcli resolve 42:3 --as failed"
 )]
 pub(crate) struct Resolve {

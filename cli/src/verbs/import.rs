@@ -239,7 +239,12 @@ fn plan(jobs: &[Job]) -> String {
         .map(|job| format!("  {} ({}): {}\n", job.name, job.source, job.left_out.join("; ")))
         .collect();
     let head = if without.is_empty() { "" } else { "\nNot imported:\n" };
-    format!("{}{details}{head}{}", table.render(), without.concat())
+    let mut tasks = jobs.iter().filter_map(|job| job.task.as_ref());
+    let once = match tasks.any(|task| task.policy.get("delivery") == Some("at-most-once")) {
+        true => "\nAs there, each occurrence starts at most once.\n",
+        false => "",
+    };
+    format!("{}{once}{details}{head}{}", table.render(), without.concat())
 }
 
 /// Writes instants on the clock of a zone; only the first one has the year.

@@ -1,23 +1,53 @@
 //! Verbs on workers.
 
-use super::{Cluster, pages};
+use super::{Cluster, pages, pages_up_to};
 use crate::args::{Workers, WorkersWhat};
 use crate::error::CliError;
 use crate::output;
 use crate::view;
 use sched_document::view::{Switched, WorkerView};
+use std::time::Duration;
+
+/// Pause between two looks at a worker that is being drained.
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
 pub(super) async fn workers(cluster: &Cluster, args: &Workers) -> Result<(), CliError> {
     match &args.what {
         None => list(cluster, args).await,
-        Some(WorkersWhat::Drain { worker, note }) => {
+        Some(WorkersWhat::Drain { worker, note, wait }) => {
             cluster.client.drain_worker(worker, note).await?;
+            if *wait {
+                until_empty(cluster, worker).await?;
+            }
             switched(cluster, worker, true)
         }
         Some(WorkersWhat::Undrain { worker }) => {
             cluster.client.undrain_worker(worker).await?;
             switched(cluster, worker, false)
         }
+    }
+}
+
+/// Waits until a drained worker holds no runs.
+async fn until_empty(cluster: &Cluster, name: &str) -> Result<(), CliError> {
+    let client = &cluster.client;
+    let read = |page| async move {
+        let reply = client.workers(&page).await?;
+        Ok((reply.workers, reply.cursor))
+    };
+    let mut told = 0;
+    loop {
+        let (workers, _) = pages_up_to(0, String::new(), read).await?;
+        let worker = workers.iter().find(|worker| worker.name == name);
+        let running = worker.map_or(0, |worker| worker.running);
+        if running == 0 {
+            return Ok(());
+        }
+        if std::mem::replace(&mut told, running) != running && cluster.global.output.is_for_people() {
+            let runs = if running == 1 { "run" } else { "runs" };
+            output::print_message(&format!("waiting for {running} {runs} of {}", output::visible(name)));
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
 

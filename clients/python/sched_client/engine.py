@@ -14,7 +14,7 @@ from typing import Any, Callable, Deque, Dict, List, Optional, Tuple
 from ._proto import worker_pb2 as pb
 from .job import Token
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 WELCOME_TIMEOUT, RECORD_TIMEOUT, REPEAT_AFTER, REFUSED_PAUSE = 6_000, 3_000, 5_000, 60_000
 #: Shortest and longest pause before dialling again, and the longest while attempts are at stake.
 PAUSE_MIN, PAUSE_MAX, PAUSE_IN_CONTACT = 100, 2_000, 400
@@ -22,6 +22,8 @@ PAUSE_MIN, PAUSE_MAX, PAUSE_IN_CONTACT = 100, 2_000, 400
 HELD_MAX, REFUSED_MAX, SETTLED_MAX = 10_000, 100_000, 100_000
 #: A report has up to 32 KiB, and the leader accepts messages of 4 MiB.
 BATCH_ATTEMPTS = 64
+#: An attempt with a longer lease starts after a grant. It is stopped two margins before its lease ends, and killed one margin before.
+SHORT_LEASE, MARGIN_MAX = 10_000, 10_000
 #: Why an attempt is asked to stop.
 CANCELLED, CONTACT_LOST, LEAVING = "cancelled", "the worker lost contact with the cluster", "the worker is stopping"
 
@@ -35,6 +37,8 @@ class Attempt:
     step: str = "waiting"
     report: Any = None
     told: int = -1
+    #: Orders to stop that it has got for lack of contact.
+    stops: int = 0
 
 
 class Engine:
@@ -52,6 +56,8 @@ class Engine:
         self._untold: Dict[Token, None] = {}
         self._lease, self._age = 10_000, 10
         self._contact: Optional[int] = None
+        #: The same, but it stays when the session is given up.
+        self._last_contact = now
         self._heartbeats: Deque[Tuple[int, int]] = deque(maxlen=64)
         self._seq, self._heartbeat_every, self._heartbeat_at, self._repeat_at = 0, 0, 0, 0
         self._heartbeat = self._goodbye = self._stopped = False
@@ -84,6 +90,7 @@ class Engine:
     def _on_time(self) -> None:
         now = self._now
         self._on_contact()
+        self._stop_expiring()
         if not self._address and self._dial_at <= now:
             self._dial()
         elif self._hello_at and not self.welcomed and self._hello_at + WELCOME_TIMEOUT <= now:
@@ -96,23 +103,20 @@ class Engine:
         if self._stop_at is not None:
             if self._stop_at <= now and not self._stopped:
                 self._stopped = True
-                self._stop(LEAVING)
+                self._stop_all()
             if self._gone_by is None and not self.count("running"):
                 self._gone_by = now + RECORD_TIMEOUT
         if self._lease_age() < 4:
             self._begin_waiting()
 
     def _on_contact(self) -> None:
+        self._last_contact = self._contact or self._last_contact
         before, self._age = self._age, self._lease_age()
         passed = [age for age in (4, 6, 8, 10) if before < age <= self._age]
         # The leader may be cut off or frozen. Others are asked while there is time for attempts to continue.
         if passed and self.welcomed and (self._age >= 6 or any(node != self._address for node in self._nodes)):
             self._silent, self._hint = self._address, ""
             self._hang_up(0)
-        if 6 in passed:
-            self._stop(CONTACT_LOST)
-        if 8 in passed:
-            self._stop(CONTACT_LOST, is_kill=True)
         if 10 in passed:
             self._contact = None
             self._refuse_waiting("contact was lost before the start")
@@ -239,7 +243,7 @@ class Engine:
         free = self._identity.slots - self.count("asking", "running")
         for token in [token for token, attempt in self.held.items() if attempt.step == "waiting"][: max(free, 0)]:
             run = self.held[token].run
-            if run is not None and run.delivery == pb.DELIVERY_AT_MOST_ONCE:
+            if run is not None and (run.delivery == pb.DELIVERY_AT_MOST_ONCE or run.lease_ms > SHORT_LEASE):
                 self.held[token].step = "asking"
                 self._untold[token] = None
             else:
@@ -295,11 +299,21 @@ class Engine:
             if len(self._settled) > SETTLED_MAX:
                 del self._settled[next(iter(self._settled))]
 
-    def _stop(self, cause: str, is_kill: bool = False) -> None:
+    def _stop_all(self) -> None:
+        self.orders += [("stop", token, LEAVING, False) for token, held in self.held.items() if held.step == "running"]
+
+    def _stop_expiring(self) -> None:
+        """Stops the at-least-once attempts whose leases are about to end."""
+        silence = self._now - self._last_contact
+        if silence < self._lease * 4 // 10:
+            return
         for token, attempt in self.held.items():
-            continues = attempt.run is not None and attempt.run.on_disconnect == pb.ON_DISCONNECT_CONTINUE
-            if attempt.step == "running" and (cause == LEAVING or not continues):
-                self.orders.append(("stop", token, cause, is_kill))
+            if attempt.step != "running" or attempt.run is None or attempt.run.delivery == pb.DELIVERY_AT_MOST_ONCE:
+                continue
+            lease = attempt.run.lease_ms or SHORT_LEASE
+            while attempt.stops < 2 and silence >= lease - (2 - attempt.stops) * min(lease // 5, MARGIN_MAX):
+                attempt.stops += 1
+                self.orders.append(("stop", token, CONTACT_LOST, attempt.stops == 2))
 
     def _on_leave(self, patience: int) -> None:
         if self._stop_at is None:

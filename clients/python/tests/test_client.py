@@ -22,7 +22,7 @@ DOCUMENTS = [
      "action": {"http": "post http://localhost/x", "header": ["A: 1", "a:2"], "body": "b", "http_status": [200, 404],
                 "http_timeout": "2s", "expect": "ok", "expect_header": ["Content-Type: json"]},
      "policy": {"time_limit": "none", "catch_up_every": "1m", "missed": "all:2", "snooze_max": "2d", "delivery": "at-most-once",
-                "on_disconnect": "continue", "lost_hold": "2h"}},
+                "lease": "2h"}},
     {"schedule": {"cron": "0 3 * * *", "tz": "Europe/Zurich", "dst": "skip-second", "not_before": "2027-01-01T00:00:00Z",
                   "until": "2028-01-01T00:00:00Z"},
      "action": {"command": ["/bin/true", "-x"], "env": {"A": "1"}, "dir": "/tmp", "stdin": "in", "success_code": [0, 3],

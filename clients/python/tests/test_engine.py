@@ -94,7 +94,7 @@ class Script:
             for wire in attempts(words):
                 run = message.runs.add(attempt=wire)
                 run.delivery = pb.DELIVERY_AT_MOST_ONCE if "once" in words else pb.DELIVERY_AT_LEAST_ONCE
-                run.on_disconnect = pb.ON_DISCONNECT_CONTINUE if "continue" in words else pb.ON_DISCONNECT_KILL
+                run.lease_ms = 1000 * int((option(words, "lease") or ["10"])[0])
         else:
             lists = {"recorded": message.recorded, "granted": message.granted, "kill": message.kills}
             lists[verb].extend(attempts(words, int((option(words, "of") or ["0"])[0])))

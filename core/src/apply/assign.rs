@@ -1,4 +1,4 @@
-//! `Assign` and `Grant`: assigns runs to sessions, and grants the start of at-most-once attempts.
+//! `Assign` and `Grant`: assigns runs to sessions, and grants the start of attempts.
 
 use super::ctx::{Ctx, Stop};
 use super::runs::begin_attempt;
@@ -6,11 +6,11 @@ use super::session::reporter;
 use crate::codec::Kind;
 use crate::command::{AssignItem, Effect, Fault, Reject, Reply};
 use crate::ids::{RunId, SessionId, Token};
-use crate::limits;
 use crate::run::RunState;
 use crate::session::{JournalPosition, Session, serves};
 use crate::tables::{Key, View};
 use crate::task::Delivery;
+use crate::{lease, limits};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -81,16 +81,18 @@ fn assign_one<V: View>(ctx: &mut Ctx<'_, V>, item: AssignItem, session: &Session
     }
     let (token, holder) = (ctx.new_token(), item.session);
     let mut new = old.clone();
-    new.state = match status.policy.delivery {
-        Some(Delivery::AtMostOnce) => RunState::Assigned { token, session: holder },
-        Some(Delivery::AtLeastOnce) | None => RunState::Running { token, session: holder },
+    let lease_ms = status.lease_ms(ctx.now());
+    new.state = if lease::needs_grant(status.policy.delivery == Some(Delivery::AtMostOnce), lease_ms) {
+        RunState::Assigned { token, session: holder }
+    } else {
+        RunState::Running { token, session: holder }
     };
     new.reason = String::new();
     if old.attempts_count == 0 {
         let late_ms = ctx.now().millis_since(old.scheduled_at);
         ctx.meta.minute.run_started(late_ms);
     }
-    begin_attempt(&mut new, token, session, &status.policy, ctx.now());
+    begin_attempt(&mut new, token, session, &status.policy, lease_ms, ctx.now());
     ctx.set_run(item.run, Some(&old), Some(&new))?;
     ctx.effect(Effect::StartAttempt {
         run: item.run,
@@ -106,7 +108,7 @@ fn assign_one<V: View>(ctx: &mut Ctx<'_, V>, item: AssignItem, session: &Session
     Ok(Some(token))
 }
 
-/// Lets an at-most-once attempt start. From now on its outcome is unknown until it is reported. Repeated requests get the same reply.
+/// Lets an attempt start. From now on it may run, and has its own lease. Repeated requests get the same reply.
 ///
 /// The worker records the start in its journal before it asks, and sends the journal's position. If the journal is shorter later on, it has
 /// lost this record.

@@ -246,9 +246,7 @@ fn requeue<V: View>(
     let others = status.live.iter().any(|live| *live != number);
     new.state = match (delay, old.state) {
         // The lost run no longer counts towards limits, and other runs have taken its place.
-        (0, RunState::Lost { hold_until: None, .. }) if others && status.policy.overlap != Overlap::Allow => {
-            RunState::Deferred
-        }
+        (0, RunState::Lost { .. }) if others && status.policy.overlap != Overlap::Allow => RunState::Deferred,
         // The run still uses the group capacity it got when it became ready.
         (0, state) if state.uses_capacity() => RunState::Ready,
         (0, _) => ctx.ready_or_blocked(&new)?,
@@ -344,19 +342,15 @@ fn outcome_unknown<V: View>(
     token: Token,
     reason: &str,
 ) -> Result<(), Fault> {
-    let hold = i64::try_from(status.policy.lost_hold_ms).unwrap_or(i64::MAX);
-    let hold_until = (hold > 0).then(|| ctx.now().plus_millis(hold));
-    new.state = RunState::Lost { token, hold_until };
+    new.state = RunState::Lost { token };
     new.reason = format!("{reason}; the start was granted, the outcome is unknown");
     ctx.set_run(new.id, Some(old), Some(&new))?;
     super::retry::insert(&mut status.lost, new.id.number);
     // So that a later success is notified as a recovery.
     status.recent.failing_since.get_or_insert(ctx.now());
     ctx.notify_of_run(status, &new, false);
-    if hold_until.is_none() {
-        status.leave_place(new.id.number);
-        ctx.release_deferred(status, new.id.task)?;
-    }
+    status.leave_place(new.id.number);
+    ctx.release_deferred(status, new.id.task)?;
     if status.lost.len() > limits::LOST_RUNS_MAX {
         let oldest = RunId {
             number: status.lost[0],

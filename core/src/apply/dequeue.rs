@@ -54,6 +54,11 @@ pub(super) fn dequeue_now<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, kill: bool)
             ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
         }
     }
+    // A lost run may still run. Its worker is told to end it when it returns.
+    for number in status.lost.clone().into_iter().filter(|_| kill) {
+        let run = ctx.run(crate::ids::RunId { task: id, number })?;
+        ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
+    }
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(reply(id, task.spec.name, &status))
 }

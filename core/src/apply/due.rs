@@ -1,4 +1,4 @@
-//! `Due`: makes delayed runs ready, stops counting lost runs towards limits, and stops runs that have not finished in time.
+//! `Due`: makes delayed runs ready, and stops runs that have not finished in time.
 
 use super::ctx::{Ctx, Stop};
 use crate::command::Reply;
@@ -13,7 +13,6 @@ use crate::time::Timestamp;
 pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
     let of_state = match run.state {
         RunState::Delayed { until } => Some(until),
-        RunState::Lost { hold_until, .. } => hold_until,
         _ => None,
     };
     of_state.into_iter().chain(deadline(run)).min()
@@ -49,32 +48,13 @@ pub(super) fn due<V: View>(ctx: &mut Ctx<'_, V>, runs: &[RunId]) -> Result<Reply
             count += 1;
             continue;
         }
-        match old.state {
-            RunState::Delayed { until } if until <= ctx.now() || old.is_delayed_from_after(ctx.now()) => {
-                let mut new = old.clone();
-                new.state = ctx.ready_or_blocked(&old)?;
-                ctx.set_run(*id, Some(&old), Some(&new))?;
-                count += 1;
-            }
-            RunState::Lost {
-                token,
-                hold_until: Some(until),
-            } if until <= ctx.now() => {
-                let mut new = old.clone();
-                new.state = RunState::Lost {
-                    token,
-                    hold_until: None,
-                };
-                ctx.set_run(*id, Some(&old), Some(&new))?;
-                let old_status = ctx.status(id.task)?;
-                let mut status = old_status.clone();
-                status.leave_place(id.number);
-                ctx.release_deferred(&mut status, id.task)?;
-                ctx.settle(&mut status, Some(new.state));
-                ctx.set_status(id.task, Some(&old_status), Some(&status))?;
-                count += 1;
-            }
-            _ => {}
+        if let RunState::Delayed { until } = old.state
+            && (until <= ctx.now() || old.is_delayed_from_after(ctx.now()))
+        {
+            let mut new = old.clone();
+            new.state = ctx.ready_or_blocked(&old)?;
+            ctx.set_run(*id, Some(&old), Some(&new))?;
+            count += 1;
         }
     }
     Ok(Reply::Count { count, more })

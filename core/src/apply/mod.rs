@@ -186,6 +186,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
                 bound: ctx.new_token(),
                 opened_at: ctx.now(),
                 closing: false,
+                silence: None,
                 queues: queues.clone(),
                 position: *position,
                 opening: openings.last().copied().unwrap_or(0),
@@ -194,8 +195,12 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
             };
             session::open(ctx, session, openings, held)
         }
-        Command::SessionExpire { session, bound } => session::expire(ctx, *session, *bound),
-        Command::SessionClose { session, bound } => session::close(ctx, *session, *bound),
+        Command::SessionExpire {
+            session,
+            bound,
+            silent_ms,
+        } => session::expire(ctx, *session, *bound, *silent_ms),
+        Command::SessionClose { session, bound, kept } => session::close(ctx, *session, *bound, kept),
         Command::DrainWorker { worker, note } => worker::drain(ctx, &by, worker, note),
         Command::UndrainWorker { worker } => worker::undrain(ctx, worker),
         Command::Backfill {

@@ -1,8 +1,9 @@
-//! `Resolve`: sets the outcome of a lost run.
+//! `Resolve`: sets the outcome of a lost run, or of one whose worker is silent.
 
 use super::complete::restore_lost;
 use super::ctx::{Ctx, Stop, wrong_run, wrong_task};
 use super::runs::{Place, end_attempt};
+use super::session::is_silent;
 use crate::command::{Reply, Resolution};
 use crate::ids::RunId;
 use crate::run::{AttemptEnd, LedgerFact, RunState};
@@ -16,8 +17,16 @@ pub(super) fn resolve<V: View>(
     resolution: Resolution,
 ) -> Result<Reply, Stop> {
     let old = ctx.run(id)?;
-    let RunState::Lost { token, hold_until } = old.state else {
-        return Err(wrong_run(&old, "only a LOST run can be resolved").into());
+    let token = match old.state {
+        RunState::Lost { token } => token,
+        RunState::Running { token, session } if is_silent(ctx, session)? => token,
+        _ => {
+            return Err(wrong_run(
+                &old,
+                "only a run that is LOST, or whose worker is silent, can be resolved",
+            )
+            .into());
+        }
     };
     let old_status = ctx.status(id.task)?;
     let mut status = old_status.clone();
@@ -38,17 +47,16 @@ pub(super) fn resolve<V: View>(
             if status.state == TaskState::Terminated {
                 return Err(wrong_task(id.task, &status, "runs of a dequeued task cannot be retried").into());
             }
-            // The run still counts towards limits, so it keeps its place.
-            let place = match hold_until {
-                Some(_) => Place::Ready,
-                None => ctx.place_manual_run(id.task, &status)?,
-            };
             new.reason = reason;
+            new.stopping = None;
             new.tries_before = Some(new.tries);
-            new.state = match place {
-                Place::Ready if hold_until.is_some() => RunState::Ready,
-                Place::Ready => ctx.ready_or_blocked(&new)?,
-                Place::Deferred => RunState::Deferred,
+            new.state = if old.state.uses_capacity() {
+                RunState::Ready
+            } else {
+                match ctx.place_manual_run(id.task, &status)? {
+                    Place::Ready => ctx.ready_or_blocked(&new)?,
+                    Place::Deferred => RunState::Deferred,
+                }
             };
             restore_lost(&mut status, &new);
             ctx.set_run(id, Some(&old), Some(&new))?;

@@ -395,7 +395,14 @@ impl<V: View> Ctx<'_, V> {
 }
 
 /// Adds an attempt to a run's record, which keeps only the newest ones, and the report of only the newest one.
-pub(super) fn begin_attempt(run: &mut Run, token: Token, session: &Session, policy: &Policy, now: Timestamp) {
+pub(super) fn begin_attempt(
+    run: &mut Run,
+    token: Token,
+    session: &Session,
+    policy: &Policy,
+    lease_ms: u64,
+    now: Timestamp,
+) {
     run.attempts_count += 1;
     run.tries += 1;
     run.assigned_at.get_or_insert(now);
@@ -410,7 +417,7 @@ pub(super) fn begin_attempt(run: &mut Run, token: Token, session: &Session, poli
         assigned_at: now,
         ended: None,
         at_most_once: policy.delivery == Some(Delivery::AtMostOnce),
-        on_disconnect: policy.on_disconnect.unwrap_or_default(),
+        lease_ms,
         time_limit_ms: policy.time_limit_ms,
         journal: session.journal,
         journal_length: 0,

@@ -6,17 +6,18 @@ use crate::access::Principal;
 use crate::codec::Kind;
 use crate::command::{Effect, Fault, Reject, Reply};
 use crate::ids::{RunId, SessionId, Token};
-use crate::limits;
 use crate::run::{Run, RunState};
-use crate::session::{Disposition, JournalPosition, Session};
+use crate::session::{Disposition, JournalPosition, Session, Silence};
 use crate::tables::{Key, Table, View, decode_run};
+use crate::{lease, limits};
+use std::collections::BTreeSet;
 
 /// Opens a session, or reopens the one with the same journal, and returns what to do with each attempt that the worker holds.
 ///
 /// A closing session is reopened too: the worker continues with the attempts that were not taken back yet.
 ///
 /// Rejects a journal that contradicts its session, because it was restored or copied. If the worker has a new journal, the old session
-/// stays until its lease expires, because its processes may still run.
+/// stays until its leases expire, because its processes may still run.
 pub(super) fn open<V: View>(
     ctx: &mut Ctx<'_, V>,
     session: Session,
@@ -158,64 +159,124 @@ fn dispose(run: Option<&Run>, token: Token, session: SessionId, journal: u128) -
     }
 }
 
-/// Ends a session whose lease has expired. Takes back its runs in bounded steps, and deletes the session with the last of them.
+/// Takes back the runs of a silent worker that cannot have started, and those whose leases have expired. Looks at a bounded number of runs;
+/// the next command continues. Deletes the session with its last run.
 ///
 /// A session that was reopened since the leader's decision stays: its worker was told to continue.
-pub(super) fn expire<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, bound: Token) -> Result<Reply, Stop> {
+pub(super) fn expire<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    id: SessionId,
+    bound: Token,
+    silent_ms: u64,
+) -> Result<Reply, Stop> {
     let mut session = live_since(ctx, id, bound)?;
-    let (from, to) = Key::running_of(id);
-    let held = ctx
-        .staged
-        .scan(Table::Running, &from, &to, limits::EXPIRE_RUNS_MAX + 1)?;
+    let mut silence = session.silence.unwrap_or(Silence {
+        since: ctx
+            .now()
+            .plus_millis(-i64::try_from(silent_ms.min(lease::MAX_MS)).unwrap_or(0)),
+        ms: 0,
+        next_ms: u64::MAX,
+        resume: None,
+    });
+    silence.ms = silence.ms.max(silent_ms);
+    let from = silence.resume.take();
+    if from.is_none() {
+        silence.next_ms = u64::MAX;
+    }
     let mut count = 0;
-    for (key, _) in held.iter().take(limits::EXPIRE_RUNS_MAX) {
-        if ctx.is_round_full() {
+    for (seen, run) in held(ctx, id, from, limits::EXPIRE_RUNS_MAX + 1)?
+        .into_iter()
+        .enumerate()
+    {
+        if seen == limits::EXPIRE_RUNS_MAX || ctx.is_round_full() {
+            silence.resume = Some(run);
             break;
         }
-        let run = decode_run(key).ok_or_else(|| Fault::Inconsistent("invalid key in the running list".into()))?;
-        let old = ctx
-            .find_run(run)?
-            .ok_or_else(|| Fault::Inconsistent(format!("running run {run} has no record")))?;
-        let Some((token, _)) = old.state.holder() else {
-            return Err(Fault::Inconsistent(format!("run {run} is in the running list but has no session")).into());
+        let (run, token) = held_run(ctx, run)?;
+        let ends_ms = match (run.state, run.attempts.last()) {
+            (RunState::Running { .. }, Some(attempt)) => lease::counted_ms(attempt.lease_ms),
+            _ => 0,
         };
-        let old_status = ctx.status(run.task)?;
-        let mut status = old_status.clone();
-        lose(
-            ctx,
-            &mut status,
-            &old,
-            old.clone(),
-            token,
-            "the session of its worker expired",
-        )?;
-        ctx.set_status(run.task, Some(&old_status), Some(&status))?;
-        count += 1;
+        if ends_ms > silence.ms {
+            silence.next_ms = silence.next_ms.min(ends_ms);
+        } else {
+            take_back(ctx, &run, token, "its worker was silent until its lease expired")?;
+            count += 1;
+        }
     }
-    let more = count < held.len() as u64;
-    if more {
-        session.closing = true;
-        ctx.put(&Key::Session(id), Kind::Session, &session);
-    } else {
-        remove(ctx, id, &session)?;
-    }
+    session.silence = Some(silence);
+    let stays = close_or_remove(ctx, id, session)?;
+    // An earlier command may have passed over a lease that has expired by now.
+    let more = stays && (silence.resume.is_some() || silence.next_ms <= silence.ms);
     Ok(Reply::Count { count, more })
 }
 
-/// Closes a session at its worker's request. One that still holds runs gets no new ones, and stays until the leader expires it.
+/// Closes a session at its worker's request. Takes back, in bounded steps, the runs that were assigned while the worker left. The session
+/// stays for the runs that the worker has `kept`, until it returns or their leases expire.
 ///
 /// A session that was reopened since the worker left stays: the request is late.
-pub(super) fn close<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, bound: Token) -> Result<Reply, Stop> {
-    let mut session = live_since(ctx, id, bound)?;
+pub(super) fn close<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    id: SessionId,
+    bound: Token,
+    kept: &BTreeSet<RunId>,
+) -> Result<Reply, Stop> {
+    let session = live_since(ctx, id, bound)?;
+    let most = kept.len().min(limits::HELD_TOKENS_MAX) + limits::EXPIRE_RUNS_MAX + 1;
+    let mut others = held(ctx, id, None, most)?;
+    others.retain(|run| !kept.contains(run));
+    let mut count = 0;
+    for run in others.iter().take(limits::EXPIRE_RUNS_MAX) {
+        if ctx.is_round_full() {
+            break;
+        }
+        let (run, token) = held_run(ctx, *run)?;
+        take_back(ctx, &run, token, "its worker has left")?;
+        count += 1;
+    }
+    close_or_remove(ctx, id, session)?;
+    let more = count < others.len() as u64;
+    Ok(Reply::Count { count, more })
+}
+
+/// Returns the first runs of a session, beginning with `first`.
+fn held<V: View>(ctx: &Ctx<'_, V>, id: SessionId, first: Option<RunId>, most: usize) -> Result<Vec<RunId>, Fault> {
     let (from, to) = Key::running_of(id);
-    let more = !ctx.staged.scan(Table::Running, &from, &to, 1)?.is_empty();
-    if more {
+    let from = first.map_or(from, |run| Key::Running(id, run).encode());
+    let keys = ctx.staged.scan(Table::Running, &from, &to, most)?;
+    let run = |key: &[u8]| decode_run(key).ok_or_else(|| Fault::Inconsistent("invalid key in the running list".into()));
+    keys.iter().map(|(key, _)| run(key)).collect()
+}
+
+fn held_run<V: View>(ctx: &Ctx<'_, V>, id: RunId) -> Result<(Run, Token), Fault> {
+    let run = ctx.find_run(id)?;
+    let held = run.and_then(|run| run.state.holder().map(|(token, _)| (run, token)));
+    held.ok_or_else(|| Fault::Inconsistent(format!("run {id} is in the running list but has no session")))
+}
+
+fn take_back<V: View>(ctx: &mut Ctx<'_, V>, run: &Run, token: Token, reason: &str) -> Result<(), Stop> {
+    let old_status = ctx.status(run.id.task)?;
+    let mut status = old_status.clone();
+    lose(ctx, &mut status, run, run.clone(), token, reason)?;
+    Ok(ctx.set_status(run.id.task, Some(&old_status), Some(&status))?)
+}
+
+/// Deletes a session without runs. Any other gets no new ones. Returns whether it stays.
+fn close_or_remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, mut session: Session) -> Result<bool, Fault> {
+    let stays = !held(ctx, id, None, 1)?.is_empty();
+    if stays {
         session.closing = true;
         ctx.put(&Key::Session(id), Kind::Session, &session);
     } else {
         remove(ctx, id, &session)?;
     }
-    Ok(Reply::Count { count: 0, more })
+    Ok(stays)
+}
+
+/// Whether the lease of a session has expired.
+pub(super) fn is_silent<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<bool, Fault> {
+    let session: Option<Session> = ctx.get(&Key::Session(id), Kind::Session)?;
+    Ok(session.is_some_and(|session| session.silence.is_some()))
 }
 
 fn live<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, Stop> {

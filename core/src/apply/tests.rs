@@ -331,9 +331,62 @@ fn a_lost_worker_with_runs_that_many_tasks_follow_ends_in_several_entries() {
     state.assign(&runs, session);
     let cancel = runs.iter().map(|run| Item::internal(Command::Cancel { run: *run }));
     state.apply(cancel.collect());
-    let expire = Command::SessionExpire { session, bound };
+    let expire = Command::SessionExpire {
+        session,
+        bound,
+        silent_ms: u64::MAX,
+    };
     let (done, entries) = repeat(&mut state, &expire, ROUND_CHANGES_MAX + ITEM_CHANGES);
     assert!(done == runs.len() as u64 && entries > 1, "{done} in {entries}");
+    state.check();
+}
+
+#[test]
+fn an_expiry_continues_behind_runs_whose_leases_last() {
+    let mut state = State::new();
+    let policy = Policy {
+        lease_ms: Some(60_000),
+        overlap: crate::task::Overlap::Allow,
+        ..Policy::default()
+    };
+    let task = state.submit(Schedule::Manual, policy, NextRun::Never);
+    let trigger = || {
+        Item::internal(Command::Trigger {
+            task: TaskRef::Id(task),
+            params: Vec::new(),
+        })
+    };
+    state.apply((0..LIVE_RUNS_MAX).map(|_| trigger()).collect());
+    let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
+    let (session, bound, _) = state.open(&[]);
+    let held = state.assign(&runs, session);
+    let granted = EXPIRE_RUNS_MAX + 10;
+    let grant = |&(run, token): &(RunId, Token)| {
+        let position = None;
+        Item::internal(Command::Grant {
+            run,
+            token,
+            session,
+            position,
+        })
+    };
+    state.apply(held[..granted].iter().map(grant).collect());
+    let expire = |silent_ms| Command::SessionExpire {
+        session,
+        bound,
+        silent_ms,
+    };
+    let (first, rest) = (EXPIRE_RUNS_MAX as u64, (runs.len() - granted) as u64);
+    // The leases end between the two parts of the second pass, so a third one follows.
+    for (silent_ms, count, more) in [
+        (11_000, 0, true),
+        (11_000, rest, false),
+        (60_000, 0, true),
+        (62_000, 10, true),
+        (62_000, first, false),
+    ] {
+        assert_eq!(state.one(expire(silent_ms)).0, Reply::Count { count, more });
+    }
     state.check();
 }
 
@@ -344,7 +397,11 @@ fn a_worker_that_returns_during_its_expiry_continues_what_was_not_taken_back() {
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
     let (session, bound, _) = state.open(&[]);
     let held = state.assign(&runs, session);
-    let expire = Command::SessionExpire { session, bound };
+    let expire = Command::SessionExpire {
+        session,
+        bound,
+        silent_ms: u64::MAX,
+    };
     let (Reply::Count { more: true, .. }, _) = state.one(expire.clone()) else {
         panic!("expired in one entry");
     };

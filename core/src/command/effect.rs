@@ -14,7 +14,7 @@ pub enum Effect {
     WakeDispatcher,
     /// The spool has operations to release.
     WakeDrain,
-    /// The worker must start the attempt (at-least-once) or request the grant (at-most-once).
+    /// The worker must start the attempt, or request its grant.
     StartAttempt {
         /// Run.
         run: RunId,

@@ -9,9 +9,21 @@ pub struct EncodedAction {
     /// Queue whose workers execute it. Without one, the nodes' own and the stand-alone workers execute it. Kinds of actions that only some
     /// of these can run have queues of their own ([`KIND_QUEUE`](crate::session::KIND_QUEUE)).
     pub queue: Option<String>,
-    /// Default delivery, for tasks that state none.
+    /// Default delivery, for tasks that state none and have one try.
     pub delivery: Delivery,
+    /// Where it is carried out.
+    pub site: Site,
     /// The action, encoded by `sched-proto`. Equal actions have equal bytes.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
+}
+
+/// Where an action is carried out, and so what it survives.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Site {
+    /// In the worker's process, and it ends with it.
+    #[default]
+    Worker,
+    /// On the worker's machine. It survives the worker's process.
+    Machine,
 }

@@ -7,7 +7,7 @@
 //! all policies: the other policies come from the cluster's settings, and then stay fixed ([`TaskSpec::settle`]).
 
 use super::value::Value;
-use super::{Delivery, Group, Missed, Notify, OnDisconnect, Overlap, Placement, Retention, TaskSpec, Tries};
+use super::{Delivery, Group, Missed, Notify, Overlap, Placement, Retention, Site, TaskSpec, Tries};
 use crate::command::Reject;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
 use crate::text::{nearest, shortened};
@@ -29,10 +29,10 @@ pub struct Policy {
     pub tries: Tries,
     /// Handling of an unknown outcome; always set in a settled policy.
     pub delivery: Option<Delivery>,
-    /// Handling of runs whose worker loses contact; always set in a settled policy.
-    pub on_disconnect: Option<OnDisconnect>,
-    /// How long a LOST run counts towards overlap and group limits, in milliseconds.
-    pub lost_hold_ms: u64,
+    /// How long the cluster waits for a silent worker, in milliseconds. The default depends on `site` and on the schedule.
+    pub lease_ms: Option<u64>,
+    /// Where the action is carried out; copied from it.
+    pub site: Site,
     /// Longest attempt, in milliseconds.
     pub time_limit_ms: Option<u64>,
     /// History.
@@ -67,9 +67,8 @@ impl Default for Policy {
             overlap: Overlap::default(),
             tries: Tries::default(),
             delivery: None,
-            on_disconnect: None,
-            // Most tasks that continued without contact have reported by then.
-            lost_hold_ms: 3_600_000,
+            lease_ms: None,
+            site: Site::default(),
             time_limit_ms: None,
             retention: Retention::default(),
             notify: Vec::new(),
@@ -137,10 +136,8 @@ pub static POLICIES: &[PolicyField] = &[
         "Longest total snooze of a run (exit code 75, Retry-After); after that it fails"),
     policy!("delivery" "POLICY" "at-least-once" |policy| Value::Delivery(&mut policy.delivery),
         "Whether a run with an unknown outcome starts again; at-most-once excludes several `policy.tries` [default: at-least-once with several `policy.tries`, otherwise depends on the action]"),
-    policy!("on_disconnect" "POLICY" "kill" |policy| Value::OnDisconnect(&mut policy.on_disconnect),
-        "What happens to runs whose worker loses contact [default: kill; continue when at-most-once]"),
-    policy!("lost_hold" "D" "10m" |policy| Value::Duration(&mut policy.lost_hold_ms),
-        "How long a LOST run counts towards overlap and group limits"),
+    policy!("lease" "D" "30m" |policy| Value::Lease(&mut policy.lease_ms),
+        "How long a run waits for its silent worker before it is LOST or starts elsewhere [default: 5m for commands and containers, less if the task recurs sooner; otherwise 10s]"),
     policy!("time_limit" "D" "45s" |policy| Value::Limit(&mut policy.time_limit_ms),
         "Time limit of an attempt, or none; after it the whole process tree is killed"),
     policy!("finish_within" "D" "2h" |policy| Value::Limit(&mut policy.run.finish_within_ms),
@@ -331,7 +328,10 @@ impl TaskSpec {
         let mut policy = self.policy.over(defaults)?;
         // A task that asks for several tries implies that starting again does no harm.
         let asks_for_tries = asks_for("tries") && policy.tries.max > 1;
-        let delivery = *policy.delivery.get_or_insert(if asks_for_tries {
+        // The cluster's tries are meant for commands. They must not repeat a mail or a POST.
+        let gets_tries = self.action.site != Site::Worker && policy.tries.max > 1;
+        policy.site = self.action.site;
+        let delivery = *policy.delivery.get_or_insert(if asks_for_tries || gets_tries {
             Delivery::AtLeastOnce
         } else {
             self.action.delivery
@@ -339,14 +339,6 @@ impl TaskSpec {
         if delivery == Delivery::AtMostOnce && asks_for_tries {
             let problem = "is more than 1 with at-most-once delivery, which starts once";
             return Err(invalid("tries", problem));
-        }
-        let on_disconnect = *policy.on_disconnect.get_or_insert(match delivery {
-            Delivery::AtMostOnce => OnDisconnect::Continue,
-            Delivery::AtLeastOnce => OnDisconnect::Kill,
-        });
-        if delivery == Delivery::AtLeastOnce && on_disconnect == OnDisconnect::Continue {
-            let problem = "continue needs at-most-once delivery: an at-least-once run starts elsewhere when its worker loses contact";
-            return Err(invalid("on_disconnect", problem));
         }
         if asks_for("catch_up_every") && asks_for("missed") && !matches!(policy.missed, Missed::All { .. }) {
             return Err(invalid(
@@ -421,6 +413,8 @@ mod tests {
             ("grace", "1", "2h"),
             ("grace", "11y", "2h"),
             ("time_limit", "0s", "above 0"),
+            ("lease", "9s", "from 10s to 1d"),
+            ("lease", "25h", "from 10s to 1d"),
             ("missed", "all:5000", "all:10"),
             ("keep_finished", "1000000", "from 0 to 100000"),
             ("retry_factor", "0.5", "from 1 to 100"),
@@ -469,24 +463,28 @@ mod tests {
 
     #[test]
     fn delivery_follows_from_action_and_tries() {
-        let settled = |delivery: Delivery, pairs: &[(&str, &str)]| {
+        let settled = |(delivery, site), pairs: &[(&str, &str)], tries_of_cluster| {
             let mut task = task(pairs);
-            task.action.delivery = delivery;
-            let policy = task.settle(&Policy::default());
-            policy.map(|policy| (policy.delivery.unwrap(), policy.on_disconnect.unwrap()))
+            (task.action.delivery, task.action.site) = (delivery, site);
+            let mut cluster = Policy::default();
+            cluster.tries.max = tries_of_cluster;
+            task.settle(&cluster).map(|policy| policy.delivery.unwrap())
         };
         let (once, again) = (Delivery::AtMostOnce, Delivery::AtLeastOnce);
-        let (kill, go_on) = (OnDisconnect::Kill, OnDisconnect::Continue);
-        assert_eq!(settled(once, &[]), Ok((once, go_on)));
-        assert_eq!(settled(again, &[]), Ok((again, kill)));
-        assert_eq!(settled(once, &[("tries", "2")]), Ok((again, kill)));
-        assert_eq!(settled(once, &[("on_disconnect", "kill")]), Ok((once, kill)));
+        let (command, mail, get) = ((once, Site::Machine), (once, Site::Worker), (again, Site::Worker));
+        assert_eq!(settled(command, &[], 1), Ok(once));
+        assert_eq!(settled(command, &[("tries", "2")], 1), Ok(again));
+        assert_eq!(settled(command, &[], 3), Ok(again));
+        assert_eq!(settled(command, &[("tries", "1")], 3), Ok(once));
+        assert_eq!(settled(command, &[("delivery", "at-most-once")], 3), Ok(once));
+        assert_eq!(settled(mail, &[], 3), Ok(once));
+        assert_eq!(settled(mail, &[("tries", "2")], 1), Ok(again));
+        assert_eq!(settled(get, &[], 1), Ok(again));
         for pairs in [
-            &[("delivery", "at-most-once"), ("tries", "2")][..],
-            &[("delivery", "at-least-once"), ("on_disconnect", "continue")],
-            &[("missed", "latest"), ("catch_up_every", "1m")],
+            [("delivery", "at-most-once"), ("tries", "2")],
+            [("missed", "latest"), ("catch_up_every", "1m")],
         ] {
-            assert!(settled(again, pairs).is_err(), "{pairs:?}");
+            assert!(settled(get, &pairs, 1).is_err(), "{pairs:?}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Queries on a task's status about its runs.
 
-use super::{Overlap, TaskState, TaskStatus};
+use super::{NextRun, Overlap, ScheduleKind, Site, TaskState, TaskStatus};
+use crate::lease;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,20 @@ impl TaskStatus {
 }
 
 impl TaskStatus {
+    /// Returns the lease of an attempt that is assigned now, in milliseconds.
+    pub fn lease_ms(&self, now: Timestamp) -> u64 {
+        let period = match (self.kind, self.next) {
+            (ScheduleKind::Periodic, NextRun::At(next)) => {
+                u64::try_from(next.millis_since(self.last_scheduled.unwrap_or(now))).ok()
+            }
+            _ => None,
+        };
+        self.policy.lease_ms.unwrap_or(match self.policy.site {
+            Site::Worker => lease::SESSION_MS,
+            Site::Machine => lease::default_ms(period),
+        })
+    }
+
     /// Removes a run from the live runs, so that others need not wait for it.
     pub fn leave_place(&mut self, number: u64) {
         self.live.retain(|live| *live != number);
@@ -42,6 +57,6 @@ impl TaskStatus {
 
     /// Whether a run is in progress or waiting. A LOST run does not count.
     pub fn is_busy(&self) -> bool {
-        !self.deferred.is_empty() || self.live.iter().any(|number| !self.lost.contains(number))
+        !self.deferred.is_empty() || !self.live.is_empty()
     }
 }

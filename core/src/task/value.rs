@@ -1,6 +1,7 @@
 //! Values of policies, and how they are read and written as text.
 
-use super::{Delivery, Group, Missed, Notify, NotifyOn, NotifyTo, OnDisconnect, Overlap, PolicyForm};
+use super::{Delivery, Group, Missed, Notify, NotifyOn, NotifyTo, Overlap, PolicyForm};
+use crate::lease;
 use crate::limits::{DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_MAX, NOTIFY_URL_BYTES_MAX};
 use crate::plan::CATCH_UP_MAX;
 use crate::schedule::{format_duration, parse_duration};
@@ -24,7 +25,8 @@ pub(super) enum Value<'a> {
     Missed(&'a mut Missed),
     Overlap(&'a mut Overlap),
     Delivery(&'a mut Option<Delivery>),
-    OnDisconnect(&'a mut Option<OnDisconnect>),
+    /// A duration in the range of leases.
+    Lease(&'a mut Option<u64>),
     Group(&'a mut Option<Group>),
     Labels(&'a mut BTreeMap<String, String>),
     Notify(&'a mut Vec<Notify>),
@@ -41,12 +43,14 @@ impl Value<'_> {
             Value::Number(..) | Value::Priority(_) | Value::Factor(_) => PolicyForm::Number,
             Value::Overlap(_) => PolicyForm::Word(words::<Overlap>()),
             Value::Delivery(_) => PolicyForm::Word(words::<Delivery>()),
-            Value::OnDisconnect(_) => PolicyForm::Word(words::<OnDisconnect>()),
             Value::Labels(_) => PolicyForm::Map,
             Value::Notify(_) => PolicyForm::List,
-            Value::Duration(_) | Value::Limit(_) | Value::Missed(_) | Value::Group(_) | Value::Url(_) => {
-                PolicyForm::Text
-            }
+            Value::Duration(_)
+            | Value::Limit(_)
+            | Value::Lease(_)
+            | Value::Missed(_)
+            | Value::Group(_)
+            | Value::Url(_) => PolicyForm::Text,
         }
     }
 
@@ -63,7 +67,7 @@ impl Value<'_> {
             Value::Missed(Missed::All { max }) => format!("all:{max}"),
             Value::Overlap(overlap) => word(*overlap).to_owned(),
             Value::Delivery(delivery) => return delivery.iter().map(|value| word(*value).to_owned()).collect(),
-            Value::OnDisconnect(value) => return value.iter().map(|value| word(*value).to_owned()).collect(),
+            Value::Lease(lease) => return lease.iter().copied().map(format_duration).collect(),
             Value::Group(group) => {
                 return group
                     .iter()
@@ -109,7 +113,10 @@ impl Value<'_> {
             }
             Value::Overlap(overlap) => *overlap = one_of(text)?,
             Value::Delivery(delivery) => *delivery = Some(one_of(text)?),
-            Value::OnDisconnect(on_disconnect) => *on_disconnect = Some(one_of(text)?),
+            Value::Lease(lease) => {
+                let ms = duration().filter(|ms| (lease::SESSION_MS..=lease::MAX_MS).contains(ms));
+                *lease = Some(ms.ok_or_else(|| not("a duration from 10s to 1d"))?);
+            }
             Value::Group(group) => {
                 let read = text.rsplit_once(':').and_then(|(name, limit)| {
                     let limit = limit
@@ -190,21 +197,6 @@ impl Word for Delivery {
             "Try again: two starts are better than none",
         ),
         (Delivery::AtMostOnce, "at-most-once", "Never start twice"),
-    ];
-}
-
-impl Word for OnDisconnect {
-    const ALL: &'static [(Self, &'static str, &'static str)] = &[
-        (
-            OnDisconnect::Kill,
-            "kill",
-            "They are killed, so that they can run elsewhere",
-        ),
-        (
-            OnDisconnect::Continue,
-            "continue",
-            "They continue, and are reported when contact is back; only at-most-once",
-        ),
     ];
 }
 

@@ -190,10 +190,12 @@ pub(super) fn commands() -> Vec<Command> {
         Command::SessionExpire {
             session: SESSION,
             bound: TOKEN,
+            silent_ms: 11_000,
         },
         Command::SessionClose {
             session: SESSION,
             bound: TOKEN,
+            kept: [RUN].into(),
         },
         Command::DrainWorker {
             worker: "w".into(),

@@ -27,8 +27,8 @@ use sched_core::schedule::{DstPolicy, Schedule};
 use sched_core::session::{Disposition, Drained, JournalPosition, Session};
 use sched_core::tables::{ClockReset, GroupCapacity, Meta};
 use sched_core::task::{
-    Bounds, Delivery, EncodedAction, Ending, Jitter, Mark, NextRun, NotifyOn, NotifyTo, OnClosed, OnDisconnect, Pause,
-    Policy, PolicySpec, Recent, ScheduleKind, Strip, Task, TaskRef, TaskSpec, TaskState, TaskStatus,
+    Bounds, Delivery, EncodedAction, Ending, Jitter, Mark, NextRun, NotifyOn, NotifyTo, OnClosed, Pause, Policy,
+    PolicySpec, Recent, ScheduleKind, Site, Strip, Task, TaskRef, TaskSpec, TaskState, TaskStatus,
 };
 use sched_core::trace::TraceContext;
 use sched_core::{Command, Entry, Item, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp, Token};
@@ -71,7 +71,7 @@ fn spec() -> TaskSpec {
         ("missed", "all:5"),
         ("overlap", "queue-all"),
         ("delivery", "at-most-once"),
-        ("on_disconnect", "continue"),
+        ("lease", "2m"),
         ("time_limit", "1m"),
         ("priority", "-7"),
         ("group", "g:2"),
@@ -84,6 +84,7 @@ fn spec() -> TaskSpec {
     let action = EncodedAction {
         queue: Some("images".into()),
         delivery: Delivery::AtMostOnce,
+        site: Site::Machine,
         bytes: vec![1, 2],
     };
     let schedule = Schedule::Cron {
@@ -196,7 +197,7 @@ fn run() -> Run {
             assigned_at: t(1001),
             ended: Some(AttemptEnd::WorkerLost),
             at_most_once: true,
-            on_disconnect: OnDisconnect::Continue,
+            lease_ms: 120_000,
             time_limit_ms: Some(8),
             journal: 5,
             journal_length: 12,
@@ -383,6 +384,12 @@ fn encodings_match_the_golden_files() {
             bound: TOKEN,
             opened_at: t(1),
             closing: true,
+            silence: Some(sched_core::session::Silence {
+                since: t(2),
+                ms: 11_000,
+                next_ms: 303_900,
+                resume: Some(RUN),
+            }),
             queues: BTreeSet::from(["images".into()]),
             position: Some(POSITION),
             opening: 8,

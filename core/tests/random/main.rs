@@ -130,6 +130,7 @@ impl World {
         } else {
             set("tries", (1 + self.rng.below(3)).to_string());
         }
+        set("lease", ["10s", "30s", "5m"][self.rng.below(3) as usize].to_owned());
         // Two limits in one group: each run follows the limit of its own task.
         if self.rng.one_in(2) {
             set("group", format!("g{}:{}", self.rng.below(2), 1 + self.rng.below(3)));
@@ -407,11 +408,17 @@ impl World {
             30 => self.open(),
             31 => {
                 let (session, bound) = self.opening();
-                Command::SessionExpire { session, bound }
+                let silent_ms = [11_000, 31_000, 400_000][self.rng.below(3) as usize];
+                Command::SessionExpire {
+                    session,
+                    bound,
+                    silent_ms,
+                }
             }
             32 => {
                 let (session, bound) = self.opening();
-                Command::SessionClose { session, bound }
+                let kept = (0..self.rng.below(4)).map(|_| self.run_id()).collect();
+                Command::SessionClose { session, bound, kept }
             }
             44 | 45 => workers::drained(&mut self.rng),
             33 => Command::Backfill {

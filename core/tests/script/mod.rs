@@ -363,7 +363,12 @@ impl Machine {
             },
             "expire" => {
                 let (session, bound) = self.opening(line, word(0));
-                Command::SessionExpire { session, bound }
+                let silent_ms = line.number("silent").unwrap_or(11_000);
+                Command::SessionExpire {
+                    session,
+                    bound,
+                    silent_ms,
+                }
             }
             "searched-again" => Command::SearchedAgain {
                 task: TaskId(word(0).parse().expect("task id")),
@@ -394,7 +399,9 @@ impl Machine {
             "undrain-worker" => Command::UndrainWorker { worker: word(0).into() },
             "close" => {
                 let (session, bound) = self.opening(line, word(0));
-                Command::SessionClose { session, bound }
+                let kept = line.options.get("keep").into_iter().flat_map(|runs| runs.split(','));
+                let kept = kept.map(run_id).collect();
+                Command::SessionClose { session, bound, kept }
             }
             "retain" => Command::Retain {
                 runs: line

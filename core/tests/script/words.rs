@@ -226,6 +226,10 @@ fn settled(spec: &TaskSpec) -> Policy {
 fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
     let action = EncodedAction {
         queue: line.options.get("queue").map(|queue| (*queue).to_owned()),
+        site: match line.options.get("site") {
+            Some(&"machine") => sched_core::task::Site::Machine,
+            _ => sched_core::task::Site::Worker,
+        },
         ..EncodedAction::default()
     };
     TaskSpec {

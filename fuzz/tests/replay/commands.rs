@@ -201,10 +201,12 @@ pub(crate) fn each() -> Vec<Command> {
         Command::SessionExpire {
             session: SessionId(token(2)),
             bound: token(2),
+            silent_ms: 11_000,
         },
         Command::SessionClose {
             session: SessionId(token(2)),
             bound: token(2),
+            kept: Default::default(),
         },
         Command::Retain {
             runs: vec![run(1)],

@@ -277,10 +277,11 @@ pub(super) async fn runs(shared: &Shared, caller: &Caller, call: ListRunsRequest
     filter.tasks.check(&access, Call::ListRuns)?;
     let task = task.map(|task| resolve(&view, &access, &task)).transpose()?;
     let term = shared.terms.current();
+    let sessions = shared.replica.view();
     let shown = move |run: &Run, task: &OfTask| {
         let shown = v1::Run {
             progress: progress(term.as_deref(), run),
-            ..to_wire::run(run, task)
+            ..super::reads::with_contact(&sessions, run, task)
         };
         access.sees(&run.namespace).then(|| hidden::run(&access, shown))
     };
@@ -540,6 +541,7 @@ pub(super) mod tests {
             Command::SessionExpire {
                 session,
                 bound: token(2),
+                silent_ms: u64::MAX,
             },
         ];
         let mut tables = MemTables::new();

@@ -95,7 +95,21 @@ pub(super) fn run_on_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
     let task = state::task(view, run.id.task).or_stop();
     let status = state::status(view, run.id.task).or_stop();
     let task = task.map(|task| OfTask::from(&task.spec)).unwrap_or_default();
-    hidden::run(access, to_wire::run(run, &task.with_usual(status.as_ref())))
+    hidden::run(access, with_contact(view, run, &task.with_usual(status.as_ref())))
+}
+
+/// Returns a run in wire form. If its worker is silent, its reason says since when.
+pub(super) fn with_contact(view: &impl View, run: &Run, task: &OfTask) -> v1::Run {
+    let mut shown = to_wire::run(run, task);
+    let session = run
+        .state
+        .holder()
+        .and_then(|(_, id)| state::session(view, id).or_stop());
+    if let Some(no_contact) = session.and_then(|session| session.no_contact()) {
+        let separator = if shown.reason.is_empty() { "" } else { "; " };
+        shown.reason = format!("{no_contact}{separator}{}", shown.reason);
+    }
+    shown
 }
 
 /// Returns the latest progress of the current attempt, if this node leads.

@@ -28,8 +28,9 @@ pub(super) async fn list(shared: &Shared, caller: &Caller, call: WorkersRequest)
     for (id, session) in state::sessions(&view).or_stop() {
         let contact = shared.terms.current().and_then(|term| term.registry.contact(id));
         let running = state::held_by(&view, id).or_stop().len();
-        let worker = worker(id, session, running, contact);
-        // If a name has two sessions, the newer one wins, which comes later.
+        let mut worker = worker(id, session, running, contact);
+        // If a name has two sessions, the newer one wins, which comes later. The runs of the older one may still run on that machine.
+        worker.running += found.get(&worker.name).map_or(0, |older| older.running);
         found.insert(worker.name.clone(), worker);
     }
     for drained in state::drained(&view).or_stop() {
@@ -78,6 +79,7 @@ pub(super) fn faults(shared: &Shared) -> BTreeMap<u64, WorkerFault> {
 
 fn worker(id: SessionId, session: Session, running: usize, contact: Option<SessionContact>) -> Worker {
     let state = match contact {
+        _ if session.silence.is_some() => WorkerState::Disconnected,
         Some(SessionContact { leaving: true, .. }) => WorkerState::Leaving,
         _ if session.closing => WorkerState::Leaving,
         Some(SessionContact { connected: true, .. }) => WorkerState::Connected,

@@ -9,8 +9,9 @@ use sched_core::Fault;
 use sched_core::access::AllowList;
 use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, SessionId, Token};
+use sched_core::lease;
 use sched_core::plan::{Candidate, Room, plan_assign};
-use sched_core::session::serves;
+use sched_core::session::{Silence, serves};
 use sched_core::tables::View;
 use sched_core::task::Placement;
 use sched_proto::v1::Progress;
@@ -20,12 +21,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Lease as announced to workers. They give up everything when it expires.
-pub(crate) const LEASE: Duration = Duration::from_secs(10);
+/// Lease of a session, as announced to workers.
+pub(crate) const LEASE: Duration = Duration::from_millis(lease::SESSION_MS);
 /// Heartbeat interval of workers.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 /// Lease as the leader counts it: longer, to allow for clocks that differ in rate by up to 1 %, plus a margin.
-const LEASE_COUNTED: Duration = Duration::from_secs(11);
+const LEASE_COUNTED: Duration = Duration::from_millis(lease::counted_ms(lease::SESSION_MS));
+/// A worker has missed a heartbeat after this time.
+const OVERDUE: Duration = Duration::from_millis(2500);
+/// Longest time between two confirmations of the quorum that counts as silence. During a longer one, this node was frozen or had no quorum.
+const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
+/// Interval at which the length of a silence is committed, so that a new leader continues from it.
+const RECORD_EVERY: Duration = Duration::from_secs(5);
+/// The same for the first time in a term, so that short terms add up.
+const RECORD_FIRST: Duration = Duration::from_secs(1);
 
 /// Session state that only the leader has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +43,7 @@ pub(crate) struct SessionContact {
     pub(crate) connected: bool,
     /// The worker takes no new runs, by its own decision.
     pub(crate) leaving: bool,
-    /// Time since the start of the current lease.
+    /// Length of its silence.
     pub(crate) ago: Duration,
 }
 
@@ -74,11 +83,57 @@ struct Entry {
     progress: HashMap<RunId, (Token, Progress)>,
     /// Takes no new runs.
     draining: bool,
-    /// Its lease has expired and the session is being closed.
-    expiring: bool,
-    /// End of its lease, in time since boot.
-    deadline: Duration,
+    lease: Lease,
     link: Option<Arc<Link>>,
+}
+
+/// The leader's count of a worker's silence.
+#[derive(Clone, Copy)]
+struct Lease {
+    /// Start of the count, in time since boot.
+    since: Duration,
+    /// Silence before that.
+    before: Duration,
+    /// Silence at which the next `SessionExpire` is due.
+    due: Duration,
+    /// The session's lease has expired. Only a new opening ends the silence.
+    expired: bool,
+}
+
+impl Lease {
+    fn full(since: Duration) -> Self {
+        Self {
+            since,
+            before: Duration::ZERO,
+            due: LEASE_COUNTED,
+            expired: false,
+        }
+    }
+
+    /// Continues the count of an earlier leader.
+    fn continued(since: Duration, silence: Silence) -> Self {
+        let before = Duration::from_millis(silence.ms);
+        Self {
+            since,
+            before,
+            due: before.saturating_add(RECORD_FIRST),
+            expired: true,
+        }
+    }
+
+    fn silence(&self, now: Duration) -> Duration {
+        self.before.saturating_add(now.saturating_sub(self.since))
+    }
+}
+
+/// A `SessionExpire` that is due.
+pub(super) struct Expiry {
+    pub(super) session: SessionId,
+    pub(super) bound: Token,
+    pub(super) worker: String,
+    pub(super) silence: Duration,
+    /// The session's own lease has just expired.
+    pub(super) is_first: bool,
 }
 
 /// A heartbeat that no quorum has confirmed yet.
@@ -95,6 +150,8 @@ struct State {
     // Ordered, so that plans are deterministic.
     sessions: BTreeMap<SessionId, Entry>,
     beats: BTreeMap<SessionId, Beat>,
+    /// When the quorum was last known to exist, in time since boot.
+    quorum_at: Duration,
     /// Set when the term ends: the next leader's address, or an empty string if unknown.
     closed: Option<String>,
 }
@@ -108,12 +165,19 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    /// Reads the live sessions from the tables. Each gets a full lease.
+    /// Reads the live sessions from the tables. Each gets a full lease, unless that has expired under an earlier leader.
     pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, Fault> {
-        let deadline = clock.boot() + LEASE_COUNTED;
-        let mut state = State::default();
+        let now = clock.boot();
+        let mut state = State {
+            quorum_at: now,
+            ..State::default()
+        };
         for (id, session) in state::sessions(view)? {
-            let held = state::held_by(view, id)?.into_iter().collect();
+            let (held, lease) = match session.silence {
+                None => (state::held_by(view, id)?.into_iter().collect(), Lease::full(now)),
+                // As after `expired`.
+                Some(silence) => (HashSet::new(), Lease::continued(now, silence)),
+            };
             let entry = Entry {
                 worker: session.worker.into(),
                 journal: session.journal,
@@ -125,8 +189,7 @@ impl Registry {
                 held,
                 progress: HashMap::new(),
                 draining: session.closing,
-                expiring: false,
-                deadline,
+                lease,
                 link: None,
             };
             state.sessions.insert(id, entry);
@@ -154,7 +217,9 @@ impl Registry {
             link.send_last(redirect(leader.clone()));
             return false;
         }
-        let deadline = self.clock.boot() + LEASE_COUNTED;
+        // The opening was just committed.
+        let now = self.clock.boot();
+        state.has_quorum(now);
         let known = state.sessions.remove(&id);
         let (held, progress, old) =
             known.map_or_else(Default::default, |entry| (entry.held, entry.progress, entry.link));
@@ -169,8 +234,7 @@ impl Registry {
             held,
             progress,
             draining: opened.draining,
-            expiring: false,
-            deadline,
+            lease: Lease::full(now),
             link: Some(link.clone()),
         };
         state.sessions.insert(id, entry);
@@ -213,6 +277,16 @@ impl Registry {
         }
     }
 
+    /// Frees the slots of a worker that has left. If it returns, its connection adds the runs that it still holds.
+    pub(crate) fn left(&self, id: SessionId, link: &Arc<Link>) {
+        if let Some(entry) = self.lock().sessions.get_mut(&id)
+            && entry.is_linked_by(link)
+        {
+            entry.held.clear();
+            entry.progress.clear();
+        }
+    }
+
     /// Marks a worker as drained or not.
     pub(super) fn set_drained(&self, worker: &str, drained: bool) {
         let mut state = self.lock();
@@ -237,7 +311,7 @@ impl Registry {
         Some(SessionContact {
             connected: entry.link.is_some(),
             leaving: entry.draining,
-            ago: (self.clock.boot() + LEASE_COUNTED).saturating_sub(entry.deadline),
+            ago: entry.lease.silence(self.clock.boot()),
         })
     }
 
@@ -247,8 +321,21 @@ impl Registry {
             && entry.bound <= bound
         {
             entry.bound = bound;
-            entry.expiring = false;
-            entry.deadline = self.clock.boot() + LEASE_COUNTED;
+            entry.lease = Lease::full(self.clock.boot());
+        }
+    }
+
+    /// Plans the next expiry of a session that stays for attempts with longer leases. Its worker must open it again.
+    pub(super) fn stays_silent(&self, id: SessionId, bound: Token, silence: Silence) {
+        if let Some(entry) = self.lock().sessions.get_mut(&id)
+            && entry.bound == bound
+            && entry.lease.expired
+        {
+            let record_at = Duration::from_millis(silence.ms).saturating_add(RECORD_EVERY);
+            entry.lease.due = record_at.min(Duration::from_millis(silence.next_ms));
+            if let Some(link) = entry.link.take() {
+                link.send_last(open_again("the lease expired: no heartbeat was confirmed in time"));
+            }
         }
     }
 
@@ -256,16 +343,7 @@ impl Registry {
     pub(crate) fn remove(&self, id: SessionId, reason: &str) {
         let removed = self.lock().sessions.remove(&id);
         if let Some(link) = removed.and_then(|entry| entry.link) {
-            // The worker opens a new session immediately.
-            let refused = Refused {
-                reason: reason.to_owned(),
-                retry_after_ms: 1,
-                new_journal: false,
-            };
-            link.send_last(ToWorker {
-                refused: Some(refused),
-                ..ToWorker::default()
-            });
+            link.send_last(open_again(reason));
         }
     }
 
@@ -416,12 +494,13 @@ impl Registry {
     /// Extends the leases for confirmed heartbeats and acknowledges them to the workers.
     pub(super) fn confirm(&self, beats: Beats) {
         let mut state = self.lock();
+        state.has_quorum(self.clock.boot());
         for (id, beat) in beats.0 {
-            // An expired session is being closed. Its worker must not take an acknowledgement for a new lease.
-            let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.expiring) else {
+            // The runs of an expired session are being taken back. Its worker must not take an acknowledgement for a new lease.
+            let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired) else {
                 continue;
             };
-            entry.deadline = entry.deadline.max(beat.received + LEASE_COUNTED);
+            entry.lease.since = entry.lease.since.max(beat.received);
             let heartbeat_ack = Some(HeartbeatAck { seq: beat.seq });
             beat.link.send(ToWorker {
                 heartbeat_ack,
@@ -430,21 +509,37 @@ impl Registry {
         }
     }
 
-    /// Returns the earliest end of a lease.
-    pub(super) fn first_deadline(&self) -> Option<Duration> {
-        self.lock().sessions.values().map(|entry| entry.deadline).min()
+    /// Returns the time until the next expiry is due.
+    pub(super) fn until_expiry(&self, now: Duration) -> Option<Duration> {
+        let state = self.lock();
+        let leases = state.sessions.values().map(|entry| entry.lease);
+        leases.map(|lease| lease.due.saturating_sub(lease.silence(now))).min()
     }
 
-    /// Returns the sessions with expired leases, and stops assigning runs to them.
-    pub(super) fn expired(&self, now: Duration) -> Vec<(SessionId, Token, String)> {
+    /// Whether a worker has missed a heartbeat.
+    pub(super) fn is_any_silent(&self, now: Duration) -> bool {
+        let state = self.lock();
+        state.sessions.values().any(|entry| entry.lease.silence(now) >= OVERDUE)
+    }
+
+    /// Returns the expiries that are due, and stops assigning runs to their sessions. A quorum has just confirmed this leader.
+    pub(super) fn expired(&self, now: Duration) -> Vec<Expiry> {
         let mut state = self.lock();
-        let over = state.sessions.iter_mut().filter(|(_, entry)| entry.deadline <= now);
+        state.has_quorum(now);
+        let sessions = state.sessions.iter_mut();
+        let over = sessions.filter(|(_, entry)| entry.lease.due <= entry.lease.silence(now));
         over.map(|(id, entry)| {
             entry.draining = true;
-            entry.expiring = true;
-            // Its runs are taken back in parts. If the worker returns before the last part, its connection adds those that are left.
+            // Its runs are taken back one by one. If the worker returns, its connection adds those that are left.
             entry.held.clear();
-            (*id, entry.bound, entry.worker.to_string())
+            entry.progress.clear();
+            Expiry {
+                session: *id,
+                bound: entry.bound,
+                worker: entry.worker.to_string(),
+                silence: entry.lease.silence(now),
+                is_first: !std::mem::replace(&mut entry.lease.expired, true),
+            }
         })
         .collect()
     }
@@ -460,6 +555,21 @@ impl Beats {
 }
 
 impl State {
+    /// Notes that a quorum exists. After a time without one, the leases are those of a new leader: no worker could renew its own.
+    fn has_quorum(&mut self, now: Duration) {
+        let last = self.quorum_at;
+        self.quorum_at = last.max(now);
+        if now.saturating_sub(last) <= QUORUM_GAP_MAX {
+            return;
+        }
+        for lease in self.sessions.values_mut().map(|entry| &mut entry.lease) {
+            if lease.expired {
+                lease.before = lease.silence(last);
+            }
+            lease.since = now;
+        }
+    }
+
     /// Returns the sessions of workers that are not drained.
     fn undrained(&self) -> impl Iterator<Item = &Entry> {
         self.sessions
@@ -484,6 +594,19 @@ impl Entry {
         } else {
             self.slots.saturating_sub(self.busy())
         }
+    }
+}
+
+/// Returns the message that makes a worker open its session again immediately.
+fn open_again(reason: &str) -> ToWorker {
+    let refused = Refused {
+        reason: reason.to_owned(),
+        retry_after_ms: 1,
+        new_journal: false,
+    };
+    ToWorker {
+        refused: Some(refused),
+        ..ToWorker::default()
     }
 }
 

@@ -7,7 +7,7 @@ use super::effects::{held_message, send_in_parts};
 use super::link::Link;
 use super::registry::{HEARTBEAT, LEASE, Opened, redirect};
 use super::reports::{Kind, Report};
-use super::{Term, propose_item, propose_one};
+use super::{Term, propose_item};
 use crate::api::gate::{self, Caller};
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;
@@ -15,6 +15,7 @@ use sched_core::NodeId;
 use sched_core::access::Principal;
 use sched_core::command::{Call, Command, Item, Reject, Reply};
 use sched_core::ids::{RunId, SessionId, Token};
+use sched_core::limits::HELD_TOKENS_MAX;
 use sched_core::run::cut;
 use sched_core::session::{Disposition, JournalPosition};
 use sched_core::validate;
@@ -26,7 +27,7 @@ use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
 use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, Refused, ToWorker, Welcome};
 use sched_raft::ProposeError;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -339,7 +340,7 @@ impl Connected {
             term.registry.drain(self.session, &self.link);
             tracing::info!(worker = self.worker, empty = goodbye.empty, "worker leaving");
             if goodbye.empty {
-                self.close(shared, term).await;
+                self.close(shared, term, &goodbye.kept).await;
             }
         }
         if let Some(heartbeat) = message.heartbeat {
@@ -423,19 +424,21 @@ impl Connected {
         term.registry.note_progress(self.session, run, token, progress);
     }
 
-    /// Closes the session of a worker that holds no runs.
-    async fn close(&self, shared: &Shared, term: &Term) {
+    /// Closes the session of a worker that has left. Runs that were assigned while it said goodbye start elsewhere without waiting for a
+    /// lease. Those that it has `kept` wait for its return.
+    async fn close(&self, shared: &Shared, term: &Term, kept: &[Attempt]) {
         let (session, bound) = (self.session, self.bound);
-        let close = Command::SessionClose { session, bound };
-        let mut closed = propose_item(shared, item(&self.caller, close)).await;
-        // Runs were assigned to it while it said goodbye. It will not take them, so they start elsewhere without waiting for its lease.
-        while let Ok(Reply::Count { more: true, .. }) = closed {
-            closed = propose_one(shared, Command::SessionExpire { session, bound }).await;
-        }
-        match closed {
-            Ok(_) => term.registry.remove(session, "closed"),
-            // The worker has returned, or the lease will expire instead.
-            Err(e) => tracing::info!(%session, error = %e, "session not closed"),
+        let kept = kept.iter().take(HELD_TOKENS_MAX);
+        let kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.attempt(Some(kept))?.0)).collect();
+        term.registry.left(session, &self.link);
+        let close = item(&self.caller, Command::SessionClose { session, bound, kept });
+        loop {
+            match propose_item(shared, close.clone()).await {
+                Ok(Reply::Count { more: true, .. }) => {}
+                Ok(_) => return self.link.send_last(refused("closed", 1)),
+                // The worker has returned, or the lease will expire instead.
+                Err(e) => return tracing::info!(%session, error = %e, "session not closed"),
+            }
         }
     }
 }

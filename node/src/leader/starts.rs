@@ -21,7 +21,7 @@ use sched_core::task::Delivery;
 use sched_proto::action::{Action, activity, secrets};
 use sched_proto::convert::access::rules_to_wire;
 use sched_proto::convert::to_wire::params;
-use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, on_disconnect_to_wire, traceparent};
+use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, traceparent};
 use sched_proto::worker::Run;
 use std::collections::HashMap;
 
@@ -75,7 +75,7 @@ impl Assigned {
             time_limit_ms: attempt.time_limit_ms,
             params: params(&run.params),
             delivery: delivery_to_wire(delivery).into(),
-            on_disconnect: on_disconnect_to_wire(attempt.on_disconnect).into(),
+            lease_ms: attempt.lease_ms,
             last_result: run.result.into(),
             rules: Some(rules_to_wire(&rules)),
             secrets,

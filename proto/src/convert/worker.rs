@@ -6,11 +6,11 @@ use crate::action::Action;
 use crate::{v1, worker as pb};
 use bytes::Bytes;
 use sched_core::access::NamespaceRules;
+use sched_core::lease;
 use sched_core::limits::{HELD_TOKENS_MAX, OPENINGS_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::task::Delivery;
-pub use sched_core::task::OnDisconnect;
 use sched_core::trace::TraceContext;
 use sched_core::{Command, NodeId, RunId, SessionId, TaskId, Timestamp, Token};
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use std::fmt;
 use std::time::Duration;
 
 /// The version of the protocol that this build speaks.
-pub const PROTOCOL_VERSION: u32 = 2;
+pub const PROTOCOL_VERSION: u32 = 3;
 
 /// An invalid message.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -73,10 +73,10 @@ pub struct Job {
     pub time_limit: Option<Duration>,
     /// Parameters of a manual trigger.
     pub params: Vec<(String, String)>,
-    /// Whether the start needs a grant.
+    /// Whether it may start again. An at-most-once attempt is never stopped for lack of contact.
     pub delivery: Delivery,
-    /// Whether it survives a loss of contact.
-    pub on_disconnect: OnDisconnect,
+    /// How long the cluster waits for it without contact.
+    pub lease: Duration,
     /// Newest result of an earlier attempt.
     pub last_result: Vec<u8>,
     /// Rules of the namespace.
@@ -170,7 +170,7 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         time_limit_ms: job.time_limit.map(millis),
         params: params(&job.params),
         delivery: delivery_to_wire(job.delivery).into(),
-        on_disconnect: on_disconnect_to_wire(job.on_disconnect).into(),
+        lease_ms: millis(job.lease),
         last_result: Bytes::copy_from_slice(&job.last_result),
         rules: Some(rules_to_wire(&job.rules)),
         secrets: job.secrets.0.clone().into_iter().collect(),
@@ -192,12 +192,12 @@ pub fn delivery_to_wire(delivery: Delivery) -> pb::Delivery {
     }
 }
 
-/// Returns the wire form of the policy for lost contact.
-pub fn on_disconnect_to_wire(on_disconnect: OnDisconnect) -> pb::OnDisconnect {
-    match on_disconnect {
-        OnDisconnect::Kill => pb::OnDisconnect::Kill,
-        OnDisconnect::Continue => pb::OnDisconnect::Continue,
-    }
+/// Returns the lease of an attempt.
+pub fn lease_of(run: &pb::Run) -> Duration {
+    Duration::from_millis(match run.lease_ms {
+        0 => lease::SESSION_MS,
+        ms => ms.min(lease::MAX_MS),
+    })
 }
 
 /// Reads a job.
@@ -207,6 +207,7 @@ pub fn on_disconnect_to_wire(on_disconnect: OnDisconnect) -> pb::OnDisconnect {
 pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
     let (id, token) = attempt_from_wire(run.attempt.as_ref())?;
     Ok(Job {
+        lease: lease_of(&run),
         run: id,
         token,
         namespace: run.namespace,
@@ -219,10 +220,6 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         delivery: match known::<pb::Delivery>("delivery", run.delivery)? {
             pb::Delivery::Unspecified | pb::Delivery::AtLeastOnce => Delivery::AtLeastOnce,
             pb::Delivery::AtMostOnce => Delivery::AtMostOnce,
-        },
-        on_disconnect: match known::<pb::OnDisconnect>("on_disconnect", run.on_disconnect)? {
-            pb::OnDisconnect::Unspecified | pb::OnDisconnect::Kill => OnDisconnect::Kill,
-            pb::OnDisconnect::Continue => OnDisconnect::Continue,
         },
         last_result: run.last_result.into(),
         rules: match run.rules {

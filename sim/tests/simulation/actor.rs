@@ -16,7 +16,7 @@ use sched_core::session::JournalPosition;
 use sched_core::task::Delivery;
 use sched_engine::{Cause, Engine, Event, Identity, Journal, Order, Record, Recovered};
 use sched_proto::action::Action;
-use sched_proto::convert::worker::{Job, OnDisconnect, job_from_wire};
+use sched_proto::convert::worker::{Job, job_from_wire};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_raft::Channel;
@@ -288,7 +288,7 @@ async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken, tell: mps
     let verdict = tokio::select! {
         biased;
         () = kill.cancelled() => Cause::Cancelled.verdict(),
-        () = lease_over(actor.lease.subscribe()), if job.on_disconnect == OnDisconnect::Kill => Cause::ContactLost.verdict(),
+        () = lease_over(actor.lease.subscribe()), if job.delivery == Delivery::AtLeastOnce => Cause::ContactLost.verdict(),
         () = sleep(duration) => match success {
             true => Verdict::Success,
             false => Verdict::Failure { reason: "exit code 1".to_owned() },

@@ -16,28 +16,38 @@ pub enum Phase {
     Good,
     /// After 4 s: no new starts.
     NoStarts,
-    /// After 6 s: what runs is asked to end.
-    Terminate,
-    /// After 8 s: what runs is killed.
-    Kill,
-    /// After 10 s, or without a session: the attempts are no longer the worker's.
+    /// After 6 s: the stream is given up, even if there is no other node to ask.
+    Late,
+    /// After 8 s: the same again.
+    VeryLate,
+    /// After 10 s, or without a session: attempts that have not started are refused.
     GivenUp,
 }
 
 /// The tenths of the lease after which each phase begins.
 const STEPS: [(u32, Phase); 4] = [
     (4, Phase::NoStarts),
-    (6, Phase::Terminate),
-    (8, Phase::Kill),
+    (6, Phase::Late),
+    (8, Phase::VeryLate),
     (10, Phase::GivenUp),
 ];
+
+/// Longest time between the request to end and the kill, and between the kill and the end of the lease.
+const MARGIN_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the times without contact after which an attempt with this lease is asked to end, and is killed.
+pub fn stop_times(lease: Duration) -> (Duration, Duration) {
+    let margin = (lease / 5).min(MARGIN_MAX);
+    (lease - 2 * margin, lease - margin)
+}
 
 /// The contact with the leader.
 #[derive(Debug)]
 pub struct Contact {
     lease: Duration,
-    /// When the last acknowledged heartbeat was sent; absent without a session.
+    /// When the last acknowledged heartbeat was sent; absent before the first session.
     last: Option<Duration>,
+    has_session: bool,
     /// Sent and not acknowledged, oldest first.
     outstanding: VecDeque<(u64, Duration)>,
     next_seq: u64,
@@ -55,6 +65,7 @@ impl Contact {
         Self {
             lease: Duration::ZERO,
             last: None,
+            has_session: false,
             outstanding: VecDeque::new(),
             next_seq: 1,
         }
@@ -63,6 +74,7 @@ impl Contact {
     /// A Hello sent at `sent` was answered by Welcome. Heartbeats of an earlier stream are never acknowledged any more.
     pub fn welcomed(&mut self, sent: Duration, lease: Duration) {
         self.lease = lease;
+        self.has_session = true;
         self.last = self.last.max(Some(sent));
         self.outstanding.clear();
         self.next_seq = 1;
@@ -94,17 +106,19 @@ impl Contact {
 
     /// The session is no longer this worker's.
     pub fn give_up(&mut self) {
-        self.last = None;
+        self.has_session = false;
     }
 
-    /// Returns when the last acknowledged heartbeat was sent, and the length of the lease; nothing without a session.
+    /// Returns when the last acknowledged heartbeat was sent, and the length of the session's lease; nothing before the first session.
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         Some((self.last?, self.lease))
     }
 
     /// Returns what may still be done.
     pub fn phase(&self, now: Duration) -> Phase {
-        let Some(last) = self.last else { return Phase::GivenUp };
+        let Some(last) = self.last.filter(|_| self.has_session) else {
+            return Phase::GivenUp;
+        };
         let age = now.saturating_sub(last);
         let passed = STEPS.iter().rev().find(|(tenths, _)| age >= self.after(*tenths));
         passed.map_or(Phase::Good, |(_, phase)| *phase)
@@ -112,7 +126,7 @@ impl Contact {
 
     /// Returns how long until the phase changes by itself; nothing when it does not.
     pub fn until_change(&self, now: Duration) -> Option<Duration> {
-        let age = now.saturating_sub(self.last?);
+        let age = now.saturating_sub(self.last.filter(|_| self.has_session)?);
         STEPS
             .iter()
             .map(|(tenths, _)| self.after(*tenths))
@@ -143,9 +157,9 @@ mod tests {
             (0, Phase::Good, Some(4)),
             (3, Phase::Good, Some(1)),
             (4, Phase::NoStarts, Some(2)),
-            (6, Phase::Terminate, Some(2)),
-            (8, Phase::Kill, Some(2)),
-            (9, Phase::Kill, Some(1)),
+            (6, Phase::Late, Some(2)),
+            (8, Phase::VeryLate, Some(2)),
+            (9, Phase::VeryLate, Some(1)),
             (10, Phase::GivenUp, None),
             (1000, Phase::GivenUp, None),
         ];
@@ -181,16 +195,12 @@ mod tests {
         contact.welcomed(s(100), s(10));
         contact.send(s(109));
         contact.acknowledged(99);
-        assert_eq!(contact.phase(s(109)), Phase::Kill);
+        assert_eq!(contact.phase(s(109)), Phase::VeryLate);
         contact.welcomed(s(103), s(10));
         contact.acknowledged(1);
-        assert_eq!(contact.phase(s(109)), Phase::Terminate);
+        assert_eq!(contact.phase(s(109)), Phase::Late);
         contact.welcomed(s(101), s(10));
-        assert_eq!(
-            contact.phase(s(109)),
-            Phase::Terminate,
-            "an older Hello takes nothing back"
-        );
+        assert_eq!(contact.phase(s(109)), Phase::Late, "an older Hello takes nothing back");
     }
 
     #[test]

@@ -9,14 +9,16 @@
 //! An attempt goes on only after its record is on disk: `S` before it starts or its start is requested, `X` and `R` before its end or its
 //! refusal is reported.
 
+use crate::contact::stop_times;
 use crate::record::{Mark, Record, Recovered};
 use crate::settled::Settled;
 use crate::stop::{Cause, Urgency};
 use crate::{Order, outbox};
+use sched_core::lease::needs_grant;
 use sched_core::limits::HELD_TOKENS_MAX;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{RunId, Token};
-use sched_proto::convert::worker::attempt_to_wire;
+use sched_proto::convert::worker::{attempt_to_wire, lease_of};
 use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -40,8 +42,10 @@ struct Entry {
 enum State {
     /// Not started.
     Coming { run: Box<pb::Run>, step: Step },
-    /// Started. It `continues` without contact, or is killed.
-    Running { continues: bool },
+    /// Started. With a `lease`, it is stopped before that ends; `stopped` says how far this has come.
+    Running { lease: Option<Duration>, stopped: Urgency },
+    /// Started, and left to the next start of the worker.
+    Detached,
     /// Ended or refused. `written` says whether that is on disk.
     Over { report: Report, written: bool },
 }
@@ -75,6 +79,9 @@ pub(crate) struct Held {
     /// Attempts that have a slot.
     busy: usize,
     running: usize,
+    detached: usize,
+    /// No attempt has to be stopped before the worker is without contact for this long.
+    next_stop: Option<Duration>,
     draining: bool,
     /// Nothing starts any more, and reports no longer wait for the journal.
     journal_failed: bool,
@@ -98,10 +105,9 @@ impl Held {
         for record in recovered.open {
             let (run, token, report) = match record {
                 Record::Started { run, token } if recovered.followed.contains_key(&token) => {
-                    let continues = recovered.followed[&token];
-                    held.insert(run, token, State::Running { continues });
+                    let state = held.begin_running(recovered.followed[&token]);
+                    held.insert(run, token, state);
                     held.busy += 1;
-                    held.running += 1;
                     continue;
                 }
                 Record::Started { run, token } => {
@@ -121,6 +127,15 @@ impl Held {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    /// Whether the leader has recorded all attempts but the detached ones.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.entries.len() == self.detached
+    }
+
+    pub(crate) fn next_stop(&self) -> Option<Duration> {
+        self.next_stop
     }
 
     pub(crate) fn running(&self) -> usize {
@@ -237,7 +252,7 @@ impl Held {
             (State::Coming { run, step }, Mark::Started(_)) if *step == Step::Starting => {
                 if !has_good_contact {
                     self.refuse(token, NO_CONTACT);
-                } else if run.delivery() == pb::Delivery::AtMostOnce {
+                } else if needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms) {
                     *step = Step::Asking;
                     self.untold.insert(token);
                 } else {
@@ -266,16 +281,35 @@ impl Held {
 
     /// Starts an attempt. From here on its token is used, whatever happens.
     fn start(&mut self, token: Token) {
-        let Some(entry) = self.entries.get_mut(&token) else {
+        let Some(State::Coming { run, .. }) = self.entries.get(&token).map(|entry| &entry.state) else {
             return;
         };
-        let State::Coming { run, .. } = &entry.state else {
-            return;
-        };
-        let continues = run.on_disconnect() == pb::OnDisconnect::Continue;
-        if let State::Coming { run, .. } = std::mem::replace(&mut entry.state, State::Running { continues }) {
-            self.running += 1;
+        let lease = (run.delivery() != pb::Delivery::AtMostOnce).then(|| lease_of(run));
+        let running = self.begin_running(lease);
+        if let Some(entry) = self.entries.get_mut(&token)
+            && let State::Coming { run, .. } = std::mem::replace(&mut entry.state, running)
+        {
             self.orders.push(Order::Start(token, run));
+        }
+    }
+
+    /// Counts an attempt as running, and returns its state.
+    fn begin_running(&mut self, lease: Option<Duration>) -> State {
+        self.running += 1;
+        let first_stop = lease.map(|lease| stop_times(lease).0);
+        self.next_stop = self.next_stop.into_iter().chain(first_stop).min();
+        let stopped = Urgency::None;
+        State::Running { lease, stopped }
+    }
+
+    /// The worker has let go of a running attempt. It keeps its slot, and is named in Hello.
+    pub(crate) fn detach(&mut self, token: Token) {
+        if let Some(entry) = self.entries.get_mut(&token)
+            && let State::Running { .. } = entry.state
+        {
+            entry.state = State::Detached;
+            self.running -= 1;
+            self.detached += 1;
         }
     }
 
@@ -347,9 +381,33 @@ impl Held {
         self.settled.insert(token);
     }
 
-    /// Stops everything that does not continue without contact.
-    pub(crate) fn lost_contact(&mut self, urgency: Urgency) {
-        self.stop(urgency, Cause::ContactLost, |continues| !continues);
+    /// Stops the attempts whose leases are about to end, after this time without contact.
+    pub(crate) fn stop_expiring(&mut self, silence: Duration) {
+        if self.next_stop.is_none_or(|next| silence < next) {
+            return;
+        }
+        self.next_stop = None;
+        for (token, entry) in &mut self.entries {
+            let State::Running {
+                lease: Some(lease),
+                stopped,
+            } = &mut entry.state
+            else {
+                continue;
+            };
+            let (terminate, kill) = stop_times(*lease);
+            for (after, urgency) in [(terminate, Urgency::Terminate), (kill, Urgency::Kill)] {
+                if *stopped >= urgency {
+                    continue;
+                }
+                if after <= silence {
+                    *stopped = urgency;
+                    self.orders.push(Order::Stop(*token, urgency, Cause::ContactLost));
+                } else {
+                    self.next_stop = self.next_stop.into_iter().chain([after]).min();
+                }
+            }
+        }
     }
 
     /// The session is given up: what has not started is refused.
@@ -359,14 +417,12 @@ impl Held {
 
     /// Tells all attempts to end because the worker leaves.
     pub(crate) fn stop_all(&mut self) {
-        self.stop(Urgency::Terminate, Cause::Leaving, |_| true);
+        self.stop(Urgency::Terminate, Cause::Leaving);
     }
 
-    fn stop(&mut self, urgency: Urgency, cause: Cause, which: impl Fn(bool) -> bool) {
+    fn stop(&mut self, urgency: Urgency, cause: Cause) {
         for (token, entry) in &self.entries {
-            if let State::Running { continues } = entry.state
-                && which(continues)
-            {
+            if let State::Running { .. } = entry.state {
                 self.orders.push(Order::Stop(*token, urgency, cause));
             }
         }
@@ -405,13 +461,14 @@ impl Held {
     /// The attempts belong to another worker: what runs is killed, and nothing is reported.
     pub(crate) fn disown(&mut self) {
         self.disowned = true;
-        self.stop(Urgency::Kill, Cause::Cancelled, |_| true);
+        self.stop(Urgency::Kill, Cause::Cancelled);
         let is_over =
             |(token, entry): (&Token, &Entry)| (!matches!(entry.state, State::Running { .. })).then_some(*token);
         let over: Vec<Token> = self.entries.iter().filter_map(is_over).collect();
         over.into_iter().for_each(|token| self.settle(token));
         self.waiting.clear();
         self.busy = self.running;
+        self.detached = 0;
     }
 
     /// A new journal has begun after [`disown`](Self::disown).
@@ -437,7 +494,7 @@ impl Held {
         for (token, entry) in &self.entries {
             let waits = match &entry.state {
                 State::Coming { step, .. } => *step == Step::Asking,
-                State::Running { .. } => false,
+                State::Running { .. } | State::Detached => false,
                 State::Over { written, .. } => *written,
             };
             if waits && entry.told.is_none_or(|told| told < before) {

@@ -26,7 +26,7 @@ mod settled;
 mod stop;
 mod timers;
 
-pub use contact::{Contact, Phase};
+pub use contact::{Contact, Phase, stop_times};
 pub use record::{Mark, Record, Recovered};
 pub use stop::{Cause, Urgency};
 
@@ -88,6 +88,8 @@ pub enum Event {
     Renewed(Journal),
     /// An attempt has ended.
     Ended(Token, RunResult),
+    /// The worker is leaving, and has let go of a running attempt that survives it. Nothing is written or reported.
+    Detached(Token),
     /// The worker is to leave. What runs may continue for this long.
     Leave(Duration),
 }
@@ -179,6 +181,8 @@ pub struct Engine {
     identity: Identity,
     /// The time of the current event, since boot.
     now: Duration,
+    /// When the worker started. Until its first contact, the leases of the attempts that it follows count from here.
+    started: Duration,
     stream: Stream,
     nodes: Nodes,
     session: Option<SessionId>,
@@ -228,6 +232,7 @@ impl Engine {
             held: Held::recover(identity.slots, recovered),
             identity,
             now,
+            started: now,
             stream: Stream::Idle(now),
             nodes: Nodes::default(),
             session: None,
@@ -264,6 +269,7 @@ impl Engine {
                 self.held.own_again();
             }
             Event::Ended(token, result) => self.held.ended(token, result),
+            Event::Detached(token) => self.held.detach(token),
             Event::Leave(patience) => self.on_leave(patience),
         }
         self.on_time();
@@ -274,7 +280,7 @@ impl Engine {
         std::mem::take(&mut self.held.orders)
     }
 
-    /// Returns the start of the last acknowledged heartbeat and the length of the lease, if there is a session.
+    /// Returns when the last acknowledged heartbeat was sent, and the length of the session's lease. It stays after the session is given up.
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         self.contact.lease()
     }
@@ -299,6 +305,11 @@ impl Engine {
 
     fn order(&mut self, order: Order) {
         self.held.orders.push(order);
+    }
+
+    /// Returns the time from which the leases of attempts count.
+    fn last_contact(&self) -> Duration {
+        self.contact.lease().map_or(self.started, |(sent, _)| sent)
     }
 
     fn has_good_contact(&self) -> bool {

@@ -27,8 +27,10 @@ impl Engine {
         }
         // After all reports.
         if self.held.untold.is_empty() && std::mem::take(&mut self.goodbye) {
-            let (empty, reason) = (false, "draining".to_owned());
-            batch.goodbye = Some(pb::Goodbye { empty, reason });
+            batch.goodbye = Some(pb::Goodbye {
+                reason: "draining".to_owned(),
+                ..pb::Goodbye::default()
+            });
         }
         if std::mem::take(&mut self.heartbeat) {
             let seq = self.contact.send(now);
@@ -42,13 +44,14 @@ impl Engine {
         Some(batch)
     }
 
-    /// Returns the last message of a worker that leaves and holds nothing any more. The leader ends the stream after it.
+    /// Returns the last message of a worker that leaves and holds only detached attempts. The leader ends the stream after it.
     pub fn farewell(&self) -> Option<pb::FromWorker> {
         let goodbye = pb::Goodbye {
             empty: true,
             reason: String::new(),
+            kept: self.held.hello(),
         };
-        (self.is_welcomed() && self.held.is_empty()).then(|| pb::FromWorker {
+        (self.is_welcomed() && self.held.is_settled()).then(|| pb::FromWorker {
             goodbye: Some(goodbye),
             ..pb::FromWorker::default()
         })

@@ -5,6 +5,7 @@ use sched_core::{RunId, Timestamp, Token};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A record of the journal. The order of the variants is on disk: append new ones.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -82,8 +83,9 @@ pub struct Recovered {
     pub forgotten: Option<Token>,
     /// The time of the start, as the end of attempts that ended unseen.
     pub at: Timestamp,
-    /// Started attempts that went on without the worker, and that it follows again. The value says whether they also continue without contact.
-    pub followed: BTreeMap<Token, bool>,
+    /// Started attempts that went on without the worker, and that it follows again. Each has its lease, or `None` if it is never stopped
+    /// for lack of contact.
+    pub followed: BTreeMap<Token, Option<Duration>>,
 }
 
 impl Recovered {

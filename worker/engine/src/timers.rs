@@ -1,7 +1,6 @@
 //! What the passing of time causes: contact, dialling, heartbeats, repeats, leaving.
 
 use crate::contact::Phase;
-use crate::stop::Urgency;
 use crate::{Engine, Order, Renewing, Stream};
 use std::time::Duration;
 
@@ -79,6 +78,7 @@ impl Engine {
             }
         };
         let others = [
+            self.held.next_stop().map(|silence| self.last_contact() + silence),
             self.contact.until_change(self.now).map(|left| self.now + left),
             leaving
                 .filter(|leaving| !leaving.stopped)
@@ -93,6 +93,7 @@ impl Engine {
     pub(crate) fn on_time(&mut self) {
         let now = self.now;
         self.on_contact();
+        self.held.stop_expiring(now.saturating_sub(self.last_contact()));
         match &self.stream {
             Stream::Idle(at) if *at <= now && self.renewing.is_none() => self.dial(),
             Stream::Opening { sent, .. } if *sent + WELCOME_TIMEOUT <= now => {
@@ -131,16 +132,11 @@ impl Engine {
         let silent = self.stream.address().map(str::to_owned);
         // The leader may have been cut off, or be frozen, while the stream is open. If there are other nodes to ask, they are asked while there
         // is still time for attempts to continue.
-        let is_useless = phase >= Phase::Terminate || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
+        let is_useless = phase >= Phase::Late || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
         if phase > before && is_useless && self.is_welcomed() {
             self.nodes.silent = silent;
             self.nodes.hint = None;
             self.hang_up("no heartbeat was acknowledged", Some(Duration::ZERO));
-        }
-        for (from, urgency) in [(Phase::Terminate, Urgency::Terminate), (Phase::Kill, Urgency::Kill)] {
-            if phase >= from && before < from {
-                self.held.lost_contact(urgency);
-            }
         }
         if phase == Phase::GivenUp {
             self.contact.give_up();
@@ -237,6 +233,6 @@ impl Engine {
             return false;
         };
         let is_late = leaving.gone_by.is_some_and(|by| by <= self.now);
-        self.held.running() == 0 && (self.held.is_empty() || is_late)
+        self.held.running() == 0 && (self.held.is_settled() || is_late)
     }
 }

@@ -6,15 +6,17 @@
 //!
 //! ```text
 //! worker slots=2            the worker: slots=N, journal, queue=Q, and what a restarted one finds: started=1,2 ended=3 refused=4 recorded=5
-//!                           follows=1 again
+//!                           follows=1 again, which is `once` or has lease=SECONDS
 //! nodes a b                 these nodes may know the leader
 //! connected                 the connection is there
 //! welcome                   the leader answers Hello: recorded=1,2 kill=3, and with `silent` acknowledges no heartbeats
 //! redirect b | refused MS [new-journal]
-//! run 1 2 [once] [continue] recorded 1 | granted 1 | kill 1 [of=9]
+//! run 1 2 [once] [lease=SECONDS] | recorded 1 | granted 1 | kill 1 [of=9]
 //! written                   what was written is on disk
 //! journal-failed | renewed
 //! ended 1                   the attempt ended
+//! detached 1                the leaving worker has let go of the attempt
+//! farewell                  the last message of a worker that leaves
 //! disconnected
 //! silence                   heartbeats are no longer acknowledged
 //! ack 3                     … except this one
@@ -165,7 +167,7 @@ impl Worker {
             forgotten: named("forgotten").next(),
             at: Timestamp::EPOCH,
             followed: named("follows")
-                .map(|token| (token, words.contains(&"continue")))
+                .map(|token| (token, (!words.contains(&"once")).then(|| lease(words))))
                 .collect(),
         };
         let position = JournalPosition {
@@ -275,6 +277,15 @@ impl Worker {
                 }
                 Event::Tick
             }
+            "detached" => Event::Detached(token(argument(1))),
+            "farewell" => {
+                let goodbye = self.engine.farewell().and_then(|message| message.goodbye);
+                let kept = goodbye.map(|goodbye| goodbye.kept.iter().map(number).collect::<Vec<_>>());
+                return kept
+                    .iter()
+                    .map(|kept| format!("farewell [{}]", kept.join(" ")))
+                    .collect();
+            }
             "leave" => Event::Leave(seconds(argument(1))),
             "silence" => {
                 self.acknowledges = false;
@@ -356,21 +367,20 @@ fn wire(token: Token) -> pb::Attempt {
     attempt_to_wire(id(token), token)
 }
 
+fn lease(words: &[&str]) -> Duration {
+    seconds(option(words, "lease").first().unwrap_or(&"10"))
+}
+
 fn run_message(attempt: pb::Attempt, words: &[&str]) -> pb::Run {
     let delivery = if words.contains(&"once") {
         pb::Delivery::AtMostOnce
     } else {
         pb::Delivery::AtLeastOnce
     };
-    let on_disconnect = if words.contains(&"continue") {
-        pb::OnDisconnect::Continue
-    } else {
-        pb::OnDisconnect::Kill
-    };
     pb::Run {
         attempt: Some(attempt),
         delivery: delivery.into(),
-        on_disconnect: on_disconnect.into(),
+        lease_ms: lease(words).as_secs() * 1000,
         ..Default::default()
     }
 }

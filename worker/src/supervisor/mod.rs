@@ -10,7 +10,7 @@ pub use program::program;
 pub use sched_supervisor::Lease;
 pub(super) use supervised::{End, Ended, Overruled, Supervised};
 
-use super::wire::{Job, OnDisconnect};
+use super::wire::Job;
 use cgroup::Cgroups;
 use idle::{Idle, Supervisor};
 use rustix::io::Errno;
@@ -187,7 +187,7 @@ impl Supervision {
         is_repeated: bool,
     ) -> io::Result<Supervised> {
         let inner = &*self.0;
-        let needs_contact = job.on_disconnect == OnDisconnect::Kill;
+        let needs_contact = job.delivery == sched_core::task::Delivery::AtLeastOnce;
         let mut renewals = inner.lease.subscribe();
         let lease = *renewals.borrow_and_update();
         // What may stay must not be in a cgroup that is cleared.
@@ -365,8 +365,8 @@ mod tests {
         contact.welcomed(lease.since, lease.length);
         for (at, phase) in [
             (lease.no_starts_from(), Phase::NoStarts),
-            (lease.terminate_at(), Phase::Terminate),
-            (lease.kill_at(), Phase::Kill),
+            (lease.terminate_at(), Phase::Late),
+            (lease.kill_at(), Phase::VeryLate),
         ] {
             assert_eq!(contact.phase(at), phase);
             assert!(contact.phase(at - Duration::from_millis(1)) < phase);

@@ -1,7 +1,6 @@
 //! Loss of contact: nothing new after 4 s, SIGTERM after 6 s, SIGKILL after 8 s, everything given up after 10 s.
 
 use super::support::{Play, Said, command, job, sample};
-use crate::wire::OnDisconnect;
 use sched_core::task::Delivery;
 use sched_proto::worker as pb;
 use std::time::Duration;
@@ -95,10 +94,13 @@ async fn after_10_s_what_never_started_is_refused_and_what_may_go_on_does() {
     let mut stream = play.welcomed().await;
     stream.confirm = false;
     let mut lasting = sample(1, 100 * SECOND);
-    lasting.on_disconnect = OnDisconnect::Continue;
+    lasting.delivery = Delivery::AtMostOnce;
     let mut granted = sample(2, SECOND);
     granted.delivery = Delivery::AtMostOnce;
-    stream.runs(&[lasting, granted, sample(3, SECOND)]).await;
+    stream.runs(&[lasting]).await;
+    assert_eq!(stream.report().await, Said::WantsGrant(1));
+    stream.grant(1).await;
+    stream.runs(&[granted, sample(3, SECOND)]).await;
     assert_eq!(stream.report().await, Said::WantsGrant(2));
     drop(stream);
     let begin = Instant::now();

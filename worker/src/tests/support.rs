@@ -12,7 +12,7 @@ use crate::output::{OutputLimits, OutputStore};
 use crate::outside::Outside;
 use crate::stop::Stopper;
 use crate::traces::Tracer;
-use crate::wire::{Job, OnDisconnect, Secrets, attempt_to_wire, job_to_wire};
+use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
 use crate::{WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus, start};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -64,7 +64,7 @@ pub(crate) fn job(n: u64, action: Action) -> Job {
         time_limit: None,
         params: Vec::new(),
         delivery: Delivery::AtLeastOnce,
-        on_disconnect: OnDisconnect::Kill,
+        lease: Duration::from_secs(10),
         last_result: Vec::new(),
         rules: NamespaceRules {
             users: AllowList::ANY,

@@ -253,7 +253,11 @@ mod tests {
             position: None,
         };
         log.apply(grant);
-        let (_, told) = log.apply(Command::SessionExpire { session, bound });
+        let (_, told) = log.apply(Command::SessionExpire {
+            session,
+            bound,
+            silent_ms: u64::MAX,
+        });
         assert_eq!(told, ["failure LOST"]);
         let resolution = Resolution::Finished;
         let (_, told) = log.apply(Command::Resolve { run, resolution });

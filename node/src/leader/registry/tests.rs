@@ -31,6 +31,12 @@ fn registry() -> Registry {
     Registry::load(&MemTables::new(), Arc::default()).unwrap()
 }
 
+/// Confirms the quorum once a second after `from`. Returns the first expiry, and after how many seconds it is due.
+fn first_expiry(registry: &Registry, from: Duration) -> (u64, Expiry) {
+    let due = |after| Some((after, registry.expired(from + Duration::from_secs(after)).pop()?));
+    (0..1000).find_map(due).unwrap()
+}
+
 #[test]
 fn runs_go_to_connected_workers_with_free_slots() {
     let registry = registry();
@@ -63,8 +69,7 @@ fn a_worker_that_returns_during_its_expiry_gets_the_freed_slots() {
     let (link, _rx) = Link::new();
     registry.link(session(1), opened("a", 3), &link);
     registry.holds(session(1), [run(1), run(2)]);
-    let end = registry.first_deadline().unwrap();
-    assert_eq!(registry.expired(end).len(), 1);
+    assert_eq!(first_expiry(&registry, registry.clock.boot()).0, 11);
     // Run 1 was taken back by then.
     let (newer, _rx_newer) = Link::new();
     registry.link(session(1), opened("a", 3), &newer);
@@ -77,26 +82,49 @@ fn leases_expire_without_a_confirmed_heartbeat() {
     let registry = registry();
     let (link, mut rx) = Link::new();
     registry.link(session(1), opened("a", 1), &link);
-    let end = registry.first_deadline().unwrap();
+    let now = registry.clock.boot();
+    let left = registry.until_expiry(now);
     registry.heartbeat(session(1), &link, 7);
     let beats = registry.take_beats();
     assert!(!beats.is_empty() && registry.take_beats().is_empty());
-    assert_eq!(registry.first_deadline(), Some(end), "not yet confirmed");
+    assert_eq!(registry.until_expiry(now), left, "not yet confirmed");
     registry.confirm(beats);
-    assert!(registry.first_deadline() > Some(end));
+    assert!(registry.until_expiry(now) > left);
     assert_eq!(rx.try_recv().unwrap().unwrap().heartbeat_ack.unwrap().seq, 7);
-    assert!(registry.expired(end).is_empty());
-    assert_eq!(registry.expired(end + LEASE).len(), 1);
+    assert_eq!(first_expiry(&registry, registry.clock.boot()).0, 11);
+    registry.heartbeat(session(1), &link, 8);
+    registry.confirm(registry.take_beats());
+    assert!(rx.try_recv().is_err(), "too late");
     // Opened again by a connection that then broke: the new lease expires later, under the newer opening.
     let newer = Token { index: 9, position: 0 };
     registry.opened_again(session(1), newer);
-    assert!(registry.expired(registry.clock.boot()).is_empty());
-    let over: Vec<Token> = registry
-        .expired(end + 3 * LEASE)
-        .into_iter()
-        .map(|(_, bound, _)| bound)
-        .collect();
-    assert_eq!(over, [newer]);
+    let (after, expiry) = first_expiry(&registry, registry.clock.boot());
+    assert_eq!((after, expiry.bound), (11, newer));
+}
+
+#[test]
+fn time_without_a_quorum_is_no_silence() {
+    let registry = registry();
+    let (link, mut rx) = Link::new();
+    registry.link(session(1), opened("a", 1), &link);
+    let outage = Duration::from_secs(120);
+    let back = registry.clock.boot() + outage;
+    let (after, first) = first_expiry(&registry, back);
+    assert_eq!((after, first.silence.as_secs(), first.is_first), (11, 11, true));
+    let silence = |ms, next_ms| Silence {
+        since: sched_core::Timestamp::EPOCH,
+        ms,
+        next_ms,
+        resume: None,
+    };
+    registry.stays_silent(session(1), first.bound, silence(11_000, 18_000));
+    assert!(rx.try_recv().unwrap().unwrap().refused.is_some());
+    let back = back + first.silence + outage;
+    let (after, second) = first_expiry(&registry, back);
+    assert_eq!((after, second.silence.as_secs(), second.is_first), (5, 16, false));
+    registry.stays_silent(session(1), first.bound, silence(16_000, 18_000));
+    let (after, third) = first_expiry(&registry, back + RECORD_EVERY);
+    assert_eq!((after, third.silence.as_secs()), (2, 18));
 }
 
 #[tokio::test]

@@ -36,11 +36,7 @@ fn jobs() -> Vec<Job> {
             } else {
                 Delivery::AtLeastOnce
             },
-            on_disconnect: if i == 0 {
-                OnDisconnect::Continue
-            } else {
-                OnDisconnect::Kill
-            },
+            lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
             last_result: vec![i as u8; i],
             rules: NamespaceRules {
                 users: AllowList::of(["www"]),
@@ -152,7 +148,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
     type Edit = fn(&mut pb::Hello);
     let bad: [(Edit, &str); 6] = [
         (|h| h.queues = vec!["q".into(); 33], "queues is 33, expected at most 32"),
-        (|h| h.protocol_version = 1, "protocol_version is 1, expected 2"),
+        (|h| h.protocol_version = 1, "protocol_version is 1, expected 3"),
         (|h| h.slots = 0, "slots is 0, expected 1 to 10000"),
         (|h| h.slots = 10_001, "slots is 10001, expected 1 to 10000"),
         (

@@ -2,7 +2,7 @@
 
 use crate::outside::{Outside, name};
 use crate::supervisor::{Lease, Supervision};
-use crate::wire::{Job, OnDisconnect};
+use crate::wire::Job;
 use sched_core::Token;
 use sched_supervisor::boot;
 use sched_supervisor::container::{ContainerSpec, RELEASE, renewal};
@@ -34,7 +34,7 @@ impl<'a> Watch<'a> {
         (engine, container): (&Path, &str),
         until: Option<Duration>,
     ) -> Option<Self> {
-        let needs_contact = job.on_disconnect == OnDisconnect::Kill;
+        let needs_contact = job.delivery == sched_core::task::Delivery::AtLeastOnce;
         let mut leases = needs_contact.then(|| supervision.leases());
         let first = || Lease {
             since: boot(),
