@@ -22,7 +22,7 @@ const RUNS_END_WITHIN: Duration = Duration::from_secs(30 * 86_400);
 
 /// The node's own worker.
 pub(crate) struct Embedded {
-    handle: Arc<WorkerHandle>,
+    handle: WorkerHandle,
     leader: JoinHandle<()>,
 }
 
@@ -52,16 +52,14 @@ impl Embedded {
         let handle = Worker::start(options, credentials)?;
         let leader = tokio::spawn(follow_leader(shared.clone(), tx));
         tokio::spawn(follow_journal(shared.clone(), handle.status()));
-        Ok(Self {
-            handle: Arc::new(handle),
-            leader,
-        })
+        Ok(Self { handle, leader })
     }
 
-    /// Accepts no new runs from now on; current runs have this long to end.
-    pub(crate) fn begin_drain(&self, patience: Duration) {
-        let handle = self.handle.clone();
-        tokio::spawn(async move { handle.drain(patience).await });
+    /// Ends all runs now, and returns how many there were.
+    pub(crate) async fn end_runs(&self) -> usize {
+        let running = self.handle.status().borrow().engine.running;
+        self.handle.shutdown().await;
+        running
     }
 
     /// Accepts no new runs from now on, and waits until the current runs have ended by themselves.
@@ -69,9 +67,9 @@ impl Embedded {
         self.handle.drain(RUNS_END_WITHIN).await;
     }
 
-    /// Waits until the worker has ended.
+    /// Stops the worker: see [`WorkerHandle::stop`].
     pub(crate) async fn stop(self, patience: Duration) {
-        self.handle.drain(patience).await;
+        self.handle.stop(patience).await;
         self.leader.abort();
     }
 }

@@ -7,7 +7,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use rustix::fs::{FileType, Mode};
 use sched_trust::ClusterKey;
 use sched_worker::daemon::{self, FAILED, USAGE, log, stop_at_once_on};
-use sched_worker::signals::{HANG_UP, Signals};
+use sched_worker::signals::{HANG_UP, INTERRUPT, Signals};
 use sched_worker::{out, umask};
 use schednode::config::{self, Config, ConfigError, Settings};
 use schednode::keys::KeyError;
@@ -302,8 +302,11 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
             _ = signals.stop() => return Ok(ExitCode::SUCCESS),
         };
         greet(&node, dev);
+        daemon::announce_ready();
+        let mut ends_runs = false;
         let ended = tokio::select! {
             name = signals.stop() => {
+                ends_runs = dev && name == INTERRUPT;
                 if name == HANG_UP {
                     // No user waits at the terminal for the node to end.
                     tokio::select! {
@@ -317,6 +320,12 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
             () = announce(&node, dev) => Ok(ExitCode::SUCCESS),
         };
         stop_at_once_on(NAME, signals);
+        if ends_runs && let count @ 1.. = node.end_runs().await {
+            daemon::complain(
+                NAME,
+                format_args!("runs that were ended: {count}; the lines above name them"),
+            );
+        }
         node.stop().await;
         ended
     })
@@ -398,7 +407,7 @@ async fn announce(node: &Node, dev: bool) {
             node.config().data_dir.join("worker/work/out.txt").display()
         );
         out!(
-            "Ctrl-C stops the node; its data stays in {}.",
+            "Ctrl-C stops the node and its runs; its data stays in {}.",
             node.config().data_dir.display()
         );
     } else {

@@ -27,8 +27,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for the worker's runs to finish.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for calls in progress to finish.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for stopping the duties, closing the log and releasing the data folder.
@@ -259,13 +257,21 @@ impl Node {
         }
     }
 
-    /// Shuts down cleanly: drains the worker, transfers leadership, lets runs finish, then stops the servers and closes the log.
+    /// Ends the runs of the node's worker, which takes no new ones. Returns how many there were.
+    pub async fn end_runs(&self) -> usize {
+        match &self.worker {
+            Some(worker) => worker.end_runs().await,
+            None => 0,
+        }
+    }
+
+    /// Shuts down cleanly: stops the worker and transfers leadership, then stops the servers and closes the log. Commands and containers
+    /// continue if they can.
     pub async fn stop(self) {
         let shared = self.services.shared.clone();
         shared.stopping.cancel();
-        if let Some(worker) = &self.worker {
-            worker.begin_drain(DRAIN_TIMEOUT);
-        }
+        let patience = Duration::from_millis(shared.config.drain_ms);
+        let worker = self.worker.map(|worker| tokio::spawn(worker.stop(patience)));
         let leading = shared.replica.roles().borrow().leading;
         let voters = shared.replica.members().iter().filter(|member| member.voter).count();
         if leading && voters > 1 {
@@ -276,8 +282,9 @@ impl Node {
                 }
             }
         }
-        if let Some(worker) = self.worker {
-            worker.stop(DRAIN_TIMEOUT).await;
+        if let Some(worker) = worker {
+            // A panic is reported where it happens.
+            let _ = worker.await;
         }
         self.services.stop_duties();
         finish("the duties", CLOSE_TIMEOUT, self.services.duties).await;

@@ -32,8 +32,9 @@ pub(crate) struct Runner {
 }
 
 impl Runner {
-    /// Runs an attempt to its end. Dropping the future kills it, unless it is [outside](Outside).
-    pub(crate) async fn run(&self, job: &Job, stopper: &Stopper) -> RunResult {
+    /// Runs an attempt to its end. Returns `None` if it was detached. Dropping the future kills it, unless it is [outside](Outside).
+    pub(crate) async fn run(&self, job: &Job, stopper: &Stopper) -> Option<RunResult> {
+        log(job, "run started");
         let started = Started::now(&self.clock);
         match job.trace.filter(|trace| trace.sampled && self.tracer.is_on()) {
             Some(parent) => self.traced(started, job, parent, stopper).await,
@@ -42,26 +43,35 @@ impl Runner {
     }
 
     /// Runs an attempt with a span of its own, below which those of the command appear.
-    async fn traced(&self, started: Started, job: &Job, parent: TraceContext, stopper: &Stopper) -> RunResult {
+    async fn traced(&self, started: Started, job: &Job, parent: TraceContext, stopper: &Stopper) -> Option<RunResult> {
         let context = parent.child(job.token.to_string().as_bytes());
         let job = Job {
             trace: Some(context),
             ..job.clone()
         };
-        let result = self.run_since(started, &job, stopper).await;
+        let result = self.run_since(started, &job, stopper).await?;
         self.tracer.record(span(&job, context, parent, &result));
-        result
+        Some(result)
     }
 
     /// Runs an attempt that may have started before the worker was restarted. Then it has no span: only its first start knew the parent.
-    pub(crate) async fn run_since(&self, started: Started, job: &Job, stopper: &Stopper) -> RunResult {
+    pub(crate) async fn run_since(&self, started: Started, job: &Job, stopper: &Stopper) -> Option<RunResult> {
         let started_at = started.wall;
         let run = AssertUnwindSafe(self.execute(job, stopper, started)).catch_unwind();
-        run.await.unwrap_or_else(|_| {
+        let result = run.await.unwrap_or_else(|_| {
             tracing::error!(run = %job.run, attempt = %job.token, kind = job.action.name(), "executor panicked");
             let reason = "the executor failed inside; the log of the worker says where".to_owned();
-            RunResult::new(Verdict::Failure { reason }, started_at, self.clock.wall())
-        })
+            Some(RunResult::new(
+                Verdict::Failure { reason },
+                started_at,
+                self.clock.wall(),
+            ))
+        });
+        match &result {
+            Some(result) => log_end(job, result),
+            None => log(job, "run continues without this process"),
+        }
+        result
     }
 
     /// Removes what is left outside of an attempt, because the cluster has recorded its end. If that fails, the next start of the worker tries
@@ -78,17 +88,23 @@ impl Runner {
         let _ = tokio::task::spawn_blocking(move || outside.forget(token)).await;
     }
 
-    async fn execute(&self, job: &Job, stopper: &Stopper, started: Started) -> RunResult {
+    async fn execute(&self, job: &Job, stopper: &Stopper, started: Started) -> Option<RunResult> {
         let started_at = started.wall;
         let mut output = OutputWriter::new(&self.output, job.run, job.attempt_number);
         let has_secrets = !secrets(&job.action).is_empty();
         if has_secrets {
             output.hide(Mask::new(job.secrets.values()));
         }
-        let mut outcome = match self.check(job) {
+        // An adopted attempt has started under the rules of its time.
+        let is_adopted = self.outside.file(job.token).is_some();
+        let mut outcome = match if is_adopted { Ok(()) } else { self.check(job) } {
             Ok(()) => self.bounded(job, stopper, &mut output, started).await,
             Err(reason) => Outcome::failure(reason),
         };
+        if outcome.is_detached {
+            output.detach();
+            return None;
+        }
         // Reasons can quote what others have answered.
         if has_secrets && let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict
         {
@@ -96,7 +112,7 @@ impl Runner {
         }
         let verdict = outcome
             .verdict
-            .or_else(|| Some(stopper.cause().or(outcome.cause)?.verdict()))
+            .or_else(|| Some(outcome.cause.or(stopper.cause())?.verdict()))
             .unwrap_or_else(|| Verdict::Failure {
                 reason: "the executor ended without an answer".to_owned(),
             });
@@ -104,10 +120,14 @@ impl Runner {
             exit_code: outcome.exit_code,
             output_tail: output.finish().await,
             result: outcome.result,
-            ..RunResult::new(verdict, started_at, self.clock.wall())
+            ..RunResult::new(
+                verdict,
+                started_at,
+                outcome.ended_at.unwrap_or_else(|| self.clock.wall()),
+            )
         };
         // An executor's reason may quote others at any length.
-        result.bounded()
+        Some(result.bounded())
     }
 
     /// Checks an action again at its start, because the rules may be newer than the task.
@@ -133,6 +153,35 @@ impl Runner {
     }
 }
 
+/// Logs a step of an attempt. Samples are left out: they do nothing, and come by the thousand.
+pub(crate) fn log(job: &Job, step: &'static str) {
+    if !matches!(job.action, Action::Sample(_)) {
+        let (name, kind) = (job.task_name.as_deref(), job.action.name());
+        tracing::info!(run = %job.run, name, kind, attempt = %job.token, "{step}");
+    }
+}
+
+fn log_end(job: &Job, result: &RunResult) {
+    if matches!(job.action, Action::Sample(_)) {
+        return;
+    }
+    let (run, name, attempt) = (job.run, job.task_name.as_deref(), job.token);
+    let (verdict, exit_code) = (result.verdict.as_str(), result.exit_code);
+    match error(&result.verdict) {
+        Some(reason) => tracing::warn!(%run, name, %attempt, verdict, exit_code, reason, "run ended"),
+        None => tracing::info!(%run, name, %attempt, verdict, exit_code, "run ended"),
+    }
+}
+
+/// Returns why an attempt has not done its work.
+fn error(verdict: &Verdict) -> Option<&str> {
+    match verdict {
+        Verdict::Success | Verdict::Snooze { .. } => None,
+        Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } | Verdict::Lost { reason } => Some(reason),
+        Verdict::Cancelled => Some("cancelled"),
+    }
+}
+
 fn span(job: &Job, context: TraceContext, parent: TraceContext, result: &RunResult) -> Span {
     let mut attributes = vec![
         KeyValue::new("task", job.run.task.to_string()),
@@ -151,13 +200,7 @@ fn span(job: &Job, context: TraceContext, parent: TraceContext, result: &RunResu
         started_at: result.started_at,
         ended_at: result.ended_at,
         attributes,
-        error: match &result.verdict {
-            Verdict::Success | Verdict::Snooze { .. } => None,
-            Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } | Verdict::Lost { reason } => {
-                Some(reason.clone())
-            }
-            Verdict::Cancelled => Some("cancelled".to_owned()),
-        },
+        error: error(&result.verdict).map(str::to_owned),
     }
 }
 

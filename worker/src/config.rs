@@ -20,11 +20,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Default time for runs to finish when the worker is asked to stop.
-const DRAIN_MS_DEFAULT: u64 = 10_000;
-/// A day. Before a longer drain, use `schedcli workers drain`.
-const DRAIN_MS_MAX: u64 = 24 * 60 * 60 * 1000;
-
 /// Default log filter.
 const LOG_DEFAULT: &str = "info";
 
@@ -66,10 +61,6 @@ pub struct WorkerSettings {
     #[command(flatten)]
     #[serde(flatten)]
     pub common: CommonSettings,
-
-    /// How long runs may continue after the worker is asked to stop, in milliseconds. Runs that remain then are terminated.
-    #[arg(long, env = "SCHED_DRAIN_MS", value_name = "MS")]
-    pub drain_ms: Option<u64>,
 }
 
 impl WorkerSettings {
@@ -91,7 +82,6 @@ impl WorkerSettings {
             slots: self.slots.or(less.slots),
             labels: self.labels.or(less.labels),
             common: self.common.or(less.common),
-            drain_ms: self.drain_ms.or(less.drain_ms),
         }
     }
 }
@@ -118,7 +108,7 @@ pub struct WorkerConfig {
     /// See [`CommonSettings::task_user`] and what follows it.
     #[serde(flatten)]
     pub owner: OwnerRules,
-    /// See [`WorkerSettings::drain_ms`].
+    /// See [`CommonSettings::drain_ms`].
     pub drain_ms: u64,
     /// See [`CommonSettings::smtp_relay`] and what follows it.
     #[serde(flatten)]
@@ -153,14 +143,6 @@ impl WorkerConfig {
                 hint: "give --join HOST:PORT,…, the client addresses of nodes of the cluster",
             });
         }
-        let drain_ms = settings.drain_ms.unwrap_or(DRAIN_MS_DEFAULT);
-        if drain_ms > DRAIN_MS_MAX {
-            return Err(bad(
-                "drain_ms",
-                &drain_ms,
-                format!("must be at most {DRAIN_MS_MAX}, which is a day"),
-            ));
-        }
         let name = settings.name.unwrap_or_default();
         check_name(&name)?;
         let slots = at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?;
@@ -173,7 +155,7 @@ impl WorkerConfig {
             labels: labels(settings.labels.unwrap_or_default())?,
             containment: common.containment.unwrap_or_default(),
             owner: OwnerRules::resolve(common.clone())?,
-            drain_ms,
+            drain_ms: common.drain_ms()?,
             mail,
             otlp_endpoint: web_address("otlp_endpoint", common.otlp_endpoint)?,
             log: log_filter(common.log.unwrap_or_else(|| LOG_DEFAULT.to_owned()))?,
@@ -258,7 +240,10 @@ mod tests {
         };
         assert!(refused(none).contains("slots"));
         let long = WorkerSettings {
-            drain_ms: Some(DRAIN_MS_MAX + 1),
+            common: CommonSettings {
+                drain_ms: Some(u64::MAX),
+                ..CommonSettings::default()
+            },
             ..settings("127.0.0.1:1")
         };
         assert!(refused(long).contains("drain_ms"));

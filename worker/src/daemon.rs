@@ -84,6 +84,13 @@ pub fn runtime() -> io::Result<Runtime> {
         .build()
 }
 
+/// Tells systemd that the daemon has started, if it is a service.
+pub fn announce_ready() {
+    if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(error = %e, "systemd was not notified of the start");
+    }
+}
+
 /// Makes the next signal end the process immediately.
 pub fn stop_at_once_on(program: &'static str, mut signals: Signals) {
     complain(program, "stopping; send a second signal to stop immediately");

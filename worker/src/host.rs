@@ -1,7 +1,7 @@
 //! The host of a machine's worker: the journal on disk, and attempts that executors run.
 
 use crate::WorkerStatus;
-use crate::attempt::Runner;
+use crate::attempt::{Runner, log};
 use crate::journal::Journal;
 use crate::output::{OutputStore, ReadError};
 use crate::outside::Record as Outsider;
@@ -35,7 +35,8 @@ pub(crate) struct Machine {
     nodes_open: bool,
     leave: mpsc::Receiver<Duration>,
     status: watch::Sender<WorkerStatus>,
-    runs: JoinSet<(Token, RunResult)>,
+    /// Each ends with its result, or without one if it is detached.
+    runs: JoinSet<(Token, Option<RunResult>)>,
     stoppers: BTreeMap<Token, Stopper>,
     started: u64,
 }
@@ -79,7 +80,7 @@ impl Machine {
                 Err(e) => {
                     let reason = format!("this worker's version does not understand the run: {e}");
                     let now = runner.clock.wall();
-                    RunResult::new(Verdict::Failure { reason }, now, now)
+                    Some(RunResult::new(Verdict::Failure { reason }, now, now))
                 }
             };
             (token, result)
@@ -89,7 +90,7 @@ impl Machine {
     /// Follows attempts that have gone on while the worker was restarted.
     pub(crate) fn follow(&mut self, attempts: Vec<Outsider>) {
         for Outsider { job, started, .. } in attempts {
-            tracing::info!(run = %job.run, attempt = %job.token, "follows an attempt that went on during the restart");
+            log(&job, "run adopted");
             let (runner, stopper) = (self.runner.clone(), Stopper::new());
             self.stoppers.insert(job.token, stopper.clone());
             self.runs
@@ -99,7 +100,7 @@ impl Machine {
 
     /// Removes what is left outside of an attempt whose end is recorded.
     pub(crate) fn forget(&self, token: Token) {
-        if self.runner.outside.contains(token) {
+        if !self.runner.outside.take_back(token) {
             let runner = self.runner.clone();
             tokio::spawn(async move { runner.forget(token).await });
         }
@@ -148,9 +149,11 @@ impl Host for Machine {
             event = self.journal.next() => event,
             // An attempt is aborted only when the worker itself ends.
             Some(Ok((token, result))) = self.runs.join_next() => {
-                tracing::debug!(attempt = %token, verdict = ?result.verdict, "attempt ended");
                 self.stoppers.remove(&token);
-                Event::Ended(token, result)
+                match result {
+                    Some(result) => Event::Ended(token, result),
+                    None => Event::Detached(token),
+                }
             }
             changed = self.nodes.changed(), if self.nodes_open => match changed {
                 Ok(()) => Event::Nodes(self.nodes.borrow_and_update().clone()),

@@ -35,6 +35,7 @@ mod outside;
 pub mod signals;
 pub mod standalone;
 pub mod supervisor;
+mod survival;
 pub mod traces;
 pub mod umask;
 
@@ -97,8 +98,8 @@ pub struct WorkerOptions {
     pub output: OutputLimits,
     /// Time between asking an attempt to end and killing it.
     pub grace: Duration,
-    /// The program that, given [`sched_supervisor::SUPERVISOR_ARG`], supervises a process: [`supervisor::program`]. Without one, processes
-    /// outlive a worker that is killed or stopped, processes that leave the group of their run outlive the run, and nothing confines
+    /// The program that, given [`sched_supervisor::SUPERVISOR_ARG`], supervises a process: [`supervisor::program`]. Without one, no command
+    /// can be adopted, processes that leave the group of their run outlive the run, and nothing confines
     /// commands.
     pub supervisor: Option<PathBuf>,
     /// How supervisors hold the processes of a run.
@@ -204,7 +205,13 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dial>, journal: JournalOptions) -
     let (known_cluster, cluster_id) = watch::channel(String::new());
     let runner = Runner {
         executors: Executors {
-            command: CommandExecutor::new(Surroundings::from_environment(), confinement, supervision.clone()),
+            command: CommandExecutor::new(
+                Surroundings::from_environment(),
+                confinement,
+                supervision.clone(),
+                outside.clone(),
+                clock.clone(),
+            ),
             http: HttpExecutor::new(clock.clone(), cluster_id.clone()),
             sample: SampleExecutor,
             mail: MailExecutor::new(options.mail, clock.clone()),
@@ -246,10 +253,13 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dial>, journal: JournalOptions) -
         left,
         status,
     );
+    let of_handle = supervision.clone();
     let task = tokio::spawn(async move {
         // First, so that the worker's reports about its former runs are true.
         if let Some(supervision) = supervision {
-            supervision.former_life_over().await;
+            supervision
+                .clear_cgroups(followed.iter().map(|record| record.job.token))
+                .await;
         }
         machine.follow(followed);
         forgotten.into_iter().for_each(|token| machine.forget(token));
@@ -260,6 +270,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dial>, journal: JournalOptions) -
         leave,
         status: watched,
         task,
+        supervision: of_handle,
         _orphans: Orphans::collect(),
     })
 }
@@ -291,12 +302,13 @@ fn find_outside(outside: &Outside, recovered: &mut Recovered) -> (Vec<outside::R
     (followed, forgotten)
 }
 
-/// Holds a worker. Dropping it kills the worker's runs.
+/// Holds a worker. Dropping it ends the worker like a crash.
 #[derive(Debug)]
 pub struct WorkerHandle {
     leave: mpsc::Sender<Duration>,
     status: watch::Receiver<WorkerStatus>,
     task: JoinHandle<()>,
+    supervision: Option<Supervision>,
     _orphans: Orphans,
 }
 
@@ -320,6 +332,19 @@ impl WorkerHandle {
         // Fails if the worker has ended.
         let _ = self.leave.send(patience).await;
         let _ = self.status.clone().wait_for(|status| status.gone).await;
+    }
+
+    /// Lets the worker leave because its daemon stops. Commands and containers continue, and the next worker on this folder adopts them. Other
+    /// runs are [drained](Self::drain), and so are all if none can survive the daemon.
+    pub async fn stop(&self, patience: Duration) {
+        // No new runs, and no end of current ones, until it is known which can stay.
+        self.begin_drain(Duration::MAX);
+        match (survival::obstacle().await, &self.supervision) {
+            (Some(reason), _) => tracing::info!(reason, ?patience, "runs cannot survive; waiting for them"),
+            (None, Some(supervision)) => supervision.detach(),
+            (None, None) => {}
+        }
+        self.drain(patience).await;
     }
 
     /// Ends the worker and its runs: [`drain`](Self::drain) without patience.

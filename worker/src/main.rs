@@ -73,6 +73,8 @@ fn work(config: WorkerConfig) -> Result<ExitCode, String> {
         out!("  data     {}", config.data_dir.display());
         out!("  join     {}", config.join.join(","));
         out!("  slots    {}", config.slots);
+        // Not later: a machine must be able to boot while the cluster is away.
+        daemon::announce_ready();
         let worker = tokio::select! {
             worker = worker.start() => worker.map_err(|e| e.to_string())?,
             _ = signals.stop() => return Ok(ExitCode::SUCCESS),

@@ -1,33 +1,31 @@
-//! Attempts outside of this process: containers, and Jobs of Kubernetes. They continue when the worker dies, and it follows them again after a
-//! restart.
+//! Attempts outside of this process: commands, containers, and Jobs of Kubernetes. They continue when the worker ends, and the next worker on
+//! this folder adopts them.
 //!
-//! ```text
-//! outside/INDEX-POSITION           record of an attempt: on disk before anything is created, gone after the cluster has recorded the end
-//! outside/INDEX-POSITION.sock      socket of its supervisor
-//! outside/INDEX-POSITION.contact   the supervisor has ended it, because the lease was over; `.limit`: the time limit
-//! ```
-//!
-//! A record contains no secrets.
+//! Each has an [`AttemptFile`] in the folder `outside`, from before anything is started until the cluster has recorded the end. Its record
+//! says which attempt it is, and contains no secrets. The names of the files mean nothing, so that the file of a short command can serve the
+//! next one without a change of the folder.
 
 use crate::WorkerClock;
 use crate::wire::{Job, job_from_wire, job_to_wire};
 use prost::Message as _;
 use sched_core::{Timestamp, Token};
+use sched_proto::action::Action;
 use sched_proto::worker as pb;
-use sched_supervisor::container::Why;
-use std::collections::BTreeSet;
+use sched_supervisor::AttemptFile;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::fd::AsRawFd as _;
-use std::os::unix::net::UnixDatagram;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::task::spawn_blocking;
 
 /// In the worker's folder.
 const FOLDER: &str = "outside";
 /// Changes with each start of the machine. Nothing that ran before survives that.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// Files that wait for another command. Each is open, and short commands keep fewer than this busy.
+const SPARE_MAX: usize = 128;
 
 /// When an attempt started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +43,12 @@ impl Started {
             boot: clock.boot(),
         }
     }
+
+    /// Converts a later time since the same boot to the worker's clock.
+    pub(crate) fn wall_at(self, boot: Duration) -> Timestamp {
+        let passed = boot.saturating_sub(self.boot).as_millis();
+        self.wall.plus_millis(i64::try_from(passed).unwrap_or(0))
+    }
 }
 
 /// The record of an attempt.
@@ -52,196 +56,236 @@ impl Started {
 pub(crate) struct Record {
     /// The attempt, without secrets.
     pub(crate) job: Job,
-    /// Id of its cluster.
+    /// Id of its cluster. Empty for a command.
     pub(crate) cluster: String,
     pub(crate) started: Started,
     /// Whether the machine was restarted since.
-    is_over: bool,
+    pub(crate) is_over: bool,
 }
 
-/// The folder of the records.
+/// An attempt file in use.
+#[derive(Debug)]
+struct Entry {
+    path: PathBuf,
+    file: Arc<AttemptFile>,
+    /// Absent for a command that this worker has started.
+    record: Option<Record>,
+    /// Whether the file can serve another command.
+    is_reusable: bool,
+}
+
+#[derive(Debug, Default)]
+struct Files {
+    used: BTreeMap<Token, Entry>,
+    spare: Vec<Entry>,
+}
+
+/// The folder of the attempt files.
 #[derive(Debug)]
 pub(crate) struct Outside {
     dir: PathBuf,
-    /// Names the folder by a short path: that of a socket has at most 108 bytes.
-    handle: File,
     boot: String,
-    /// Attempts with a record.
-    known: Mutex<BTreeSet<Token>>,
+    files: Mutex<Files>,
 }
 
 impl Outside {
-    /// Opens the folder of a worker.
+    /// Opens the folder of a worker. Deletes files without a valid record, which ends what their supervisors still run.
     ///
     /// # Errors
     /// It cannot be created or read.
     pub(crate) fn open(worker_dir: &Path) -> io::Result<Self> {
+        let boot = fs::read_to_string(BOOT_ID).unwrap_or_default();
+        Self::open_in_boot(worker_dir, boot.trim())
+    }
+
+    fn open_in_boot(worker_dir: &Path, boot: &str) -> io::Result<Self> {
         let dir = worker_dir.join(FOLDER);
         fs::create_dir_all(&dir)?;
-        let mut known = BTreeSet::new();
-        for entry in fs::read_dir(&dir)? {
-            known.extend(entry?.file_name().to_str().and_then(parse));
+        let mut used = BTreeMap::new();
+        for found in fs::read_dir(&dir)? {
+            let path = found?.path();
+            let file = AttemptFile::from(open(&path)?);
+            let Some(record) = file.record()?.and_then(|bytes| decode(&bytes, boot)) else {
+                tracing::warn!(path = %path.display(), "attempt file without a valid record, deleted");
+                fs::remove_file(path)?;
+                continue;
+            };
+            used.insert(record.job.token, Entry::new(path, file, Some(record)));
         }
         Ok(Self {
-            handle: File::open(&dir)?,
             dir,
-            boot: fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_owned(),
-            known: Mutex::new(known),
+            boot: boot.to_owned(),
+            files: Mutex::new(Files {
+                used,
+                spare: Vec::new(),
+            }),
         })
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeSet<Token>> {
+    fn files(&self) -> MutexGuard<'_, Files> {
         // Each change is a single step.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the attempts that have a record.
+    /// Returns the attempts that have a file.
     pub(crate) fn tokens(&self) -> Vec<Token> {
-        self.known().iter().copied().collect()
+        self.files().used.keys().copied().collect()
     }
 
-    /// Whether an attempt has a record.
-    pub(crate) fn contains(&self, token: Token) -> bool {
-        self.known().contains(&token)
+    /// Returns the file of an attempt.
+    pub(crate) fn file(&self, token: Token) -> Option<Arc<AttemptFile>> {
+        Some(self.files().used.get(&token)?.file.clone())
     }
 
-    /// Writes the record of an attempt, and returns once it is on disk. Blocks.
-    pub(crate) fn note(&self, job: &Job, cluster: &str, started: Started) -> io::Result<()> {
+    /// Returns the record of an attempt that was [noted](Self::note), or started by an earlier worker.
+    pub(crate) fn record(&self, token: Token) -> Option<Record> {
+        self.files().used.get(&token)?.record.clone()
+    }
+
+    /// Returns the record of an attempt that can be adopted. After a restart of the machine, only the file of a command can still have a result.
+    pub(crate) fn live(&self, token: Token) -> Option<Record> {
+        let is_live = |record: &Record| !record.is_over || matches!(record.job.action, Action::Command(_));
+        self.record(token).filter(is_live)
+    }
+
+    /// Returns the record of an attempt as it is written.
+    pub(crate) fn encode(&self, job: &Job, cluster: &str, started: Started) -> Vec<u8> {
         let run = pb::Run {
             secrets: Default::default(),
             ..job_to_wire(job)
         };
-        let boot_ms = started.boot.as_millis();
-        let head = format!("{} {cluster} {} {boot_ms}\n", self.boot, started.wall.as_millis());
-        let name = name(job.token);
-        let new = self.dir.join(format!("{name}.new"));
-        let mut file = File::create(&new)?;
-        file.write_all(head.as_bytes())?;
-        file.write_all(&run.encode_to_vec())?;
-        file.sync_all()?;
-        fs::rename(&new, self.dir.join(name))?;
-        self.handle.sync_all()?;
-        self.known().insert(job.token);
-        Ok(())
+        let (wall_ms, boot_ms) = (started.wall.as_millis(), started.boot.as_millis());
+        let head = format!("{} {cluster} {wall_ms} {boot_ms}\n", self.boot);
+        [head.into_bytes(), run.encode_to_vec()].concat()
     }
 
-    /// Reads the record of an attempt. One that cannot be read does not count.
-    pub(crate) fn record(&self, token: Token) -> Option<Record> {
-        if !self.contains(token) {
-            return None;
+    /// Writes the record of a container or Job, and returns once it is on disk. Blocks.
+    pub(crate) fn note(&self, job: &Job, cluster: &str, started: Started) -> io::Result<()> {
+        let bytes = self.encode(job, cluster, started);
+        let (path, file) = create(&self.dir)?;
+        let entry = Entry::new(path, file.into(), decode(&bytes, &self.boot));
+        let file = entry.file.clone();
+        // Also after an error, so that the file is deleted with the attempt.
+        self.files().used.insert(job.token, entry);
+        file.begin(&bytes)?;
+        file.sync()?;
+        File::open(&self.dir)?.sync_all()
+    }
+
+    /// Opens the file of a container again, locked, for a new supervisor. Returns `None` if it has one.
+    pub(crate) fn lock(&self, token: Token) -> io::Result<Option<File>> {
+        let path = self.files().used.get(&token).map(|entry| entry.path.clone());
+        let file = open(&path.ok_or(ErrorKind::NotFound)?)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(fs::TryLockError::WouldBlock) => Ok(None),
+            Err(fs::TryLockError::Error(e)) => Err(e),
         }
-        let read = fs::read(self.dir.join(name(token)));
-        let record = read.ok().and_then(|bytes| self.decode(&bytes));
-        if record.is_none() {
-            tracing::warn!(attempt = %token, "the record of an attempt cannot be read");
-        }
-        record
     }
 
-    fn decode(&self, bytes: &[u8]) -> Option<Record> {
-        let end = bytes.iter().position(|byte| *byte == b'\n')?;
-        let head = std::str::from_utf8(&bytes[..end]).ok()?;
-        let mut words = head.split(' ');
-        let (boot, cluster) = (words.next()?, words.next()?);
-        let wall = Timestamp::from_millis(words.next()?.parse().ok()?);
-        let boot_ms = words.next()?.parse().ok()?;
-        let run = pb::Run::decode(&bytes[end + 1..]).ok()?;
-        Some(Record {
-            job: job_from_wire(run).ok()?,
-            cluster: cluster.to_owned(),
-            started: Started {
-                wall,
-                boot: Duration::from_millis(boot_ms),
-            },
-            is_over: boot != self.boot,
-        })
-    }
-
-    /// Returns the record of an attempt that may still run.
-    pub(crate) fn live(&self, token: Token) -> Option<Record> {
-        self.record(token).filter(|record| !record.is_over)
-    }
-
-    /// Returns why the supervisor has ended an attempt, if it has.
-    pub(crate) fn why_ended(&self, token: Token) -> Option<Why> {
-        let name = name(token);
-        Why::ALL.into_iter().find(|why| self.dir.join(why.mark(&name)).exists())
-    }
-
-    /// Deletes the record of an attempt.
-    pub(crate) fn forget(&self, token: Token) {
-        let record = name(token);
-        let others = Why::ALL
-            .map(|why| why.mark(&record))
-            .into_iter()
-            .chain([socket(&record)]);
-        // The record last: without it, the others would never be found again.
-        for file in others.chain([record.clone()]) {
-            match fs::remove_file(self.dir.join(&file)) {
-                Err(e) if e.kind() != ErrorKind::NotFound => {
-                    tracing::warn!(file, error = %e, "the record of an attempt cannot be deleted; the next start tries again");
-                    return;
-                }
-                _ => {}
+    /// Returns a locked file for a command. Its supervisor writes the record, so that this process does not wait for the disk.
+    pub(crate) async fn reserve(&self, token: Token) -> io::Result<Arc<AttemptFile>> {
+        let spare = self.files().spare.pop();
+        let entry = match spare {
+            Some(entry) => entry,
+            None => {
+                let dir = self.dir.clone();
+                let (path, file) = spawn_blocking(move || create(&dir)).await??;
+                file.try_lock()?;
+                Entry::new(path, file.into(), None)
             }
-        }
-        self.known().remove(&token);
+        };
+        let file = entry.file.clone();
+        self.files().used.insert(token, entry);
+        Ok(file)
     }
 
-    /// Returns the folder.
-    pub(crate) fn dir(&self) -> &Path {
-        &self.dir
-    }
-
-    /// Creates the socket for a new supervisor of an attempt, in place of an earlier one.
-    pub(crate) fn bind(&self, token: Token) -> io::Result<UnixDatagram> {
-        let path = self.short(&socket(&name(token)));
-        match fs::remove_file(&path) {
-            Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
-            _ => UnixDatagram::bind(path),
+    /// Lets the file of a command serve another one, after this one's end is recorded. Its supervisor must be done with it, and it must not
+    /// contain output.
+    pub(crate) fn allow_reuse(&self, token: Token) {
+        if let Some(entry) = self.files().used.get_mut(&token) {
+            entry.is_reusable = true;
         }
     }
 
-    /// Sends an order to the supervisor of an attempt. Fails if there is none.
-    pub(crate) fn send(&self, token: Token, order: &str) -> io::Result<()> {
-        let socket_path = self.short(&socket(&name(token)));
-        let sender = UnixDatagram::unbound()?;
-        sender.set_nonblocking(true)?;
-        match sender.send_to(order.as_bytes(), socket_path) {
-            // It has more orders than it can read. The next one says the same.
-            Err(e) if e.kind() == ErrorKind::WouldBlock => Ok(()),
-            sent => sent.map(drop),
+    /// Takes back the file of an attempt whose end is recorded, if that needs no disk. Returns whether the attempt has no file any more.
+    pub(crate) fn take_back(&self, token: Token) -> bool {
+        let files = &mut *self.files();
+        let Some(entry) = files.used.get_mut(&token) else {
+            return true;
+        };
+        let is_taken = std::mem::take(&mut entry.is_reusable) && files.spare.len() < SPARE_MAX;
+        if is_taken {
+            files.spare.extend(files.used.remove(&token));
         }
+        is_taken
     }
 
-    fn short(&self, file: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/self/fd/{}/{file}", self.handle.as_raw_fd()))
+    /// Deletes the file of an attempt. Blocks.
+    pub(crate) fn forget(&self, token: Token) {
+        let entry = self.files().used.remove(&token);
+        if let Some(Entry { path, .. }) = entry
+            && let Err(e) = fs::remove_file(&path)
+        {
+            tracing::warn!(path = %path.display(), error = %e, "attempt file not deleted; the next start tries again");
+        }
     }
 }
 
-/// Returns the name of an attempt's record.
+impl Entry {
+    fn new(path: PathBuf, file: AttemptFile, record: Option<Record>) -> Self {
+        Self {
+            path,
+            file: Arc::new(file),
+            record,
+            is_reusable: false,
+        }
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).open(path)
+}
+
+fn create(dir: &Path) -> io::Result<(PathBuf, File)> {
+    let path = dir.join(format!("{:016x}", rand::random::<u64>()));
+    File::create_new(&path).map(|file| (path, file))
+}
+
+fn decode(bytes: &[u8], current_boot: &str) -> Option<Record> {
+    let end = bytes.iter().position(|byte| *byte == b'\n')?;
+    let head = std::str::from_utf8(&bytes[..end]).ok()?;
+    let mut words = head.split(' ');
+    let (boot, cluster) = (words.next()?, words.next()?);
+    let wall = Timestamp::from_millis(words.next()?.parse().ok()?);
+    let boot_ms = words.next()?.parse().ok()?;
+    let run = pb::Run::decode(&bytes[end + 1..]).ok()?;
+    Some(Record {
+        job: job_from_wire(run).ok()?,
+        cluster: cluster.to_owned(),
+        started: Started {
+            wall,
+            boot: Duration::from_millis(boot_ms),
+        },
+        is_over: boot != current_boot,
+    })
+}
+
+/// Returns an attempt's token as a part of names.
 pub(crate) fn name(token: Token) -> String {
     format!("{}-{}", token.index, token.position)
-}
-
-fn socket(record: &str) -> String {
-    format!("{record}.sock")
-}
-
-/// Reads the name of a record.
-fn parse(name: &str) -> Option<Token> {
-    let (index, position) = name.split_once('-')?;
-    Some(Token {
-        index: index.parse().ok()?,
-        position: position.parse().ok()?,
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{clock, command, job, token};
+    use crate::tests::{clock, command, job, sample, token};
     use crate::wire::Secrets;
+
+    fn paths(outside: &Outside) -> Vec<PathBuf> {
+        let entries = fs::read_dir(&outside.dir).unwrap();
+        entries.map(|entry| entry.unwrap().path()).collect()
+    }
 
     #[test]
     fn records_survive_a_restart_of_the_worker_without_secrets() {
@@ -253,7 +297,7 @@ mod tests {
         };
         let started = Started::now(&clock());
         outside.note(&job, "c1", started).unwrap();
-        let file = fs::read(outside.dir().join("3-0")).unwrap();
+        let file = fs::read(&paths(&outside)[0]).unwrap();
         assert!(!file.windows(6).any(|part| part == b"canary"));
 
         let again = Outside::open(dir.path()).unwrap();
@@ -267,39 +311,39 @@ mod tests {
         assert_eq!(record.started.wall, started.wall);
         assert!(again.live(token(4)).is_none());
 
-        fs::write(again.dir().join(Why::Limit.mark("3-0")), "").unwrap();
-        assert_eq!(again.why_ended(token(3)), Some(Why::Limit));
+        let supervisor = outside.lock(token(3)).unwrap();
+        assert!(supervisor.is_some() && again.lock(token(3)).unwrap().is_none());
         again.forget(token(3));
-        assert!(fs::read_dir(again.dir()).unwrap().next().is_none() && !again.contains(token(3)));
+        assert!(paths(&again).is_empty() && again.tokens().is_empty());
     }
 
     #[test]
-    fn nothing_lives_after_a_restart_of_the_machine_and_damage_is_noticed() {
+    fn only_commands_are_adopted_after_a_restart_of_the_machine_and_damaged_files_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let mut outside = Outside::open(dir.path()).unwrap();
-        outside
-            .note(&job(3, command(&["true"])), "c1", Started::now(&clock()))
-            .unwrap();
-        outside.boot = "another".to_owned();
-        assert!(outside.live(token(3)).is_none() && outside.record(token(3)).is_some());
-        for damaged in ["", "x", "a b c d\n", "a b 1 1\n\u{1}"] {
-            fs::write(outside.dir().join("3-0"), damaged).unwrap();
-            assert!(outside.record(token(3)).is_none(), "{damaged:?}");
+        let outside = Outside::open(dir.path()).unwrap();
+        for job in [job(3, command(&["true"])), sample(4, Duration::ZERO)] {
+            outside.note(&job, "c1", Started::now(&clock())).unwrap();
         }
+        for (number, damaged) in ["", "x", "a b c d\n", "a b 1 1\n\u{1}"].into_iter().enumerate() {
+            let file = File::create_new(outside.dir.join(number.to_string())).unwrap();
+            AttemptFile::from(file).begin(damaged.as_bytes()).unwrap();
+        }
+        let again = Outside::open_in_boot(dir.path(), "another").unwrap();
+        assert_eq!((again.tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));
+        assert!(again.live(token(3)).is_some() && again.live(token(4)).is_none());
     }
 
-    #[test]
-    fn orders_reach_the_newest_supervisor() {
-        let folder = tempfile::tempdir().unwrap();
-        // Longer than the path of a socket may be.
-        let outside = Outside::open(&folder.path().join("long/".repeat(40))).unwrap();
-        assert!(outside.send(token(1), "lease 1 2").is_err());
-        drop(outside.bind(token(1)).unwrap());
-        assert!(outside.send(token(1), "lease 1 2").is_err(), "it is gone");
-        let orders = outside.bind(token(1)).unwrap();
-        outside.send(token(1), "lease 1 2").unwrap();
-        let mut order = [0; 16];
-        let length = orders.recv(&mut order).unwrap();
-        assert_eq!(&order[..length], b"lease 1 2");
+    #[tokio::test]
+    async fn a_file_serves_the_next_command_only_if_that_was_allowed_for_the_last_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let outside = Outside::open(dir.path()).unwrap();
+        let first = outside.reserve(token(1)).await.unwrap();
+        outside.allow_reuse(token(1));
+        let second = outside.reserve(token(2)).await.unwrap();
+        assert!(!Arc::ptr_eq(&first, &second), "the end of the first is not recorded");
+        assert!(outside.take_back(token(1)) && !outside.take_back(token(2)));
+        assert!(Arc::ptr_eq(&first, &outside.reserve(token(3)).await.unwrap()));
+        assert!(!outside.take_back(token(3)));
+        assert!(outside.lock(token(3)).unwrap().is_none(), "it stays locked");
     }
 }

@@ -1,10 +1,12 @@
-//! Signal handling: which signals stop the daemon, and which it ignores. Without a handler, most would kill it and its tasks at once.
+//! Signal handling: which signals stop the daemon, and which it ignores. Without a handler, most would kill it at once.
 
 use std::io::{self, IsTerminal};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Name of the signal that tells of a closed terminal.
 pub const HANG_UP: &str = "HUP";
+/// Name of the signal of Ctrl-C.
+pub const INTERRUPT: &str = "INT";
 
 /// Receivers for this process's signals.
 #[derive(Debug)]
@@ -52,7 +54,7 @@ impl Signals {
             let ([terminate, interrupt, quit], [usr1, usr2]) = (&mut self.stop, &mut self.others);
             let name = tokio::select! {
                 _ = terminate.recv() => return "TERM",
-                _ = interrupt.recv() => return "INT",
+                _ = interrupt.recv() => return INTERRUPT,
                 _ = quit.recv() => return "QUIT",
                 _ = self.hang_up.recv() => {
                     if self.hang_up_stops {

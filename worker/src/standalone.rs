@@ -234,7 +234,7 @@ impl Standalone {
         &self.config
     }
 
-    /// Starts the worker, once some node has said which cluster this is: until then nothing could be taken anyway.
+    /// Starts the worker. A new one first waits until some node has said which cluster this is.
     ///
     /// # Errors
     /// The folder belongs to another cluster, or the worker cannot be started.
@@ -288,14 +288,15 @@ impl Standalone {
         })
     }
 
-    /// Asks which cluster this is, until a node answers. The own token of a worker may not ask. Then the leader compares the cluster of the
-    /// folder with its own.
+    /// Asks which cluster this is, until a node answers. The own token of a worker may not ask, and a worker that may have runs to adopt
+    /// asks only once. Then the leader compares the cluster of the folder with its own.
     async fn cluster(&self) -> Option<String> {
         let mut silent = false;
         loop {
             match self.client.status().await {
                 Ok(status) if !status.cluster.is_empty() => return Some(status.cluster),
                 Err(e) if e.refusal() == Some(v1::FailureKind::Denied) => return None,
+                _ if !self.folder.cluster().is_empty() => return None,
                 // Logged once, because it may take long.
                 Ok(_) if !silent => tracing::info!("the nodes have not formed a cluster yet; waiting for it"),
                 Err(e) if !silent => tracing::warn!(error = %e, "no node of --join answers; trying until one does"),
@@ -322,9 +323,9 @@ impl RunningWorker {
         self.worker.status()
     }
 
-    /// Lets it leave: nothing new, what runs may go on as long as configured and is then asked to end, the cluster is told.
+    /// Stops the worker: see [`WorkerHandle::stop`].
     pub async fn stop(self) {
-        self.worker.drain(self.config.drain()).await;
+        self.worker.stop(self.config.drain()).await;
         self.tracer.flush().await;
     }
 }

@@ -65,6 +65,15 @@ impl StopSignal {
         self.0.borrow().cause
     }
 
+    /// Waits until it is more urgent than this. Cancel-safe.
+    pub async fn exceeded(&mut self, urgency: Urgency) {
+        match urgency {
+            Urgency::None => self.reached(Urgency::Terminate).await,
+            Urgency::Terminate => self.reached(Urgency::Kill).await,
+            Urgency::Kill => pending().await,
+        }
+    }
+
     /// Waits until it is at least this urgent. Cancel-safe.
     pub async fn reached(&mut self, urgency: Urgency) {
         if self.0.wait_for(|order| order.urgency >= urgency).await.is_err() {

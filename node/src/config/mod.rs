@@ -79,6 +79,8 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// See [`CommonSettings::containment`].
     pub containment: Containment,
+    /// See [`CommonSettings::drain_ms`].
+    pub drain_ms: u64,
     /// See [`CommonSettings::task_user`] and what follows it.
     #[serde(flatten)]
     pub owner: OwnerRules,
@@ -196,6 +198,7 @@ impl Config {
             slots: at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?,
             labels: labels(settings.labels.unwrap_or_default())?,
             containment: common.containment.unwrap_or_default(),
+            drain_ms: common.drain_ms()?,
             owner: OwnerRules::resolve(common.clone())?,
             heartbeat_ms: settings.heartbeat_ms.unwrap_or(sched_raft::HEARTBEAT_MS_DEFAULT),
             election_timeout_ms_min: settings

@@ -98,7 +98,7 @@ async fn the_archive_has_the_same_files(folder: &Path) -> Result<()> {
     let files = run(list, BUILD_LIMIT).await?;
     for file in [
         "/bin/schednode",
-        "/bin/sched-supervise-5",
+        "/bin/sched-supervise-6",
         "/lib/systemd/system/schednode.service",
         "/etc/sched/schednode.env",
         "/share/man/man1/schedcli-enqueue.1.gz",

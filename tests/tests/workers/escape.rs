@@ -14,8 +14,6 @@ const RUNS: usize = 10;
 const SOON: Duration = Duration::from_secs(30);
 /// Time between SIGTERM and SIGKILL by the worker.
 const GRACE: Duration = Duration::from_secs(5);
-/// Time from the worker's death to the kill.
-const ABANDONED_GRACE: Duration = Duration::from_secs(2);
 /// Time from the last acknowledged heartbeat, which may be two seconds old, to the kill. The worker's own lease is 10 s.
 const KILLED_WITHOUT_CONTACT: Duration = Duration::from_secs(8);
 /// Lease, as counted by the leader: before it expires, nothing starts on other workers.
@@ -109,7 +107,7 @@ async fn end_all(cluster: &mut Cluster, way: Way) -> Result<(usize, Duration)> {
     for number in 0..RUNS {
         let witness = Witness::at(cluster.file(&format!("{way:?}-{number}")))?;
         let argv = witness.argv();
-        let mut line: Vec<&str> = vec![];
+        let mut line = vec!["--delivery", "at-least-once", "--lease", "10s"];
         if way == Way::TimeLimit {
             line.extend(["--time-limit", "3s"]);
         }
@@ -135,7 +133,7 @@ async fn end_all(cluster: &mut Cluster, way: Way) -> Result<(usize, Duration)> {
         }
         Way::WorkerKilled => {
             cluster.kill9(0).await?;
-            ABANDONED_GRACE
+            KILLED_WITHOUT_CONTACT
         }
         Way::WorkerStopped => {
             cluster.sigstop(0)?;
@@ -148,7 +146,7 @@ async fn end_all(cluster: &mut Cluster, way: Way) -> Result<(usize, Duration)> {
     }
     let after = last - since;
     ensure!(after <= within + SLACK, "gone only after {after:?}");
-    if way == Way::WorkerStopped {
+    if matches!(way, Way::WorkerKilled | Way::WorkerStopped) {
         ensure!(after < LEASE, "gone only after {after:?}: the lease was over");
     }
     ended(&processes).await?;

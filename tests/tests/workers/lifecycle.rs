@@ -59,15 +59,18 @@ async fn enqueue(cluster: &Cluster, argv: &[String]) -> Result<u64> {
 }
 
 /// Starts a run whose processes try to outlive it. Returns the id of its task, the witness, and the processes.
-async fn escapees(cluster: &Cluster) -> Result<(u64, Witness, Vec<Escapee>)> {
+async fn escapees(cluster: &Cluster, flags: &[&str]) -> Result<(u64, Witness, Vec<Escapee>)> {
     let mut witness = Witness::at(cluster.file("escapees"))?;
-    let id = enqueue(cluster, &witness.argv()).await?;
+    let argv = witness.argv();
+    let argv = argv.iter().map(String::as_str);
+    let line: Vec<&str> = flags.iter().copied().chain(["--"]).chain(argv).collect();
+    let id = cluster.enqueue(&line).await?;
     let processes = witness.all_there(SOON).await?;
     Ok((id, witness, processes))
 }
 
 #[test]
-fn worker_follows_the_leader_and_finishes_its_runs_on_sigterm() {
+fn worker_follows_the_leader_and_finishes_runs_that_cannot_survive_it_on_sigterm() {
     scenario(voters(), Duration::from_secs(180), async |cluster| {
         let mut worker = started(cluster, "a1", &["--slots", "4", "--labels", "gpu=yes"]).await?;
         let seen = await_worker(cluster, "a1", "is described", is_connected).await?;
@@ -94,8 +97,16 @@ fn worker_follows_the_leader_and_finishes_its_runs_on_sigterm() {
             "the run went on: {runs}"
         );
         // On SIGTERM, the worker lets its runs finish and signs off.
-        let last = enqueue(cluster, &recorder.argv_then("last", "exec sleep 2")).await?;
-        recorder.hear("last", 1, SOON).await?;
+        let last = cluster.enqueue(&["--sample", "ok,3000"]).await?;
+        eventually("the sample has started", SOON, async || {
+            let runs = cluster.json(&["runs", &last.to_string()]).await?;
+            ensure!(
+                runs[0]["state"] == "RUNNING" || runs[0]["state"] == "FINISHED",
+                "{runs}"
+            );
+            Ok(())
+        })
+        .await?;
         worker.signal(Signal::TERM)?;
         let status = worker.ended(cluster, SOON).await?;
         ensure!(status.success(), "{status}:\n{}", worker.log());
@@ -157,25 +168,6 @@ async fn says_drained(cluster: &Cluster, id: u64) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn restarted_worker_waits_for_the_end_of_its_old_processes() {
-    scenario(voters(), Duration::from_secs(180), async |cluster| {
-        let mut worker = started(cluster, "a1", &["--slots", "16"]).await?;
-        let (id, _witness, processes) = escapees(cluster).await?;
-        worker.kill9(cluster).await?;
-        let killed = Instant::now();
-        // Restart at once, as an init system does. The worker connects only after the processes of its former life have ended.
-        worker.start(cluster)?;
-        await_worker(cluster, "a1", "is back", is_connected).await?;
-        ended(&processes)
-            .await
-            .context("the worker is back, and of its former life there are")?;
-        println!("killed and back after {:.1} s", killed.elapsed().as_secs_f64());
-        cluster.cli(&["dequeue", "--kill", &id.to_string()]).await?.done()?;
-        Ok(())
-    });
-}
-
 /// Returns the fork server of a worker, which is the parent of its supervisors.
 fn fork_server(worker: &Worker) -> Result<Pid> {
     let children = procfs::children(worker.pid()?)?;
@@ -184,10 +176,10 @@ fn fork_server(worker: &Worker) -> Result<Pid> {
 }
 
 #[test]
-fn runs_survive_the_fork_server_and_a_restarted_worker_waits_for_them_too() {
+fn runs_survive_the_fork_server_and_a_restarted_worker_can_end_all_their_processes() {
     scenario(voters(), Duration::from_secs(180), async |cluster| {
         let mut worker = started(cluster, "a1", &["--slots", "16"]).await?;
-        let (id, _witness, processes) = escapees(cluster).await?;
+        let (id, mut witness, processes) = escapees(cluster, &[]).await?;
         let server = fork_server(&worker)?;
         kill_process(server, Signal::KILL)?;
         // The next command gets a new fork server.
@@ -211,11 +203,10 @@ fn runs_survive_the_fork_server_and_a_restarted_worker_waits_for_them_too() {
         worker.kill9(cluster).await?;
         worker.start(cluster)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
-        ended(&processes)
-            .await
-            .context("the worker is back, and of its former life there are")?;
+        ensure!(ended(&processes).await.is_err(), "they have ended with the worker");
         cluster.cli(&["dequeue", "--kill", &id.to_string()]).await?.done()?;
-        Ok(())
+        witness.all_gone(SOON).await?;
+        ended(&processes).await
     });
 }
 
@@ -223,7 +214,7 @@ fn runs_survive_the_fork_server_and_a_restarted_worker_waits_for_them_too() {
 fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
     scenario(voters(), Duration::from_secs(180), async |cluster| {
         let a1 = started(cluster, "a1", &[]).await?;
-        let (id, mut witness, processes) = escapees(cluster).await?;
+        let (id, mut witness, processes) = escapees(cluster, &["--tries", "2", "--lease", "10s"]).await?;
         let _a2 = started(cluster, "a2", &[]).await?;
         a1.signal(Signal::STOP)?;
         let stopped = Instant::now();

@@ -1,10 +1,15 @@
 //! Settings of tasks, mail, traces and logs, which nodes and stand-alone workers have in common.
 
-use super::LogFormat;
+use super::{ConfigError, LogFormat, bad};
 use crate::executors::SmtpTls;
 use crate::supervisor::Containment;
 use serde::Deserialize;
 use std::path::PathBuf;
+
+/// Default time for runs to finish when the daemon stops.
+const DRAIN_MS_DEFAULT: u64 = 10_000;
+/// A day. Before a longer drain, use `schedcli workers drain`.
+const DRAIN_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 /// The common settings of one source. A setting that the source does not have is `None`.
 #[derive(clap::Args, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -14,6 +19,11 @@ pub struct CommonSettings {
     /// and `cgroup1` (the freezer) also use a cgroup, for workers that start few runs. `auto` selects the strongest one available.
     #[arg(long, env = "SCHED_CONTAINMENT", value_name = "HOW")]
     pub containment: Option<Containment>,
+
+    /// How long a daemon that stops waits for runs that cannot survive it, in milliseconds, before it terminates them: requests and mails, and
+    /// all runs if it is the main process of a container or the machine shuts down.
+    #[arg(long, env = "SCHED_DRAIN_MS", value_name = "MS")]
+    pub drain_ms: Option<u64>,
 
     /// User of commands whose task names none, on a worker that runs as root: commands never run as root.
     #[arg(long, env = "SCHED_TASK_USER", value_name = "NAME")]
@@ -103,10 +113,26 @@ pub struct CommonSettings {
 }
 
 impl CommonSettings {
+    /// Returns the setting `drain_ms`, or its default.
+    ///
+    /// # Errors
+    /// It is longer than a day.
+    pub fn drain_ms(&self) -> Result<u64, ConfigError> {
+        match self.drain_ms.unwrap_or(DRAIN_MS_DEFAULT) {
+            ms @ ..=DRAIN_MS_MAX => Ok(ms),
+            ms => Err(bad(
+                "drain_ms",
+                &ms,
+                format!("must be at most {DRAIN_MS_MAX}, which is a day"),
+            )),
+        }
+    }
+
     /// Returns these settings, completed by those of a source with lower precedence.
     pub fn or(self, less: Self) -> Self {
         Self {
             containment: self.containment.or(less.containment),
+            drain_ms: self.drain_ms.or(less.drain_ms),
             task_user: self.task_user.or(less.task_user),
             unconfined_commands: self.unconfined_commands.or(less.unconfined_commands),
             allow_actions: self.allow_actions.or(less.allow_actions),

@@ -1,28 +1,35 @@
 //! `command`: a process, its user and limits, its input and output, and its whole group killed when it is over.
 
-use super::process::{Grouped, Process};
+use super::process::Grouped;
 use super::{Executor, Outcome, not_started, secrets};
+use crate::WorkerClock;
 use crate::confinement::{Confinement, Place};
 use crate::output::OutputWriter;
-use crate::stop::{Cause, StopSignal, Urgency};
-use crate::supervisor::{Birth, End, Ended, Leave, Overruled, Supervision};
+use crate::outside::{Outside, Record, Started};
+use crate::stop::{StopSignal, Urgency};
+use crate::supervisor::{Birth, End, Ended, Next, Supervised, Supervision, cause, order};
 use crate::wire::Job;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_proto::action::{Action, CommandAction, ProcessLimits};
-use sched_supervisor::birth;
+use sched_supervisor::{AttemptFile, Order, View, birth};
 use std::borrow::Cow;
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -35,7 +42,7 @@ const SNOOZE_MS: u64 = 60_000;
 const NOT_RUN_CODES: [i32; 3] = [2, 126, 127];
 /// POSIX has schedulers set `SHELL` to what interprets their commands. The login shell of a service's user often refuses to run.
 const SHELL: &str = "/bin/sh";
-/// After the end of a process, others that hold its output have this long to write their last words.
+/// After the end of a process without a supervisor, others that hold its output have this long to write their last words.
 const LAST_WORDS: Duration = Duration::from_millis(1000);
 /// Requests for a process that may be lost, before its run is postponed.
 const REQUESTS_MAX: u32 = 3;
@@ -68,69 +75,89 @@ pub struct CommandExecutor {
     confinement: Arc<Confinement>,
     /// Holds what runs, whatever becomes of the daemon.
     supervision: Option<Supervision>,
+    outside: Arc<Outside>,
+    clock: WorkerClock,
 }
 
 impl CommandExecutor {
-    /// Returns an executor whose processes, with supervision, do not outlive the daemon, their lease or their time limit.
-    pub fn new(surroundings: Surroundings, confinement: Confinement, supervision: Option<Supervision>) -> Self {
+    /// Returns an executor whose processes, with supervision, outlive the daemon, but not their lease or their time limit.
+    pub(crate) fn new(
+        surroundings: Surroundings,
+        confinement: Confinement,
+        supervision: Option<Supervision>,
+        outside: Arc<Outside>,
+        clock: WorkerClock,
+    ) -> Self {
         Self {
             surroundings,
             confinement: Arc::new(confinement),
             supervision,
+            outside,
+            clock,
         }
     }
 
     async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
-        let Action::Command(CommandAction {
-            success_codes,
-            argv,
-            limits,
-            ..
-        }) = &job.action
-        else {
+        let Action::Command(action) = &job.action else {
             return Outcome::failure(format!("not a command: {}", job.action.name()));
         };
+        if let Some(supervision) = &self.supervision
+            && let Some((record, file)) = self.outside.record(job.token).zip(self.outside.file(job.token))
+        {
+            return self.adopt(supervision, (&record, file), action, stop, output).await;
+        }
         let (place, input) = match self.prepare(job).await {
             Ok(prepared) => prepared,
             Err(reason) => return Outcome::failure(reason),
         };
         let (dir, view) = (place.dirs.last().cloned().unwrap_or_default(), place.view().cloned());
-        let program = argv.first().map_or("", String::as_str);
-        let not_started =
-            |e: &io::Error| not_started::outcome(program, &dir, &self.surroundings.path, view.as_ref(), e);
-        let mut requests = 1;
-        let (ended, told) = loop {
-            match self
-                .run_once(job, place.clone(), &input, requests > 1, stop, output)
-                .await
-            {
-                None => return Outcome::stopped(),
-                // Nothing was started, so this also holds for at-most-once runs.
-                Some((ended, false)) if ended.is_request_lost() && requests < REQUESTS_MAX => requests += 1,
-                Some(run) => break run,
-            }
+        let birth = || self.birth(job, action, place.clone(), &input);
+        let ended = match &self.supervision {
+            Some(supervision) => self.run_supervised(supervision, job, birth, stop, output).await,
+            None => run_grouped(birth, stop, output).await.map(Some),
         };
-        if !told && ended.overruled.is_none() && !ended.left.is_empty() {
-            let note = format!(
-                "sched: the command has ended; processes that it left behind were killed: {}. --keep-processes lets them live\n",
-                ended.left.join(", ")
-            );
-            output.write(note.as_bytes()).await;
+        match ended.unwrap_or_else(|e| Some(End::NotStarted(e).into())) {
+            Some(ended) => self.outcome(job, action, ended, (&dir, view.as_ref())),
+            None => Outcome::stopped_before_start(stop),
         }
-        match (ended.end, ended.overruled) {
-            (End::NotStarted(e), _) => not_started(&e),
+    }
+
+    /// Continues a command that an earlier worker has started.
+    async fn adopt(
+        &self,
+        supervision: &Supervision,
+        (record, file): (&Record, Arc<AttemptFile>),
+        action: &CommandAction,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Outcome {
+        let (ended, at) = supervision.adopt(&record.job, file, stop, output).await;
+        let dir = Path::new(action.dir.as_deref().unwrap_or("/"));
+        match ended.end {
+            End::Unknown if record.is_over => Outcome::lost("its machine was restarted while it ran"),
+            End::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
+            _ => Outcome {
+                ended_at: at.map(|at| record.started.wall_at(at)),
+                ..self.outcome(&record.job, action, ended, (dir, None))
+            },
+        }
+    }
+
+    /// Judges the end of a process that was to start in this folder and view.
+    fn outcome(&self, job: &Job, action: &CommandAction, ended: Ended, (dir, view): (&Path, Option<&View>)) -> Outcome {
+        let (program, path) = (action.argv.first().map_or("", String::as_str), &self.surroundings.path);
+        match (ended.end, ended.why) {
+            (End::Detached, _) => Outcome::detached(),
+            (End::NotStarted(e), _) => not_started::outcome(program, dir, path, view, &e),
             (End::Unknown, _) => {
                 Outcome::failure("the exit code is not known: the supervisor of the process was killed, and it with it")
             }
-            (End::Exited(status), _) if told => Outcome::stopped().with_code(code_of(status)),
-            (End::Exited(status), Some(overruled)) => {
-                Outcome::ended_for(cause(overruled, job.time_limit)).with_code(code_of(status))
-            }
+            (End::Exited(status), Some(why)) => Outcome::ended_for(cause(why, job)).with_code(code_of(status)),
             (End::Exited(status), None) => {
-                let mut outcome = judge(status, success_codes, &limits.unwrap_or_default());
+                let mut outcome = judge(status, &action.success_codes, &action.limits.unwrap_or_default());
                 if let Some(Verdict::Failure { reason }) = &mut outcome.verdict
                     && status.code().is_some_and(|code| NOT_RUN_CODES.contains(&code))
-                    && let Some(why) = not_started::windows_line(program, &dir, &self.surroundings.path)
+                    && let Some(why) = not_started::windows_line(program, dir, path)
                 {
                     *reason = format!("{reason}: {why}");
                 }
@@ -139,29 +166,45 @@ impl CommandExecutor {
         }
     }
 
-    /// Runs the process to its end. Returns how it ended and whether it was told to, or `None` if it was told to before its turn to start.
-    async fn run_once(
+    /// Runs the process to its end. Returns `None` if it was told to end before its turn to start.
+    ///
+    /// # Errors
+    /// The process was not started.
+    async fn run_supervised(
         &self,
+        supervision: &Supervision,
         job: &Job,
-        place: Place,
-        input: &[u8],
-        is_repeated: bool,
+        birth: impl Fn() -> io::Result<(Birth, pipe::Receiver)>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
-    ) -> Option<(Ended, bool)> {
-        let hold = match &self.supervision {
-            None => None,
-            Some(supervision) => tokio::select! {
-                leave = supervision.leave() => Some((supervision, leave)),
-                () = stop.reached(Urgency::Terminate) => return None,
-            },
-        };
-        let (mut process, pipe, stdin) = match self.start(job, place, !input.is_empty(), hold, is_repeated).await {
-            Ok(started) => started,
-            Err(e) => return Some((Ended::before_start(e), false)),
-        };
-        let told = attend(&mut process, pipe, feed(stdin, input), stop, output).await;
-        Some((process.reap().await, told))
+    ) -> io::Result<Option<Ended>> {
+        let file = self.outside.reserve(job.token).await?;
+        let mut requests = 1;
+        loop {
+            let leave = tokio::select! {
+                biased;
+                () = stop.reached(Urgency::Terminate) => return Ok(None),
+                leave = supervision.leave() => leave,
+            };
+            let (birth, pipe) = birth()?;
+            let record = self.outside.encode(job, "", Started::now(&self.clock));
+            let ended = match supervision
+                .start(job, birth, (&file, &record), leave, requests > 1)
+                .await
+            {
+                Ok(process) => attend(supervision, process, pipe, stop, output).await,
+                Err(e) => End::NotStarted(e).into(),
+            };
+            // Nothing was started, so this also holds for at-most-once runs.
+            if ended.is_request_lost() && requests < REQUESTS_MAX {
+                requests += 1;
+                continue;
+            }
+            if matches!(ended.end, End::Exited(_)) && output.is_empty() {
+                self.outside.allow_reuse(job.token);
+            }
+            return Ok(Some(ended));
+        }
     }
 
     /// Returns where the process starts, and its input. Uses another thread if that may take time.
@@ -190,56 +233,32 @@ impl CommandExecutor {
         Ok((place.map_err(|e| e.to_string())??, input))
     }
 
-    /// Starts the process, and returns the pipe that its output and its errors share, so that their order is kept, and the one for its
-    /// input.
-    async fn start(
+    /// Describes the process, and returns the pipe that its output and its errors share, so that their order is kept.
+    fn birth(
         &self,
         job: &Job,
+        action: &CommandAction,
         place: Place,
-        has_input: bool,
-        hold: Option<(&Supervision, Leave)>,
-        is_repeated: bool,
-    ) -> io::Result<(Process, pipe::Receiver, Option<pipe::Sender>)> {
-        let Action::Command(CommandAction {
-            argv,
-            limits,
-            keep_processes,
-            ..
-        }) = &job.action
-        else {
-            return Err(io::Error::new(ErrorKind::InvalidInput, "not a command"));
-        };
-        if argv.is_empty() {
+        input: &[u8],
+    ) -> io::Result<(Birth, pipe::Receiver)> {
+        if action.argv.is_empty() {
             return Err(io::Error::new(ErrorKind::InvalidInput, "no program is named"));
         }
         let (reader, writer) = io::pipe()?;
-        // An error after the start would report a running process as not started.
-        let reader = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
-        let (input, theirs) = if has_input {
-            let (theirs, ours) = io::pipe()?;
-            (Some(pipe::Sender::from_owned_fd(ours.into())?), Some(theirs))
-        } else {
-            (None, None)
-        };
-        let env = self.environment(job, &place).map_err(io::Error::other)?;
         let birth = Birth {
-            argv: argv.clone(),
-            env,
+            argv: action.argv.clone(),
+            env: self.environment(job, &place).map_err(io::Error::other)?,
             dirs: place.dirs,
             user: place.credentials,
             umask: place.umask,
             confinement: place.confinement,
             rules: place.rules,
-            limits: birth_limits(limits.unwrap_or_default()),
-            keep_processes: *keep_processes,
-            stdin: theirs,
+            limits: birth_limits(action.limits.unwrap_or_default()),
+            keep_processes: action.keep_processes,
+            stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?,
             output: writer,
         };
-        let process = match hold {
-            Some((supervision, leave)) => Process::Supervised(supervision.start(job, birth, leave, is_repeated).await?),
-            None => Process::Grouped(grouped(birth)?),
-        };
-        Ok((process, reader, input))
+        Ok((birth, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
     }
 
     /// The task's own stands above the worker's, and what says which run it is above both.
@@ -281,7 +300,43 @@ fn birth_limits(limits: ProcessLimits) -> birth::Limits {
     }
 }
 
-/// Starts a process without a supervisor.
+/// Returns the input as a file in memory. A pipe would end early if the worker ended before the process has read all of it.
+fn input_file(bytes: &[u8]) -> io::Result<File> {
+    let file = File::from(memfd_create("input", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+    file.write_all_at(bytes, 0)?;
+    fcntl_add_seals(&file, SealFlags::GROW | SealFlags::SHRINK | SealFlags::WRITE)?;
+    Ok(file)
+}
+
+/// Runs a process without a supervisor.
+async fn run_grouped(
+    birth: impl Fn() -> io::Result<(Birth, pipe::Receiver)>,
+    stop: &mut StopSignal,
+    output: &mut OutputWriter,
+) -> io::Result<Ended> {
+    let (birth, pipe) = birth()?;
+    let mut process = grouped(birth)?;
+    let (mut told, mut why, mut is_open) = (Urgency::None, None, true);
+    let mut pump = pin!(pump(pipe, output));
+    loop {
+        tokio::select! {
+            () = process.ended() => break,
+            () = stop.exceeded(told) => {
+                if let Order::Terminate(cause) | Order::Kill(cause) = order(stop, &mut told) {
+                    why = Some(cause);
+                }
+                process.signal(if told == Urgency::Kill { Signal::KILL } else { Signal::TERM });
+            }
+            () = &mut pump, if is_open => is_open = false,
+        }
+    }
+    if is_open {
+        let _ = timeout(LAST_WORDS, pump).await;
+    }
+    let end = process.reap().await.map_or(End::Unknown, End::Exited);
+    Ok(Ended { end, why })
+}
+
 fn grouped(birth: Birth) -> io::Result<Grouped> {
     let errors = birth.output.try_clone()?;
     let (program, args) = birth.argv.split_first().ok_or(ErrorKind::InvalidInput)?;
@@ -327,44 +382,34 @@ pub(super) fn trace_variable(job: &Job) -> Option<(String, String)> {
     Some(("TRACEPARENT".to_owned(), job.trace?.to_string()))
 }
 
-/// Looks after a process until it has ended, passing on its output and what it is told. Returns whether it was told to end.
+/// Passes on the output of a process and what it is told, until it has ended or is detached.
 async fn attend(
-    process: &mut Process,
+    supervision: &Supervision,
+    mut process: Supervised,
     pipe: pipe::Receiver,
-    feed: impl Future<Output = ()>,
     stop: &mut StopSignal,
     output: &mut OutputWriter,
-) -> bool {
-    let mut told = Urgency::None;
-    let (mut open, mut feeding) = (true, true);
-    let mut pump = std::pin::pin!(pump(pipe, output));
-    let mut feed = std::pin::pin!(feed);
+) -> Ended {
+    let (mut told, mut is_open) = (Urgency::None, true);
+    let mut pump = pin!(pump(pipe, output));
     loop {
-        let next = if told == Urgency::None {
-            Urgency::Terminate
-        } else {
-            Urgency::Kill
-        };
         tokio::select! {
+            biased;
             () = process.ended() => break,
-            () = stop.reached(next), if told < Urgency::Kill => {
-                told = stop.urgency();
-                if told == Urgency::Kill {
-                    process.kill();
-                } else {
-                    process.terminate();
-                }
-            }
-            () = &mut pump, if open => open = false,
-            () = &mut feed, if feeding => feeding = false,
+            next = supervision.next(stop, &mut told) => match next {
+                Next::Order(order) => process.order(order),
+                Next::Detach if process.detach().await => return End::Detached.into(),
+                Next::Detach => break,
+            },
+            () = &mut pump, if is_open => is_open = false,
         }
     }
-    // Others may hold the pipe: they get a moment and are killed.
-    if open && timeout(LAST_WORDS, &mut pump).await.is_err() {
-        process.kill();
-        let _ = timeout(LAST_WORDS, &mut pump).await;
+    let ended = process.reap().await;
+    // Only the supervisor has the other end, and it closes that before it reports the end of a process.
+    if is_open && !matches!(ended.end, End::NotStarted(_)) {
+        pump.await;
     }
-    told > Urgency::None
+    ended
 }
 
 async fn pump(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
@@ -383,20 +428,6 @@ async fn pump(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
             buffer = Vec::with_capacity(buffer.capacity() * 2);
         }
         buffer.clear();
-    }
-}
-
-/// Writes the input. A process that does not read it, or not to its end, does nothing wrong.
-async fn feed(stdin: Option<pipe::Sender>, bytes: &[u8]) {
-    if let Some(mut stdin) = stdin {
-        let _ = stdin.write_all(bytes).await;
-    }
-}
-
-fn cause(overruled: Overruled, time_limit: Option<Duration>) -> Cause {
-    match overruled {
-        Overruled::Contact => Cause::ContactLost,
-        Overruled::TimeLimit => Cause::TimeLimit(time_limit.unwrap_or_default()),
     }
 }
 

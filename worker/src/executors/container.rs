@@ -15,20 +15,21 @@ use crate::WorkerClock;
 use crate::config::EngineChoice;
 use crate::output::{Mask, OutputWriter};
 use crate::outside::{Outside, Record, Started, name};
-use crate::stop::{Cause, StopSignal, Urgency};
-use crate::supervisor::Supervision;
+use crate::stop::{StopSignal, Urgency};
+use crate::supervisor::{Next, Supervision, cause, order};
 use crate::wire::Job;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
-use engine::{Engine, Problem, State};
+use engine::{Description, Engine, Problem, State};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use log::Log;
 pub(super) use log::write_parts;
 use sched_core::task::Delivery;
 use sched_proto::action::{Action, ContainerAction, PullPolicy, Volume};
-use sched_supervisor::container::Why;
+use sched_supervisor::Order;
 use std::collections::HashMap;
 use std::future::pending;
+use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -52,7 +53,7 @@ const SNOOZE_MS: u64 = 60_000;
 const NO_ENGINE_DELAY_MS: u64 = 10_000;
 /// How often a container is created whose start has had no answer.
 const STARTS_MAX: usize = 3;
-/// Time for an engine to create a container.
+/// Time for an engine to create and start a container that an earlier worker has asked for.
 const CREATION_TIME: Duration = Duration::from_secs(5);
 /// Pause between two looks for a container from before a restart.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
@@ -131,41 +132,81 @@ impl ContainerExecutor {
             Ok(engine) => engine,
             Err(problem) => return not_started(problem),
         };
-        let record = self.outside.record(job.token);
-        // Whether the engine was asked to start the container, by this life of the worker or the one before.
-        let was_asked = AtomicBool::new(record.is_some());
-        let running = async {
-            match &record {
-                Some(record) => find_again(&engine, record, action, output).await,
-                None => self.start(&engine, job, action, &was_asked).await,
-            }
-        };
-        let running = tokio::select! {
-            running = running => running,
-            () = stop.reached(Urgency::Terminate) => Err(Outcome::stopped()),
-        };
-        let outcome = match running {
-            Ok(id) => return self.follow(&engine, job, action, &id, stop, output).await,
-            Err(outcome) => outcome,
-        };
-        // A start may still be under way. It fails once the container is gone.
-        if was_asked.load(Ordering::Relaxed)
-            && let Some(record) = self.outside.record(job.token)
-            && let Err(problem) = engine.remove(&container_name(&record.cluster, job)).await
-        {
-            return not_contained(&describe(problem));
+        if let Some(record) = self.outside.record(job.token) {
+            return self.supervise(&engine, &record, None, action, stop, output).await;
         }
-        outcome
+        let prepared = tokio::select! {
+            prepared = self.prepare(&engine, job, action) => prepared,
+            () = stop.reached(Urgency::Terminate) => return Outcome::stopped_before_start(stop),
+        };
+        match prepared {
+            Ok((record, body)) => self.supervise(&engine, &record, Some(body), action, stop, output).await,
+            Err(outcome) => outcome,
+        }
     }
 
-    /// Creates and starts the container, and returns its id.
-    async fn start(
+    /// Starts the container that `body` describes, or finds that of an earlier worker, and follows it. Its lease is renewed all the time,
+    /// because every call to the engine can take longer than that.
+    async fn supervise(
+        &self,
+        engine: &Engine,
+        record: &Record,
+        body: Option<ContainerCreateBody>,
+        action: &ContainerAction,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Outcome {
+        // By its name, which a second try to create it has, too.
+        let name = container_name(&record.cluster, &record.job);
+        let supervision = self.supervision.as_ref();
+        let watch = supervision.and_then(|all| Watch::new(&self.outside, all, record, (&engine.socket, &name)));
+        let watch = watch.as_ref();
+        let run = async {
+            // Whether the engine was asked to start the container, by this worker or the one before.
+            let was_asked = AtomicBool::new(body.is_none());
+            let found = async {
+                match &body {
+                    Some(body) => start(engine, (&name, body), &record.job, watch, &was_asked).await,
+                    None => find_again(engine, &name, action, output).await,
+                }
+            };
+            // A container of an earlier worker may have ended by itself, before the reason to stop it.
+            let urgency = body.as_ref().map_or(Urgency::Kill, |_| Urgency::Terminate);
+            let outcome = tokio::select! {
+                found = found => match found {
+                    Ok(found) => return self.follow(engine, (record, action), watch, found, stop, output).await,
+                    Err(outcome) => outcome,
+                },
+                () = stop.reached(urgency) => match was_asked.load(Ordering::Relaxed) {
+                    true if supervision.is_some_and(|all| all.spares(stop)) => return Outcome::detached(),
+                    true => Outcome::stopped(),
+                    false => Outcome::stopped_before_start(stop),
+                },
+            };
+            // A start may still be under way. It fails once the container is gone.
+            if was_asked.load(Ordering::Relaxed)
+                && let Err(problem) = engine.remove(&name).await
+            {
+                return not_contained(&describe(problem));
+            }
+            outcome
+        };
+        match watch {
+            Some(watch) => tokio::select! {
+                outcome = run => outcome,
+                never = watch.renew() => never,
+            },
+            None => run.await,
+        }
+    }
+
+    /// Gets the image, and writes the record.
+    async fn prepare(
         &self,
         engine: &Engine,
         job: &Job,
         action: &ContainerAction,
-        was_asked: &AtomicBool,
-    ) -> Result<String, Outcome> {
+    ) -> Result<(Record, ContainerCreateBody), Outcome> {
         get_image(engine, action).await?;
         let mut cluster = self.cluster.clone();
         let cluster = cluster
@@ -174,93 +215,48 @@ impl ContainerExecutor {
             .map(|cluster| cluster.clone());
         // The worker is ending.
         let cluster = cluster.map_err(|_| Outcome::stopped())?;
-        let name = container_name(&cluster, job);
         let body = body(job, action, &cluster).map_err(Outcome::failure)?;
-        self.note(job, &cluster).await?;
-        for _ in 0..STARTS_MAX {
-            let id = engine.create(&name, &body).await.map_err(not_started)?;
-            // Before the start, so that the container never runs without it.
-            if let Some(watch) = self.watch(engine, job) {
-                watch
-                    .begin()
-                    .map_err(|e| Outcome::failure(format!("the container has no supervisor: {e}")))?;
-            }
-            was_asked.store(true, Ordering::Relaxed);
-            if engine
-                .start(&id)
-                .await
-                .map_err(|problem| Outcome::failure(describe(problem)))?
-            {
-                return Ok(id);
-            }
-            // This also defeats a start that is still under way.
-            engine
-                .remove(&id)
-                .await
-                .map_err(|problem| not_contained(&describe(problem)))?;
-            if job.delivery == Delivery::AtMostOnce {
-                return Err(Outcome::lost(
-                    "the engine did not say whether the container has started",
-                ));
-            }
-        }
-        Err(Outcome::snooze(
-            NO_ENGINE_DELAY_MS,
-            "the container engine does not answer when a container is to start",
-        ))
-    }
-
-    async fn note(&self, job: &Job, cluster: &str) -> Result<(), Outcome> {
-        let (outside, job, cluster) = (self.outside.clone(), job.clone(), cluster.to_owned());
-        let started = Started::now(&self.clock);
-        let written = spawn_blocking(move || outside.note(&job, &cluster, started)).await;
-        let problem = match written {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(e)) => e.to_string(),
-            Err(e) => e.to_string(),
+        let (outside, job, started) = (self.outside.clone(), job.clone(), Started::now(&self.clock));
+        let note = move || {
+            outside.note(&job, &cluster, started)?;
+            outside.record(job.token).ok_or(io::Error::from(ErrorKind::InvalidData))
         };
-        Err(Outcome::failure(format!(
-            "the record of the container cannot be written: {problem}"
-        )))
+        match spawn_blocking(note).await.unwrap_or_else(|e| Err(e.into())) {
+            Ok(record) => Ok((record, body)),
+            Err(e) => Err(Outcome::failure(format!(
+                "the record of the container cannot be written: {e}"
+            ))),
+        }
     }
 
-    /// Returns what supervises a container; nothing if this worker has no supervisors, or nothing limits the container.
-    fn watch<'a>(&'a self, engine: &Engine, job: &Job) -> Option<Watch<'a>> {
-        let supervision = self.supervision.as_ref()?;
-        let record = self.outside.record(job.token)?;
-        let until = job.time_limit.map(|limit| record.started.boot + limit);
-        // By its name, which a second try to create it has, too.
-        let container = container_name(&record.cluster, job);
-        Watch::new(&self.outside, supervision, job, (&engine.socket, &container), until)
-    }
-
-    /// Looks after a container until it has ended.
+    /// Looks after a container until it has ended or is detached.
     async fn follow(
         &self,
         engine: &Engine,
-        job: &Job,
-        action: &ContainerAction,
-        id: &str,
+        (Record { job, .. }, action): (&Record, &ContainerAction),
+        watch: Option<&Watch<'_>>,
+        (id, state): (String, State),
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        let mut watch = self.watch(engine, job);
-        if let Some(watch) = &watch
-            && let Err(e) = watch.begin()
-        {
-            tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next lease");
-        }
         let mut log = Log::default();
-        let attending = self.attend(engine, id, stop, watch.as_mut());
-        let attended = log.follow(engine.docker(), id, output, attending).await;
+        let attended = if state == State::Running {
+            if let Some(Err(e)) = watch.map(Watch::begin) {
+                tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next heartbeat");
+            }
+            let attending = self.attend(engine, &id, stop);
+            log.follow(engine.docker(), &id, output, attending).await
+        } else {
+            Ok((Some(state), false))
+        };
         let (state, told) = match attended {
             Ok(attended) => attended,
-            // The supervisor goes on trying.
+            // The supervisor goes on.
             Err(outcome) => return outcome,
         };
-        log.complete(engine.docker(), id, output).await;
-        if let Some(watch) = &watch {
-            watch.release();
+        log.complete(engine.docker(), &id, output).await;
+        if let Some(watch) = watch {
+            watch.release().await;
         }
         let Some(State::Ended { code, out_of_memory }) = state else {
             return match told {
@@ -268,61 +264,76 @@ impl ContainerExecutor {
                 false => Outcome::failure("the container was removed while it ran"),
             };
         };
-        if told {
-            return Outcome::stopped().with_code(code);
-        }
-        match self.outside.why_ended(job.token) {
-            Some(Why::Contact) => Outcome::ended_for(Cause::ContactLost).with_code(code),
-            Some(Why::Limit) => {
-                Outcome::ended_for(Cause::TimeLimit(job.time_limit.unwrap_or_default())).with_code(code)
-            }
+        match self.outside.file(job.token).and_then(|file| file.why()) {
+            _ if told => Outcome::stopped().with_code(code),
+            Some(why) => Outcome::ended_for(cause(why, job)).with_code(code),
             None => judge(code, out_of_memory, &action.success_codes),
         }
     }
 
-    /// Waits for the end of a container, while its lease is renewed. Returns whether it was told to end.
-    async fn attend(
-        &self,
-        engine: &Engine,
-        id: &str,
-        stop: &mut StopSignal,
-        watch: Option<&mut Watch<'_>>,
-    ) -> Result<(Option<State>, bool), Outcome> {
-        let renewals = async {
-            match watch {
-                Some(watch) => watch.renew().await,
-                None => pending().await,
-            }
-        };
+    /// Waits for the end of a container. Returns whether it was told to end.
+    async fn attend(&self, engine: &Engine, id: &str, stop: &mut StopSignal) -> Result<(Option<State>, bool), Outcome> {
         let mut ended = pin!(engine.ended(id));
-        let mut renewals = pin!(renewals);
         let mut told = Urgency::None;
         let mut ending: BoxFuture<'_, ()> = pending().boxed();
         loop {
-            let next = if told == Urgency::None {
-                Urgency::Terminate
-            } else {
-                Urgency::Kill
+            let next = async {
+                let Some(supervision) = &self.supervision else {
+                    stop.exceeded(told).await;
+                    return Next::Order(order(stop, &mut told));
+                };
+                supervision.next(stop, &mut told).await
             };
             tokio::select! {
                 state = &mut ended => return Ok((state, told > Urgency::None)),
-                () = stop.reached(next), if told < Urgency::Kill => {
-                    told = stop.urgency();
-                    ending = match told {
-                        Urgency::Kill => kill(engine, id).boxed(),
-                        _ => engine.stop(id, self.grace).boxed(),
-                    };
-                }
+                next = next => ending = match next {
+                    Next::Detach => return Err(Outcome::detached()),
+                    Next::Order(Order::Kill(_)) => kill(engine, id).boxed(),
+                    Next::Order(_) => engine.stop(id, self.grace).boxed(),
+                },
                 () = &mut ending => {
                     if told == Urgency::Kill {
                         return Err(not_contained("its engine does not answer"));
                     }
                     ending = pending().boxed();
                 }
-                () = &mut renewals => {}
             }
         }
     }
+}
+
+/// Creates and starts a container with this name and description, and returns its id and state.
+async fn start(
+    engine: &Engine,
+    (name, body): (&str, &ContainerCreateBody),
+    job: &Job,
+    watch: Option<&Watch<'_>>,
+    was_asked: &AtomicBool,
+) -> Result<(String, State), Outcome> {
+    for _ in 0..STARTS_MAX {
+        let id = engine.create(name, body).await.map_err(not_started)?;
+        // Before the start, so that the container never runs without it.
+        if let Some(Err(e)) = watch.map(Watch::begin) {
+            return Err(Outcome::failure(format!("the container has no supervisor: {e}")));
+        }
+        was_asked.store(true, Ordering::Relaxed);
+        let has_started = engine.start(&id).await;
+        if has_started.map_err(|problem| Outcome::failure(describe(problem)))? {
+            return Ok((id, State::Running));
+        }
+        // This also defeats a start that is still under way.
+        let removed = engine.remove(&id).await;
+        removed.map_err(|problem| not_contained(&describe(problem)))?;
+        if job.delivery == Delivery::AtMostOnce {
+            return Err(Outcome::lost(
+                "the engine did not say whether the container has started",
+            ));
+        }
+    }
+    Err(Outcome::snooze(
+        NO_ENGINE_DELAY_MS,
+        "the container engine does not answer when a container is to start",
+    ))
 }
 
 /// Kills a container. Returns only if that has not worked in time: who waits for its end learns of it before.
@@ -398,16 +409,20 @@ async fn get_image(engine: &Engine, action: &ContainerAction) -> Result<(), Outc
 /// Finds the container that was started before the worker was restarted.
 async fn find_again(
     engine: &Engine,
-    record: &Record,
+    name: &str,
     action: &ContainerAction,
     output: &mut OutputWriter,
-) -> Result<String, Outcome> {
-    let name = container_name(&record.cluster, &record.job);
+) -> Result<(String, State), Outcome> {
     let give_up = Instant::now() + CREATION_TIME;
     let found = loop {
-        match engine.describe(&name).await {
+        match engine.describe(name).await {
             // The worker may have asked for it just before its end.
-            Ok(None) if Instant::now() < give_up => {}
+            Ok(
+                None
+                | Some(Description {
+                    state: State::Created, ..
+                }),
+            ) if Instant::now() < give_up => {}
             Ok(found) => break found,
             // It may be restarting, too.
             Err(_) => {}
@@ -425,7 +440,7 @@ async fn find_again(
             output.hide(Mask::new(values.iter().map(Vec::as_slice)));
             // The log has it from the beginning.
             output.begin_again().await;
-            Ok(found.id)
+            Ok((found.id, found.state))
         }
         _ => Err(Outcome::lost("its worker was restarted while it started the container")),
     }

@@ -27,11 +27,15 @@ use super::output::OutputWriter;
 use super::stop::{Cause, StopSignal};
 use super::wire::Job;
 use futures::future::BoxFuture;
+use sched_core::Timestamp;
 use sched_core::run::Verdict;
 use sched_core::schedule::format_duration;
 use sched_proto::action::Action;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Delay of a run that its worker has returned without a start, because it stops.
+const RETURNED_DELAY_MS: u64 = 1_000;
 
 /// How an execution ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,6 +48,10 @@ pub struct Outcome {
     pub cause: Option<Cause>,
     /// What the next attempt of the run gets as `last_result`, should there be one.
     pub result: Vec<u8>,
+    /// When it ended, if that was before this worker started.
+    pub ended_at: Option<Timestamp>,
+    /// Whether it has not ended, but continues without this worker.
+    pub is_detached: bool,
 }
 
 impl Outcome {
@@ -53,6 +61,8 @@ impl Outcome {
             exit_code: None,
             cause: None,
             result: Vec::new(),
+            ended_at: None,
+            is_detached: false,
         }
     }
 
@@ -82,6 +92,23 @@ impl Outcome {
         Self::new(None)
     }
 
+    /// It was told to end before anything had started. If that is no fault of the run, it may start elsewhere, even with at-most-once
+    /// delivery.
+    pub fn stopped_before_start(stop: &StopSignal) -> Self {
+        match stop.cause() {
+            Some(Cause::Leaving) => Self::snooze(RETURNED_DELAY_MS, "not started: the worker is stopping"),
+            _ => Self::stopped(),
+        }
+    }
+
+    /// It continues without this worker.
+    pub fn detached() -> Self {
+        Self {
+            is_detached: true,
+            ..Self::stopped()
+        }
+    }
+
     /// It was ended by its supervisor.
     pub fn ended_for(cause: Cause) -> Self {
         Self {
@@ -101,7 +128,7 @@ impl Outcome {
 /// Runs actions of one kind.
 ///
 /// An executor ends soon after `stop` reaches *terminate* and at once after *kill*, and nothing of what it started is left when it
-/// returns. Dropping the future has the effect of *kill*.
+/// returns, unless the outcome is detached. Dropping the future has the effect of the worker's death.
 pub trait Executor: Send + Sync {
     /// Runs the job's action to its end.
     fn execute<'a>(

@@ -1,9 +1,6 @@
-//! One process with what it starts: signalled, waited for, and nothing left behind.
-//!
-//! In production it has a supervisor, see [`supervisor`](crate::supervisor). Without one it leads a group of its own, and what leaves
-//! that group gets away.
+//! A process without a [supervisor](crate::supervisor), for workers inside tests. It leads a group of its own, and what leaves that group gets
+//! away.
 
-use crate::supervisor::{End, Ended, Supervised};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,52 +8,6 @@ use std::process::ExitStatus;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::process::{Child, Command};
-
-/// A running process.
-pub(super) enum Process {
-    /// Under a supervisor.
-    Supervised(Supervised),
-    /// With its group alone.
-    Grouped(Grouped),
-}
-
-impl Process {
-    /// Waits until the process has ended. Forgetting the wait loses nothing.
-    pub(super) async fn ended(&mut self) {
-        match self {
-            Process::Supervised(process) => process.ended().await,
-            Process::Grouped(process) => process.ended().await,
-        }
-    }
-
-    /// Asks all its processes to end.
-    pub(super) fn terminate(&mut self) {
-        match self {
-            Process::Supervised(process) => process.terminate(),
-            Process::Grouped(process) => process.signal(Signal::TERM),
-        }
-    }
-
-    /// Kills all its processes.
-    pub(super) fn kill(&mut self) {
-        match self {
-            Process::Supervised(process) => process.kill(),
-            Process::Grouped(process) => process.signal(Signal::KILL),
-        }
-    }
-
-    /// Kills what is left, unless it may stay.
-    pub(super) async fn reap(self) -> Ended {
-        match self {
-            Process::Supervised(process) => process.reap().await,
-            Process::Grouped(process) => Ended {
-                end: process.reap().await.map_or(End::Unknown, End::Exited),
-                overruled: None,
-                left: Vec::new(),
-            },
-        }
-    }
-}
 
 /// A running process that leads its own group.
 ///
@@ -99,7 +50,7 @@ impl Grouped {
     }
 
     /// Waits until the process has ended. Forgetting the wait loses nothing.
-    async fn ended(&mut self) {
+    pub(super) async fn ended(&mut self) {
         match &self.ended {
             Some(fd) => {
                 if let Err(e) = fd.readable().await {
@@ -119,7 +70,7 @@ impl Grouped {
     }
 
     /// Signals the process group. An empty group is not an error.
-    fn signal(&self, signal: Signal) {
+    pub(super) fn signal(&self, signal: Signal) {
         if self.reaped {
             return;
         }
@@ -133,7 +84,7 @@ impl Grouped {
     ///
     /// # Errors
     /// Another caller has reaped the process.
-    async fn reap(mut self) -> io::Result<ExitStatus> {
+    pub(super) async fn reap(mut self) -> io::Result<ExitStatus> {
         self.signal(Signal::KILL);
         let status = self.child.wait().await;
         self.reaped = true;

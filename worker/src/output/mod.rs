@@ -11,13 +11,12 @@
 //! Values of secrets are replaced before anything is written or reported.
 
 mod index;
-mod mask;
 mod read;
 mod store;
 mod writer;
 
-pub(crate) use mask::Mask;
 pub use read::{Piece, ReadError};
+pub(crate) use sched_supervisor::Mask;
 pub use store::OutputStore;
 pub use writer::OutputWriter;
 

@@ -43,6 +43,8 @@ pub struct OutputStore {
 struct State {
     live: BTreeMap<OutputId, watch::Receiver<Progress>>,
     kept: Index,
+    /// Keep readers waiting for attempts that continue without this worker.
+    detached: Vec<watch::Sender<Progress>>,
 }
 
 impl OutputStore {
@@ -78,6 +80,10 @@ impl OutputStore {
         let mut state = self.lock();
         state.kept.remove(id);
         state.live.insert(id, progress);
+    }
+
+    pub(super) fn detached(&self, progress: watch::Sender<Progress>) {
+        self.lock().detached.push(progress);
     }
 
     pub(super) fn ended(&self, id: OutputId, bytes: u64) {

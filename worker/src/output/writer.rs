@@ -39,6 +39,8 @@ pub struct OutputWriter {
     failed: bool,
     /// Replaces secrets.
     mask: Option<Mask>,
+    /// Whether the next worker continues the output.
+    is_detached: bool,
 }
 
 impl OutputWriter {
@@ -58,6 +60,7 @@ impl OutputWriter {
             tail: Tail::default(),
             failed: false,
             mask: None,
+            is_detached: false,
         }
     }
 
@@ -73,6 +76,24 @@ impl OutputWriter {
         if let Ok(Err(e)) = deleted {
             tracing::warn!(run = %id.run, attempt = id.attempt, error = %e, "the earlier output of an attempt cannot be deleted");
         }
+    }
+
+    /// Leaves out bytes that are lost, so that later ones keep their offsets.
+    pub(crate) fn skip(&mut self, bytes: u64) {
+        if bytes > 0 {
+            self.len += bytes;
+            self.file = None;
+        }
+    }
+
+    /// Returns whether nothing was written. With secrets that is unknown, because their mask may hold bytes back.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tail.bytes.is_empty() && self.mask.is_none()
+    }
+
+    /// Leaves the output to the next worker. Readers do not see an end.
+    pub(crate) fn detach(mut self) {
+        self.is_detached = true;
     }
 
     /// From now on the beginning is reported instead of the end: of an answer to a request, the beginning says more.
@@ -163,6 +184,9 @@ impl OutputWriter {
 impl Drop for OutputWriter {
     /// Also on a path without a call of `finish`, so that a reader that follows never waits for ever.
     fn drop(&mut self) {
+        if self.is_detached {
+            return self.store.detached(self.progress.clone());
+        }
         self.store.ended(self.id, self.kept);
         self.progress.send_modify(|progress| progress.ended = true);
     }

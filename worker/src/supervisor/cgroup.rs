@@ -71,14 +71,15 @@ impl Cgroups {
         Leaf::new(self.version, self.dir.join(name))
     }
 
-    /// Kills and removes what a former life has left: its supervisors did not come to it.
-    pub(super) fn clear(&self) {
+    /// Kills and removes the cgroups of an earlier worker, except those with these names.
+    pub(super) fn clear_except(&self, names: &[String]) {
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         for entry in entries.flatten() {
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            let is_kept = names.iter().any(|name| entry.file_name() == name.as_str());
+            if !is_kept && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 let leaf = Leaf::new(self.version, entry.path());
                 leaf.kill_all();
-                tracing::info!(cgroup = %leaf.dir().display(), "cleared what was left of a former life");
+                tracing::info!(cgroup = %leaf.dir().display(), "cgroup of an earlier worker cleared");
             }
         }
     }

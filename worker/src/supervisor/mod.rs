@@ -1,5 +1,6 @@
 //! The worker's side of supervisors, each of which serves one run at a time: see [`sched_supervisor`] for what they do.
 
+mod adopted;
 mod cgroup;
 mod idle;
 mod program;
@@ -8,21 +9,28 @@ mod supervised;
 pub use cgroup::Containment;
 pub use program::program;
 pub use sched_supervisor::Lease;
-pub(super) use supervised::{End, Ended, Overruled, Supervised};
+pub(super) use supervised::{End, Ended, Supervised};
 
-use super::wire::Job;
+use crate::outside::name;
+use crate::stop::{Cause, StopSignal, Urgency};
+use crate::wire::Job;
 use cgroup::Cgroups;
 use idle::{Idle, Supervisor};
 use rustix::io::Errno;
 use rustix::process::{Signal, kill_process};
+use sched_core::Token;
+use sched_core::task::Delivery;
+use sched_proto::action::Action;
 use sched_supervisor::birth::{Credentials, Limits};
 use sched_supervisor::container::ContainerSpec;
-use sched_supervisor::{Confinement, Files, ForkServer, PROGRAM, Ruleset, SUPERVISOR_ARG, Spec, View, request};
+use sched_supervisor::{
+    AttemptFile, Confinement, Files, ForkServer, Leaf, Order, PROGRAM, Ruleset, SUPERVISOR_ARG, Spec, View, Why,
+    request,
+};
 use std::ffi::OsString;
-use std::fs::{File, TryLockError};
-use std::io::{self, ErrorKind, PipeReader, PipeWriter};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::UnixDatagram;
+use std::fs::File;
+use std::io::{self, ErrorKind, PipeWriter};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,16 +39,12 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
-/// In the worker's folder.
-const LOCK_FILE: &str = "supervisors.lock";
-/// Between two looks whether the supervisors of a former life have ended.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// Time for short runs to end before the worker detaches them. The cluster learns their result at once, also if the worker never returns.
+const LINGER: Duration = Duration::from_secs(1);
 /// Processes that are being started at once, for each processor: one waits for the disk or the kernel while another is worked on.
 const BIRTHS_PER_CORE: usize = 2;
-/// They end within seconds; when not, the log says so this often.
-const STILL_THERE: Duration = Duration::from_secs(10);
 /// For a supervisor to read a description that is longer than the buffer of its socket.
 const READING: Duration = Duration::from_secs(10);
 
@@ -60,7 +64,10 @@ struct Inner {
     /// Between asking a process to end and killing it.
     grace: Duration,
     cgroups: Option<Cgroups>,
+    /// The lease of the worker's session.
     lease: watch::Sender<Option<Lease>>,
+    /// When running attempts are detached. Set when the worker stops, if they can survive that.
+    detach_at: watch::Sender<Option<Instant>>,
     births: Arc<Semaphore>,
     /// Started with the first process, and again when it has died.
     server: Mutex<Option<ForkServer>>,
@@ -72,6 +79,13 @@ struct Inner {
 #[derive(Debug)]
 pub(super) struct Leave {
     _permit: Option<OwnedSemaphorePermit>,
+}
+
+/// What is to be done with a running attempt.
+pub(crate) enum Next {
+    Order(Order),
+    /// The attempt continues without this worker.
+    Detach,
 }
 
 impl Supervision {
@@ -92,6 +106,7 @@ impl Supervision {
             grace,
             cgroups,
             lease: watch::Sender::new(None),
+            detach_at: watch::Sender::new(None),
             births: Arc::new(Semaphore::new(BIRTHS_PER_CORE * cores)),
             server: Mutex::default(),
             idle: Mutex::default(),
@@ -125,52 +140,80 @@ impl Supervision {
         self.0.grace
     }
 
-    /// Starts the supervisor of a container, with its socket. It survives this process. `dir` has the records of attempts.
-    pub(super) fn start_container(&self, spec: &ContainerSpec, dir: &Path, socket: UnixDatagram) -> io::Result<()> {
+    /// Returns the lease of an attempt, if it has to end without contact and the worker has had some.
+    pub(super) fn lease_of(&self, job: &Job) -> Option<Lease> {
+        let Lease { since, .. } = (*self.0.lease.borrow())?;
+        let length = job.lease;
+        (job.delivery == Delivery::AtLeastOnce).then_some(Lease { since, length })
+    }
+
+    /// Lets go of all commands and containers soon, because the worker stops.
+    pub(super) fn detach(&self) {
+        self.0.detach_at.send_replace(Some(Instant::now() + LINGER));
+    }
+
+    /// Whether an attempt that is told to stop is detached instead.
+    pub(super) fn spares(&self, stop: &StopSignal) -> bool {
+        stop.cause() == Some(Cause::Leaving) && self.0.detach_at.borrow().is_some()
+    }
+
+    /// Waits for what is next for a running attempt. `told` is how urgently it was told to end so far. Cancel-safe.
+    pub(super) async fn next(&self, stop: &mut StopSignal, told: &mut Urgency) -> Next {
+        let is_untold = *told == Urgency::None;
+        let detached = async {
+            let mut detach_at = self.0.detach_at.subscribe();
+            // The sender lives as long as `self`.
+            let at = detach_at.wait_for(Option::is_some).await.ok().and_then(|at| *at);
+            sleep_until(at.unwrap_or_else(Instant::now)).await;
+        };
+        tokio::select! {
+            biased;
+            () = stop.exceeded(*told) => {}
+            () = detached, if is_untold => return Next::Detach,
+        }
+        if is_untold && self.spares(stop) {
+            return Next::Detach;
+        }
+        Next::Order(order(stop, told))
+    }
+
+    /// Starts the supervisor of a container, with its locked attempt file.
+    pub(super) fn start_container(&self, spec: &ContainerSpec, file: File) -> io::Result<()> {
         let mut command = Command::new(&self.0.program);
         command
             .arg0(PROGRAM)
             .arg(SUPERVISOR_ARG)
             .args(spec.encode())
-            .current_dir(dir)
+            .current_dir(&self.0.dir)
             .env_clear()
             .process_group(0)
-            .stdin(Stdio::from(OwnedFd::from(socket)))
+            .stdin(file)
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         // The runtime takes its status.
         command.spawn().map(drop)
     }
 
-    /// Waits until nothing runs any more that a former life of this worker started. Must be called before the first start, and
-    /// before those runs are reported as over.
-    pub async fn former_life_over(&self) {
-        let inner = self.0.clone();
-        // Ends with the runtime at the latest: the look is short, the pauses are ours.
-        let cleared = spawn_blocking(move || {
-            if let Some(cgroups) = &inner.cgroups {
-                cgroups.clear();
-            }
-        });
-        if let Err(e) = cleared.await {
-            tracing::warn!(error = %e, "what a former life left in cgroups was not cleared");
-        }
-        let path = self.0.dir.join(LOCK_FILE);
-        let mut waited = Duration::ZERO;
-        loop {
-            match all_ended(&path) {
-                Ok(true) => return,
-                Ok(false) => {}
-                Err(e) => {
-                    tracing::warn!(path = %path.display(), error = %e, "cannot tell whether former processes have ended");
-                    return;
-                }
-            }
-            if waited.as_millis().is_multiple_of(STILL_THERE.as_millis()) {
-                tracing::info!("waiting for processes that were started before this start to end");
-            }
-            tokio::time::sleep(LOOK_AGAIN).await;
-            waited += LOOK_AGAIN;
+    /// Kills what is left in the cgroups of an earlier worker, except in those of adopted attempts. Must be called before the first start, and
+    /// before the other attempts are reported as over.
+    pub(super) async fn clear_cgroups(&self, adopted: impl Iterator<Item = Token>) {
+        let (inner, adopted): (_, Vec<String>) = (self.0.clone(), adopted.map(name).collect());
+        let clear = move || inner.cgroups.iter().for_each(|cgroups| cgroups.clear_except(&adopted));
+        // Fails only while the runtime ends.
+        let _ = spawn_blocking(clear).await;
+    }
+
+    /// Returns the cgroup of a command. Processes that may stay must not be in one, because it is cleared.
+    fn leaf(&self, job: &Job) -> Option<Leaf> {
+        let may_stay = matches!(&job.action, Action::Command(command) if command.keep_processes);
+        let cgroups = self.0.cgroups.as_ref().filter(|_| !may_stay)?;
+        Some(cgroups.leaf(&name(job.token)))
+    }
+
+    /// Kills the processes in the cgroup of a supervisor that was killed, even if the caller no longer waits.
+    async fn kill_cgroup(&self, leaf: Option<Leaf>) {
+        if let Some(leaf) = leaf {
+            let _ = spawn_blocking(move || leaf.kill_all()).await;
         }
     }
 
@@ -183,16 +226,15 @@ impl Supervision {
         &self,
         job: &Job,
         birth: Birth,
+        (attempt, record): (&AttemptFile, &[u8]),
         leave: Leave,
         is_repeated: bool,
     ) -> io::Result<Supervised> {
         let inner = &*self.0;
-        let needs_contact = job.delivery == sched_core::task::Delivery::AtLeastOnce;
         let mut renewals = inner.lease.subscribe();
-        let lease = *renewals.borrow_and_update();
-        // What may stay must not be in a cgroup that is cleared.
-        let cgroups = inner.cgroups.as_ref().filter(|_| !birth.keep_processes);
-        let leaf = cgroups.map(|cgroups| cgroups.leaf(&leaf_name(job)));
+        let session = *renewals.borrow_and_update();
+        let leaf = self.leaf(job);
+        let secrets = job.secrets.values().map(<[u8]>::to_vec);
         let spec = Spec {
             argv: birth.argv,
             env: birth.env,
@@ -205,12 +247,15 @@ impl Supervision {
             keep_processes: birth.keep_processes,
             time_limit: job.time_limit,
             grace: inner.grace,
-            starts_by: lease.map(Lease::no_starts_from),
-            lease: lease.filter(|_| needs_contact),
+            starts_by: session.map(Lease::no_starts_from),
+            lease: self.lease_of(job),
             leaf: leaf.clone(),
+            record: record.to_vec(),
+            secrets: secrets.collect(),
         };
         let description = spec.encode()?;
         let files = Files {
+            attempt: attempt.as_fd(),
             output: birth.output.as_fd(),
             input: birth.stdin.as_ref().map(AsFd::as_fd),
             rules: birth.rules.as_deref().map(AsFd::as_fd),
@@ -234,7 +279,7 @@ impl Supervision {
         // Without its whole description, a supervisor starts nothing. One that does not read has ended, and the socket says why.
         let written = timeout(READING, write_all(&supervisor.socket, &description[taken..])).await;
         let _ = written.map_err(|_| Errno::AGAIN)?;
-        let renewals = needs_contact.then_some(renewals);
+        let renewals = spec.lease.map(|_| renewals);
         Ok(Supervised::new(self.clone(), supervisor, renewals, leaf, leave))
     }
 
@@ -286,10 +331,7 @@ impl Inner {
                 done => return done,
             }
         }
-        // Before there is a server: if this process dies now, the next worker waits for what may still start.
-        let lock = lock_file(&self.dir.join(LOCK_FILE))?;
-        lock.lock_shared()?;
-        let new = ForkServer::start(&self.program, &self.dir, Some(lock))?;
+        let new = ForkServer::start(&self.program, &self.dir)?;
         server.insert(new).supervise(description, files, UnixStream::from_std)
     }
 }
@@ -326,27 +368,33 @@ pub(super) struct Birth {
     /// What it leaves behind is not killed.
     pub(super) keep_processes: bool,
     /// Without it, there is no input.
-    pub(super) stdin: Option<PipeReader>,
+    pub(super) stdin: Option<File>,
     /// For output and errors: their order is kept.
     pub(super) output: PipeWriter,
 }
 
-/// Unique for all lives of a worker: a token is started once.
-fn leaf_name(job: &Job) -> String {
-    format!("{}-{}", job.token.index, job.token.position)
+/// Returns the order for an attempt that is told to stop, and notes its urgency in `told`.
+pub(crate) fn order(stop: &StopSignal, told: &mut Urgency) -> Order {
+    *told = stop.urgency();
+    let why = match stop.cause() {
+        Some(Cause::Leaving) => Why::Leaving,
+        Some(Cause::ContactLost) => Why::Contact,
+        Some(Cause::TimeLimit(_) | Cause::NoProgress(_)) => Why::Limit,
+        Some(Cause::Cancelled) | None => Why::Cancelled,
+    };
+    match *told {
+        Urgency::Kill => Order::Kill(why),
+        _ => Order::Terminate(why),
+    }
 }
 
-/// Opens the file that a fork server and its supervisors lock.
-fn lock_file(path: &Path) -> io::Result<File> {
-    File::options().create(true).append(true).open(path)
-}
-
-/// Whether no supervisor holds the lock.
-fn all_ended(path: &Path) -> io::Result<bool> {
-    match lock_file(path)?.try_lock() {
-        Ok(()) => Ok(true),
-        Err(TryLockError::WouldBlock) => Ok(false),
-        Err(TryLockError::Error(e)) => Err(e),
+/// Returns the cause for which a supervisor has ended an attempt.
+pub(crate) fn cause(why: Why, job: &Job) -> Cause {
+    match why {
+        Why::Cancelled => Cause::Cancelled,
+        Why::Leaving => Cause::Leaving,
+        Why::Contact => Cause::ContactLost,
+        Why::Limit => Cause::TimeLimit(job.time_limit.unwrap_or_default()),
     }
 }
 

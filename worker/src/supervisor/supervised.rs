@@ -3,14 +3,13 @@
 use super::{Lease, Leave, Supervision, Supervisor, is_lost};
 use rustix::net::{SendFlags, send};
 use rustix::process::{Pid, Signal, kill_process_group};
-use sched_supervisor::Leaf;
+use sched_supervisor::{Leaf, Order, Why};
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// Longer than any message of a supervisor.
 const INBOX_BYTES_MAX: usize = 4096;
@@ -28,44 +27,32 @@ pub(crate) enum End {
     NotStarted(io::Error),
     /// Unknown: its supervisor was killed, and it with it.
     Unknown,
+    /// It continues without this worker.
+    Detached,
 }
 
 /// What became of a process and of those that it started.
 #[derive(Debug)]
 pub(crate) struct Ended {
     pub(crate) end: End,
-    /// Its supervisor did not wait for an order.
-    pub(crate) overruled: Option<Overruled>,
-    /// Names of the processes that it had left behind and that were killed.
-    pub(crate) left: Vec<String>,
+    /// Why it was ended, unless it has ended by itself.
+    pub(crate) why: Option<Why>,
+}
+
+impl From<End> for Ended {
+    fn from(end: End) -> Self {
+        Self { end, why: None }
+    }
 }
 
 impl Ended {
-    /// Returns the end of a process that could not be started.
-    pub(crate) fn before_start(error: io::Error) -> Self {
-        Self {
-            end: End::NotStarted(error),
-            overruled: None,
-            left: Vec::new(),
-        }
-    }
-
     /// Whether no supervisor has taken the request. Then nothing was started, and the request can be repeated.
     pub(crate) fn is_request_lost(&self) -> bool {
         matches!(&self.end, End::NotStarted(e) if is_lost(e))
     }
 }
 
-/// Why a supervisor did not wait for an order.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Overruled {
-    /// The last acknowledged heartbeat was too long ago.
-    Contact,
-    /// The time limit was over.
-    TimeLimit,
-}
-
-/// See the module. Dropping it has the tree killed.
+/// See the module. Dropping it leaves the process to its supervisor.
 #[derive(Debug)]
 pub(crate) struct Supervised {
     supervision: Supervision,
@@ -80,8 +67,9 @@ pub(crate) struct Supervised {
     /// Orders for after the start. Before it, only the description is in the socket, so unread bytes prove that nothing was started.
     orders: String,
     end: Option<End>,
-    overruled: Option<Overruled>,
-    left: Vec<String>,
+    why: Option<Why>,
+    /// Whether the supervisor was told to kill.
+    is_killed: bool,
     /// The supervisor has ended, or is idle and may have another run.
     closed: bool,
 }
@@ -105,42 +93,62 @@ impl Supervised {
             main: None,
             orders: String::new(),
             end: None,
-            overruled: None,
-            left: Vec::new(),
+            why: None,
+            is_killed: false,
             closed: false,
         }
     }
 
-    /// Waits until the process has ended or could not be started. Forgetting the wait loses nothing.
+    /// Waits until the process and those that must not outlive it have ended, or it could not be started. Cancel-safe.
     pub(crate) async fn ended(&mut self) {
         while self.end.is_none() && !self.closed {
-            let has_started = self.main.is_some();
-            let renewed = async {
-                if has_started
-                    && let Some(renewals) = &mut self.renewals
-                    && renewals.changed().await.is_ok()
-                {
-                    return *renewals.borrow_and_update();
-                }
-                std::future::pending().await
-            };
-            tokio::select! {
-                lease = renewed => self.pass_on(lease),
-                // An error shows in the reading.
-                _ = self.supervisor.socket.readable() => self.read(),
-                () = sleep(WAKE_AGAIN), if !has_started => self.supervision.wake(&self.supervisor),
+            self.step().await;
+        }
+    }
+
+    /// Waits until the process can be left to its supervisor. Returns `false` if it has ended instead.
+    pub(crate) async fn detach(&mut self) -> bool {
+        while self.end.is_none() && !self.closed && self.main.is_none() {
+            self.step().await;
+        }
+        self.end.is_none() && !self.closed
+    }
+
+    async fn step(&mut self) {
+        let has_started = self.main.is_some();
+        let renewed = async {
+            if has_started
+                && let Some(renewals) = &mut self.renewals
+                && renewals.changed().await.is_ok()
+                && let Some(lease) = *renewals.borrow_and_update()
+            {
+                return lease.since;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            since = renewed => self.send(&format!("contact {}", since.as_millis())),
+            // An error shows in the reading.
+            _ = self.supervisor.socket.readable() => self.read(),
+            () = sleep(WAKE_AGAIN), if !has_started => self.supervision.wake(&self.supervisor),
+            () = sleep(SAID_AGAIN), if self.is_killed => {
+                tracing::warn!(process = ?self.main, "processes of a run do not die; waiting for them");
             }
         }
     }
 
-    fn pass_on(&mut self, lease: Option<Lease>) {
-        if let Some(Lease { since, length }) = lease {
-            self.order(&format!("lease {} {}", since.as_millis(), length.as_millis()));
+    /// Gives an order.
+    pub(crate) fn order(&mut self, order: Order) {
+        self.send(&format!("order {}", order.code()));
+        self.is_killed = matches!(order, Order::Kill(_));
+        // One that was stopped hears nothing.
+        if !self.closed {
+            self.supervision.wake(&self.supervisor);
         }
     }
 
-    /// Gives an order, once the process has started: before that, its supervisor reads none.
-    fn order(&mut self, what: &str) {
+    /// Sends a line, once the process has started: before that, its supervisor reads none.
+    fn send(&mut self, what: &str) {
         // The order would reach the supervisor's next run.
         if self.closed {
             return;
@@ -199,7 +207,11 @@ impl Supervised {
                 (self.main, self.supervisor.pid) = (pids.next().flatten(), pids.next().flatten());
                 self.send_orders();
             }
-            "ended" => self.end = number().map(|raw| End::Exited(ExitStatus::from_raw(raw))),
+            "ended" => {
+                let (status, why) = rest.split_once(' ').unwrap_or((rest, ""));
+                self.end = status.parse().ok().map(|raw| End::Exited(ExitStatus::from_raw(raw)));
+                self.why = why.parse().ok().and_then(Why::from_code);
+            }
             "idle" => {
                 self.closed = true;
                 self.supervision.0.idle().add(self.supervisor.clone());
@@ -208,70 +220,24 @@ impl Supervised {
                 let error = number().map_or_else(|| io::Error::other(rest.to_owned()), io::Error::from_raw_os_error);
                 self.end = Some(End::NotStarted(error));
             }
-            "overruled" if rest == "limit" => self.overruled = Some(Overruled::TimeLimit),
-            "left" => self.left = rest.split_ascii_whitespace().map(str::to_owned).collect(),
-            "overruled" => self.overruled = Some(Overruled::Contact),
             // Written by the supervisor with the name of a file or an error of the system in it.
             _ => tracing::warn!(process = ?self.main, said = line, "supervisor"),
         }
     }
 
-    /// Has every process of the tree asked to end.
-    pub(crate) fn terminate(&mut self) {
-        self.order("terminate");
-    }
-
-    /// Has every process of the tree killed.
-    pub(crate) fn kill(&mut self) {
-        self.order("kill");
-        // One that was stopped hears nothing.
-        if !self.closed {
-            self.supervision.wake(&self.supervisor);
-        }
-    }
-
-    /// Kills what is left of the tree, unless it may stay, and waits until nothing is.
+    /// Returns the end, after [`ended`](Self::ended).
     pub(crate) async fn reap(mut self) -> Ended {
-        // Mostly, it is idle by now.
-        self.read();
-        self.kill();
-        while !self.closed {
-            // An error shows in the reading.
-            if timeout(SAID_AGAIN, self.supervisor.socket.readable()).await.is_err() {
-                tracing::warn!(process = ?self.main, "processes of a run do not die; waiting for them");
-            }
-            self.read();
-        }
         if self.end.is_none() {
-            self.clean_up().await;
+            // Its process died with it, others perhaps not.
+            tracing::warn!(process = ?self.main, "the supervisor of a process was killed; killing what it held");
+            if let Some(main) = self.main {
+                let _ = kill_process_group(main, Signal::KILL);
+            }
+            self.supervision.kill_cgroup(self.leaf.take()).await;
         }
         Ended {
-            end: self.end.take().unwrap_or(End::Unknown),
-            overruled: self.overruled,
-            left: std::mem::take(&mut self.left),
-        }
-    }
-
-    /// After a supervisor that was killed: its process died with it, others perhaps not.
-    async fn clean_up(&mut self) {
-        tracing::warn!(process = ?self.main, "the supervisor of a process was killed; killing what it held");
-        if let Some(main) = self.main {
-            let _ = kill_process_group(main, Signal::KILL);
-        }
-        if let Some(leaf) = self.leaf.take() {
-            // It is killed even if the caller no longer waits.
-            let _ = spawn_blocking(move || leaf.kill_all()).await;
-        }
-    }
-}
-
-impl Drop for Supervised {
-    /// On every path on which the run was given up half-way; the runtime then takes the supervisor's status.
-    fn drop(&mut self) {
-        if !self.closed {
-            self.kill();
-            // No start is awaited any more, so orders that waited for it can go.
-            self.send_orders();
+            end: self.end.unwrap_or(End::Unknown),
+            why: self.why,
         }
     }
 }
@@ -310,7 +276,7 @@ mod tests {
 
         // The same for a process that was told to end before its start.
         let (mut process, supervisor) = supervised(&dir).await;
-        process.terminate();
+        process.order(Order::Terminate(Why::Cancelled));
         drop(supervisor);
         process.ended().await;
         let ended = process.reap().await;
@@ -326,7 +292,7 @@ mod tests {
         // The supervisor has read the description, but not the order.
         let (mut process, mut supervisor) = supervised(&dir).await;
         supervisor.read_exact(&mut [0; 11]).unwrap();
-        process.terminate();
+        process.order(Order::Terminate(Why::Cancelled));
         drop(supervisor);
         process.ended().await;
         let ended = process.reap().await;
@@ -334,15 +300,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn orders_right_after_the_start_arrive() {
+    async fn orders_wait_for_the_start_and_a_detached_process_gets_no_others() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
-        process.terminate();
-        // Has it killed.
+        process.order(Order::Terminate(Why::Cancelled));
+        let started = format!("started {0} {0}\n", std::process::id());
+        supervisor.write_all(started.as_bytes()).unwrap();
+        assert!(process.detach().await);
         drop(process);
         let mut received = String::new();
         supervisor.read_to_string(&mut received).unwrap();
-        assert_eq!(received, "descriptionterminate\nkill\n");
+        assert_eq!(received, "descriptionorder 257\n");
     }
 
     #[tokio::test]
@@ -358,8 +326,8 @@ mod tests {
         let next = supervision.0.idle().take(None).expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();
         next.socket.readable().await.unwrap();
-        process.terminate();
-        process.kill();
+        process.order(Order::Terminate(Why::Cancelled));
+        process.order(Order::Kill(Why::Cancelled));
         let ended = process.reap().await;
         assert!(matches!(ended.end, End::Exited(_)), "{ended:?}");
         assert_eq!(next.socket.try_read(&mut [0; 512]).unwrap(), started.len());

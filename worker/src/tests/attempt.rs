@@ -40,6 +40,6 @@ async fn samples_succeed_and_fail_as_told() {
 async fn an_attempt_that_is_cancelled_says_so() {
     let (bench, stopper) = (Bench::new(), Stopper::new());
     stopper.raise(Urgency::Terminate, Cause::Cancelled);
-    let finished = bench.runner.run(&sample(1, SECOND), &stopper).await;
+    let finished = bench.runner.run(&sample(1, SECOND), &stopper).await.unwrap();
     assert_eq!(finished.verdict, Verdict::Cancelled);
 }

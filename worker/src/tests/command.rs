@@ -181,7 +181,13 @@ async fn a_request_that_a_fork_server_does_not_take_goes_to_another_one_or_is_po
         let grace = Duration::from_secs(5);
         let supervision = Supervision::new("/bin/sh".into(), dir, grace, Containment::Subreaper).unwrap();
         let confinement = Confinement::open(dir, "/nowhere/x", "me");
-        let executor = CommandExecutor::new(Surroundings::from_environment(), confinement, Some(supervision));
+        let executor = CommandExecutor::new(
+            Surroundings::from_environment(),
+            confinement,
+            Some(supervision),
+            bench.runner.outside.clone(),
+            crate::tests::clock(),
+        );
         let job = edited(&["/bin/true"], |action| {
             if let Action::Command(CommandAction { env, .. }) = action {
                 env.insert("LONG".to_owned(), variable.to_owned());
@@ -333,7 +339,7 @@ async fn the_time_limit_kills_the_whole_group_even_when_it_ignores_being_asked()
     job.time_limit = Some(Duration::from_secs(3));
     let running = tokio::spawn({
         let (runner, job) = (bench.runner.clone(), job.clone());
-        async move { runner.run(&job, &Stopper::new()).await }
+        async move { runner.run(&job, &Stopper::new()).await.unwrap() }
     });
     let grandchild = watch(&String::from_utf8(bench_output(&bench).await).unwrap());
     let finished = running.await.unwrap();
@@ -372,7 +378,7 @@ async fn a_cancelled_process_may_end_by_itself_and_its_code_is_kept() {
     );
     let running = tokio::spawn({
         let (runner, stopper) = (bench.runner.clone(), stopper.clone());
-        async move { runner.run(&job, &stopper).await }
+        async move { runner.run(&job, &stopper).await.unwrap() }
     });
     assert_eq!(bench_output(&bench).await, b"ready\n");
     stopper.raise(Urgency::Terminate, Cause::Cancelled);
@@ -419,7 +425,7 @@ async fn an_attempt_that_is_dropped_is_killed_with_its_group() {
     let job = job(1, command(&["/bin/sh", "-c", "sleep 1000 & echo $!; wait"]));
     let running = tokio::spawn({
         let runner = bench.runner.clone();
-        async move { runner.run(&job, &Stopper::new()).await }
+        async move { runner.run(&job, &Stopper::new()).await.unwrap() }
     });
     let grandchild = watch(&String::from_utf8(bench_output(&bench).await).unwrap());
     running.abort();

@@ -121,7 +121,7 @@ async fn a_container_starts_once_whatever_answers_are_lost() {
             engine.lose(call);
         }
         let bench = Bench::with_engine(&engine.socket);
-        let result = bench.runner.run(&attempt(), &Stopper::new()).await;
+        let result = bench.runner.run(&attempt(), &Stopper::new()).await.unwrap();
         assert_eq!(
             (&result.verdict, result.exit_code),
             (&Verdict::Success, Some(CODE)),
@@ -131,9 +131,9 @@ async fn a_container_starts_once_whatever_answers_are_lost() {
         assert_eq!(bench.output(1, 0).await, b"out\nerr\n", "{lost:?}");
 
         // It goes once its end is recorded.
-        assert!(engine.has_container() && bench.runner.outside.contains(token(1)));
+        assert!(engine.has_container() && bench.runner.outside.file(token(1)).is_some());
         bench.runner.forget(token(1)).await;
-        assert!(!engine.has_container() && !bench.runner.outside.contains(token(1)));
+        assert!(!engine.has_container() && bench.runner.outside.tokens().is_empty());
     }
 }
 
@@ -146,7 +146,7 @@ async fn a_container_is_stopped_when_told() {
         time_limit: Some(Duration::from_millis(300)),
         ..attempt()
     };
-    let result = bench.runner.run(&limited, &stopper).await;
+    let result = bench.runner.run(&limited, &stopper).await.unwrap();
     assert!(matches!(result.verdict, Verdict::Failure { reason } if reason.contains("time limit")));
     assert_eq!(engine.counts(), (1, 1));
 }
@@ -167,7 +167,11 @@ async fn a_container_is_found_again_after_a_restart() {
     }
     engine.end();
     let record = bench.runner.outside.live(token(1)).unwrap();
-    let result = bench.runner.run_since(record.started, &record.job, &stopper).await;
+    let result = bench
+        .runner
+        .run_since(record.started, &record.job, &stopper)
+        .await
+        .unwrap();
     assert_eq!((result.verdict, engine.counts()), (Verdict::Success, (1, 0)));
     assert_eq!(bench.output(1, 0).await, b"out\nerr\n");
 }

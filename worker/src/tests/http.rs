@@ -281,7 +281,7 @@ async fn a_server_that_never_answers_is_left_after_the_timeout_or_when_told() {
     assert_eq!(run(action).await.verdict, failure("no full answer within 150ms"));
     let (bench, stopper, begin) = (Bench::new(), Stopper::new(), Instant::now());
     let (runner, signalled) = (bench.runner.clone(), stopper.clone());
-    let running = tokio::spawn(async move { runner.run(&job(1, get(&url)), &signalled).await });
+    let running = tokio::spawn(async move { runner.run(&job(1, get(&url)), &signalled).await.unwrap() });
     let _first = listener.accept().await.unwrap();
     let _second = listener.accept().await.unwrap();
     stopper.raise(Urgency::Terminate, Cause::Cancelled);

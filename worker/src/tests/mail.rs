@@ -394,7 +394,7 @@ async fn a_cancelled_mail_ends_at_once() {
     let bench = Bench::mailing(options(relay));
     let stopper = Stopper::new();
     stopper.raise(Urgency::Terminate, Cause::Cancelled);
-    let finished = bench.runner.run(&job(1, mail()), &stopper).await;
+    let finished = bench.runner.run(&job(1, mail()), &stopper).await.unwrap();
     assert_eq!(finished.verdict, Verdict::Cancelled);
 }
 

@@ -145,7 +145,7 @@ impl Bench {
         let outside = Arc::new(Outside::open(dir.path()).unwrap());
         let (_, cluster) = watch::channel("c1".to_owned());
         let executors = Executors {
-            command: CommandExecutor::new(surroundings, confinement, None),
+            command: CommandExecutor::new(surroundings, confinement, None, outside.clone(), clock()),
             http: HttpExecutor::new(clock(), cluster.clone()),
             sample: SampleExecutor,
             mail: MailExecutor::new(mail, clock()),
@@ -169,7 +169,7 @@ impl Bench {
     }
 
     pub(crate) async fn run(&self, job: &Job) -> RunResult {
-        self.runner.run(job, &Stopper::new()).await
+        self.runner.run(job, &Stopper::new()).await.unwrap()
     }
 
     pub(crate) async fn shell(&self, script: &str) -> RunResult {

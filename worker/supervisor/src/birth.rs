@@ -134,7 +134,7 @@ impl<'a> Birth<'a> {
 
     /// Applies the settings to this process, which must start its program next. Allocates nothing and takes no lock.
     pub(crate) fn apply(&self) -> io::Result<()> {
-        fork::unblock_child_signal()?;
+        fork::unblock_signals()?;
         // A new session has no terminal, so programs that ask for a password there fail at once instead of waiting.
         setsid()?;
         if let Some(mask) = self.umask {

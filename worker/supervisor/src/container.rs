@@ -1,18 +1,15 @@
 //! The supervisor of a container: it ends the container when the worker's lease or the time limit expires.
 //!
 //! A container is not a child of the worker. It belongs to its engine, and continues when the worker dies. So its supervisor continues, too,
-//! and a restarted worker renews the lease like the one before it: by a datagram to the supervisor's socket, which is next to the record of the
-//! attempt.
-//!
-//! Before it stops the container, the supervisor leaves a second link to the record, whose ending says why ([`Why`]).
+//! and takes renewals of the lease from the [`AttemptFile`], whichever worker writes them. Before it stops the container, it notes the reason
+//! there.
 
-use crate::{Lease, clock};
+use crate::{AttemptFile, LOOK_AGAIN, Lease, Order, Why, clock};
 use std::ffi::{OsStr, OsString};
-use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::net::{UnixDatagram, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread;
@@ -20,38 +17,12 @@ use std::time::Duration;
 
 /// First argument after [`SUPERVISOR_ARG`](crate::SUPERVISOR_ARG).
 const CONTAINER_ARG: &str = "container";
-/// Order to leave the container alone, because it is over.
-pub const RELEASE: &str = "release";
-/// Maximum time between two checks of the deadlines. Timers stop while the machine is suspended.
-const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// Pause before an engine that did not do what it should is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Time for an answer, in addition to the time that the container has to end.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// More than an engine says about one container.
 const ANSWER_BYTES_MAX: u64 = 4 * 1024 * 1024;
-
-/// Why a supervisor ended a container.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Why {
-    /// The worker's lease has expired.
-    Contact,
-    /// The time limit has expired.
-    Limit,
-}
-
-impl Why {
-    /// Both reasons.
-    pub const ALL: [Self; 2] = [Self::Contact, Self::Limit];
-
-    /// Returns the name of the second link to a record.
-    pub fn mark(self, record: &str) -> String {
-        match self {
-            Why::Contact => format!("{record}.contact"),
-            Why::Limit => format!("{record}.limit"),
-        }
-    }
-}
 
 /// A container and its supervision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -60,18 +31,16 @@ pub struct ContainerSpec {
     pub engine: PathBuf,
     /// Id or name of the container.
     pub container: String,
-    /// File name of the attempt's record, in the working directory.
-    pub record: String,
     /// End of the time limit, as time since boot.
     pub until: Option<Duration>,
     /// Time between asking the container to end and killing it.
     pub grace: Duration,
-    /// The worker's lease. `None` if the container may run without contact to the leader.
+    /// The attempt's lease. `None` if the container may run without contact to the leader.
     pub lease: Option<Lease>,
 }
 
 impl ContainerSpec {
-    /// Encodes the description as arguments of a supervisor, whose standard input is its socket.
+    /// Encodes the description as arguments of a supervisor, whose standard input is the locked attempt file.
     pub fn encode(&self) -> Vec<OsString> {
         let millis = |duration: Duration| duration.as_millis().to_string();
         let mut args = vec![OsString::from(CONTAINER_ARG)];
@@ -83,7 +52,6 @@ impl ContainerSpec {
         };
         add("engine", self.engine.as_os_str());
         add("container", self.container.as_ref());
-        add("record", self.record.as_ref());
         add("grace_ms", millis(self.grace).as_ref());
         if let Some(until) = self.until {
             add("until_ms", millis(until).as_ref());
@@ -107,7 +75,6 @@ impl ContainerSpec {
             match &arg[..at] {
                 b"engine" => spec.engine = value.into(),
                 b"container" => spec.container = value.into_string().ok()?,
-                b"record" => spec.record = value.into_string().ok()?,
                 b"grace_ms" => spec.grace = millis()?,
                 b"until_ms" => spec.until = Some(millis()?),
                 b"lease_since_ms" => since = Some(millis()?),
@@ -126,41 +93,6 @@ impl ContainerSpec {
         let limit = self.until.filter(|until| *until <= now);
         lease.or(limit.map(|_| (Why::Limit, self.grace)))
     }
-
-    fn has_record(&self) -> bool {
-        Path::new(&self.record).exists()
-    }
-
-    fn next_deadline(&self) -> Duration {
-        let lease = self.lease.map(Lease::terminate_at);
-        lease.into_iter().chain(self.until).min().unwrap_or(Duration::MAX)
-    }
-
-    /// Executes an order. Returns whether the supervisor goes on.
-    fn obey(&mut self, order: &[u8]) -> bool {
-        let order = String::from_utf8_lossy(order);
-        let mut words = order.split_ascii_whitespace();
-        match words.next() {
-            Some(RELEASE) => return false,
-            Some("lease") => {
-                let mut millis = || Some(Duration::from_millis(words.next()?.parse().ok()?));
-                // A late datagram must not shorten the lease.
-                if let (Some(lease), Some(since), Some(length)) = (&mut self.lease, millis(), millis())
-                    && since > lease.since
-                {
-                    *lease = Lease { since, length };
-                }
-            }
-            // Ignore orders of newer versions.
-            _ => {}
-        }
-        true
-    }
-}
-
-/// Returns the order that renews the lease.
-pub fn renewal(lease: Lease) -> String {
-    format!("lease {} {}", lease.since.as_millis(), lease.length.as_millis())
 }
 
 /// Whether the arguments of a supervisor are those for a container.
@@ -170,45 +102,28 @@ pub(crate) fn is_meant(first: Option<&OsString>) -> bool {
 
 /// Supervises a container until it is over.
 pub(crate) fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
-    let socket = io::stdin().as_fd().try_clone_to_owned().map(UnixDatagram::from);
-    match (ContainerSpec::decode(args.skip(1)), socket) {
-        (Some(spec), Ok(orders)) => {
-            supervise(spec, &orders);
+    let file = io::stdin().as_fd().try_clone_to_owned().map(AttemptFile::from);
+    match (ContainerSpec::decode(args.skip(1)), file) {
+        (Some(spec), Ok(file)) => {
+            supervise(spec, &file);
             ExitCode::SUCCESS
         }
         _ => ExitCode::FAILURE,
     }
 }
 
-fn supervise(mut spec: ContainerSpec, orders: &UnixDatagram) {
-    let mut order = [0; 128];
-    loop {
+fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
+    while file.order() != Some(Order::Release) {
         let now = clock::boot();
-        if let Some((why, left)) = spec.due(now) {
-            return end(&spec, why, left);
+        if let (Some(lease), Some(since)) = (&mut spec.lease, file.contact()) {
+            lease.renew(since);
         }
-        if !spec.has_record() {
-            // The container is removed before its record. If it is there, the worker's folder was deleted.
-            return end(&spec, Why::Contact, spec.grace);
+        // The container is removed before its file. If it is there, the worker's folder was deleted.
+        let abandoned = file.is_deleted().then_some((Why::Cancelled, spec.grace));
+        if let Some((why, left)) = spec.due(now).or(abandoned) {
+            return end(&spec, file, why, left);
         }
-        let wait = spec.next_deadline().saturating_sub(now);
-        let wait = wait.clamp(Duration::from_millis(1), SLEEP_MAX);
-        // Without a timeout, the deadlines could pass unnoticed.
-        let received = orders
-            .set_read_timeout(Some(wait))
-            .and_then(|()| orders.recv(&mut order));
-        match received {
-            Ok(length) if !spec.obey(&order[..length]) => return,
-            Err(e)
-                if !matches!(
-                    e.kind(),
-                    ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
-                ) =>
-            {
-                thread::sleep(wait);
-            }
-            _ => {}
-        }
+        thread::sleep(LOOK_AGAIN);
     }
 }
 
@@ -222,14 +137,14 @@ enum State {
 }
 
 /// Ends the container, and returns when it is over. An engine that does not answer is asked again, because nothing else can end it.
-fn end(spec: &ContainerSpec, why: Why, mut left: Duration) {
+fn end(spec: &ContainerSpec, file: &AttemptFile, why: Why, mut left: Duration) {
     let path = format!("/containers/{}", spec.container);
     loop {
         match state(&spec.engine, &path) {
             Ok(State::Over) => return,
             Ok(State::Running) => {
-                // Before the end, so that it is not taken for that of the job. It exists already in the next rounds.
-                let _ = fs::hard_link(&spec.record, why.mark(&spec.record));
+                // Before the end, so that it is not taken for that of the job.
+                let _ = file.set_why(why);
                 let stop = format!("{path}/stop?t={}", left.as_secs());
                 // The next look shows whether it has worked.
                 let _ = ask(&spec.engine, "POST", &stop, left + ANSWER_TIMEOUT);
@@ -238,7 +153,7 @@ fn end(spec: &ContainerSpec, why: Why, mut left: Duration) {
             // A start that is still under way fails once the container is gone.
             Ok(State::Created) => drop(ask(&spec.engine, "DELETE", &format!("{path}?force=1"), ANSWER_TIMEOUT)),
             // Neither engine nor worker are there any more.
-            Err(_) if !spec.has_record() => return,
+            Err(_) if file.is_deleted() => return,
             Err(_) => {}
         }
         thread::sleep(ASK_AGAIN);
@@ -293,7 +208,6 @@ mod tests {
         ContainerSpec {
             engine: "/run/a=b.sock".into(),
             container: "c1".to_owned(),
-            record: "7-0".to_owned(),
             until: Some(s(200)),
             grace: s(5),
             lease: Some(Lease {
@@ -325,20 +239,15 @@ mod tests {
     }
 
     #[test]
-    fn the_first_deadline_counts_and_newer_leases_move_it() {
+    fn the_first_deadline_counts_and_a_later_contact_moves_it() {
         let mut spec = spec();
-        assert_eq!((spec.due(s(105)), spec.next_deadline()), (None, s(106)));
+        assert_eq!(spec.due(s(105)), None);
         assert_eq!(spec.due(s(107)), Some((Why::Contact, s(1))));
-        let newer = Lease {
-            since: s(196),
-            length: s(10),
-        };
-        assert!(spec.obey(renewal(newer).as_bytes()));
-        assert!(spec.obey(b"lease 100000 10000") && spec.obey(b"lease x") && spec.obey(b"\xff"));
-        assert_eq!(spec.lease, Some(newer), "a late one changes nothing");
-        assert_eq!((spec.due(s(199)), spec.next_deadline()), (None, s(200)));
+        for since in [196, 100] {
+            spec.lease.as_mut().unwrap().renew(s(since));
+        }
+        assert_eq!(spec.due(s(199)), None, "an earlier contact changes nothing");
         assert_eq!(spec.due(s(200)), Some((Why::Limit, s(5))));
-        assert!(!spec.obey(RELEASE.as_bytes()));
     }
 
     #[test]
@@ -396,24 +305,19 @@ mod tests {
     #[test]
     fn a_container_is_stopped_and_one_whose_start_is_under_way_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let record = dir.path().join("7-0");
-        fs::write(&record, "x").unwrap();
+        let file = AttemptFile::from(tempfile::tempfile().unwrap());
         for (number, states, expected) in [
             (1, vec!["running"], "POST /containers/c1/stop?t=2 HTTP/1.0"),
             (2, vec!["created"], "DELETE /containers/c1?force=1 HTTP/1.0"),
         ] {
             let path = dir.path().join(format!("{number}.sock"));
             let asked = engine(&path, states);
-            let spec = ContainerSpec {
-                engine: path,
-                record: record.display().to_string(),
-                ..spec()
-            };
-            end(&spec, Why::Contact, s(2));
+            let spec = ContainerSpec { engine: path, ..spec() };
+            end(&spec, &file, Why::Contact, s(2));
             let asked: Vec<String> = asked.try_iter().collect();
             assert_eq!(asked.len(), 3, "{asked:?}");
             assert_eq!(asked[1], expected);
         }
-        assert!(dir.path().join("7-0.contact").exists(), "the worker can see why");
+        assert_eq!(file.why(), Some(Why::Contact), "the worker can see why");
     }
 }

@@ -1,13 +1,20 @@
-//! What the fork server needs of the kernel: a copy of this process, and the signal of children that have ended.
+//! What the fork server needs of the kernel: a copy of this process, signals, and priorities.
 #![allow(
     unsafe_code,
     reason = "forking, signals and standard input have no safe wrapper: see each block for what makes it safe"
 )]
 
-use std::fs::File;
+use rustix::process::{getpriority_process, setpriority_process};
+use std::ffi::c_int;
+use std::fs::{self, File};
 use std::io;
 use std::mem::{ManuallyDrop, MaybeUninit};
 use std::os::fd::{FromRawFd, OwnedFd};
+
+const OOM_SCORE: &str = "/proc/self/oom_score_adj";
+/// From `ioprio_set(2)`. Larger priorities are lower.
+const IOPRIO_WHO_PROCESS: c_int = 1;
+const IOPRIO_LOWEST_BEST_EFFORT: c_int = 2 << 13 | 7;
 
 /// Forks this process, which must have only one thread. Returns whether this is the new process. Children of the old one leave no status
 /// behind, and those of the new one do.
@@ -27,17 +34,31 @@ pub(crate) fn fork() -> io::Result<bool> {
     }
 }
 
-/// Blocks the signal of ended children, and returns a file that is readable while the signal waits. Forked processes use it for their own
-/// children.
+/// Blocks the signal of ended children, and the signals that stop a daemon. Those also reach supervisors when they are sent to a whole service
+/// or by name, and the death of a supervisor would kill its process without warning.
+pub(crate) fn block_signals() -> io::Result<()> {
+    set_blocked(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
+}
+
+/// Undoes [`block_signals`], which a new program would inherit. Allocates nothing and takes no lock.
+pub(crate) fn unblock_signals() -> io::Result<()> {
+    set_blocked(&[])
+}
+
+fn set_blocked(signals: &[c_int]) -> io::Result<()> {
+    let set = signal_set(signals);
+    // SAFETY: the call only reads the set.
+    if unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
+}
+
+/// Returns a file that is readable while the blocked signal of ended children waits. Forked processes use it for their own children.
 pub(crate) fn watch_children() -> io::Result<OwnedFd> {
-    let signal = child_signal();
-    // SAFETY: both calls only read the set.
-    let file = unsafe {
-        if libc::sigprocmask(libc::SIG_BLOCK, &raw const signal, std::ptr::null_mut()) < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        libc::signalfd(-1, &raw const signal, libc::SFD_CLOEXEC)
-    };
+    let signal = signal_set(&[libc::SIGCHLD]);
+    // SAFETY: the call only reads the set.
+    let file = unsafe { libc::signalfd(-1, &raw const signal, libc::SFD_CLOEXEC) };
     if file < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -45,23 +66,32 @@ pub(crate) fn watch_children() -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(file) })
 }
 
-/// Undoes the blocking of [`watch_children`], which a new program would inherit. Allocates nothing and takes no lock.
-pub(crate) fn unblock_child_signal() -> io::Result<()> {
-    let signal = child_signal();
-    // SAFETY: the call only reads the set.
-    if unsafe { libc::sigprocmask(libc::SIG_UNBLOCK, &raw const signal, std::ptr::null_mut()) } < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(())
-}
-
-fn child_signal() -> libc::sigset_t {
+fn signal_set(signals: &[c_int]) -> libc::sigset_t {
     let mut set = MaybeUninit::uninit();
     // SAFETY: the first call initializes the set. Neither can fail for an existing signal.
     unsafe {
         libc::sigemptyset(set.as_mut_ptr());
-        libc::sigaddset(set.as_mut_ptr(), libc::SIGCHLD);
+        for signal in signals {
+            libc::sigaddset(set.as_mut_ptr(), *signal);
+        }
         set.assume_init()
+    }
+}
+
+/// Gives up the daemon's advantages, for this process and all commands: they get the nice value and the protection against a lack of memory
+/// that cron gives, and the disk after all others. A daemon that was started with less passes that on. Failures change nothing that matters.
+pub(crate) fn give_way_to_the_daemon() {
+    if getpriority_process(None).is_ok_and(|nice| nice < 0) {
+        let _ = setpriority_process(None, 0);
+    }
+    if fs::read_to_string(OOM_SCORE).is_ok_and(|score| score.starts_with('-')) {
+        let _ = fs::write(OOM_SCORE, "0");
+    }
+    // SAFETY: both calls take only numbers.
+    unsafe {
+        if libc::syscall(libc::SYS_ioprio_get, IOPRIO_WHO_PROCESS, 0) < IOPRIO_LOWEST_BEST_EFFORT.into() {
+            libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, IOPRIO_LOWEST_BEST_EFFORT);
+        }
     }
 }
 

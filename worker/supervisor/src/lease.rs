@@ -1,6 +1,9 @@
-//! The worker's lease from the leader.
+//! The lease of an attempt that must end before it starts elsewhere.
 
 use std::time::Duration;
+
+/// Longest time from SIGTERM to SIGKILL, and from SIGKILL to the end of the lease.
+const MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// A lease, counted from the time when the worker sent the last acknowledged heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -12,22 +15,27 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Returns when the worker stops starting runs.
+    /// Returns when the worker stops starting runs, if this is the lease of its session.
     pub fn no_starts_from(self) -> Duration {
-        self.after_tenths(4)
+        self.since + self.length * 4 / 10
     }
 
     /// Returns when running processes are asked to end.
     pub fn terminate_at(self) -> Duration {
-        self.after_tenths(6)
+        self.kill_at() - self.margin()
     }
 
     /// Returns when running processes are killed.
     pub fn kill_at(self) -> Duration {
-        self.after_tenths(8)
+        self.since + self.length - self.margin()
     }
 
-    fn after_tenths(self, tenths: u32) -> Duration {
-        self.since + self.length * tenths / 10
+    /// Counts from a later contact. An earlier one changes nothing.
+    pub(crate) fn renew(&mut self, since: Duration) {
+        self.since = self.since.max(since);
+    }
+
+    fn margin(self) -> Duration {
+        (self.length / 5).min(MARGIN_MAX)
     }
 }

@@ -1,24 +1,22 @@
-//! The process supervisor: a small process that serves one run at a time, and enforces the run's limits even if the worker fails.
+//! The process supervisor: a small process that owns one run at a time, and outlives the worker.
 //!
 //! ```text
-//! worker -- orders, lease -->  supervisor  -- parent, subreaper -->  the run's process  ->  its descendants
-//!        <-- events --------
+//! worker -- orders, contact -->  supervisor  -- parent, subreaper -->  the run's process  ->  its descendants
+//!        <-- output, end -----       |
+//!                               attempt file  <-->  a later worker
 //! ```
 //!
 //! Supervisors are forked by a [`ForkServer`], which saves the start of a program for each. A supervisor whose run has left nothing behind
 //! takes another [`request()`], which saves the fork and the set-up of a [`View`].
 //!
-//! The supervisor starts the run's process and receives the lease with every acknowledged heartbeat. It ends the process tree on its own
-//! when the lease or the time limit expires, even if the worker is stopped or starved. When the worker dies, their socket closes and the
-//! supervisor ends the tree at once. The process is supervised from its first moment, because the supervisor exists before it.
+//! The supervisor starts the run's process and hears of every acknowledged heartbeat. It ends the process tree on its own when the lease or
+//! the time limit expires, even if the worker is stopped, starved or dead. The end of the worker ends nothing: output and exit status go to
+//! an [`AttemptFile`], through which the next worker continues the attempt.
 //!
 //! No process can leave the tree. The supervisor is a *subreaper*: processes that lose their parent become its children, and a run
 //! is over only when the kernel reports that it has none. If the worker is configured to use cgroups, the tree also has its own cgroup.
 //! Then even processes that fork faster than the supervisor finds them are killed at once, and processes that outlive a killed
 //! supervisor are still found.
-//!
-//! Fork server and supervisors hold a shared lock on a file in the worker's folder. A new worker on the same folder waits for this lock,
-//! and so for the end of all processes of its predecessor.
 //!
 //! A process can be confined ([`Confinement`]): a [`View`] hides files, and rules of Landlock ([`Ruleset`]) keep it from tracing and signalling
 //! other processes. Where no view is possible, rules hide the files too.
@@ -29,6 +27,7 @@
 #![deny(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
+mod attempt;
 pub mod birth;
 mod clock;
 pub mod container;
@@ -36,6 +35,9 @@ mod fork;
 mod landlock;
 mod leaf;
 mod lease;
+mod mask;
+mod order;
+mod output;
 mod procs;
 mod request;
 mod run;
@@ -47,10 +49,13 @@ mod tree;
 mod trial;
 mod view;
 
+pub use attempt::{AttemptFile, End};
 pub use clock::boot;
 pub use landlock::Ruleset;
 pub use leaf::{Leaf, Version};
 pub use lease::Lease;
+pub use mask::Mask;
+pub use order::{Order, Why};
 pub use procs::{Stat, processes};
 pub use request::{Files, request};
 pub use server::{ForkServer, main};
@@ -58,7 +63,9 @@ pub use spec::{Confinement, Rules, Spec};
 pub use trial::{TRIED, try_out};
 pub use view::View;
 
+/// Time between two looks at an attempt file, by a supervisor without its worker and by the worker that has adopted it.
+pub const LOOK_AGAIN: std::time::Duration = std::time::Duration::from_millis(100);
 /// First argument of a fork server, and of the supervisor of a container. The daemon also becomes one when it gets this argument.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
 /// Name of the supervisor program. The number is the version of its messages, so that the daemon never starts an incompatible one.
-pub const PROGRAM: &str = "sched-supervise-5";
+pub const PROGRAM: &str = "sched-supervise-6";

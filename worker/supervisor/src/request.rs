@@ -18,7 +18,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 /// Files in a request: those of [`Files`].
-const FILES_MAX: usize = 3;
+const FILES_MAX: usize = 4;
 /// Flag in the first byte of a request: an input comes with it, in addition to the output.
 const HAS_INPUT: u8 = 1;
 /// Flag for rules, like [`HAS_INPUT`].
@@ -27,7 +27,9 @@ const HAS_RULES: u8 = 2;
 /// Open files for a process.
 #[derive(Clone, Copy, Debug)]
 pub struct Files<F> {
-    /// Standard output and errors. They share a file, so that their order is kept.
+    /// The [`AttemptFile`](crate::AttemptFile), locked.
+    pub attempt: F,
+    /// Gets a copy of standard output and errors, in their order.
     pub output: F,
     /// Standard input. `None`: it is empty.
     pub input: Option<F>,
@@ -39,7 +41,7 @@ impl Files<OwnedFd> {
     /// Returns the files for a process, or `None` if they do not form a request.
     pub(crate) fn unpack(what: u8, files: Vec<OwnedFd>) -> Option<Self> {
         let mut files = files.into_iter();
-        let output = files.next()?;
+        let (attempt, output) = (files.next()?, files.next()?);
         let mut optional = |bit: u8| {
             if what & bit == 0 {
                 Some(None)
@@ -48,7 +50,12 @@ impl Files<OwnedFd> {
             }
         };
         let (input, rules) = (optional(HAS_INPUT)?, optional(HAS_RULES)?);
-        files.next().is_none().then_some(Self { output, input, rules })
+        files.next().is_none().then_some(Self {
+            attempt,
+            output,
+            input,
+            rules,
+        })
     }
 }
 
@@ -64,7 +71,7 @@ pub(crate) fn is_order(byte: u8) -> bool {
 /// [`BrokenPipe`](io::ErrorKind::BrokenPipe): the supervisor has ended. After any error, nothing is started.
 pub fn request(supervisor: impl AsFd, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<usize> {
     let what = u8::from(files.input.is_some()) * HAS_INPUT + u8::from(files.rules.is_some()) * HAS_RULES;
-    let mut all = vec![files.output];
+    let mut all = vec![files.attempt, files.output];
     all.extend(files.input);
     all.extend(files.rules);
     send(supervisor, what, &all, description)
@@ -110,19 +117,19 @@ mod tests {
         let file = |_| OwnedFd::from(File::open("/dev/null").unwrap());
         let files = |count: usize| -> Vec<OwnedFd> { (0..count).map(file).collect() };
         for (what, count, is_valid) in [
-            (0, 1, true),
-            (HAS_INPUT, 2, true),
-            (HAS_RULES, 2, true),
-            (HAS_INPUT | HAS_RULES, 3, true),
-            (0, 0, false),
-            (0, 2, false),
-            (HAS_INPUT, 1, false),
-            (HAS_INPUT | HAS_RULES, 2, false),
+            (0, 2, true),
+            (HAS_INPUT, 3, true),
+            (HAS_RULES, 3, true),
+            (HAS_INPUT | HAS_RULES, 4, true),
+            (0, 1, false),
+            (0, 3, false),
+            (HAS_INPUT, 2, false),
+            (HAS_INPUT | HAS_RULES, 3, false),
         ] {
             let unpacked = Files::unpack(what, files(count));
             assert_eq!(unpacked.is_some(), is_valid, "{what} with {count} files");
         }
-        let unpacked = Files::unpack(HAS_RULES, files(2)).unwrap();
+        let unpacked = Files::unpack(HAS_RULES, files(3)).unwrap();
         assert!(unpacked.input.is_none() && unpacked.rules.is_some());
     }
 }

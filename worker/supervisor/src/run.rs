@@ -1,33 +1,38 @@
 //! One run of a [supervisor](crate::supervisor).
 //!
-//! A single thread waits for the first of three events: a process of the tree has ended, the worker gives an order, or a deadline has come.
-//! The run is over when the kernel reports that the supervisor has no children, because then no process is left and none can appear.
+//! A single thread waits for the first of four events: a process of the tree has ended, there is output, the worker gives an order, or a
+//! deadline has come. The run is over when the kernel reports that the supervisor has no children, because then no process is left and none can
+//! appear.
+//!
+//! When the worker's socket closes, the run continues, and the supervisor takes its orders from the [attempt file](crate::AttemptFile).
 
-use crate::Lease;
+use crate::attempt::{AttemptFile, End};
 use crate::birth::Birth;
-use crate::clock;
 use crate::landlock::Ruleset;
+use crate::order::{Order, Why};
+use crate::output::Output;
 use crate::request::Files;
 use crate::spawn::spawn;
 use crate::spec::Spec;
 use crate::tree::Tree;
+use crate::{LOOK_AGAIN, Lease, clock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, WaitOptions, getpid, wait};
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// Time between SIGTERM and SIGKILL after the worker has died. The worker's lease continues to run.
-const DEAD_WORKER_GRACE: Duration = Duration::from_secs(2);
+/// After the end of the run's own process, others that hold its output have this long to write their last words.
+const LAST_WORDS: Duration = Duration::from_secs(1);
 /// Maximum time between two checks of the deadlines. Timers stop while the machine is suspended, so deadlines may pass unnoticed.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// First and maximum time between two rounds of killing.
 const KILL_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
-/// Maximum length of an order.
-const ORDER_BYTES_MAX: usize = 128;
+/// Orders that are read at a time. After a long stall, the newest renewal of the lease must be among them.
+const ORDERS_BYTES_MAX: usize = 8 * 1024;
 /// Processes whose status is collected at a time. Processes that end faster than that must not keep the supervisor from killing.
 const COLLECT_MAX: usize = 1000;
 /// Size of what a signal file returns for one signal.
@@ -51,12 +56,14 @@ pub(crate) fn supervise(
     ends: BorrowedFd<'_>,
 ) -> io::Result<bool> {
     let tree = Tree::below_this_process(spec.leaf.clone());
-    if spec.starts_by.is_some_and(|by| by <= clock::boot()) {
-        // The worker was suspended between its decision to start and now.
-        return Err(Errno::TIME.into());
-    }
+    let file = AttemptFile::from(files.attempt);
+    file.begin(&spec.record)?;
     let started = clock::boot();
-    let main = start(spec, files, rules, worker, &tree).inspect_err(|_| {
+    let begun = Output::new(&file, files.output, &spec.secrets)
+        .and_then(|(output, sink)| Ok((output, start(spec, files.input, sink, rules, worker, &tree)?)));
+    let (output, main) = begun.inspect_err(|e| {
+        let error = e.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
+        let _ = file.set_end(End::NotStarted(error), started);
         if let Some(leaf) = tree.leaf() {
             leaf.remove();
         }
@@ -65,33 +72,48 @@ pub(crate) fn supervise(
         worker,
         &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()),
     );
-    let mut watch = Watch {
+    let watch = Watch {
         tree,
+        file: &file,
+        output,
         worker,
+        is_orphan: false,
         ends,
         main,
         keep_processes: spec.keep_processes,
-        lease: spec.lease,
-        limit: spec.time_limit.map(|limit| started + limit),
+        deadlines: Deadlines {
+            lease: spec.lease,
+            limit: spec.time_limit.map(|limit| started + limit),
+        },
         grace: spec.grace,
         inbox: Vec::new(),
-        is_over: false,
-        is_ending: false,
-        abandoned: None,
+        ended: None,
+        why: None,
+        kill_at: None,
         killing: None,
+        left: Vec::new(),
         has_failed: false,
     };
     Ok(watch.run())
 }
 
-/// Starts the process and closes the supervisor's copies of its files, so that readers of its output see the end.
+/// Starts the process, and closes the supervisor's copies of its files.
 fn start(
     spec: &Spec,
-    files: Files<OwnedFd>,
+    input: Option<OwnedFd>,
+    output: PipeWriter,
     rules: Option<&Ruleset>,
     worker: &UnixStream,
     tree: &Tree,
 ) -> io::Result<Pid> {
+    if spec.starts_by.is_some_and(|by| by <= clock::boot()) {
+        // The worker was suspended between its decision to start and now.
+        return Err(Errno::TIME.into());
+    }
+    // After the record is written: a worker that died before may have a successor that has not seen it, and takes the attempt for lost.
+    if poll(&mut [PollFd::new(worker, PollFlags::RDHUP)], Some(&Timespec::default()))? > 0 {
+        return Err(Errno::PIPE.into());
+    }
     let cgroup = match tree.leaf().map(crate::leaf::Leaf::create) {
         Some(Ok(file)) => Some(file),
         Some(Err(e)) => {
@@ -105,227 +127,239 @@ fn start(
         birth = birth.confined(confinement, rules)?;
     }
     let birth = birth.supervised(cgroup.map(Into::into)).on_trial(spec.is_trial);
-    let input = match files.input {
+    let input = match input {
         Some(input) => input,
         None => File::open("/dev/null")?.into(),
     };
-    spawn(spec, input.as_fd(), files.output.as_fd(), &birth)
+    spawn(spec, input.as_fd(), output.as_fd(), &birth)
 }
 
-/// How to end the process tree.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
-    Terminate,
-    Kill,
+/// When a run is ended without an order, as times since boot.
+#[derive(Clone, Copy)]
+struct Deadlines {
+    /// `None` if the process may run without contact to the leader.
+    lease: Option<Lease>,
+    /// End of the time limit.
+    limit: Option<Duration>,
+}
+
+impl Deadlines {
+    /// Returns all deadlines with what is to be done then, the most urgent first.
+    fn all(self) -> impl Iterator<Item = (Duration, Order)> {
+        let lease = self.lease.into_iter().flat_map(|lease| {
+            [
+                (lease.kill_at(), Order::Kill(Why::Contact)),
+                (lease.terminate_at(), Order::Terminate(Why::Contact)),
+            ]
+        });
+        lease.chain(self.limit.map(|at| (at, Order::Terminate(Why::Limit))))
+    }
+
+    fn due(self, now: Duration) -> Option<Order> {
+        self.all().find(|(at, _)| *at <= now).map(|(_, order)| order)
+    }
 }
 
 /// Watches over a process tree.
 struct Watch<'a> {
     tree: Tree,
+    file: &'a AttemptFile,
+    output: Output<'a>,
     worker: &'a UnixStream,
+    /// Whether the worker that asked for the run is gone.
+    is_orphan: bool,
     /// Readable when a process of the tree has ended.
     ends: BorrowedFd<'a>,
     /// The run's own process.
     main: Pid,
     /// Whether others may continue after it.
     keep_processes: bool,
-    /// The worker's lease. `None` if the process may run without contact to the leader.
-    lease: Option<Lease>,
-    /// When the time limit expires.
-    limit: Option<Duration>,
+    deadlines: Deadlines,
     grace: Duration,
     /// The beginning of an order.
     inbox: Vec<u8>,
-    /// Whether the run's own process has ended.
-    is_over: bool,
-    /// Whether the tree is being ended. Then no process may stay.
-    is_ending: bool,
-    /// When the tree is killed because the worker has died.
-    abandoned: Option<Duration>,
+    /// Status of the run's own process, and when it ended.
+    ended: Option<(i32, Duration)>,
+    /// Why the run's own process was asked to end.
+    why: Option<Why>,
+    /// End of the grace time. From the first request to end on, no process may stay.
+    kill_at: Option<Duration>,
     /// When the tree is killed again, and the pause before that. Absent until the first time.
     killing: Option<(Duration, Duration)>,
+    /// Names of processes that were killed after the run's own had ended by itself.
+    left: Vec<String>,
     /// Whether killing has failed once.
     has_failed: bool,
 }
 
 impl Watch<'_> {
     /// Returns `true` when no process is left, or `false` when the remaining ones may stay.
-    fn run(&mut self) -> bool {
+    fn run(mut self) -> bool {
         loop {
-            let (status, is_empty) = self.collect();
-            let ended = status.map(|status| format!("ended {status}"));
-            if is_empty {
-                self.finish(ended);
-                return true;
-            }
-            if let Some(ended) = ended {
-                send(self.worker, &ended);
-                // If the process was told to end, the others were too, or are about to be.
-                if self.keep_processes && !self.is_ending {
-                    return false;
+            let is_empty = self.collect();
+            let now = clock::boot();
+            if let Some((status, at)) = self.ended {
+                let is_quiet = self.output.is_closed() || at + LAST_WORDS <= now;
+                if is_empty || (is_quiet && self.keep_processes && self.kill_at.is_none()) {
+                    self.finish(status, at, is_empty);
+                    return is_empty;
+                }
+                if is_quiet && self.killing.is_none() {
+                    self.kill();
                 }
             }
-            let now = clock::boot();
+            if self.is_orphan {
+                self.read_file();
+            }
             self.act(now);
             self.wait(now);
         }
     }
 
-    /// Collects the status of processes that have ended. Returns that of the run's own if it is among them, and whether none is left.
-    fn collect(&mut self) -> (Option<i32>, bool) {
-        let mut own = None;
+    /// Collects the status of processes that have ended. Returns whether none is left.
+    fn collect(&mut self) -> bool {
         for _ in 0..COLLECT_MAX {
             match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) if pid == self.main && !self.is_over => {
-                    self.is_over = true;
-                    own = Some(status.as_raw());
+                Ok(Some((pid, status))) if pid == self.main => {
+                    self.ended.get_or_insert((status.as_raw(), clock::boot()));
                 }
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => break,
                 // No children are left. This is the only other error.
-                Err(_) => return (own, true),
+                Err(_) => return true,
             }
         }
-        (own, false)
+        false
     }
 
-    /// Removes the cgroup, and tells the worker that the supervisor is idle. `ended` is a report that is not sent yet.
-    fn finish(&self, mut ended: Option<String>) {
+    /// Records the end in the attempt file, and then tells the worker, which may die before it has read that.
+    fn finish(mut self, status: i32, at: Duration, is_empty: bool) {
         if let Some(leaf) = self.tree.leaf() {
-            // The removal can take long.
-            if let Some(ended) = ended.take() {
-                send(self.worker, &ended);
-            }
             leaf.kill_all();
         }
-        match ended {
-            // One message wakes the worker only once.
-            Some(ended) => send(self.worker, &format!("{ended}\nidle")),
-            None => send(self.worker, "idle"),
+        self.output.complete(&match self.left.is_empty() {
+            true => String::new(),
+            false => format!(
+                "sched: the command has ended; processes that it left behind were killed: {}. --keep-processes lets them live\n",
+                self.left.join(", ")
+            ),
+        });
+        // If these fail, a later worker reports an unknown outcome.
+        let noted = self.why.map_or(Ok(()), |why| self.file.set_why(why));
+        let _ = noted.and_then(|()| self.file.set_end(End::Exited(status), at));
+        if self.is_orphan {
+            // No journal has the result yet, and the machine may be about to go down.
+            let _ = self.file.sync();
         }
+        self.output.close();
+        let why = self.why.map_or(String::new(), |why| format!(" {}", why as u64));
+        // One message wakes the worker only once.
+        let idle = if is_empty { "\nidle" } else { "" };
+        send(self.worker, &format!("ended {status}{why}{idle}"));
     }
 
     /// Does what is due.
     fn act(&mut self, now: Duration) {
-        if let Some((again, _)) = self.killing {
-            if again <= now {
-                self.kill();
-            }
-            return;
+        if let Some(order) = self.deadlines.due(now) {
+            self.obey(order);
         }
-        if let Some((urgency, why)) = self.due(now) {
-            if !self.is_ending {
-                // Tells the worker that the supervisor ends the tree without an order.
-                send(self.worker, &format!("overruled {why}"));
-            }
-            match urgency {
-                Urgency::Terminate => self.terminate(),
-                Urgency::Kill => self.kill(),
-            }
+        let kill_at = self.killing.map(|(again, _)| again).or(self.kill_at);
+        if kill_at.is_some_and(|at| at <= now) {
+            self.kill();
         }
-    }
-
-    /// Returns the action that is due without an order, with the reason.
-    fn due(&self, now: Duration) -> Option<(Urgency, &'static str)> {
-        let lease = self
-            .lease
-            .and_then(|lease| step(now, lease.terminate_at(), lease.kill_at()));
-        let limit = self.limit.and_then(|at| step(now, at, at + self.grace));
-        let abandoned = self.abandoned.filter(|at| *at <= now).map(|_| Urgency::Kill);
-        let all = [(lease, "contact"), (limit, "limit"), (abandoned, "worker")];
-        let due = all.into_iter().filter_map(|(urgency, why)| Some((urgency?, why)));
-        due.reduce(|first, next| if next.0 > first.0 { next } else { first })
     }
 
     fn next_deadline(&self, now: Duration) -> Duration {
-        let lease = self.lease.map(|lease| [lease.terminate_at(), lease.kill_at()]);
-        let limit = self.limit.map(|at| [at, at + self.grace]);
-        let others = [self.abandoned, self.killing.map(|(again, _)| again)];
-        let all = lease.into_iter().chain(limit).flatten();
+        let last_words = self.ended.map(|(_, at)| at + LAST_WORDS);
+        let others = [last_words, self.kill_at, self.killing.map(|(again, _)| again)];
+        let all = self.deadlines.all().map(|(at, _)| at);
         let later = all.chain(others.into_iter().flatten()).filter(|at| *at > now);
-        later.fold(now + SLEEP_MAX, Duration::min)
+        let longest = if self.is_orphan { LOOK_AGAIN } else { SLEEP_MAX };
+        later.fold(now + longest, Duration::min)
     }
 
-    /// Waits for the next event, and reads orders. What was due at `now` is done.
+    /// Waits for the next event, and handles output and orders. What was due at `now` is done.
     fn wait(&mut self, now: Duration) {
         let timeout = self.next_deadline(now).saturating_sub(clock::boot());
         let timeout = Timespec {
             tv_sec: timeout.as_secs().cast_signed(),
             tv_nsec: timeout.subsec_nanos().into(),
         };
+        let never = || PollFd::from_borrowed_fd(self.ends, PollFlags::empty());
         let mut files = [
             PollFd::from_borrowed_fd(self.ends, PollFlags::IN),
-            PollFd::new(self.worker, PollFlags::IN),
+            self.output.event().unwrap_or_else(never),
+            // The socket of a dead worker is always readable.
+            match self.is_orphan {
+                true => never(),
+                false => PollFd::new(self.worker, PollFlags::IN),
+            },
         ];
-        // The socket of a dead worker is always readable.
-        let count = if self.abandoned.is_some() { 1 } else { 2 };
-        let polled = poll(&mut files[..count], Some(&timeout));
-        let [has_ended, has_order] = files.map(|file| !file.revents().is_empty());
-        match polled {
-            Ok(_) => {}
-            Err(Errno::INTR) => return,
-            // Without orders, the process might never be stopped.
-            Err(_) => return self.kill(),
-        }
+        // An error is a signal or a lack of memory. Both pass, and the deadlines are checked meanwhile.
+        let _ = poll(&mut files, Some(&timeout));
+        let [has_ended, has_output, has_order] = files.map(|file| !file.revents().is_empty());
         if has_ended {
             // One signal can stand for several processes, so it is taken before they are collected.
             let _ = rustix::io::read(self.ends, &mut [0_u8; SIGNAL_BYTES]);
         }
+        if has_output {
+            self.output.advance();
+        }
         if has_order {
-            self.read_orders();
+            self.read_socket();
         }
     }
 
-    fn read_orders(&mut self) {
-        let mut buffer = [0; ORDER_BYTES_MAX];
+    fn read_socket(&mut self) {
+        let mut buffer = [0; ORDERS_BYTES_MAX];
         match self.worker.read(&mut buffer) {
-            Ok(count) if count > 0 => self.inbox.extend_from_slice(&buffer[..count]),
-            Err(e) if e.kind() == ErrorKind::Interrupted => return,
-            _ => return self.abandon(),
+            Ok(count) if count > 0 && self.inbox.len() < ORDERS_BYTES_MAX => {
+                self.inbox.extend_from_slice(&buffer[..count]);
+            }
+            Err(e) if e.kind() == ErrorKind::Interrupted => {}
+            _ => self.is_orphan = true,
         }
         while let Some(end) = self.inbox.iter().position(|byte| *byte == b'\n') {
-            let order: Vec<u8> = self.inbox.drain(..=end).collect();
-            if self.execute(&order) && self.killing.is_none() {
-                self.kill();
+            let line: Vec<u8> = self.inbox.drain(..=end).collect();
+            let line = String::from_utf8_lossy(&line);
+            let (word, number) = line.trim_end().split_once(' ').unwrap_or_default();
+            match (word, number.parse().ok()) {
+                ("contact", Some(since)) => self.take(Some(Duration::from_millis(since)), None),
+                ("order", Some(code)) => self.take(None, Order::from_code(code)),
+                _ => {}
             }
         }
-        // An invalid order: the worker is broken.
-        if self.inbox.len() > ORDER_BYTES_MAX {
-            self.abandon();
+    }
+
+    fn read_file(&mut self) {
+        let abandoned = self.file.is_deleted().then_some(Order::Terminate(Why::Cancelled));
+        self.take(self.file.contact(), self.file.order().or(abandoned));
+    }
+
+    fn take(&mut self, contact: Option<Duration>, order: Option<Order>) {
+        if let (Some(lease), Some(since)) = (&mut self.deadlines.lease, contact) {
+            lease.renew(since);
+        }
+        if let Some(order) = order {
+            self.obey(order);
         }
     }
 
-    /// Executes an order. Returns whether to kill the tree.
-    fn execute(&mut self, order: &[u8]) -> bool {
-        let order = String::from_utf8_lossy(order);
-        let mut words = order.split_ascii_whitespace();
-        match words.next() {
-            Some("lease") => {
-                let mut millis = || Some(Duration::from_millis(words.next()?.parse().ok()?));
-                if let (Some(lease), Some(since), Some(length)) = (&mut self.lease, millis(), millis()) {
-                    *lease = Lease { since, length };
-                }
-            }
-            Some("terminate") => self.terminate(),
-            Some("kill") => return true,
-            // Ignore orders of newer versions.
-            _ => {}
-        }
-        false
-    }
-
-    /// Ends the tree after the worker has died. The lease or the time limit may kill it earlier.
-    fn abandon(&mut self) {
-        self.terminate();
-        self.abandoned = Some(clock::boot() + DEAD_WORKER_GRACE);
-    }
-
-    /// Asks the processes to end, only once, because many programs abort their cleanup on a second signal.
-    fn terminate(&mut self) {
-        if std::mem::replace(&mut self.is_ending, true) {
+    /// Asks the processes to end only once, because many programs abort their cleanup on a second signal.
+    fn obey(&mut self, order: Order) {
+        let (Order::Terminate(why) | Order::Kill(why)) = order else {
             return;
+        };
+        let is_first = self.kill_at.is_none();
+        if is_first {
+            // A process that has ended by itself keeps its result.
+            self.collect();
+            self.why = self.ended.is_none().then_some(why);
+            self.kill_at = Some(clock::boot() + self.grace);
         }
-        if let Err(e) = self.tree.terminate() {
+        if order == Order::Kill(why) && self.killing.is_none() {
+            self.kill();
+        } else if is_first && let Err(e) = self.tree.terminate() {
             send(
                 self.worker,
                 &format!("warning not all processes were asked to end: {e}"),
@@ -335,11 +369,12 @@ impl Watch<'_> {
 
     /// Kills the tree, and does so again and again until no process is left.
     fn kill(&mut self) {
-        self.is_ending = true;
         let pause = match self.killing {
             Some((_, pause)) => (pause * 2).min(KILL_INTERVALS.1),
             None => {
-                self.report_remaining();
+                if self.why.is_none() {
+                    self.left = self.tree.names();
+                }
                 KILL_INTERVALS.0
             }
         };
@@ -353,108 +388,39 @@ impl Watch<'_> {
         }
         self.killing = Some((clock::boot() + pause, pause));
     }
-
-    /// Names the processes that are still running after the run's own has ended.
-    fn report_remaining(&self) {
-        if self.is_over {
-            let names = self.tree.names();
-            if !names.is_empty() {
-                send(self.worker, &format!("left {}", names.join(" ")));
-            }
-        }
-    }
-}
-
-fn step(now: Duration, terminate_at: Duration, kill_at: Duration) -> Option<Urgency> {
-    if now >= kill_at {
-        Some(Urgency::Kill)
-    } else {
-        (now >= terminate_at).then_some(Urgency::Terminate)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn s(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
-
-    fn watch(worker: &UnixStream, lease: Option<Lease>, limit: Option<Duration>) -> Watch<'_> {
-        Watch {
-            tree: Tree::below_this_process(None),
-            ends: worker.as_fd(),
-            worker,
-            main: getpid(),
-            keep_processes: false,
-            lease,
-            limit,
-            grace: s(5),
-            inbox: Vec::new(),
-            is_over: false,
-            is_ending: false,
-            abandoned: None,
-            killing: None,
-            has_failed: false,
-        }
-    }
-
     #[test]
-    fn the_more_urgent_of_lease_and_time_limit_applies() {
-        let lease = Lease {
-            since: s(100),
-            length: s(10),
-        };
+    fn the_most_urgent_deadline_applies() {
+        let s = Duration::from_secs;
+        let (ask, kill) = (Order::Terminate(Why::Contact), Order::Kill(Why::Contact));
         let table = [
-            (Some(lease), None, 105, None, 106),
-            (Some(lease), None, 106, Some((Urgency::Terminate, "contact")), 107),
-            (Some(lease), None, 108, Some((Urgency::Kill, "contact")), 109),
-            (None, Some(s(105)), 104, None, 105),
-            (None, Some(s(105)), 105, Some((Urgency::Terminate, "limit")), 106),
-            (None, Some(s(105)), 110, Some((Urgency::Kill, "limit")), 111),
-            (Some(lease), Some(s(103)), 108, Some((Urgency::Kill, "contact")), 109),
-            (Some(lease), Some(s(101)), 106, Some((Urgency::Kill, "limit")), 107),
-            (None, None, 1_000_000, None, 1_000_001),
+            (Some(10), None, 105, None),
+            (Some(10), None, 106, Some(ask)),
+            (Some(10), None, 108, Some(kill)),
+            (Some(300), None, 379, None),
+            (Some(300), None, 380, Some(ask)),
+            (Some(300), None, 390, Some(kill)),
+            (None, Some(105), 104, None),
+            (None, Some(105), 105, Some(Order::Terminate(Why::Limit))),
+            (Some(10), Some(103), 108, Some(kill)),
+            (None, None, 1_000_000, None),
         ];
-        for (lease, limit, now, due, next) in table {
-            let (worker, _) = UnixStream::pair().unwrap();
-            let watch = watch(&worker, lease, limit);
-            assert!(watch.due(s(now)) == due, "{lease:?} {limit:?} at {now}");
-            assert_eq!(watch.next_deadline(s(now)), s(next), "{lease:?} {limit:?} at {now}");
+        for (length, limit, now, due) in table {
+            let lease = length.map(|length| Lease {
+                since: s(100),
+                length: s(length),
+            });
+            let limit = limit.map(s);
+            assert_eq!(
+                Deadlines { lease, limit }.due(s(now)),
+                due,
+                "{lease:?} {limit:?} at {now}"
+            );
         }
-    }
-
-    #[test]
-    fn valid_orders_are_executed_and_others_ignored() {
-        let lease = Lease {
-            since: s(100),
-            length: s(10),
-        };
-        let (worker, _) = UnixStream::pair().unwrap();
-        let mut watch = watch(&worker, Some(lease), None);
-        for invalid in [
-            &b"\n"[..],
-            b"lease\n",
-            b"lease x 1\n",
-            b"lease 1\n",
-            b"what 1 2\n",
-            b"\xff\n",
-        ] {
-            assert!(!watch.execute(invalid));
-            assert_eq!(watch.lease, Some(lease), "{invalid:?}");
-        }
-        assert!(!watch.execute(b"lease 200000 9000\n"));
-        assert_eq!(
-            watch.lease,
-            Some(Lease {
-                since: s(200),
-                length: s(9)
-            })
-        );
-        assert!(watch.execute(b"kill\n"));
-        watch.lease = None;
-        watch.execute(b"lease 200000 9000\n");
-        assert_eq!(watch.lease, None, "a process without a lease does not get one later");
     }
 }

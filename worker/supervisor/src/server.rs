@@ -14,7 +14,6 @@ use crate::request::{Files, receive, request, send};
 use crate::{PROGRAM, SUPERVISOR_ARG, container, fork, supervisor};
 use rustix::process::Pid;
 use std::ffi::OsString;
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -30,11 +29,11 @@ pub struct ForkServer {
 }
 
 impl ForkServer {
-    /// Starts a server in the folder `dir`. It and all its supervisors have `lock` open until they end.
+    /// Starts a server in the folder `dir`.
     ///
     /// # Errors
     /// The program cannot be started.
-    pub fn start(program: &Path, dir: &Path, lock: Option<File>) -> io::Result<Self> {
+    pub fn start(program: &Path, dir: &Path) -> io::Result<Self> {
         let (requests, theirs) = UnixStream::pair()?;
         let mut command = Command::new(program);
         // A group of its own: what a terminal sends to the worker is not for supervisors.
@@ -45,7 +44,7 @@ impl ForkServer {
             .env_clear()
             .process_group(0)
             .stdin(OwnedFd::from(theirs))
-            .stdout(lock.map_or_else(Stdio::null, Stdio::from))
+            .stdout(Stdio::null())
             .stderr(Stdio::null());
         let process = command.spawn()?;
         Ok(Self { requests, process })
@@ -92,6 +91,9 @@ impl Drop for ForkServer {
 /// Main function of a process with the argument [`SUPERVISOR_ARG`]: serves a worker, or supervises a container.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
+    if fork::block_signals().is_err() {
+        return ExitCode::FAILURE;
+    }
     if container::is_meant(args.peek()) {
         return container::main(args);
     }
@@ -109,7 +111,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// supervisor needs: its socket, and the file of [`fork::watch_children`].
 fn serve() -> io::Result<Option<(UnixStream, OwnedFd)>> {
     fork::close_inherited_files();
-    // Standard output is the lock, and stays open.
+    fork::give_way_to_the_daemon();
     let requests = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     fork::let_go_of_input()?;
     let ends = fork::watch_children()?;

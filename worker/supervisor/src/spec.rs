@@ -4,6 +4,7 @@ use crate::Lease;
 use crate::birth::{Credentials, Limits};
 use crate::leaf::{Leaf, Version};
 use crate::view::View;
+use data_encoding::BASE64;
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, Read};
@@ -80,10 +81,14 @@ pub struct Spec {
     pub grace: Duration,
     /// Latest start, as time since boot.
     pub starts_by: Option<Duration>,
-    /// The worker's lease. `None` if the process may run without contact to the leader.
+    /// The attempt's lease. `None` if the process may run without contact to the leader.
     pub lease: Option<Lease>,
     /// Cgroup of the run.
     pub leaf: Option<Leaf>,
+    /// Record for the attempt file.
+    pub record: Vec<u8>,
+    /// Values to keep out of the output in the attempt file.
+    pub secrets: Vec<Vec<u8>>,
 }
 
 impl Spec {
@@ -183,6 +188,9 @@ impl Spec {
             arg.push(value);
             arg
         }));
+        let bytes = |name: &str, value: &[u8]| OsString::from(format!("{name}={}", BASE64.encode(value)));
+        args.push(bytes("record", &self.record));
+        args.extend(self.secrets.iter().map(|secret| bytes("secret", secret)));
         args.push(ARGV_SEPARATOR.into());
         args.extend(self.argv.iter().map(OsString::from));
         args
@@ -230,6 +238,8 @@ impl Spec {
                 "starts_by_ms" => spec.starts_by = Some(millis()?),
                 "lease_since_ms" => since = Some(millis()?),
                 "lease_ms" => length = Some(millis()?),
+                "record" => spec.record = BASE64.decode(value.as_bytes()).ok()?,
+                "secret" => spec.secrets.push(BASE64.decode(value.as_bytes()).ok()?),
                 "dir" => spec.dirs.push(value.into()),
                 "env" => {
                     let (name, value) = assignment(value.as_bytes())?;
@@ -300,6 +310,8 @@ mod tests {
                 length: Duration::from_secs(10),
             }),
             leaf: Some(Leaf::new(Version::V2, "/sys/fs/cgroup/x".into())),
+            record: vec![0, 255, b'='],
+            secrets: vec![Vec::new(), b"a\0b".to_vec()],
         };
         let bare = Spec {
             argv: vec!["true".into()],

@@ -18,9 +18,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// A step has failed.
 pub fn try_out(program: &Path, spec: &Spec, rules: Option<&Ruleset>) -> io::Result<()> {
-    let server = ForkServer::start(program, Path::new("/"), None)?;
+    let server = ForkServer::start(program, Path::new("/"))?;
     let nothing = File::options().write(true).open("/dev/null")?;
     let files = Files {
+        attempt: nothing.as_fd(),
         output: nothing.as_fd(),
         input: None,
         rules: rules.map(AsFd::as_fd),

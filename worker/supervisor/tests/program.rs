@@ -5,17 +5,20 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use sched_supervisor::birth::Credentials;
-use sched_supervisor::{Confinement, Files, ForkServer, Rules, Ruleset, SUPERVISOR_ARG, Spec, View, request, try_out};
+use sched_supervisor::{
+    AttemptFile, Confinement, End, Files, ForkServer, LOOK_AGAIN, Lease, Order, Rules, Ruleset, SUPERVISOR_ARG, Spec,
+    View, Why, boot, request, try_out,
+};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-5");
+const PROGRAM: &str = env!("CARGO_BIN_EXE_sched-supervise-6");
 
 #[test]
 fn the_program_has_the_name_that_the_daemon_looks_for() {
@@ -33,15 +36,25 @@ fn a_start_by_hand_prints_advice() {
     }
 }
 
-fn server(lock: Option<File>) -> ForkServer {
-    ForkServer::start(Path::new(PROGRAM), Path::new("/"), lock).unwrap()
+fn server() -> ForkServer {
+    ForkServer::start(Path::new(PROGRAM), Path::new("/")).unwrap()
 }
 
 /// Has a supervisor forked, and returns its socket. The output of the process is lost.
 fn supervise(server: &ForkServer, description: &[u8], rules: Option<&Ruleset>) -> UnixStream {
     let nothing = File::options().write(true).open("/dev/null").unwrap();
+    supervise_with(server, description, rules, (&nothing, nothing.as_fd()))
+}
+
+fn supervise_with(
+    server: &ForkServer,
+    description: &[u8],
+    rules: Option<&Ruleset>,
+    (attempt, output): (&File, BorrowedFd<'_>),
+) -> UnixStream {
     let files = Files {
-        output: nothing.as_fd(),
+        attempt: attempt.as_fd(),
+        output,
         input: None,
         rules: rules.map(AsFd::as_fd),
     };
@@ -65,7 +78,7 @@ fn messages(spec: &Spec) -> Vec<String> {
 
 /// Like [`messages`], with rules.
 fn messages_under(rules: Option<&Ruleset>, spec: &Spec) -> Vec<String> {
-    lines(&supervise(&server(None), &spec.encode().unwrap(), rules))
+    lines(&supervise(&server(), &spec.encode().unwrap(), rules))
 }
 
 /// Returns the description of a shell script that starts in a folder.
@@ -93,11 +106,7 @@ fn it_reports_start_and_end_and_is_idle_after_the_last_process() {
 fn invalid_descriptions_are_refused_and_start_nothing() {
     for text in ["--\0", "what=1\0--\0/bin/true\0", ""] {
         let length = u32::try_from(text.len()).unwrap().to_le_bytes();
-        let lines = lines(&supervise(
-            &server(None),
-            &[&length[..], text.as_bytes()].concat(),
-            None,
-        ));
+        let lines = lines(&supervise(&server(), &[&length[..], text.as_bytes()].concat(), None));
         assert_eq!(
             lines,
             [format!("failed {}", rustix::io::Errno::INVAL.raw_os_error())],
@@ -122,7 +131,7 @@ fn a_server_ignores_what_is_no_request_and_ends_with_its_worker() {
 #[test]
 fn many_starts_at_once_are_told_apart_and_leave_nothing_open() {
     let dir = tempfile::tempdir().unwrap();
-    let server = server(None);
+    let server = server();
     let open_files = || {
         let pid = server.pid().unwrap().as_raw_pid();
         std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
@@ -172,7 +181,7 @@ fn an_environment_of_any_size_arrives() {
 #[test]
 fn a_request_that_dies_with_the_server_starts_nothing_and_is_told_from_a_lost_supervisor() {
     let dir = tempfile::tempdir().unwrap();
-    let server = server(None);
+    let server = server();
     let pid = server.pid().unwrap();
     let process = pidfd_open(pid, PidfdFlags::empty()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
@@ -183,6 +192,7 @@ fn a_request_that_dies_with_the_server_starts_nothing_and_is_told_from_a_lost_su
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     assert!(!dir.path().join("started").exists());
     let files = Files {
+        attempt: lost.as_fd(),
         output: lost.as_fd(),
         input: None,
         rules: None,
@@ -198,52 +208,177 @@ fn a_request_that_dies_with_the_server_starts_nothing_and_is_told_from_a_lost_su
 }
 
 #[test]
-fn supervisors_need_no_server_and_hold_its_lock() {
+fn orders_are_obeyed_and_the_first_reason_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("lock");
-    let open = || File::options().create(true).append(true).open(&path).unwrap();
-    let lock = open();
-    lock.lock_shared().unwrap();
-    let server = server(Some(lock));
-    let spec = script("until [ -e go ]; do sleep 0.05; done; exit 4", dir.path());
-    let supervisor = supervise(&server, &spec.encode().unwrap(), None);
-    let mut reader = BufReader::new(&supervisor);
-    let mut started = String::new();
-    reader.read_line(&mut started).unwrap();
-    drop(server);
-    let next = open();
-    assert!(
-        next.try_lock().is_err(),
-        "the next worker would not wait for {started:?}"
-    );
-    std::fs::write(dir.path().join("go"), "").unwrap();
-    // Its socket stays open: an idle supervisor ends by itself.
-    let rest: Vec<String> = reader.lines().map(Result::unwrap).collect();
-    assert_eq!(rest, [format!("ended {}", 4 << 8), "idle".to_owned()]);
-    next.lock().unwrap();
-}
-
-#[test]
-fn orders_are_obeyed_and_the_end_of_the_worker_ends_the_process() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = server(None);
-    let spec = script("exec sleep 60", dir.path()).encode().unwrap();
-    // In pieces, and several at once.
-    for (orders, status) in [(&["term", "inate\n"][..], 15), (&["lease 1 2\nkill\n"][..], 9)] {
-        let mut supervisor = supervise(&server, &spec, None);
+    let server = server();
+    let spec = Spec {
+        grace: Duration::from_secs(60),
+        ..script("exec sleep 60", dir.path())
+    };
+    // In pieces, and several at once with invalid ones.
+    let table = [
+        (&["ord", "er 257\n"][..], "ended 15 1"),
+        (&["\ncontact x\norder 9999\norder 514\norder 513\n"][..], "ended 9 2"),
+    ];
+    for (orders, expected) in table {
+        let mut supervisor = supervise(&server, &spec.encode().unwrap(), None);
         for part in orders {
             supervisor.write_all(part.as_bytes()).unwrap();
         }
         let lines = lines(&supervisor);
-        assert_eq!(lines.last(), Some(&format!("ended {status}")), "{lines:?}");
+        assert_eq!(lines.last().unwrap(), expected, "{lines:?}");
     }
-    let supervisor = supervise(&server, &spec, None);
-    let mut started = String::new();
-    BufReader::new(&supervisor).read_line(&mut started).unwrap();
-    let pid = started.split(' ').nth(1).unwrap().parse().unwrap();
-    let process = pidfd_open(Pid::from_raw(pid).unwrap(), PidfdFlags::empty()).unwrap();
-    drop(supervisor);
-    await_end(&process);
+}
+
+/// A process whose worker and fork server are gone, as the next worker sees it.
+struct Orphan {
+    dir: tempfile::TempDir,
+    file: AttemptFile,
+    supervisor: Pid,
+}
+
+impl Orphan {
+    /// Starts a script. Its worker reads no output, and dies when the script has created the file `ready`.
+    fn new(text: &str, edit: impl FnOnce(&mut Spec)) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("attempt");
+        let locked = File::create_new(&path).unwrap();
+        locked.lock().unwrap();
+        let mut spec = Spec {
+            record: b"record".to_vec(),
+            grace: Duration::from_secs(1),
+            ..script(text, dir.path())
+        };
+        edit(&mut spec);
+        let (server, (_unread, output)) = (server(), std::io::pipe().unwrap());
+        let socket = supervise_with(&server, &spec.encode().unwrap(), None, (&locked, output.as_fd()));
+        let started = BufReader::new(&socket).lines().next().unwrap().unwrap();
+        until("ready", || dir.path().join("ready").exists());
+        Self {
+            file: File::options().read(true).write(true).open(&path).unwrap().into(),
+            supervisor: Pid::from_raw(started.split(' ').nth(2).unwrap().parse().unwrap()).unwrap(),
+            dir,
+        }
+    }
+
+    fn go(&self) {
+        std::fs::write(self.dir.path().join("go"), "").unwrap();
+    }
+
+    /// Waits for the end of the supervisor. Returns the end of the process, the reason, and the output.
+    fn result(&self) -> (Option<End>, Option<Why>, String) {
+        until("the end of the supervisor", || !self.file.is_supervised());
+        let mut output = Vec::new();
+        while let Some((_, part)) = self.file.output(output.len() as u64).unwrap() {
+            output.extend(part);
+        }
+        let end = self.file.end().map(|(end, _)| end);
+        (end, self.file.why(), String::from_utf8(output).unwrap())
+    }
+}
+
+fn until(what: &str, has_happened: impl Fn() -> bool) {
+    let give_up = Instant::now() + Duration::from_secs(60);
+    while !has_happened() {
+        assert!(Instant::now() < give_up, "waited for {what}");
+        std::thread::sleep(LOOK_AGAIN / 10);
+    }
+}
+
+const AWAIT_GO: &str = ": > ready; until [ -e go ]; do sleep 0.05; done";
+
+#[test]
+fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() {
+    // More than two pipes hold, so that the dead worker must not hold it up.
+    let text = format!("echo before; {AWAIT_GO}; seq 100000; echo correct horse >&2; printf correct; exit 4");
+    let orphan = Orphan::new(&text, |spec| spec.secrets = vec![b"correct horse".to_vec()]);
+    for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
+        kill_process(orphan.supervisor, signal).unwrap();
+    }
+    assert!(orphan.file.is_supervised() && orphan.file.end().is_none());
+    assert_eq!(orphan.file.record().unwrap().unwrap(), b"record");
+    orphan.go();
+    let (end, why, output) = orphan.result();
+    assert_eq!((end, why), (Some(End::Exited(4 << 8)), None));
+    let numbers: String = (1..=100_000).map(|number| format!("{number}\n")).collect();
+    assert!(
+        output == format!("before\n{numbers}***\ncorrect"),
+        "{} bytes",
+        output.len()
+    );
+}
+
+#[test]
+fn an_orphan_obeys_its_file_and_its_deadlines() {
+    let stubborn = "trap '' TERM; : > ready; exec sleep 100";
+    let orphan = Orphan::new(stubborn, |_| {});
+    orphan.file.set_order(Order::Terminate(Why::Leaving)).unwrap();
+    assert_eq!(
+        orphan.result(),
+        (Some(End::Exited(9)), Some(Why::Leaving), String::new())
+    );
+
+    let orphan = Orphan::new(AWAIT_GO, |_| {});
+    std::fs::remove_file(orphan.dir.path().join("attempt")).unwrap();
+    assert_eq!(orphan.result().1, Some(Why::Cancelled));
+
+    let orphan = Orphan::new(AWAIT_GO, |spec| spec.time_limit = Some(Duration::from_secs(5)));
+    assert_eq!(orphan.result().1, Some(Why::Limit));
+}
+
+#[test]
+fn an_orphan_ends_with_its_lease_unless_the_next_worker_renews_it() {
+    let (since, length) = (boot(), Duration::from_secs(10));
+    let [renewed, expired] = [(); 2].map(|()| Orphan::new(AWAIT_GO, |spec| spec.lease = Some(Lease { since, length })));
+    renewed.file.set_contact(since + Duration::from_secs(3600)).unwrap();
+    assert_eq!(expired.result().1, Some(Why::Contact));
+    renewed.go();
+    assert_eq!(renewed.result(), (Some(End::Exited(0)), None, String::new()));
+}
+
+#[test]
+fn a_killed_supervisor_leaves_no_end() {
+    let orphan = Orphan::new(AWAIT_GO, |_| {});
+    kill_process(orphan.supervisor, Signal::KILL).unwrap();
+    assert_eq!(orphan.result().0, None);
+}
+
+#[test]
+fn a_request_of_a_worker_that_has_died_starts_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = server();
+    let (attempt, nothing) = (tempfile::tempfile().unwrap(), File::open("/dev/null").unwrap());
+    kill_process(server.pid().unwrap(), Signal::STOP).unwrap();
+    let description = script(": > started", dir.path()).encode().unwrap();
+    let socket = supervise_with(&server, &description, None, (&attempt, nothing.as_fd()));
+    // Not by closing it: a process that another test starts may hold a copy for a moment.
+    socket.shutdown(std::net::Shutdown::Both).unwrap();
+    kill_process(server.pid().unwrap(), Signal::CONT).unwrap();
+    let file = AttemptFile::from(attempt);
+    until("the end", || file.end().is_some());
+    assert!(matches!(file.end(), Some((End::NotStarted(_), _))));
+    assert!(!dir.path().join("started").exists());
+}
+
+#[test]
+fn processes_that_are_left_behind_are_killed_and_named_in_the_output() {
+    let orphan = Orphan::new("sleep 100 & : > ready", |_| {});
+    let (end, why, output) = orphan.result();
+    assert_eq!((end, why), (Some(End::Exited(0)), None));
+    assert!(output.contains("left behind were killed: sleep."), "{output}");
+}
+
+#[test]
+fn a_process_gets_none_of_the_priorities_of_its_daemon() {
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("program");
+    // Without the right to do so, `nice` only warns.
+    let favoured = format!("#!/bin/sh\nexec /usr/bin/nice -n -40 /usr/bin/ionice -c 2 -n 0 {PROGRAM} $1");
+    write_program(&program, &favoured);
+    let server = ForkServer::start(&program, Path::new("/")).unwrap();
+    after_one_run(&server, &script("nice > out; ionice >> out", dir.path()));
+    let out = std::fs::read_to_string(dir.path().join("out")).unwrap();
+    assert!(!out.starts_with('-') && out.ends_with("best-effort: prio 7\n"), "{out}");
 }
 
 fn await_end(process: &OwnedFd) {
@@ -319,7 +454,7 @@ fn no_process_stays_when_the_run_is_ended() {
     let (lines, out) = run("sleep 60 & echo $! > out; wait", |spec| {
         (spec.keep_processes, spec.time_limit) = (true, Some(Duration::from_secs(2)));
     });
-    assert!(lines.iter().any(|line| line == "overruled limit"), "{lines:?}");
+    assert!(lines.iter().any(|line| line == "ended 15 4"), "{lines:?}");
     let pid = rustix::process::Pid::from_raw(out.trim().parse().unwrap()).unwrap();
     let signalled = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
     assert_eq!(signalled, Err(rustix::io::Errno::SRCH), "still running");
@@ -515,6 +650,7 @@ fn a_process_begins_in_a_folder_that_its_user_cannot_reach() {
 fn again(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Vec<String>> {
     let nothing = File::options().write(true).open("/dev/null").unwrap();
     let files = Files {
+        attempt: nothing.as_fd(),
         output: nothing.as_fd(),
         input: None,
         rules: None,
@@ -545,7 +681,7 @@ fn a_run_gets_nothing_of_the_run_before_it() {
     let state = "exec > state; echo $PPID; env; umask; ulimit -a; id; ls /proc/self/fd; grep -E '^(Sig[BI]|Cap|NoNew)' /proc/self/status";
     let state = script(state, &data.work);
     let read = || std::fs::read_to_string(data.work.join("state")).unwrap();
-    let (mut supervisor, _) = after_one_run(&server(None), &state);
+    let (mut supervisor, _) = after_one_run(&server(), &state);
     let first = read();
     let mut other = Spec {
         env: vec![("SECRET".into(), "x".into())],
@@ -557,7 +693,7 @@ fn a_run_gets_nothing_of_the_run_before_it() {
     other.limits.files = Some(20);
     assert_eq!(again(&supervisor, &other).unwrap()[1..], ["ended 0"]);
     // Orders that are too late for their run.
-    supervisor.write_all(b"lease 1 2\nterminate\nkill\n").unwrap();
+    supervisor.write_all(b"contact 1\norder 257\norder 513\n").unwrap();
     std::fs::remove_file(data.work.join("state")).unwrap();
     assert_eq!(again(&supervisor, &state).unwrap()[1..], ["ended 0"]);
     assert_eq!(read(), first);
@@ -627,7 +763,7 @@ fn the_memory_of_a_supervisor_is_closed_to_processes_with_the_same_rights() {
             &format!("#!/bin/sh\nexec /usr/bin/setpriv --bounding-set=-all {PROGRAM} $1"),
         );
     }
-    let server = ForkServer::start(&program, Path::new("/"), None).unwrap();
+    let server = ForkServer::start(&program, Path::new("/")).unwrap();
     let text = "cat /proc/$$/environ && ! cat /proc/$PPID/environ";
     after_one_run(&server, &script(text, dir.path()));
 }
@@ -639,7 +775,7 @@ fn a_supervisor_whose_processes_stay_takes_no_other_run() {
         keep_processes: true,
         ..script(text, dir.path())
     };
-    let (supervisor, _) = after_one_run(&server(None), &keeping("true"));
+    let (supervisor, _) = after_one_run(&server(), &keeping("true"));
     assert_eq!(
         again(&supervisor, &keeping("sleep 60 & echo $! > out")).unwrap()[1..],
         ["ended 0"]
@@ -653,10 +789,11 @@ fn a_supervisor_whose_processes_stay_takes_no_other_run() {
 #[test]
 fn a_request_that_dies_with_an_idle_supervisor_starts_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut supervisor, pid) = after_one_run(&server(None), &script("true", dir.path()));
+    let (mut supervisor, pid) = after_one_run(&server(), &script("true", dir.path()));
     kill_process(pid, Signal::STOP).unwrap();
     let nothing = File::open("/dev/null").unwrap();
     let files = Files {
+        attempt: nothing.as_fd(),
         output: nothing.as_fd(),
         input: None,
         rules: None,
@@ -678,7 +815,7 @@ fn a_request_that_dies_with_an_idle_supervisor_starts_nothing() {
 #[test]
 fn a_view_is_used_again_only_while_a_new_one_would_be_the_same() {
     let is_root = rustix::process::geteuid().is_root();
-    let server = server(None);
+    let server = server();
     type Change = fn(&Data, &mut Spec);
     fn view(spec: &mut Spec) -> &mut View {
         spec.confinement.as_mut().unwrap().view.as_mut().unwrap()
@@ -743,7 +880,7 @@ fn a_view_is_not_used_again_after_a_mount() {
         &program,
         &format!("#!/bin/sh\nexec /usr/bin/unshare --mount {PROGRAM} $1"),
     );
-    let server = ForkServer::start(&program, Path::new("/"), None).unwrap();
+    let server = ForkServer::start(&program, Path::new("/")).unwrap();
     let spec = data.spec("true", data.view(false));
     let (supervisor, _) = after_one_run(&server, &spec);
     after_one_run(&server, &script("/bin/mount -t tmpfs new .", &data.data));
@@ -756,7 +893,7 @@ fn a_process_cannot_begin_in_the_hidden_folder_of_its_supervisor() {
     if !data.can("a view", data.view(true), None) {
         return;
     }
-    let server = ForkServer::start(Path::new(PROGRAM), &data.data, None).unwrap();
+    let server = ForkServer::start(Path::new(PROGRAM), &data.data).unwrap();
     let spec = Spec {
         dirs: vec!["/proc/self/cwd".into()],
         ..data.spec("! grep secret key", data.view(true))

@@ -1,98 +1,95 @@
-//! The supervisor of a running container, which ends it if the worker cannot.
+//! The supervisor of a container, which ends it if the worker cannot.
 
-use crate::outside::{Outside, name};
+use crate::outside::{Outside, Record};
 use crate::supervisor::{Lease, Supervision};
 use crate::wire::Job;
-use sched_core::Token;
-use sched_supervisor::boot;
-use sched_supervisor::container::{ContainerSpec, RELEASE, renewal};
-use std::future::pending;
+use sched_core::task::Delivery;
+use sched_supervisor::container::ContainerSpec;
+use sched_supervisor::{AttemptFile, Order};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
-use tokio::sync::watch;
-
-/// The lease of a restarted worker, until it hears from the leader. Leaders give the same.
-const FIRST_LEASE: Duration = Duration::from_secs(10);
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::task::spawn_blocking;
 
 /// Keeps a supervisor for a container, until it is [released](Self::release).
 pub(super) struct Watch<'a> {
     outside: &'a Outside,
     supervision: &'a Supervision,
-    token: Token,
+    job: &'a Job,
+    file: Arc<AttemptFile>,
     spec: ContainerSpec,
-    /// Newer leases; absent for a container that continues without contact.
-    leases: Option<watch::Receiver<Option<Lease>>>,
+    /// Whether the container has had a supervisor. From then on, one that dies is replaced.
+    has_begun: AtomicBool,
 }
 
 impl<'a> Watch<'a> {
-    /// Returns the supervision of a container that must end at `until`, a time since boot. `None`: nothing limits the container.
+    /// Returns the supervision of a container, or `None` if neither a lease nor a time limit ends it.
     pub(super) fn new(
         outside: &'a Outside,
         supervision: &'a Supervision,
-        job: &Job,
+        record: &'a Record,
         (engine, container): (&Path, &str),
-        until: Option<Duration>,
     ) -> Option<Self> {
-        let needs_contact = job.delivery == sched_core::task::Delivery::AtLeastOnce;
-        let mut leases = needs_contact.then(|| supervision.leases());
-        let first = || Lease {
-            since: boot(),
-            length: FIRST_LEASE,
+        let job = &record.job;
+        // The attempt file has later contacts.
+        let lease = Lease {
+            since: record.started.boot,
+            length: job.lease,
         };
         let spec = ContainerSpec {
             engine: engine.to_owned(),
             container: container.to_owned(),
-            record: name(job.token),
-            until,
+            until: job.time_limit.map(|limit| record.started.boot + limit),
             grace: supervision.grace(),
-            lease: leases
-                .as_mut()
-                .map(|leases| leases.borrow_and_update().unwrap_or_else(first)),
+            lease: (job.delivery == Delivery::AtLeastOnce).then(|| supervision.lease_of(job).unwrap_or(lease)),
         };
-        (needs_contact || until.is_some()).then_some(Self {
+        (spec.lease.is_some() || spec.until.is_some()).then_some(Self {
             outside,
             supervision,
-            token: job.token,
+            job,
+            file: outside.file(job.token)?,
             spec,
-            leases,
+            has_begun: AtomicBool::new(false),
         })
     }
 
-    /// Starts the supervisor, unless there is one from before a restart of the worker.
+    /// Starts the supervisor, unless there is one.
     pub(super) fn begin(&self) -> io::Result<()> {
-        match self.outside.send(self.token, "") {
-            Ok(()) => Ok(()),
-            Err(_) => {
-                let socket = self.outside.bind(self.token)?;
-                self.supervision.start_container(&self.spec, self.outside.dir(), socket)
-            }
+        self.has_begun.store(true, Ordering::Relaxed);
+        match self.outside.lock(self.job.token)? {
+            Some(file) => self.supervision.start_container(&self.spec, file),
+            None => Ok(()),
         }
     }
 
-    /// Passes on each newer lease. Never returns.
-    pub(super) async fn renew(&mut self) {
-        loop {
-            let Some(leases) = &mut self.leases else {
-                return pending().await;
+    /// Passes on each contact with the leader, and replaces a supervisor that has died. Never returns.
+    pub(super) async fn renew<T>(&self) -> T {
+        let mut leases = self.supervision.leases();
+        leases.mark_changed();
+        while leases.changed().await.is_ok() {
+            let Some(Lease { since, .. }) = *leases.borrow_and_update() else {
+                continue;
             };
-            if leases.changed().await.is_err() {
-                return pending().await;
+            let mut renewed = self.write(move |file| file.set_contact(since)).await;
+            if self.has_begun.load(Ordering::Relaxed) {
+                renewed = renewed.and(self.begin());
             }
-            let lease = *leases.borrow_and_update();
-            let Some(lease) = lease else { continue };
-            self.spec.lease = Some(lease);
-            if self.outside.send(self.token, &renewal(lease)).is_err()
-                && let Err(e) = self.begin()
-            {
-                tracing::warn!(container = self.spec.container, error = %e, "a container has no supervisor; trying again");
+            if let Err(e) = renewed {
+                tracing::warn!(container = self.spec.container, error = %e, "supervision of a container not renewed");
             }
         }
+        std::future::pending().await
     }
 
-    /// Ends the supervisor, because the container is over.
-    pub(super) fn release(&self) {
-        // It has ended, if it does not listen.
-        let _ = self.outside.send(self.token, RELEASE);
+    /// Ends the supervisor, because the container is over. If this fails, it ends with its file.
+    pub(super) async fn release(&self) {
+        self.has_begun.store(false, Ordering::Relaxed);
+        let _ = self.write(|file| file.set_order(Order::Release)).await;
+    }
+
+    async fn write(&self, write: impl FnOnce(&AttemptFile) -> io::Result<()> + Send + 'static) -> io::Result<()> {
+        let file = self.file.clone();
+        spawn_blocking(move || write(&file)).await?
     }
 }

@@ -10,7 +10,7 @@ const MASKED: &[u8] = b"***";
 
 /// Replaces secrets in a text that arrives in parts.
 #[derive(Default)]
-pub(crate) struct Mask {
+pub struct Mask {
     patterns: Vec<Pattern>,
     /// The end of the text so far, as long as it can be the beginning of a secret.
     held: Vec<u8>,
@@ -22,7 +22,7 @@ pub(crate) struct Mask {
 
 impl Mask {
     /// Returns a mask for these values, also in Base64.
-    pub(crate) fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    pub fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut texts = BTreeSet::new();
         // Programs often print a value without the line break at its end.
         for value in values.into_iter().map(<[u8]>::trim_ascii_end) {
@@ -39,7 +39,7 @@ impl Mask {
     }
 
     /// Takes the next part of the text, and returns what can be shown so far.
-    pub(crate) fn pass(&mut self, part: &[u8]) -> Vec<u8> {
+    pub fn pass(&mut self, part: &[u8]) -> Vec<u8> {
         let begin = self.held.len();
         self.held.extend_from_slice(part);
         self.is_secret.resize(self.held.len(), false);
@@ -56,12 +56,12 @@ impl Mask {
     }
 
     /// Returns the rest of the text.
-    pub(crate) fn finish(&mut self) -> Vec<u8> {
+    pub fn finish(&mut self) -> Vec<u8> {
         self.show(self.held.len())
     }
 
     /// Returns a whole text without secrets.
-    pub(crate) fn hide(mut self, text: &str) -> String {
+    pub fn hide(mut self, text: &str) -> String {
         let mut shown = self.pass(text.as_bytes());
         shown.extend(self.finish());
         String::from_utf8_lossy(&shown).into_owned()

@@ -1,0 +1,98 @@
+//! A command that an earlier worker has started. Its attempt file is the only connection to its supervisor.
+
+use super::{End, Ended, Next, Supervision};
+use crate::output::OutputWriter;
+use crate::stop::{StopSignal, Urgency};
+use crate::wire::Job;
+use sched_supervisor::{self as supervisor, AttemptFile, LOOK_AGAIN, Order};
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+/// What the worker has for the supervisor.
+#[derive(Clone, Copy, PartialEq, Default)]
+struct Mail {
+    contact: Option<Duration>,
+    order: Option<Order>,
+}
+
+impl Mail {
+    fn write(self, file: &AttemptFile) -> io::Result<()> {
+        self.contact.map_or(Ok(()), |since| file.set_contact(since))?;
+        self.order.map_or(Ok(()), |order| file.set_order(order))
+    }
+}
+
+impl Supervision {
+    /// Copies the output from its beginning, and passes on orders and contact until the supervisor has ended. Returns the end with its time
+    /// since boot.
+    pub(crate) async fn adopt(
+        &self,
+        job: &Job,
+        file: Arc<AttemptFile>,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> (Ended, Option<Duration>) {
+        output.begin_again().await;
+        let (mut mail, mut written) = (Mail::default(), Mail::default());
+        let (mut told, mut offset) = (Urgency::None, 0);
+        loop {
+            mail.contact = self.lease_of(job).map(|lease| lease.since);
+            let file = file.clone();
+            let look = spawn_blocking(move || {
+                // What the disk refuses is written again at the next look.
+                let is_written = mail == written || mail.write(&file).is_ok();
+                // In this order, because a supervisor that has ended writes no more.
+                (is_written, file.is_supervised(), file.output(offset))
+            });
+            let Ok((is_written, is_supervised, part)) = look.await else {
+                // The runtime is ending.
+                return (End::Detached.into(), None);
+            };
+            if is_written {
+                written = mail;
+            }
+            let pause = match part {
+                Ok(Some((from, bytes))) => {
+                    output.skip(from - offset);
+                    output.write(&bytes).await;
+                    offset = from + bytes.len() as u64;
+                    Duration::ZERO
+                }
+                _ if is_supervised => LOOK_AGAIN,
+                Ok(None) => break,
+                Err(e) => {
+                    let note = format!("sched: the rest of the output cannot be read: {e}\n");
+                    output.write(note.as_bytes()).await;
+                    break;
+                }
+            };
+            tokio::select! {
+                biased;
+                next = self.next(stop, &mut told) => match next {
+                    Next::Order(order) => mail.order = Some(order),
+                    Next::Detach => return (End::Detached.into(), None),
+                },
+                () = sleep(pause) => {}
+            }
+        }
+        if let bytes @ 1.. = file.dropped() {
+            let note = format!("sched: {bytes} bytes of output are missing, because the disk refused them\n");
+            output.write(note.as_bytes()).await;
+        }
+        let (end, at) = file.end().unzip();
+        let end = match end {
+            Some(supervisor::End::Exited(status)) => End::Exited(ExitStatus::from_raw(status)),
+            Some(supervisor::End::NotStarted(error)) => End::NotStarted(io::Error::from_raw_os_error(error)),
+            None => {
+                self.kill_cgroup(self.leaf(job)).await;
+                End::Unknown
+            }
+        };
+        (Ended { end, why: file.why() }, at)
+    }
+}

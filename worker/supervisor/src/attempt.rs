@@ -1,0 +1,389 @@
+//! The attempt file: everything that a worker needs to continue an attempt after its own restart, and its only channel to a supervisor that an
+//! earlier worker has started.
+//!
+//! ```text
+//! 0        "sched-attempt-1\n"
+//! 16       cells of 16 bytes: a number and its complement
+//! 256      the record, which only the worker understands
+//! 16 MiB   the beginning of the output, then a ring with its end
+//! ```
+//!
+//! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker recognizes it without a process id, and a restart of
+//! the machine needs no special case. Each cell has one writer, and its complement exposes a read that meets a write.
+//!
+//! **This layout is a released format.** A new worker adopts the supervisors of the release before it. A new cell needs no new version, because
+//! an unset cell reads as absent.
+
+use crate::order::{Order, Why};
+use std::fs::{File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::Duration;
+
+const MAGIC: &[u8; CELL_BYTES] = b"sched-attempt-1\n";
+const CELL_BYTES: usize = 16;
+/// All cells are in the first sector, which a power failure cannot tear.
+const RECORD_AT: usize = 256;
+/// Leaves room for the largest record. The gap takes no disk space.
+const OUTPUT_AT: u64 = 16 * 1024 * 1024;
+/// Beginning of the output that is kept: as much as a worker keeps.
+const HEAD_BYTES: u64 = 8 * 1024 * 1024;
+/// Largest single write or read of output.
+pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
+/// Holds as much of the end as a worker keeps, and the chunk that is being overwritten.
+const RING_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
+/// Reads of a cell that meet a write, before it counts as absent.
+const READS_MAX: usize = 8;
+
+/// Positions of the cells. The worker writes `Contact` and `Order`; the supervisor writes those after them.
+#[derive(Clone, Copy)]
+enum Cell {
+    /// Length and checksum of the record.
+    Record = 1,
+    Contact = 2,
+    Order = 3,
+    /// Bytes of output so far.
+    Output = 4,
+    /// Bytes of output that could not be written.
+    Dropped = 5,
+    Why = 6,
+    EndedAt = 7,
+    End = 8,
+}
+
+/// How a process has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum End {
+    /// With this status, as `wait` returns it.
+    Exited(i32),
+    /// It was not started, because of this error of the system.
+    NotStarted(i32),
+}
+
+/// See the [module](self). All calls block.
+#[derive(Debug)]
+pub struct AttemptFile(File);
+
+impl From<File> for AttemptFile {
+    fn from(file: File) -> Self {
+        Self(file)
+    }
+}
+
+impl From<OwnedFd> for AttemptFile {
+    fn from(file: OwnedFd) -> Self {
+        Self(file.into())
+    }
+}
+
+impl AsFd for AttemptFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl AttemptFile {
+    /// Writes the record of a new attempt, and clears all cells.
+    ///
+    /// # Errors
+    /// The record is too long, or the disk refuses it.
+    pub fn begin(&self, record: &[u8]) -> io::Result<()> {
+        if (RECORD_AT + record.len()) as u64 > OUTPUT_AT {
+            return Err(ErrorKind::FileTooLarge.into());
+        }
+        let description = (record.len() as u64) << 32 | u64::from(crc32c::crc32c(record));
+        let mut bytes = [*MAGIC, encode(description)].concat();
+        bytes.resize(RECORD_AT, 0);
+        bytes.extend_from_slice(record);
+        self.0.write_all_at(&bytes, 0)
+    }
+
+    /// Returns the record, or `None` if the file is incomplete or has another version.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub fn record(&self) -> io::Result<Option<Vec<u8>>> {
+        let mut magic = [0; CELL_BYTES];
+        if self.0.read_at(&mut magic, 0)? < CELL_BYTES || magic != *MAGIC {
+            return Ok(None);
+        }
+        let Some(description) = self.get(Cell::Record).filter(|cell| cell >> 32 < OUTPUT_AT) else {
+            return Ok(None);
+        };
+        let mut record = vec![0; (description >> 32) as usize];
+        match self.0.read_exact_at(&mut record, RECORD_AT as u64) {
+            Err(e) if e.kind() == ErrorKind::UnexpectedEof => Ok(None),
+            read => read.map(|()| (crc32c::crc32c(&record) == description as u32).then_some(record)),
+        }
+    }
+
+    /// Waits until the contents are on disk.
+    ///
+    /// # Errors
+    /// The disk refuses them.
+    pub fn sync(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    /// Whether a supervisor holds the lock, through another opening of the file. An error counts as yes, because the attempt may still run.
+    pub fn is_supervised(&self) -> bool {
+        match self.0.try_lock() {
+            Ok(()) => self.0.unlock().is_err(),
+            Err(TryLockError::WouldBlock | TryLockError::Error(_)) => true,
+        }
+    }
+
+    /// Whether the file was deleted. Then no worker will continue the attempt.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.0.metadata().is_ok_and(|meta| meta.nlink() == 0)
+    }
+
+    /// Renews the lease: `since` is the worker's last contact with the leader, as time since boot.
+    ///
+    /// # Errors
+    /// The disk refuses the write.
+    pub fn set_contact(&self, since: Duration) -> io::Result<()> {
+        self.set(Cell::Contact, millis(since))
+    }
+
+    pub(crate) fn contact(&self) -> Option<Duration> {
+        self.get(Cell::Contact).map(Duration::from_millis)
+    }
+
+    /// Gives the supervisor an order, in place of the one before.
+    ///
+    /// # Errors
+    /// The disk refuses the write.
+    pub fn set_order(&self, order: Order) -> io::Result<()> {
+        self.set(Cell::Order, order.code())
+    }
+
+    pub(crate) fn order(&self) -> Option<Order> {
+        Order::from_code(self.get(Cell::Order)?)
+    }
+
+    pub(crate) fn set_why(&self, why: Why) -> io::Result<()> {
+        self.set(Cell::Why, why as u64)
+    }
+
+    /// Returns why the supervisor has ended the attempt, if it has.
+    pub fn why(&self) -> Option<Why> {
+        Why::from_code(self.get(Cell::Why)?)
+    }
+
+    /// Records the end, at a time since boot.
+    pub(crate) fn set_end(&self, end: End, at: Duration) -> io::Result<()> {
+        let end = match end {
+            End::Exited(status) => u64::from(status.cast_unsigned()),
+            End::NotStarted(error) => 1 << 32 | u64::from(error.cast_unsigned()),
+        };
+        let cells = [encode(millis(at)), encode(end)];
+        self.0.write_all_at(cells.as_flattened(), position(Cell::EndedAt))
+    }
+
+    /// Returns how the process has ended, and when, as time since boot.
+    pub fn end(&self) -> Option<(End, Duration)> {
+        let cell = self.get(Cell::End)?;
+        let number = (cell as u32).cast_signed();
+        let end = match cell >> 32 {
+            0 => End::Exited(number),
+            _ => End::NotStarted(number),
+        };
+        Some((end, Duration::from_millis(self.get(Cell::EndedAt)?)))
+    }
+
+    /// Returns the next part of the output with its offset, or `None` if there is no more yet. The offset is later than `from` if the bytes
+    /// between were overwritten.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub fn output(&self, mut from: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let first_kept = |from: u64, length: u64| match from < HEAD_BYTES {
+            true => from,
+            false => from.max((length + CHUNK_BYTES as u64).saturating_sub(RING_BYTES)),
+        };
+        loop {
+            let length = self.get(Cell::Output).unwrap_or(0);
+            from = first_kept(from, length);
+            if from >= length {
+                return Ok(None);
+            }
+            let (at, room) = place(from);
+            let mut part = vec![0; (length - from).min(room) as usize];
+            self.0.read_exact_at(&mut part, at)?;
+            if self
+                .get(Cell::Output)
+                .is_some_and(|length| first_kept(from, length) == from)
+            {
+                return Ok(Some((from, part)));
+            }
+            // The supervisor has overtaken this read. The margin keeps it from doing so again.
+            from += u64::from(from >= HEAD_BYTES) * CHUNK_BYTES as u64;
+        }
+    }
+
+    /// Returns how many bytes of output the disk has refused.
+    pub fn dropped(&self) -> u64 {
+        self.get(Cell::Dropped).unwrap_or(0)
+    }
+
+    fn set(&self, cell: Cell, value: u64) -> io::Result<()> {
+        self.0.write_all_at(&encode(value), position(cell))
+    }
+
+    fn get(&self, cell: Cell) -> Option<u64> {
+        for _ in 0..READS_MAX {
+            let mut halves = [[0; 8]; 2];
+            self.0.read_exact_at(halves.as_flattened_mut(), position(cell)).ok()?;
+            match halves.map(u64::from_le_bytes) {
+                [0, 0] => return None,
+                [value, check] if value == !check => return Some(value),
+                _ => std::thread::yield_now(),
+            }
+        }
+        None
+    }
+}
+
+/// Appends output to an attempt file.
+#[derive(Default)]
+pub(crate) struct Appender {
+    length: u64,
+    dropped: u64,
+}
+
+impl Appender {
+    /// Appends bytes. Those that the disk refuses are counted.
+    pub(crate) fn append(&mut self, file: &AttemptFile, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let (at, room) = place(self.length);
+            let (part, rest) = bytes.split_at(bytes.len().min(room as usize));
+            bytes = rest;
+            // Both cells are in a block that exists, so a full disk takes them.
+            let _ = if file.0.write_all_at(part, at).is_ok() {
+                self.length += part.len() as u64;
+                file.set(Cell::Output, self.length)
+            } else {
+                self.dropped += part.len() as u64;
+                file.set(Cell::Dropped, self.dropped)
+            };
+        }
+    }
+}
+
+/// Returns the position of an offset of the output in the file, and how many bytes one call may take there.
+fn place(offset: u64) -> (u64, u64) {
+    let (at, end) = match offset.checked_sub(HEAD_BYTES) {
+        None => (offset, HEAD_BYTES),
+        Some(later) => (HEAD_BYTES + later % RING_BYTES, HEAD_BYTES + RING_BYTES),
+    };
+    (OUTPUT_AT + at, (end - at).min(CHUNK_BYTES as u64))
+}
+
+fn position(cell: Cell) -> u64 {
+    cell as u64 * CELL_BYTES as u64
+}
+
+fn encode(value: u64) -> [u8; CELL_BYTES] {
+    (u128::from(!value) << 64 | u128::from(value)).to_le_bytes()
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file() -> AttemptFile {
+        let file = AttemptFile::from(tempfile::tempfile().unwrap());
+        file.begin(b"record").unwrap();
+        file
+    }
+
+    fn all_output(file: &AttemptFile) -> Vec<(u64, Vec<u8>)> {
+        let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
+        let mut next = 0;
+        while let Some((from, part)) = file.output(next).unwrap() {
+            match runs.last_mut() {
+                Some((_, bytes)) if from == next => bytes.extend(&part),
+                _ => runs.push((from, part.clone())),
+            }
+            next = from + part.len() as u64;
+        }
+        runs
+    }
+
+    /// Supervisors of this release outlive its worker. If this test fails, the next release cannot adopt them.
+    #[test]
+    fn the_layout_is_that_of_version_1() {
+        let file = file();
+        file.set_contact(Duration::from_millis(2)).unwrap();
+        file.set_order(Order::Kill(Why::Leaving)).unwrap();
+        Appender::default().append(&file, b"four");
+        file.set_why(Why::Limit).unwrap();
+        file.set_end(End::NotStarted(8), Duration::from_millis(7)).unwrap();
+        let mut bytes = vec![0; (16 << 20) + 4];
+        file.0.read_exact_at(&mut bytes, 0).unwrap();
+        let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
+        let record = 6 << 32 | u64::from(crc32c::crc32c(b"record"));
+        assert_eq!(&bytes[..16], b"sched-attempt-1\n");
+        assert_eq!(
+            [16, 32, 40, 48, 64, 80, 96, 112, 128].map(number),
+            [record, 2, !2, 0x202, 4, 0, 4, 7, 1 << 32 | 8]
+        );
+        assert_eq!((&bytes[256..262], &bytes[16 << 20..]), (&b"record"[..], &b"four"[..]));
+    }
+
+    #[test]
+    fn a_new_attempt_finds_nothing_of_the_one_before() {
+        let file = file();
+        file.set_end(End::Exited(-3), Duration::from_secs(1)).unwrap();
+        file.set_why(Why::Contact).unwrap();
+        assert_eq!(file.end(), Some((End::Exited(-3), Duration::from_secs(1))));
+        file.begin(b"new").unwrap();
+        assert_eq!(file.record().unwrap().unwrap(), b"new");
+        assert_eq!((file.end(), file.why(), file.order()), (None, None, None));
+    }
+
+    #[test]
+    fn a_damaged_file_has_no_record() {
+        for (at, byte) in [(14, b'2'), (17, 0xff), (31, 0), (RECORD_AT as u64 + 5, b'x')] {
+            let file = file();
+            file.0.write_all_at(&[byte], at).unwrap();
+            assert_eq!(file.record().unwrap(), None, "at {at}");
+        }
+        for length in [0, 10, 20, RECORD_AT as u64 + 5] {
+            let file = file();
+            file.0.set_len(length).unwrap();
+            assert_eq!(file.record().unwrap(), None, "{length} bytes");
+        }
+    }
+
+    #[test]
+    fn long_output_keeps_its_beginning_and_its_end() {
+        const MIB: usize = 1 << 20;
+        let text: Vec<u8> = (0..=250).collect::<Vec<u8>>().repeat(30 * MIB / 251);
+        let (file, mut appender) = (file(), Appender::default());
+        let (early, late) = text.split_at(16 * MIB);
+        early.chunks(100_003).for_each(|part| appender.append(&file, part));
+        assert!(all_output(&file) == [(0, early.to_vec())]);
+        late.chunks(100_003).for_each(|part| appender.append(&file, part));
+        let end = text.len() - 8 * MIB;
+        assert!(all_output(&file) == [(0, text[..8 * MIB].to_vec()), (end as u64, text[end..].to_vec())]);
+        assert_eq!(file.0.metadata().unwrap().len(), OUTPUT_AT + HEAD_BYTES + RING_BYTES);
+    }
+
+    #[test]
+    fn the_lock_of_another_opening_means_supervised() {
+        let named = tempfile::NamedTempFile::new().unwrap();
+        let (worker, supervisor) = (AttemptFile::from(named.reopen().unwrap()), named.reopen().unwrap());
+        assert!(!worker.is_supervised() && !worker.is_deleted());
+        supervisor.try_lock().unwrap();
+        assert!(worker.is_supervised());
+        drop((supervisor, named));
+        assert!(!worker.is_supervised() && worker.is_deleted());
+    }
+}

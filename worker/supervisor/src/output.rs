@@ -1,0 +1,120 @@
+//! The output of a run on its way through the supervisor.
+//!
+//! ```text
+//! processes -- pipe -->  supervisor -- without secrets -->  attempt file, for a later worker
+//!                                   -- pipe ------------->  the worker, while it lives
+//! ```
+//!
+//! A worker that reads slowly slows the processes down, as a pipe does. A dead one does not.
+
+use crate::attempt::{Appender, AttemptFile, CHUNK_BYTES};
+use crate::mask::Mask;
+use rustix::buffer::spare_capacity;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, ioctl_fionbio, read, write};
+use std::fs::File;
+use std::io::{self, PipeReader, PipeWriter, Write};
+use std::os::fd::OwnedFd;
+
+/// Reads after the end of a run. They empty the largest pipe that a process can ask for without privileges; processes that stay may write on.
+const LAST_READS_MAX: usize = 32;
+
+/// See the [module](self).
+pub(crate) struct Output<'a> {
+    file: &'a AttemptFile,
+    appender: Appender,
+    mask: Option<Mask>,
+    /// Absent when all processes have closed it.
+    source: Option<PipeReader>,
+    /// Absent when the worker has closed it.
+    worker: Option<OwnedFd>,
+    /// Bytes that the worker has not taken yet.
+    pending: Vec<u8>,
+}
+
+impl<'a> Output<'a> {
+    /// Returns the output, and the pipe for the process.
+    pub(crate) fn new(file: &'a AttemptFile, worker: OwnedFd, secrets: &[Vec<u8>]) -> io::Result<(Self, PipeWriter)> {
+        let (source, sink) = io::pipe()?;
+        ioctl_fionbio(&worker, true)?;
+        let output = Self {
+            file,
+            appender: Appender::default(),
+            mask: (!secrets.is_empty()).then(|| Mask::new(secrets.iter().map(Vec::as_slice))),
+            source: Some(source),
+            worker: Some(worker),
+            pending: Vec::new(),
+        };
+        Ok((output, sink))
+    }
+
+    /// Whether all processes have closed the output.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.source.is_none()
+    }
+
+    /// Returns the event that [`advance`](Self::advance) needs.
+    pub(crate) fn event(&self) -> Option<PollFd<'_>> {
+        match &self.worker {
+            Some(worker) if !self.pending.is_empty() => Some(PollFd::new(worker, PollFlags::OUT)),
+            _ => self.source.as_ref().map(|source| PollFd::new(source, PollFlags::IN)),
+        }
+    }
+
+    /// Moves one chunk. Call it only after its event.
+    pub(crate) fn advance(&mut self) {
+        if self.pending.is_empty() {
+            self.read();
+        }
+        if let Some(worker) = self.worker.as_ref().filter(|_| !self.pending.is_empty()) {
+            match write(worker, &self.pending) {
+                Ok(count) => drop(self.pending.drain(..count)),
+                Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(_) => self.worker = None,
+            }
+        }
+        if self.worker.is_none() {
+            self.pending.clear();
+        }
+    }
+
+    fn read(&mut self) {
+        let Some(source) = &self.source else { return };
+        let mut part = Vec::with_capacity(CHUNK_BYTES);
+        match read(source, spare_capacity(&mut part)) {
+            Err(Errno::INTR) => {}
+            Ok(0) | Err(_) => self.source = None,
+            Ok(_) => self.add(&part),
+        }
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        match &mut self.mask {
+            Some(mask) => self.appender.append(self.file, &mask.pass(bytes)),
+            None => self.appender.append(self.file, bytes),
+        }
+        self.pending.extend_from_slice(bytes);
+    }
+
+    /// Completes the attempt file with what is in the pipe, and a note of the supervisor.
+    pub(crate) fn complete(&mut self, note: &str) {
+        for _ in 0..LAST_READS_MAX {
+            let is_ready = |source| poll(&mut [PollFd::new(source, PollFlags::IN)], Some(&Timespec::default()));
+            if self.source.as_ref().is_none_or(|source| is_ready(source) != Ok(1)) {
+                break;
+            }
+            self.read();
+        }
+        self.add(note.as_bytes());
+        if let Some(mut mask) = self.mask.take() {
+            self.appender.append(self.file, &mask.finish());
+        }
+    }
+
+    /// Waits until the worker has taken the rest or has died, and closes its pipe.
+    pub(crate) fn close(self) {
+        if let Some(worker) = self.worker.filter(|_| !self.pending.is_empty()) {
+            let _ = ioctl_fionbio(&worker, false).map(|()| File::from(worker).write_all(&self.pending));
+        }
+    }
+}
