@@ -203,6 +203,15 @@ impl Cluster {
         self.guard.remove(group)
     }
 
+    /// Kills a node, and its supervisors and commands.
+    ///
+    /// # Errors
+    /// The node does not run.
+    pub async fn kill_machine(&mut self, index: usize) -> Result<()> {
+        self.kill9(index).await?;
+        crate::procfs::kill_survivors(&self.nodes[index].data)
+    }
+
     /// Sends SIGTERM to a node and waits for its end.
     ///
     /// # Errors

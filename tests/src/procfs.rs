@@ -1,6 +1,8 @@
 //! Process statistics from `/proc`: CPU time, memory and I/O.
 
 use anyhow::{Context, Result};
+use rustix::process::{Pid, Signal, kill_process};
+use std::path::Path;
 
 /// Linux counts CPU time in hundredths of a second on all current architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -59,6 +61,54 @@ pub fn children(parent: u32) -> Result<Vec<u32>> {
         }
     }
     Ok(found)
+}
+
+/// Returns the processes that have attempt files of a data folder open: its busy supervisors, and its daemon if that runs.
+///
+/// # Errors
+/// `/proc` cannot be read.
+pub fn supervisors(data: &Path) -> Result<Vec<u32>> {
+    let attempts = data.join("worker/outside");
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir("/proc").context("/proc")? {
+        let entry = entry?;
+        // Other processes may end meanwhile.
+        let mut files = std::fs::read_dir(entry.path().join("fd"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        if let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok())
+            && files.any(|file| std::fs::read_link(file.path()).is_ok_and(|path| path.starts_with(&attempts)))
+        {
+            found.push(pid);
+        }
+    }
+    Ok(found)
+}
+
+/// Kills the supervisors and commands that have outlived the daemon of a data folder, as the death of their machine would. They record nothing.
+///
+/// # Errors
+/// `/proc` cannot be read.
+pub fn kill_survivors(data: &Path) -> Result<()> {
+    let signal = |pid: u32, signal| {
+        // It may have ended.
+        let _ = Pid::from_raw(pid.cast_signed()).map(|pid| kill_process(pid, signal));
+    };
+    let supervisors = supervisors(data)?;
+    supervisors.iter().for_each(|pid| signal(*pid, Signal::STOP));
+    for supervisor in supervisors {
+        // Children of a killed process become those of the supervisor.
+        let mut is_empty = false;
+        while !is_empty {
+            let mut alive = children(supervisor)?;
+            alive.retain(|pid| state(*pid).is_ok_and(|state| state != 'Z'));
+            alive.iter().for_each(|pid| signal(*pid, Signal::KILL));
+            is_empty = alive.is_empty();
+        }
+        signal(supervisor, Signal::KILL);
+    }
+    Ok(())
 }
 
 /// Returns the total CPU time of several processes, without those that have ended.

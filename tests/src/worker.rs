@@ -127,6 +127,15 @@ impl Worker {
         self.ended(cluster, REAP_LIMIT).await.map(drop)
     }
 
+    /// Kills the process, and its supervisors and commands.
+    ///
+    /// # Errors
+    /// The worker does not run.
+    pub async fn kill_machine(&mut self, cluster: &mut Cluster) -> Result<()> {
+        self.kill9(cluster).await?;
+        crate::procfs::kill_survivors(&self.data)
+    }
+
     /// Returns its output, or the reason why it cannot be read.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_else(|error| format!("(no log: {error})"))

@@ -19,6 +19,8 @@ use proxy::{Fault, Proxy};
 /// Longest time for a run to end. A busy engine takes seconds for each step, and a lost worker costs a lease.
 const RUN_LIMIT: Duration = Duration::from_secs(90);
 const SCENARIO_LIMIT: Duration = Duration::from_secs(900);
+/// Flags of a task that starts elsewhere soon.
+const SHORT_LEASE: [&str; 4] = ["--tries", "2", "--lease", "10s"];
 
 #[test]
 fn docker_starts_each_container_once() {
@@ -49,7 +51,9 @@ fn with_engine(name: &'static str) {
         let mut worker = place.worker("a1")?;
         place.outcomes().await.context("outcomes")?;
         place.spoiled_answers().await?;
+        place.slow_start().await.context("a slow start")?;
         place.killed_workers(&mut worker).await?;
+        place.restarted_workers(&mut worker).await?;
         // The other worker must live on to remove its containers.
         let _other = place.stopped_worker(&worker).await.context("a stopped worker")?;
         // Ended containers go once their end is recorded.
@@ -172,6 +176,59 @@ impl Place<'_> {
         Ok(())
     }
 
+    /// The engine takes longer for a start than the lease lasts.
+    async fn slow_start(&self) -> Result<()> {
+        self.proxy.spoil("/start", Fault::Held);
+        let task = self.enqueue("slow", "true", &SHORT_LEASE).await?;
+        self.proxy.holds().await?;
+        let longer = ["enqueue", "--sample", "ok,11000", "--wait"];
+        self.cluster.cli(&longer).await?.done()?;
+        self.proxy.release();
+        let run = self.ended(task).await?;
+        ensure!(run["state"] == "FINISHED" && run["attempts"] == 1, "{run}");
+        self.writes("slow", "start\n").await
+    }
+
+    /// A container continues while its worker is away, and may end meanwhile.
+    async fn restarted_workers(&mut self, worker: &mut Worker) -> Result<()> {
+        for (signal, delivery, ends_meanwhile) in [
+            (Signal::TERM, "at-most-once", false),
+            (Signal::TERM, "at-least-once", true),
+            (Signal::KILL, "at-most-once", true),
+            (Signal::KILL, "at-least-once", false),
+        ] {
+            let name = format!("restarted-{}-{delivery}", signal.as_raw());
+            let go = self.out.join(format!("{name}.go"));
+            let script = format!(
+                "echo 1; until [ -e /out/{name}.go ]; do sleep 0.1; done; echo 2; echo end >>/out/{name}; exit 7"
+            );
+            let task = self.enqueue(&name, &script, &["--delivery", delivery]).await?;
+            self.writes(&name, "start\n").await?;
+            worker.signal(signal)?;
+            worker.ended(self.cluster, RUN_LIMIT).await?;
+            if ends_meanwhile {
+                std::fs::write(&go, "")?;
+                self.writes(&name, "start\nend\n").await?;
+            }
+            worker.start(self.cluster)?;
+            eventually("the worker adopts it", RUN_LIMIT, async || {
+                let adopted = format!("run adopted run={task}:1");
+                ensure!(worker.log().contains(&adopted));
+                Ok(())
+            })
+            .await?;
+            std::fs::write(&go, "")?;
+            let run = self.ended(task).await?;
+            let log = self.cluster.cli(&["logs", &task.to_string()]).await?.done()?;
+            let written = self.written(&name);
+            ensure!(
+                run["exit_code"] == 7 && run["attempts"] == 1 && written == "start\nend\n" && log == "1\n2\n",
+                "{name}: {run}, {written:?}, {log:?}"
+            );
+        }
+        Ok(())
+    }
+
     /// Kills the worker before each of its calls, and starts it again. The call arrives after its death.
     async fn killed_workers(&mut self, worker: &mut Worker) -> Result<()> {
         for call in ["/images/", "/containers/create", "/start", "/wait"] {
@@ -198,7 +255,7 @@ impl Place<'_> {
     /// A worker without contact loses its containers before they start elsewhere.
     async fn stopped_worker(&mut self, worker: &Worker) -> Result<Worker> {
         let script = "trap 'echo end >>/out/stopped; exit' TERM; sleep 300 & wait";
-        let task = self.enqueue("stopped", script, &[]).await?;
+        let task = self.enqueue("stopped", script, &SHORT_LEASE).await?;
         self.writes("stopped", "start\n").await?;
         let other = self.worker("a2")?;
         worker.signal(Signal::STOP)?;

@@ -5,3 +5,4 @@ mod escapees;
 mod folders;
 mod jobs;
 mod lifecycle;
+mod restarts;

@@ -1,0 +1,247 @@
+//! Commands outlive their daemon: one start, and the exit code and every line of output arrive. All tasks have default settings, unless a
+//! test is about a policy.
+
+use crate::lifecycle::{await_worker, is_connected, started, voters};
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+use sched_tests::{Cluster, Plan, Recorder, eventually, procfs, scenario, tasks};
+use serde_json::Value;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Timeout for expected events.
+const SOON: Duration = Duration::from_secs(60);
+/// Timeout for a test.
+const LIMIT: Duration = Duration::from_secs(240);
+/// Lines in each step of a [`Counter`]: more than the pipes between a command and a dead daemon hold.
+const LINES: usize = 30_000;
+
+/// A command that prints numbers in steps, each when the test allows it, and then fails with exit code 7.
+struct Counter {
+    run: String,
+    name: &'static str,
+    steps: usize,
+    done: usize,
+    gate: PathBuf,
+    recorder: Recorder,
+}
+
+impl Counter {
+    /// Enqueues it, and waits until it runs.
+    async fn start(cluster: &Cluster, name: &'static str, steps: usize, flags: &[&str]) -> Result<Self> {
+        let (recorder, gate) = (Recorder::at(cluster.file(name))?, cluster.file(&format!("{name}.go")));
+        let script = format!(
+            "for step in $(seq {steps}); do
+                 until [ -e {gate}$step ]; do sleep 0.05; done
+                 seq $(((step - 1) * {LINES} + 1)) $((step * {LINES}))
+                 echo $SCHED_RUN 1 token due step >{pipe}
+             done; exit 7",
+            gate = gate.display(),
+            pipe = recorder.path().display(),
+        );
+        let argv = recorder.argv_then("start", &script);
+        let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
+        let id = cluster
+            .enqueue(&[flags, &["--name", name, "--"], &argv].concat())
+            .await?;
+        recorder.hear("start", 1, SOON).await?;
+        Ok(Self {
+            run: format!("{id}:1"),
+            name,
+            steps,
+            done: 0,
+            gate,
+            recorder,
+        })
+    }
+
+    /// Lets it print one step, and waits until it has.
+    async fn step(&mut self) -> Result<()> {
+        self.done += 1;
+        std::fs::write(format!("{}{}", self.gate.display(), self.done), "")?;
+        self.recorder.hear("step", self.done, SOON).await.map(drop)
+    }
+
+    /// Waits until the run is in a state, and returns it.
+    async fn reaches(&self, cluster: &Cluster, state: &str) -> Result<Value> {
+        eventually(&format!("{} is {state}", self.name), SOON, async || {
+            let runs = cluster.json(&["runs", self.name]).await?;
+            ensure!(runs[0]["state"] == state, "{runs}");
+            Ok(runs[0].clone())
+        })
+        .await
+    }
+
+    /// Checks that it has started once, and that its result and its whole output have arrived.
+    async fn is_complete(&self, cluster: &Cluster) -> Result<()> {
+        let run = self.reaches(cluster, "FAILED").await?;
+        ensure!(run["exit_code"] == 7 && run["attempts"] == 1, "{run}");
+        ensure!(
+            self.recorder.by_note()["start"].len() == 1,
+            "{:?}",
+            self.recorder.starts()
+        );
+        let output = cluster.cli(&["logs", &self.run]).await?.done()?;
+        let expected: String = (1..=self.steps * LINES).map(|line| format!("{line}\n")).collect();
+        ensure!(output == expected, "{} of {} bytes", output.len(), expected.len());
+        Ok(())
+    }
+}
+
+async fn stop_node(cluster: &mut Cluster, index: usize, signal: Signal) -> Result<()> {
+    cluster.nodes[index].signal(signal)?;
+    let status = cluster.ended(index, SOON).await?;
+    ensure!(signal == Signal::KILL || status.success(), "{status}");
+    Ok(())
+}
+
+async fn start_node(cluster: &mut Cluster, index: usize) -> Result<()> {
+    cluster.start(index)?;
+    cluster.ready().await
+}
+
+#[test]
+fn command_continues_through_rolling_restarts_and_kills_of_all_nodes() {
+    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+        let mut once = Counter::start(cluster, "once", 7, &[]).await?;
+        // One try, so that its failure is final.
+        let mut again = Counter::start(cluster, "again", 7, &["--delivery", "at-least-once"]).await?;
+        for signal in [Signal::TERM, Signal::KILL] {
+            for index in 0..3 {
+                stop_node(cluster, index, signal).await?;
+                once.step().await?;
+                again.step().await?;
+                start_node(cluster, index).await?;
+            }
+        }
+        for counter in [&mut once, &mut again] {
+            counter.step().await?;
+            counter.is_complete(cluster).await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn command_that_ends_while_its_worker_is_away_is_reported_with_its_own_time() {
+    scenario(Plan::nodes(1).with("--slots").with("0"), LIMIT, async |cluster| {
+        let mut worker = started(cluster, "a1", &[]).await?;
+        for (name, signal) in [("stopped", Signal::TERM), ("killed", Signal::KILL)] {
+            let mut counter = Counter::start(cluster, name, 2, &[]).await?;
+            counter.step().await?;
+            worker.signal(signal)?;
+            worker.ended(cluster, SOON).await?;
+            counter.step().await?;
+            eventually("its supervisor ends", SOON, async || {
+                ensure!(procfs::supervisors(&worker.data)?.is_empty());
+                Ok(())
+            })
+            .await?;
+            let marker = cluster.enqueue(&["--sample", "ok"]).await?;
+            worker.start(cluster)?;
+            counter.is_complete(cluster).await?;
+            let run = counter.reaches(cluster, "FAILED").await?;
+            let marker = cluster.json(&["runs", &marker.to_string()]).await?;
+            let instant = |value: &Value| tasks::instant_ms(value.as_str().unwrap_or_default());
+            let ended = instant(&run["assigned_at"])? + run["ran_ms"].as_i64().context("no run time")?;
+            ensure!(ended <= instant(&marker[0]["scheduled_at"])?, "{run} {marker}");
+        }
+        let log = worker.log();
+        for line in [
+            "run started",
+            "run continues without this process",
+            "run adopted",
+            "run ended",
+        ] {
+            ensure!(log.contains(line), "no {line:?} in {log}");
+        }
+        eventually("the attempt files are deleted", SOON, async || {
+            ensure!(std::fs::read_dir(worker.data.join("worker/outside"))?.count() == 0);
+            Ok(())
+        })
+        .await
+    });
+}
+
+#[test]
+fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
+    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+        let mut leased =
+            Counter::start(cluster, "leased", 1, &["--delivery", "at-least-once", "--lease", "30s"]).await?;
+        let cancelled = Counter::start(cluster, "cancelled", 1, &[]).await?;
+        // It ends after the first lease of the other one.
+        let limited = Counter::start(cluster, "limited", 1, &["--time-limit", "32s"]).await?;
+        stop_node(cluster, 0, Signal::KILL).await?;
+        start_node(cluster, 0).await?;
+        cluster.cli(&["cancel", &cancelled.run]).await?.done()?;
+        cancelled.reaches(cluster, "TERMINATED").await?;
+        let run = limited.reaches(cluster, "FAILED").await?;
+        ensure!(
+            run["reason"].as_str().is_some_and(|why| why.contains("time limit")),
+            "{run}"
+        );
+        leased.step().await?;
+        leased.is_complete(cluster).await
+    });
+}
+
+#[test]
+fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
+    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+        let secret = "canary-0123456789";
+        let set = cluster.cli_with(&["secret", "set", "key"], Some(secret.as_bytes()));
+        set.await?.done()?;
+        let (recorder, go) = (Recorder::at(cluster.file("starts"))?, cluster.file("go"));
+        let script = format!(
+            "echo $K; until [ -e {} ]; do sleep 0.05; done; wc -c; echo $K",
+            go.display()
+        );
+        let task = serde_json::json!({
+            "name": "reader",
+            "action": {"command": recorder.argv_then("start", &script), "stdin": "x".repeat(60_000), "env": {"K": {"secret": "key"}}},
+        });
+        let enqueue = ["enqueue", "-f", "-"];
+        cluster
+            .cli_with(&enqueue, Some(task.to_string().as_bytes()))
+            .await?
+            .done()?;
+        recorder.hear("start", 1, SOON).await?;
+        stop_node(cluster, 0, Signal::KILL).await?;
+        std::fs::write(go, "")?;
+        let data = cluster.nodes[0].data.clone();
+        eventually("its supervisor ends", SOON, async || {
+            ensure!(procfs::supervisors(&data)?.is_empty());
+            Ok(())
+        })
+        .await?;
+        let file = std::fs::read_dir(data.join("worker/outside"))?.next();
+        let bytes = std::fs::read(file.context("no attempt file")??.path())?;
+        let text = String::from_utf8_lossy(&bytes);
+        ensure!(text.ends_with("***\n") && !text.contains(secret));
+        start_node(cluster, 0).await?;
+        cluster.cli(&["wait", "reader"]).await?.done()?;
+        let output = cluster.cli(&["logs", "reader"]).await?.done()?;
+        ensure!(output == "***\n60000\n***\n", "{output}");
+        Ok(())
+    });
+}
+
+#[test]
+fn worker_that_returns_without_its_processes_reports_them_at_once() {
+    scenario(voters(), LIMIT, async |cluster| {
+        let mut worker = started(cluster, "a1", &[]).await?;
+        let mut once = Counter::start(cluster, "once", 2, &[]).await?;
+        let again = Counter::start(cluster, "again", 1, &["--tries", "2"]).await?;
+        once.step().await?;
+        worker.kill_machine(cluster).await?;
+        worker.start(cluster)?;
+        await_worker(cluster, "a1", "is back", is_connected).await?;
+        // Long before the lease of five minutes is over.
+        once.reaches(cluster, "LOST").await?;
+        again.recorder.hear("start", 2, SOON).await?;
+        ensure!(once.recorder.by_note()["start"].len() == 1);
+        let output = cluster.cli(&["logs", &once.run]).await?.done()?;
+        ensure!(output.starts_with("1\n2\n"), "{} bytes", output.len());
+        Ok(())
+    });
+}
