@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Starts three nodes on this machine, runs tasks of several kinds, kills the leader with SIGKILL, and shows the effect.
+# Starts three nodes on this machine, runs tasks of several kinds, kills the leader and then a node under a running command, and shows the effect.
 #
 #   KEEP=1           keep the nodes running, and print how to reach and stop them
 #   TARGET_DIR=…     folder of schednode and schedcli (default: target/debug)
@@ -64,6 +64,14 @@ is_in_state() { local state; state=$(json get "$1" | value state); echo "task $1
 is_finished() { is_in_state "$1" FINISHED; }
 another_leads() { local now; now=$(leader) && [ "$now" != "$1" ]; }
 has_finished_runs() { [ "$(json runs "$1" | grep -oE '"state": ?"FINISHED"' | wc -l)" -ge "$2" ]; }
+counted() { wc -l <"$work/count.txt"; }
+has_counted() { [ -e "$work/count.txt" ] && [ "$(counted)" -ge "$1" ]; }
+
+kill_node() {
+    kill -KILL "${pid[$1]}"
+    wait "${pid[$1]}" 2>/dev/null || true
+    unset "pid[$1]"
+}
 
 plan_nodes $NODES
 
@@ -109,10 +117,8 @@ for i in $(seq 0 $((ONE_SHOTS - 1))); do
 done
 eventually "the first one-shot is finished" is_finished "${due[0]}"
 old=$(leader) || die "there is no leader"
-kill -KILL "${pid[old]}"
 killed_at=$(now_ms)
-wait "${pid[old]}" 2>/dev/null || true
-unset "pid[old]"
+kill_node "$old"
 info "killed node$old, the leader"
 eventually "another node becomes leader" another_leads "$old"
 new=$(leader)
@@ -142,6 +148,25 @@ start_node "$old"
 eventually "all nodes are reachable" all_reachable $NODES
 show schedcli status
 show schedcli dequeue heartbeat minutely even-seconds
+
+step "Kill the node under a running command, and start it again"
+counter=$(enqueue --name counter -- /bin/sh -c "n=0; until [ -e $work/enough ]; do echo \$((n += 1)) | tee -a $work/count.txt; sleep 0.3; done")
+eventually "the command counts" has_counted 3
+host=$(json runs "$counter" | value worker)
+info "task $counter counts on $host, and has reached $(counted)"
+kill_node "${host#node}"
+info "killed $host"
+eventually "the command counts on" has_counted $(($(counted) + 5))
+info "the command has counted on to $(counted), without its node"
+start_node "${host#node}"
+eventually "all nodes are reachable" all_reachable $NODES
+info "started $host again"
+touch "$work/enough"
+eventually "task $counter is finished" is_finished "$counter"
+show schedcli runs counter
+[ "$(cat "$work/count.txt")" = "$(seq "$(counted)")" ] || die "the command has started more than once"
+[ "$(schedcli logs counter)" = "$(seq "$(counted)")" ] || die "output of the command is missing"
+info "task $counter started once, and all $(counted) lines have arrived"
 
 if [ -n "${KEEP:-}" ]; then
     trap - EXIT INT TERM
