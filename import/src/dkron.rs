@@ -138,6 +138,35 @@ fn after(parent: &str, context: &Context<'_>) -> Result<Expression, Problem> {
     Expression::new(vec![other(schedule)], context)
 }
 
+/// Splits a command as Dkron does without a shell: quotes and backslashes count, and nothing is replaced.
+fn words(command: &str) -> Result<Vec<String>, String> {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut chars = command.chars();
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' if quote != Some('\'') => word.get_or_insert_default().extend(chars.next()),
+            c if quote == Some(c) => quote = None,
+            c if quote.is_some() => word.get_or_insert_default().push(c),
+            '"' | '\'' => {
+                quote = Some(c);
+                word.get_or_insert_default();
+            }
+            ';' | '&' | '|' | '<' | '>' | '(' | ')' | '`' => {
+                return Err(format!(
+                    "has {c} in a command without a shell; quote it, or set \"shell\": \"true\""
+                ));
+            }
+            c if c.is_whitespace() => words.extend(word.take()),
+            c => word.get_or_insert_default().push(c),
+        }
+    }
+    if quote.is_some() {
+        return Err(format!("{command:?} has a quote without an end"));
+    }
+    words.extend(word);
+    Ok(words)
+}
+
 fn action(record: &Record, draft: &mut Draft) -> Result<Action, String> {
     let empty = BTreeMap::new();
     let config = record.executor_config.as_ref().unwrap_or(&empty);
@@ -150,7 +179,7 @@ fn action(record: &Record, draft: &mut Draft) -> Result<Action, String> {
             let command = get("command").ok_or("has no command")?;
             let argv = match get("shell") {
                 Some("true") => vec!["/bin/sh".to_owned(), "-c".to_owned(), command.to_owned()],
-                _ => command.split_whitespace().map(str::to_owned).collect(),
+                _ => words(command)?,
             };
             let env = get("env")
                 .unwrap_or_default()

@@ -340,7 +340,8 @@ fn action(name: &str, service: &Unit<'_>, draft: &mut Draft) -> Result<Action, S
     }
     let mut env = BTreeMap::new();
     for line in service.all("Service", "Environment") {
-        for word in words(&specified(line, name)?)? {
+        for word in words(line)? {
+            let word = specified(&word, name)?;
             let (name, value) = word
                 .split_once('=')
                 .ok_or_else(|| format!("Environment={line} has no value"))?;
@@ -351,22 +352,16 @@ fn action(name: &str, service: &Unit<'_>, draft: &mut Draft) -> Result<Action, S
     let lines = steps.iter().flat_map(|step| service.all("Service", step));
     let commands = lines
         .flat_map(commands)
-        .map(|line| Command::read(line, name))
+        .map(|line| Command::read(line, name, &env))
         .collect::<Result<Vec<_>, _>>()?;
     let home = service.last("Service", "WorkingDirectory") == Some("~");
-    let argv = match &commands[..] {
+    let plain = match &commands[..] {
         [] => return Err(format!("{name} has no ExecStart")),
-        [command] if !command.may_fail && !command.has_variables() && !home => command.words.clone(),
-        several => {
-            let script: Vec<String> = several.iter().map(Command::in_shell).collect();
-            let home = if home { "cd && " } else { "" };
-            vec![
-                "/bin/sh".to_owned(),
-                "-c".to_owned(),
-                format!("{home}{}", script.join(" && ")),
-            ]
-        }
+        [command] if !command.may_fail && !home => command.argv(),
+        _ => None,
     };
+    let has_file = service.last("Service", "EnvironmentFile").is_some();
+    let argv = plain.unwrap_or_else(|| script(&commands, home, has_file));
     let codes = service.all("Service", "SuccessExitStatus").join(" ");
     let mut success_codes: Vec<i32> = codes.split_whitespace().filter_map(|code| code.parse().ok()).collect();
     if !success_codes.is_empty() {
@@ -411,61 +406,144 @@ fn commands(line: &str) -> Vec<&str> {
     found
 }
 
+/// Returns a shell that runs the commands until one fails.
+fn script(commands: &[Command], home: bool, has_file: bool) -> Vec<String> {
+    let mut steps: Vec<String> = commands.iter().map(|command| command.in_shell(has_file)).collect();
+    if home {
+        steps.insert(0, "cd".to_owned());
+    }
+    // The shell would take the words of a variable for patterns of file names.
+    let mut pieces = commands.iter().flat_map(|command| command.words.iter().flatten());
+    if pieces.any(|piece| matches!(piece, Piece::Words(_))) {
+        steps.insert(0, "set -f".to_owned());
+    }
+    vec!["/bin/sh".to_owned(), "-c".to_owned(), steps.join(" && ")]
+}
+
+/// A part of a word of a command line. Variables that the unit sets are text already; the others are known only when the command starts.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Piece {
+    Text(String),
+    /// `${NAME}`: the value as it is.
+    Value(String),
+    /// `$NAME` as a whole word: the words of the value.
+    Words(String),
+}
+
 /// A command line of a service.
 struct Command {
-    words: Vec<String>,
+    words: Vec<Vec<Piece>>,
     /// Whether its failure is ignored.
     may_fail: bool,
 }
 
 impl Command {
-    fn read(line: &str, unit: &str) -> Result<Self, String> {
+    fn read(line: &str, unit: &str, env: &BTreeMap<String, String>) -> Result<Self, String> {
         let plain = line.trim_start_matches(['@', '-', ':', '+', '!']);
         let prefixes = &line[..line.len() - plain.len()];
-        let mut words = words(&specified(plain, unit)?)?;
+        let mut given = words(plain)?;
         // With `@`, the second word is the name that the program sees.
-        if prefixes.contains('@') && words.len() > 1 {
-            words.remove(1);
+        if prefixes.contains('@') && given.len() > 1 {
+            given.remove(1);
         }
-        // With `:`, variables are not replaced.
-        let words = match prefixes.contains(':') {
-            true => words.into_iter().map(|word| word.replace('$', "$$")).collect(),
-            false => words,
-        };
+        let mut words = Vec::new();
+        for (place, word) in given.iter().enumerate() {
+            let word = specified(word, unit)?;
+            // Variables are not replaced in the program, nor with `:`.
+            match place == 0 || prefixes.contains(':') {
+                true => words.push(vec![Piece::Text(word)]),
+                false => words.extend(with_variables(&word, env)?),
+            }
+        }
+        if words.is_empty() {
+            return Err(format!("{line:?} names no program"));
+        }
         Ok(Self {
             words,
             may_fail: prefixes.contains('-'),
         })
     }
 
-    fn has_variables(&self) -> bool {
-        self.words.iter().any(|word| word.contains('$'))
+    /// Returns the words, unless one depends on a variable.
+    fn argv(&self) -> Option<Vec<String>> {
+        let text = |piece: &Piece| match piece {
+            Piece::Text(text) => Some(text.clone()),
+            Piece::Value(_) | Piece::Words(_) => None,
+        };
+        self.words.iter().map(|word| word.iter().map(text).collect()).collect()
     }
 
-    /// Writes the command for a shell. `${NAME}` is one word there too, and `$NAME` several.
-    fn in_shell(&self) -> String {
-        let words = self.words.iter().map(|word| {
-            let is_split =
-                word.starts_with('$') && !word[1..].contains(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-            if is_split {
-                return word.clone();
-            }
-            let parts = word
-                .split("$$")
-                .map(|part| part.replace('\\', "\\\\").replace('"', "\\\"").replace('`', "\\`"));
-            let is_plain = !word.is_empty()
-                && word
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || "-_./=:@%+,".contains(c));
-            let text = parts.collect::<Vec<_>>().join("\\$");
-            if is_plain { text } else { format!("\"{text}\"") }
-        });
-        let text = words.collect::<Vec<_>>().join(" ");
+    /// Writes the command for a shell, which replaces the variables and nothing else. If a file of variables was left behind, a missing
+    /// value fails the run: `rm -r /srv/${NAME}` must not start without it.
+    fn in_shell(&self, has_file: bool) -> String {
+        let written = |piece: &Piece| match piece {
+            Piece::Text(text) => quoted(text),
+            Piece::Value(name) if has_file => format!("\"${{{name}?}}\""),
+            Piece::Value(name) => format!("\"${{{name}}}\""),
+            Piece::Words(name) => format!("${name}"),
+        };
+        let words: Vec<String> = self
+            .words
+            .iter()
+            .map(|word| word.iter().map(written).collect())
+            .collect();
+        let text = words.join(" ");
+        // The shell has its own meaning for names such as `echo`.
+        let is_path = words.first().is_some_and(|program| program.contains('/'));
+        let text = if is_path { text } else { format!("env {text}") };
         if self.may_fail {
             format!("{{ {text} || true; }}")
         } else {
             text
         }
+    }
+}
+
+/// Returns the words that a word becomes. systemd replaces `${NAME}`, `$$`, and `$NAME` as a whole word. Every other `$` stays.
+fn with_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Vec<Piece>>, String> {
+    let is_name = |name: &str| {
+        name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    };
+    if let Some(name) = word.strip_prefix('$').filter(|name| !name.starts_with(['{', '$'])) {
+        return Ok(match env.get(name) {
+            Some(value) => words(value)?.into_iter().map(|word| vec![Piece::Text(word)]).collect(),
+            None if is_name(name) => vec![vec![Piece::Words(name.to_owned())]],
+            None => Vec::new(),
+        });
+    }
+    let (mut pieces, mut text, mut rest) = (Vec::new(), String::new(), word);
+    while let Some((before, after)) = rest.split_once('$') {
+        text.push_str(before);
+        let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
+        // `${NAME:-default}` is left to the program.
+        let Some((name, after)) = braced.filter(|(name, _)| !name.contains(':')) else {
+            text.push('$');
+            rest = after.strip_prefix('$').unwrap_or(after);
+            continue;
+        };
+        match env.get(name) {
+            Some(value) => text.push_str(value),
+            None if is_name(name) => {
+                pieces.extend((!text.is_empty()).then(|| Piece::Text(std::mem::take(&mut text))));
+                pieces.push(Piece::Value(name.to_owned()));
+            }
+            None => {}
+        }
+        rest = after;
+    }
+    text.push_str(rest);
+    if !text.is_empty() || pieces.is_empty() {
+        pieces.push(Piece::Text(text));
+    }
+    Ok(vec![pieces])
+}
+
+/// Writes a text so that a shell leaves it as it is.
+fn quoted(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:@%+,".contains(c);
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }
 
@@ -546,7 +624,10 @@ ExecStart=/bin/echo d;e ;f
         let unit = Unit::read(&file);
         let lines = unit.all("Service", "ExecStart").into_iter().flat_map(commands);
         let commands: Result<Vec<String>, String> = lines
-            .map(|line| Ok(Command::read(line, "echo.service")?.words.join("|")))
+            .map(|line| {
+                let argv = Command::read(line, "echo.service", &BTreeMap::new())?.argv();
+                Ok(argv.unwrap_or_default().join("|"))
+            })
             .collect();
         let expected = [
             "/bin/echo|a|b|;|x ; y",

@@ -75,7 +75,12 @@ fn text(value: &Value) -> Option<String> {
 }
 
 fn words(list: &Value) -> Vec<String> {
-    list.as_array().into_iter().flatten().filter_map(text).collect()
+    list.as_array().into_iter().flatten().filter_map(unescaped).collect()
+}
+
+/// Returns a word of a command, or the value of a variable. Kubernetes turns `$$` into `$` there.
+fn unescaped(value: &Value) -> Option<String> {
+    value.as_str().map(|text| text.replace("$$", "$"))
 }
 
 fn is_empty(value: &Value) -> bool {
@@ -103,7 +108,13 @@ fn variables(container: &Value, action: &mut ContainerAction, draft: &mut Draft)
         let name = text(&variable["name"]).unwrap_or_default();
         let from = &variable["valueFrom"];
         if from.is_null() {
-            action.env.insert(name, text(&variable["value"]).unwrap_or_default());
+            let value = unescaped(&variable["value"]).unwrap_or_default();
+            if value.contains("$(") {
+                draft
+                    .left_out
+                    .push(format!("variables in the value of {name}, such as $(NAME)"));
+            }
+            action.env.insert(name, value);
         } else if from["secretKeyRef"].is_object() {
             draft.left_out.push(format!(
                 "variable {name} from a Secret: create it with `schedcli secret set`, and name it in the task"
@@ -201,6 +212,11 @@ fn quantity(value: &Value) -> Option<f64> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn two_dollar_signs_are_one() {
+        assert_eq!(words(&json!(["echo $$$$ $$HOME $x"])), ["echo $$ $HOME $x"]);
+    }
 
     #[test]
     fn amounts_are_read_as_kubernetes_writes_them() {

@@ -1,0 +1,107 @@
+//! Imported commands get the arguments that they got in their own system.
+
+use sched_import::{Context, File, Job, dkron, systemd};
+use sched_proto::action::Action;
+use std::process::Command;
+
+mod zones;
+
+fn file(path: &str, text: &str) -> File {
+    File {
+        path: path.to_owned(),
+        text: text.to_owned(),
+        owner: None,
+    }
+}
+
+fn import(read: impl FnOnce(&Context<'_>) -> Vec<Job>) -> Vec<Job> {
+    read(&Context {
+        zones: &zones::Bundled::new(),
+        zone: "UTC",
+        now: "2027-03-27T12:00:00Z".parse().expect("an instant"),
+    })
+}
+
+/// Runs the command of the only job, and returns its output; `None` if it fails or was not imported.
+fn output(jobs: &[Job]) -> Option<String> {
+    let action = Action::decode(&jobs[0].task.as_ref()?.action.bytes);
+    let Ok(Action::Command(command)) = action else {
+        panic!("{action:?} is no command");
+    };
+    let mut process = Command::new(&command.argv[0]);
+    process.args(&command.argv[1..]).env("LATE", "x *").envs(&command.env);
+    let output = process.output().expect("it starts");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    output.status.success().then_some(text)
+}
+
+fn of_service(lines: &str) -> Option<String> {
+    let service = format!("[Service]\nEnvironment=ONE=1 \"TWO='a b' c\"\n{lines}\n");
+    let files = [
+        file("a.timer", "[Timer]\nOnCalendar=daily\n"),
+        file("a.service", &service),
+    ];
+    output(&import(|context| systemd(&files, context)))
+}
+
+#[test]
+fn variables_of_a_service_are_replaced_once() {
+    for (command, expected) in [
+        (
+            "/bin/sh -c 'for d in old tmp; do printf [/srv/$d]; done'",
+            "[/srv/old][/srv/tmp]",
+        ),
+        (
+            "/bin/sh -c 'd=in; printf %%s $(echo $d) `echo $1` ${d:-no}' sh 1",
+            "in1in",
+        ),
+        ("/bin/sh -c 'd=in; printf %%s $$d$${d}-${d}-'", "inin--"),
+        (
+            "printf [%%s] $TWO ${TWO} a${ONE}b a$ONE",
+            "[a b][c]['a b' c][a1b][a$ONE]",
+        ),
+        ("printf [%%s] $LATE ${LATE} a${LATE}'$d'", "[x][*][x *][ax *$d]"),
+        ("printf [%%s] $NONE ${NONE} $ONE/x ${ONE", "[][${ONE]"),
+        (
+            r#"printf [%%s] "it's" "" * ~ a\\b '$$(id)'"#,
+            r"[it's][][*][~][a\b][$(id)]",
+        ),
+        (":printf [%%s] $ONE ${ONE} $$", "[$ONE][${ONE}][$$]"),
+        (r"echo -n a\\nb", r"a\nb"),
+    ] {
+        // With a second command, all of them go through a shell.
+        for before in ["", "ExecStartPre=-/bin/false\n"] {
+            let found = of_service(&format!("{before}ExecStart={command}"));
+            assert_eq!(found.as_deref(), Some(expected), "{before}{command}");
+        }
+    }
+}
+
+#[test]
+fn a_command_does_not_start_without_the_values_of_its_file() {
+    let lines = |name| format!("EnvironmentFile=/etc/default/a\nExecStart=printf /srv/${{{name}}}");
+    assert_eq!(of_service(&lines("NONE")), None);
+    assert_eq!(of_service(&lines("LATE")).as_deref(), Some("/srv/x *"));
+}
+
+#[test]
+fn quotes_in_a_command_of_dkron_count() {
+    for (command, expected) in [
+        (
+            r#"printf [%s] --subject "Daily report""#,
+            Some("[--subject][Daily report]"),
+        ),
+        (
+            r#"printf [%s] 'a\b;' a\ b "\"" $LATE"#,
+            Some(r#"[a\b;][a b]["][$LATE]"#),
+        ),
+        ("printf [%s] a > b", None),
+        ("printf [%s] 'a", None),
+    ] {
+        let job = serde_json::json!({
+            "name": "a", "schedule": "@manually", "executor": "shell", "executor_config": {"command": command}
+        });
+        let jobs = import(|context| dkron(&[file("jobs.json", &job.to_string())], context).expect("readable"));
+        assert_eq!(output(&jobs).as_deref(), expected, "{command}");
+    }
+}
