@@ -2,16 +2,21 @@
 
 use crate::Dialect;
 use crate::expression::Context;
-use crate::plan::{Draft, File, Job, with_unique_names};
+use crate::plan::{Draft, File, Job, mark, with_unique_names};
 use sched_proto::action::{Action, CommandAction};
 use std::collections::BTreeMap;
+
+/// Words of a command in the name of its task: enough for `php artisan queue:restart`.
+const NAME_WORDS_MAX: usize = 3;
+/// Characters of each of these words.
+const NAME_WORD_CHARS_MAX: usize = 24;
 
 /// Reads crontabs as the cron of `dialect` reads them.
 pub fn crontab(files: &[File], dialect: Dialect, context: &Context<'_>) -> Vec<Job> {
     let jobs = files
         .iter()
         .flat_map(|file| Crontab::new(file, dialect, context).jobs());
-    with_unique_names(jobs.collect(), context)
+    with_unique_names(jobs.collect(), |job| &job.schedule, context)
 }
 
 /// A crontab while it is read, with the settings of the lines above.
@@ -114,11 +119,18 @@ impl<'a> Crontab<'a> {
             false => (self.owner().unwrap_or_default(), rest),
         };
         draft.schedule = schedule.split_whitespace().collect::<Vec<_>>().join(" ");
+        // A line has no name, so what it does is its identity. Its schedule may change.
+        let identity: Vec<&str> = std::iter::once(user).chain(command.split_whitespace()).collect();
         let (command, stdin) = match self.dialect {
             Dialect::Busybox => (command.to_owned(), String::new()),
             _ => split_input(command),
         };
-        draft.name = format!("{}-{}", self.file_name(), program(&command));
+        draft.name = format!(
+            "{}-{}-{}",
+            self.file_name(),
+            subject(&command),
+            mark(&identity.join(" "))
+        );
         if command.is_empty() {
             return draft.invalid("has no command");
         }
@@ -250,24 +262,80 @@ fn split_input(text: &str) -> (String, String) {
     (command, input)
 }
 
-/// Returns the name of the program that a shell command is about: commands that only check or change the folder do not count.
-fn program(command: &str) -> String {
+/// Returns the words that say what a shell command is about: its program and first arguments. Commands that only prepare do not count,
+/// nor do programs that start another one, options, numbers and redirections.
+fn subject(command: &str) -> String {
     let is_break = |c: char| "&|;{}()".contains(c);
-    let commands = command.split(is_break).map(|part| {
+    let mut commands = command.split(is_break).map(|part| {
         let words = part.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
         words.skip_while(|word| word.contains('=')).collect::<Vec<_>>()
     });
-    let is_check = |word: &str| matches!(word, "test" | "[" | "cd" | "if" | "then" | "command" | "exit" | "fi");
-    let words = commands
-        .into_iter()
-        .find(|words| words.first().is_some_and(|word| !is_check(word)))
-        .unwrap_or_default();
-    let name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_owned();
-    let folder = words.iter().rfind(|word| word.starts_with('/'));
-    match (words.first(), folder) {
-        // The folder's name describes the job.
-        (Some(&"run-parts"), Some(folder)) => name(folder),
-        (Some(program), _) if !name(program).is_empty() => name(program),
-        _ => "job".to_owned(),
+    let prepares = |word: &str| {
+        matches!(
+            word,
+            "test" | "[" | "cd" | "if" | "then" | "command" | "exit" | "fi" | "." | "source" | "export" | "sleep"
+        )
+    };
+    let words = commands.find(|words| words.first().is_some_and(|word| !prepares(word)));
+    let words = words
+        .iter()
+        .flatten()
+        .take_while(|word| !word.contains(['<', '>', '`', '#']));
+    let mut names = words
+        .filter(|word| !word.starts_with('-') && !word.contains(['=', '$', '@']))
+        .filter(|word| word.contains('/') || word.starts_with(char::is_alphabetic))
+        .filter_map(|word| word.trim_end_matches('/').rsplit('/').next())
+        .filter(|name| name.starts_with(char::is_alphanumeric));
+    let mut found: Vec<String> = Vec::new();
+    while let Some(name) = names.next().filter(|_| found.len() < NAME_WORDS_MAX) {
+        match name {
+            // Its first argument is the lock.
+            "flock" if found.is_empty() => _ = names.next(),
+            "run-parts" | "nice" | "ionice" | "timeout" | "nohup" | "chronic" | "env" | "exec" if found.is_empty() => {}
+            name => {
+                let plain = |c: char| {
+                    if c.is_alphanumeric() || "._".contains(c) {
+                        c
+                    } else {
+                        '-'
+                    }
+                };
+                found.push(name.chars().take(NAME_WORD_CHARS_MAX).map(plain).collect());
+            }
+        }
+    }
+    if found.is_empty() {
+        "job".to_owned()
+    } else {
+        found.join("-")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_say_what_a_command_does() {
+        for (command, expected) in [
+            ("php app send-invoices", "php-app-send-invoices"),
+            (
+                "cd /srv && php artisan queue:restart >> /var/log/q 2>&1",
+                "php-artisan-queue-restart",
+            ),
+            (
+                ". venv/bin/activate && python manage.py clearsessions",
+                "python-manage.py-clearsessions",
+            ),
+            ("nice -n 19 flock -n /run/b.lock /opt/borg-backup.sh", "borg-backup.sh"),
+            (
+                "test -x /usr/sbin/anacron || { cd / && run-parts --report /etc/cron.daily; }",
+                "cron.daily",
+            ),
+            ("curl -u ann@example.org https://example.org/a,b", "curl-a-b"),
+            ("> /tmp/x", "job"),
+        ] {
+            assert_eq!(subject(command), expected, "{command}");
+        }
     }
 }

@@ -53,7 +53,7 @@ pub fn dkron(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> 
         };
         jobs.extend(records.iter().map(|record| job(file, record, context)));
     }
-    Ok(with_unique_names(jobs, context))
+    Ok(with_unique_names(jobs, |job| &job.source, context))
 }
 
 fn job(file: &File, record: &Record, context: &Context<'_>) -> Job {

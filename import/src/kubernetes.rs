@@ -90,7 +90,7 @@ pub fn kubernetes(files: &[File], carrier: Carrier, context: &Context<'_>) -> Re
             }
         }
     }
-    Ok(with_unique_names(jobs, context))
+    Ok(with_unique_names(jobs, |job| &job.source, context))
 }
 
 fn job(file: &File, object: &Object, carrier: Carrier, context: &Context<'_>) -> Job {

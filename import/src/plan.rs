@@ -196,14 +196,28 @@ impl Draft {
     }
 }
 
-/// Gives jobs with the same name numbers, in their order, so that the next import finds the same names. Jobs without a task count too:
-/// otherwise the next job would take over the task of one that was disabled.
-pub(crate) fn with_unique_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job> {
+/// Returns a short hash of a text, for the end of a name.
+pub(crate) fn mark(text: &str) -> String {
+    let hash = sched_core::hash::stable(text.as_bytes());
+    format!("{:06x}", (hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff)
+}
+
+/// Tells jobs with the same name apart by a hash of what `differs` between them. None keeps the plain name, and their order does not count:
+/// a job must never take over the task of another one, with its pause and history. Only jobs that are equal in that, too, get numbers.
+pub(crate) fn with_unique_names(mut jobs: Vec<Job>, differs: fn(&Job) -> &str, context: &Context<'_>) -> Vec<Job> {
+    let key = |job: &Job| (job.namespace.clone(), job.name.clone());
+    let mut counts = BTreeMap::new();
+    for job in &jobs {
+        *counts.entry(key(job)).or_insert(0) += 1;
+    }
     let mut taken = BTreeSet::new();
     for job in &mut jobs {
+        if counts.get(&key(job)) > Some(&1) {
+            job.name = format!("{}-{}", job.name, mark(differs(job)));
+        }
         let name = job.name.clone();
         let mut number = 1;
-        while !taken.insert((job.namespace.clone(), job.name.clone())) {
+        while !taken.insert(key(job)) {
             number += 1;
             job.name = format!("{name}-{number}");
         }

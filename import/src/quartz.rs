@@ -30,7 +30,7 @@ pub fn quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String>
             .collect();
         jobs.extend(of("job").map(|node| job(file, node, &triggers, context)));
     }
-    Ok(with_unique_names(jobs, context))
+    Ok(with_unique_names(jobs, |job| &job.source, context))
 }
 
 /// Returns the text of a child, without blanks around it.

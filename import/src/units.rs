@@ -44,7 +44,7 @@ pub fn systemd(files: &[File], context: &Context<'_>) -> Vec<Job> {
         let is_enabled = enabled.is_empty() || enabled.contains(name);
         Some(job(name, units.get(name)?, is_enabled, &units, context))
     });
-    with_unique_names(jobs.collect(), context)
+    with_unique_names(jobs.collect(), |job| &job.source, context)
 }
 
 /// Unit files by their names.

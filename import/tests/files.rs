@@ -117,6 +117,35 @@ fn crontabs_become_tasks() {
 }
 
 #[test]
+fn names_of_jobs_do_not_depend_on_other_lines() {
+    let zones = zones::Bundled::new();
+    let names = |lines: &[&str]| -> Vec<String> {
+        let file = File {
+            path: "cron.d/shop".to_owned(),
+            text: lines.join("\n"),
+            owner: None,
+        };
+        let jobs = crontab(&[file], Dialect::Debian, &context(&zones));
+        jobs.into_iter().map(|job| job.name).collect()
+    };
+    let lines = [
+        "0 1 * * * root php app send-invoices",
+        "0 1 * * * root php app purge-users",
+        "0 1 * * * root php app purge-users --all",
+        "0 1 * * * shop php app purge-users",
+        "0 1 * * * root cd /srv/b && php app purge-users",
+    ];
+    let alone: Vec<String> = lines.iter().flat_map(|line| names(&[line])).collect();
+    assert_eq!(names(&lines), alone);
+    assert_eq!(names(&["30 5 * * 1  root  php  app send-invoices"]), alone[..1]);
+    // Neither of two lines with the same command takes the task of the other.
+    let twin = "0 9 * * * root php app send-invoices";
+    let (mut forwards, backwards) = (names(&[lines[0], twin]), names(&[twin, lines[0]]));
+    forwards.reverse();
+    assert!(forwards == backwards && !forwards.contains(&alone[0]), "{forwards:?}");
+}
+
+#[test]
 fn timers_become_tasks() {
     let zones = zones::Bundled::new();
     check("systemd", &systemd(&files("systemd"), &context(&zones)));

@@ -15,7 +15,8 @@ async fn import_shows_a_plan_and_sends_nothing() {
     let text = import(&[], CRONTAB).await.done();
     for part in [
         "NEXT THERE",
-        "-backup  at 02:30 on Monday",
+        "-backup-",
+        "  at 02:30 on Monday",
         "the same",
         "Not imported:",
         "a cluster does not start",

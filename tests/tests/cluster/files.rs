@@ -237,16 +237,25 @@ fn second_import_updates_and_does_not_duplicate() {
                 .collect())
         };
         let first = "0 3 * * * root /usr/bin/backup --all\n0 4 * * * root /usr/bin/report\n";
-        let expected = results(&[("crontab-backup", "created"), ("crontab-report", "created")]);
+        let expected = results(&[
+            ("crontab-backup-d46ade", "created"),
+            ("crontab-report-1b704c", "created"),
+        ]);
         ensure!(import(first, &[]).await? == expected, "first");
-        let expected = results(&[("crontab-backup", "unchanged"), ("crontab-report", "unchanged")]);
+        let expected = results(&[
+            ("crontab-backup-d46ade", "unchanged"),
+            ("crontab-report-1b704c", "unchanged"),
+        ]);
         ensure!(import(first, &[]).await? == expected, "again");
         let second = "30 3 * * * root /usr/bin/backup --all\n";
         ensure!(
-            import(second, &[]).await? == results(&[("crontab-backup", "updated")]),
+            import(second, &[]).await? == results(&[("crontab-backup-d46ade", "updated")]),
             "changed"
         );
-        let expected = results(&[("crontab-backup", "unchanged"), ("crontab-report", "removed")]);
+        let expected = results(&[
+            ("crontab-backup-d46ade", "unchanged"),
+            ("crontab-report-1b704c", "removed"),
+        ]);
         ensure!(import(second, &["--prune"]).await? == expected, "pruned");
         ensure!(
             rows(&cluster.json(&["list", "--state", "QUEUED"]).await?)?.len() == 1,
