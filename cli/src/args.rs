@@ -135,7 +135,7 @@ pub(crate) enum Verb {
     /// Cancel runs that have not ended
     #[command(after_help = "Example:\n  schedcli cancel 42:4 43:1")]
     Cancel(Runs),
-    /// Stop firing tasks
+    /// Start nothing more of tasks, also no further tries
     Pause(Pause),
     /// Resume paused tasks
     Resume(Tasks),

@@ -86,7 +86,7 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 18] = [
+const INVARIANTS: [Invariant; 19] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_count_records,
@@ -94,6 +94,7 @@ const INVARIANTS: [Invariant; 18] = [
     tasks_list_their_lost_runs,
     deferred_runs_wait_for_a_live_run,
     task_states_fit_their_runs,
+    pauses_hold_due_runs,
     assigned_runs_have_a_session,
     journals_belong_to_one_session,
     spool_has_no_gaps,
@@ -192,7 +193,12 @@ fn counters_count_records(state: &State, findings: &mut Vec<String>) {
         (
             "delayed",
             meta.delayed,
-            runs(|s| matches!(s, RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked)),
+            runs(|s| {
+                matches!(
+                    s,
+                    RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused
+                )
+            }),
         ),
         ("running", meta.running, runs(|s| s.holder().is_some())),
         ("lost", meta.lost, runs(|s| matches!(s, RunState::Lost { .. }))),
@@ -285,6 +291,20 @@ fn deferred_runs_wait_for_a_live_run(state: &State, findings: &mut Vec<String>) 
             findings.push(format!(
                 "task {id} defers runs {:?} without a live run",
                 status.deferred
+            ));
+        }
+    }
+}
+
+/// A due run is paused exactly while its task is.
+fn pauses_hold_due_runs(state: &State, findings: &mut Vec<String>) {
+    for (id, run) in &state.runs {
+        let is_due = matches!(run.state, RunState::Ready | RunState::Blocked | RunState::Paused);
+        let is_paused = state.statuses.get(&id.task).is_some_and(|task| task.pause.is_some());
+        if is_due && is_paused != (run.state == RunState::Paused) {
+            findings.push(format!(
+                "run {id} is {:?}, but the pause of its task is {is_paused}",
+                run.state
             ));
         }
     }

@@ -119,7 +119,7 @@ pub enum Command {
         /// Run to cancel.
         run: RunId,
     },
-    /// Pauses a task: it is not fired until it resumes.
+    /// Pauses a task: it is not fired, and no attempt starts, until it resumes.
     Pause {
         /// Task to pause.
         task: TaskRef,

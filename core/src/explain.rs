@@ -146,6 +146,9 @@ fn blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> R
             "It has been paused since {}{note} and resumes {until}.",
             pause.since
         ));
+        if !status.live.is_empty() {
+            lines.push("Attempts that have started continue. No other starts before then.".to_owned());
+        }
     }
     if !status.waits_for.is_empty() {
         let parents: Vec<String> = status.waits_for.iter().map(TaskId::to_string).collect();
@@ -357,6 +360,10 @@ pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
         RunState::Blocked => lines.push(why_blocked(view, &run)?),
         RunState::Delayed { until } => {
             lines.push(format!("It waits until {until}{reason}."));
+            failure(&run, &mut lines);
+        }
+        RunState::Paused => {
+            lines.push(format!("It waits until its task is resumed{reason}."));
             failure(&run, &mut lines);
         }
         RunState::Deferred => lines.push("It waits for an earlier run of its task.".to_owned()),

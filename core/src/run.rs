@@ -73,13 +73,17 @@ pub enum RunState {
     Terminated,
     /// Due, but waits for group capacity.
     Blocked,
+    /// Due, but its task is paused.
+    Paused,
 }
 
 impl RunState {
     /// Returns the state's name in API, command line and docs.
     pub fn as_str(self) -> &'static str {
         match self {
-            RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked => "PENDING",
+            RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {
+                "PENDING"
+            }
             RunState::Assigned { .. } => "ASSIGNED",
             RunState::Running { .. } => "RUNNING",
             RunState::Lost { .. } => "LOST",

@@ -248,8 +248,8 @@ fn requeue<V: View>(
         // The lost run no longer counts towards limits, and other runs have taken its place.
         (0, RunState::Lost { .. }) if others && status.policy.overlap != Overlap::Allow => RunState::Deferred,
         // The run still uses the group capacity it got when it became ready.
-        (0, state) if state.uses_capacity() => RunState::Ready,
-        (0, _) => ctx.ready_or_blocked(&new)?,
+        (0, state) if state.uses_capacity() && status.pause.is_none() => RunState::Ready,
+        (0, _) => ctx.due_state(status, &new)?,
         _ => RunState::Delayed { until },
     };
     new.reason = reason;

@@ -52,7 +52,7 @@ pub(super) fn due<V: View>(ctx: &mut Ctx<'_, V>, runs: &[RunId]) -> Result<Reply
             && (until <= ctx.now() || old.is_delayed_from_after(ctx.now()))
         {
             let mut new = old.clone();
-            new.state = ctx.ready_or_blocked(&old)?;
+            new.state = ctx.due_state(&ctx.status(id.task)?, &old)?;
             ctx.set_run(*id, Some(&old), Some(&new))?;
             count += 1;
         }

@@ -8,10 +8,14 @@ use crate::command::Fault;
 use crate::limits;
 use crate::run::{Run, RunState};
 use crate::tables::{GroupCapacity, Key, Table, View, decode_run};
+use crate::task::TaskStatus;
 
 impl<V: View> Ctx<'_, V> {
-    /// Returns the new state of a run that is due and that its own task allows to start.
-    pub(super) fn ready_or_blocked(&self, run: &Run) -> Result<RunState, Fault> {
+    /// Returns the new state of a run that is due and that no other run of its task holds up.
+    pub(super) fn due_state(&self, status: &TaskStatus, run: &Run) -> Result<RunState, Fault> {
+        if status.pause.is_some() {
+            return Ok(RunState::Paused);
+        }
         let Some(group) = &run.policy.group else {
             return Ok(RunState::Ready);
         };

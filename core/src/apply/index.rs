@@ -54,8 +54,8 @@ pub(crate) fn index_of_run(run: &Run) -> [Option<Key<'_>>; 3] {
             let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
             Some(Key::Blocked(&run.namespace, group, policy.priority, at, run.id))
         }
-        // The task of a deferred run lists it.
-        RunState::Delayed { .. } | RunState::Deferred => None,
+        // The task of a deferred or paused run lists it.
+        RunState::Delayed { .. } | RunState::Deferred | RunState::Paused => None,
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
         RunState::Finished | RunState::Failed | RunState::Terminated => {
@@ -220,7 +220,9 @@ impl<V: View> Ctx<'_, V> {
     fn counter(&mut self, state: RunState) -> &mut u64 {
         match state {
             RunState::Ready => &mut self.meta.ready,
-            RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked => &mut self.meta.delayed,
+            RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {
+                &mut self.meta.delayed
+            }
             RunState::Assigned { .. } | RunState::Running { .. } => &mut self.meta.running,
             RunState::Lost { .. } => &mut self.meta.lost,
             RunState::Finished => &mut self.meta.finished,

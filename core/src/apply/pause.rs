@@ -1,11 +1,13 @@
-//! `Pause` and `Resume`: a paused task keeps its records but is not fired.
+//! `Pause` and `Resume`: a paused task keeps its records, but is not fired, and none of its runs gets an attempt.
 
 use super::ctx::{Ctx, Stop, require_generation, wrong_task};
 use super::submit::{queue, reply};
 use crate::command::{MissedRange, Reject, Reply};
+use crate::ids::{RunId, TaskId};
+use crate::run::RunState;
 use crate::schedule::Schedule;
 use crate::tables::View;
-use crate::task::{NextRun, Pause, ScheduleKind, TaskRef, TaskState};
+use crate::task::{NextRun, Pause, ScheduleKind, TaskRef, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 pub(super) fn pause<V: View>(
@@ -32,6 +34,7 @@ pub(super) fn pause<V: View>(
         since,
     });
     status.generation += 1;
+    hold_or_release(ctx, id, &status)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(reply(id, ctx.task(id)?.spec.name, &status))
 }
@@ -65,6 +68,25 @@ pub(super) fn resume<V: View>(
         }
         ctx.settle(&mut status, None);
     }
+    hold_or_release(ctx, id, &status)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(reply(id, task.spec.name, &status))
+}
+
+/// Gives the due runs of a task the state that fits its pause. [`crate::limits::LIVE_RUNS_MAX`] limits their number.
+fn hold_or_release<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &TaskStatus) -> Result<(), Stop> {
+    for number in &status.live {
+        let old = ctx.run(RunId::new(task, *number))?;
+        let changes = match old.state {
+            RunState::Ready | RunState::Blocked => status.pause.is_some(),
+            RunState::Paused => status.pause.is_none(),
+            _ => false,
+        };
+        if changes {
+            let mut new = old.clone();
+            new.state = ctx.due_state(status, &old)?;
+            ctx.set_run(old.id, Some(&old), Some(&new))?;
+        }
+    }
+    Ok(())
 }

@@ -51,10 +51,11 @@ pub(super) fn resolve<V: View>(
             new.stopping = None;
             new.tries_before = Some(new.tries);
             new.state = if old.state.uses_capacity() {
-                RunState::Ready
+                // It keeps its place.
+                status.pause.as_ref().map_or(RunState::Ready, |_| RunState::Paused)
             } else {
                 match ctx.place_manual_run(id.task, &status)? {
-                    Place::Ready => ctx.ready_or_blocked(&new)?,
+                    Place::Ready => ctx.due_state(&status, &new)?,
                     Place::Deferred => RunState::Deferred,
                 }
             };

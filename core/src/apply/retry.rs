@@ -30,7 +30,7 @@ pub(super) fn retry<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, S
     run.state = match place {
         Place::Ready => {
             insert(&mut status.live, id.number);
-            ctx.ready_or_blocked(&run)?
+            ctx.due_state(&status, &run)?
         }
         Place::Deferred => {
             insert(&mut status.deferred, id.number);

@@ -103,7 +103,7 @@ impl<V: View> Ctx<'_, V> {
                 return Ok(());
             }
         }
-        run.state = self.ready_or_blocked(run)?;
+        run.state = self.due_state(status, run)?;
         Ok(())
     }
 

@@ -146,7 +146,7 @@ fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &Ta
         };
         let waits = matches!(
             old.state,
-            RunState::Ready | RunState::Blocked | RunState::Deferred | RunState::Delayed { .. }
+            RunState::Ready | RunState::Blocked | RunState::Paused | RunState::Deferred | RunState::Delayed { .. }
         );
         if !waits {
             continue;
@@ -157,7 +157,7 @@ fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &Ta
         new.policy = status.policy.run.clone();
         new.queue = status.queue.clone();
         if matches!(new.state, RunState::Ready | RunState::Blocked) {
-            new.state = ctx.ready_or_blocked(&new)?;
+            new.state = ctx.due_state(status, &new)?;
         }
         ctx.set_run(id, None, Some(&new))?;
     }

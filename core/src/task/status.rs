@@ -5,7 +5,7 @@ use crate::lease;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// A pause: the task keeps its place in the tables but is not fired.
+/// A pause: the task keeps its place in the tables but is not fired, and its runs wait.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pause {
     /// For people.

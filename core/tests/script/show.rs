@@ -17,6 +17,7 @@ pub(super) fn show_state(state: RunState) -> String {
     match state {
         RunState::Ready => format!("{word} ready"),
         RunState::Deferred => format!("{word} deferred"),
+        RunState::Paused => format!("{word} paused"),
         RunState::Blocked => format!("{word} blocked"),
         RunState::Delayed { until } => format!("{word} until={}", until.as_millis()),
         RunState::Assigned { token, session } | RunState::Running { token, session } => {

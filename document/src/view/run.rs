@@ -30,7 +30,7 @@ pub struct RunView {
     pub task: u64,
     pub name: Option<String>,
     pub state: String,
-    /// Why a pending run does not run: `ready`, `delayed`, `deferred` or `blocked`.
+    /// Why a pending run does not run: `ready`, `delayed`, `deferred`, `blocked` or `paused`.
     pub pending: Option<String>,
     pub delayed_until: Option<String>,
     /// The zone of its task's times, by its IANA name.

@@ -298,7 +298,9 @@ pub fn resolution(resolution: Resolution) -> v1::Resolution {
 /// A run's state. [`run`] adds why it is pending.
 pub fn run_state(state: RunState) -> v1::RunState {
     match state {
-        RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked => v1::RunState::Pending,
+        RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {
+            v1::RunState::Pending
+        }
         RunState::Assigned { .. } => v1::RunState::Assigned,
         RunState::Running { .. } => v1::RunState::Running,
         RunState::Lost { .. } => v1::RunState::Lost,
@@ -342,11 +344,14 @@ pub fn run(run: &Run, task: &OfTask) -> v1::Run {
         RunState::Delayed { until } => (v1::Pending::Delayed, Some(until)),
         RunState::Deferred => (v1::Pending::Deferred, None),
         RunState::Blocked => (v1::Pending::Blocked, None),
+        RunState::Paused => (v1::Pending::Paused, None),
         _ => (v1::Pending::Unspecified, None),
     };
     let attempt_began = run.attempts.last().map(|attempt| attempt.assigned_at);
     let (started_at, ran_ms, exit_code) = match run.state {
-        RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked => (None, None, None),
+        RunState::Ready | RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {
+            (None, None, None)
+        }
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => (attempt_began, None, None),
         RunState::Finished | RunState::Failed | RunState::Terminated => {
             (run.started_at.or(attempt_began), run.ran_ms, run.exit_code)
@@ -405,6 +410,9 @@ fn reason(run: &Run) -> String {
     let wanted = sched_core::explain::demands(run);
     if run.state == RunState::Ready && !wanted.is_empty() && run.reason.is_empty() {
         return format!("waiting for a worker{wanted}");
+    }
+    if run.state == RunState::Paused && run.reason.is_empty() {
+        return "waiting for its task to be resumed".to_owned();
     }
     match &run.policy.group {
         Some(group) if run.state == RunState::Blocked && run.reason.is_empty() => {

@@ -124,7 +124,7 @@ fn found(run: &v1::Run, id: v1::RunId) -> RunFound {
         manual: run.manual,
         waits: matches!(
             run.pending(),
-            v1::Pending::Delayed | v1::Pending::Deferred | v1::Pending::Blocked
+            v1::Pending::Delayed | v1::Pending::Deferred | v1::Pending::Blocked | v1::Pending::Paused
         ),
         attempts: run.attempts_count,
         success_token: run.attempts.iter().find(succeeded).map(token),
