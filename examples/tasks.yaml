@@ -10,7 +10,7 @@
 # All fields: docs/tasks.md. All forms of schedule: docs/schedules.md.
 
 # A database backup at 02:30 local time. A failed backup is tried again after 5 and 10 minutes.
-- name: nightly-backup
+- name: dump-database
   labels: {team: ops}
   schedule: {cron: "30 2 * * *", tz: Europe/Berlin}
   action:
@@ -25,7 +25,7 @@
 # Deletes backups older than 14 days, after each successful backup.
 - name: delete-old-backups
   labels: {team: ops}
-  schedule: {after_each: nightly-backup}
+  schedule: {after_each: dump-database}
   action:
     command: [echo, find, /var/backups, -name, "*.dump", -mtime, "+14", -delete]
 

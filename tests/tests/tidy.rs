@@ -538,6 +538,27 @@ fn links_between_documents_work() {
     none("links must work on a git host and in the book", wrong);
 }
 
+/// A reader who follows the documents and then submits the example file must keep the tasks that they made before.
+#[test]
+fn example_tasks_replace_no_task_of_the_documents() {
+    let sources = sources();
+    let file = sched_tests::binaries::repository().join("examples/tasks.yaml");
+    let examples = std::fs::read_to_string(file).expect("the example file");
+    let names: BTreeSet<&str> = examples
+        .lines()
+        .filter_map(|line| line.strip_prefix("- name: "))
+        .collect();
+    assert!(!names.is_empty(), "the example file names no task");
+    let mut places = Vec::new();
+    for source in sources.iter().filter(|source| source.path.ends_with(".md")) {
+        let words: Vec<&str> = source.text.split_whitespace().collect();
+        let given = words.windows(2).filter(|pair| matches!(pair[0], "--name" | "name:"));
+        let taken = given.filter(|pair| names.contains(pair[1].trim_matches(['"', ',', '`'])));
+        places.extend(taken.map(|pair| format!("{}: {}", source.path, pair[1])));
+    }
+    none("a task has the name of one in examples/tasks.yaml", places);
+}
+
 #[test]
 fn every_page_is_in_the_book() {
     let sources = sources();

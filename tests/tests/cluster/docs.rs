@@ -323,11 +323,7 @@ fn example_tasks_are_created_once_and_run() {
             let results = rows(&tasks)?.iter().all(|task| task["result"] == expected);
             ensure!(rows(&tasks)?.len() == 10 && results, "expected 10 {expected}: {tasks}");
         }
-        cluster
-            .cli(&["run", "nightly-backup", "--wait"])
-            .await?
-            .done()
-            .map(drop)
+        cluster.cli(&["run", "dump-database", "--wait"]).await?.done().map(drop)
     });
 }
 
