@@ -60,7 +60,34 @@ pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<()
         // The context hides tasks and runs of other namespaces.
         _ => {}
     }
+    if access.allows(Call::Backup, None).is_err() && changes_task_of_nodes(ctx, &item.command)? {
+        return Err(only_for_nodes("only admins can change or start its tasks and runs").into());
+    }
     Ok(())
+}
+
+/// Whether a command changes or starts a stored task of [`NODE_QUEUE`], or one of its runs. The handler refuses what is missing or hidden.
+fn changes_task_of_nodes<V: View>(ctx: &Ctx<'_, V>, command: &Command) -> Result<bool, Stop> {
+    let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
+    let found = match command {
+        Command::Update { task, .. }
+        | Command::Dequeue { task, .. }
+        | Command::Move { task, .. }
+        | Command::Trigger { task, .. }
+        | Command::Pause { task, .. }
+        | Command::Resume { task, .. }
+        | Command::Backfill { task, .. }
+        | Command::DeleteHistory { task, .. } => ctx.resolve(task).and_then(of_task),
+        // A run keeps its queue when its task gets another one.
+        Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. } => ctx
+            .run(*run)
+            .and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?)),
+        _ => Ok(false),
+    };
+    match found {
+        Err(Stop::Reject(_)) => Ok(false),
+        found => found,
+    }
 }
 
 /// Returns the call whose permission a command needs. Revoking the caller's own token is a logout, which needs no admin.
