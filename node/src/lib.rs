@@ -30,6 +30,7 @@ mod calendars;
 mod channels;
 pub mod clock;
 pub mod config;
+mod consensus;
 pub mod counters;
 mod disk;
 mod embedded;

@@ -20,6 +20,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 use text::Form;
 
 /// Labels of a series.
@@ -78,6 +79,11 @@ impl Page {
     fn bytes(&mut self, name: &str, help: &str, value: u64) {
         self.0
             .register_with_unit(name, help, Unit::Bytes, ConstGauge::new(value));
+    }
+
+    fn seconds(&mut self, name: &str, help: &str, value: Duration) {
+        self.0
+            .register_with_unit(name, help, Unit::Seconds, ConstGauge::new(value.as_secs_f64()));
     }
 
     fn counter(&mut self, name: &str, help: &str, value: u64) {
@@ -235,6 +241,11 @@ fn replica(shared: &Shared, page: &mut Page) {
         ("applied_entries", "Entries applied", m.applied_entries),
         ("applied_commands", "Commands applied", m.applied_items),
         ("elections_won", "Elections this node has won", m.elections_won),
+        (
+            "consensus_delays",
+            "Times that consensus ran too late, usually because the machine is busy",
+            m.delays,
+        ),
         ("snapshots_built", "Snapshots built", m.snapshots_built),
         ("snapshots_sent", "Snapshots sent to others", m.snapshots_sent),
         (
@@ -255,6 +266,17 @@ fn replica(shared: &Shared, page: &mut Page) {
         ("log_syncs", "Synced writes of the log", m.log_syncs),
     ] {
         page.counter(name, help, value);
+    }
+    page.seconds(
+        "election_lease",
+        "Time for which this node trusts a silent leader; it grows on a busy machine",
+        Duration::from_millis(m.lease_ms),
+    );
+    if let Some(holds) = shared.holds.get() {
+        let help = "Most processor time that the thread of consensus has spent without a break";
+        page.seconds("consensus_longest_hold", help, holds.longest());
+        let help = "Times that the thread of consensus computed for 250 ms or more without a break";
+        page.counter("consensus_stalls", help, holds.stalls());
     }
     let synced = ConstCounter::new(m.log_sync_ns as f64 / 1e9);
     page.0.register_with_unit(

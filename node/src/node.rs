@@ -2,6 +2,7 @@
 
 use crate::clock::{self, Clock};
 use crate::config::Config;
+use crate::consensus::Consensus;
 use crate::embedded::Embedded;
 use crate::enter::Entrance;
 use crate::keys::{KeyError, Keys, upkeep};
@@ -63,6 +64,9 @@ pub enum StartError {
         /// The data folder.
         data_dir: String,
     },
+    /// The system refused a thread.
+    #[error("the thread of consensus could not be started: {0}")]
+    Thread(#[source] io::Error),
     /// The worker could not be started.
     #[error("worker: {0}")]
     Worker(#[from] WorkerError),
@@ -125,6 +129,7 @@ pub struct Node {
     upkeep: JoinHandle<()>,
     /// Signals that the data folder is released.
     released: oneshot::Receiver<()>,
+    _consensus: Consensus,
 }
 
 impl Node {
@@ -162,7 +167,13 @@ impl Node {
         let keys = Arc::new(Keys::load(&config, identity.node, identity.cluster.is_some()).await?);
         let web = Arc::new(web_certificate(&config, &keys).map_err(KeyError::Trust)?);
         let clock = Arc::new(Clock::default());
-        let peers = Tcp::new(listeners.peers, keys.identity()).map_err(|source| StartError::Bind {
+        let consensus = Consensus::start().map_err(StartError::Thread)?;
+        let peers = {
+            // A socket belongs to the runtime in which it is registered.
+            let _within = consensus.handle.enter();
+            Tcp::new(listeners.peers, keys.identity())
+        };
+        let peers = peers.map_err(|source| StartError::Bind {
             setting: "peer_listen",
             address: config.peer_listen,
             source,
@@ -170,12 +181,14 @@ impl Node {
         let entrance = Arc::new(Entrance::new(keys.clone()));
         let mut options = options(&config, peers, clock.clone());
         options.key_holder = Some(entrance.clone());
-        let replica = Replica::start(data.clone(), options).await?;
+        let replica = consensus.handle.spawn(Replica::start(data.clone(), options)).await;
+        let replica = replica.map_err(|e| RaftError::Stopped(e.to_string()))??;
         let listener = async_listener(&config, listeners.client)?;
         let zones = Arc::new(SystemZones::open());
         let connect = channels::connect(keys.clone());
         let services = Services::start(config, replica, clock, zones, keys, connect);
         let shared = &services.shared;
+        shared.holds.get_or_init(|| consensus.holds.clone());
         entrance.open(shared);
         let plain = api::plain(shared);
         let listener = Listener::new(listener, shared.keys.tls().with_web(web.clone()), plain.clone());
@@ -203,6 +216,7 @@ impl Node {
             disk,
             upkeep,
             released,
+            _consensus: consensus,
         })
     }
 

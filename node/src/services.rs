@@ -18,7 +18,7 @@ use crate::zones::SystemZones;
 use sched_core::Effect;
 use sched_raft::{Channel, Replica};
 use sched_worker::traces::Tracer;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -60,6 +60,7 @@ impl Services {
             stopping: CancellationToken::new(),
             worker_fault: WorkerFault::default(),
             gate: Gate::default(),
+            holds: OnceLock::new(),
             forecast: Forecast::default(),
             config,
         });

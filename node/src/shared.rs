@@ -55,6 +55,8 @@ pub(crate) struct Shared {
     pub(crate) gate: Gate,
     /// Expected starts, for charts.
     pub(crate) forecast: Forecast,
+    /// Absent in the simulation, where consensus has no thread of its own.
+    pub(crate) holds: std::sync::OnceLock<Arc<crate::consensus::Holds>>,
 }
 
 /// The fault that keeps this node's own worker from taking runs, if any.

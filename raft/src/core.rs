@@ -1,9 +1,11 @@
 //! State shared by the tasks of one replica.
 
 use crate::bootstrap::Agreement;
+use crate::election::Timers;
 use crate::fault::FaultCell;
 use crate::log::Log;
 use crate::machine::Machine;
+use crate::net::client::Factory;
 use crate::net::peers::Peers;
 use crate::net::refusals::{LogOnce, Returned};
 use crate::net::wire::StreamAppendResult;
@@ -43,6 +45,8 @@ pub(crate) struct Core {
     pub(crate) views: Arc<Views>,
     pub(crate) snapshots: Arc<dyn Snapshots>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) factory: Factory,
+    pub(crate) timers: Arc<Timers>,
     pub(crate) board: Board,
     pub(crate) queue: Queue,
     pub(crate) reads: Reads,

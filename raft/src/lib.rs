@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `replica.rs`, `core.rs` | the public API, and the state its tasks share |
 //! | `proposer/` | group commit: bounded queues, fair queuing, several entries in flight, one leader timestamp per entry |
+//! | `election.rs` | heartbeats, pre-votes, and timeouts that adapt to a busy machine |
 //! | `reads.rs` | read barriers: one quorum round for all waiting reads |
 //! | `machine.rs`, `views.rs` | apply, snapshots, install; the view of the tables that calls share |
 //! | `log.rs`, `record.rs` | openraft's log storage; the encoding of all that consensus stores |
@@ -51,6 +52,7 @@
 
 mod bootstrap;
 mod core;
+mod election;
 mod enter;
 mod error;
 mod fault;

@@ -3,11 +3,12 @@
 //! The store does the work: votes and entries share one ordered stream of synced writes, an append is readable when it returns and reported
 //! once it is durable, and the first failure is permanent. This file only converts.
 
+use crate::election::Timers;
 use crate::fault::FaultCell;
 use crate::record::{decode_entry, decode_vote, encode_vote, id_of, position_of};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 use bytes::Bytes;
-use futures::{Stream, stream};
+use futures::{FutureExt, Stream, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use sched_storage::{LogStore, offload};
@@ -30,16 +31,18 @@ const RECENT_ENTRIES: u64 = 1024;
 pub(crate) struct Log {
     store: Arc<dyn LogStore>,
     faults: FaultCell,
+    timers: Arc<Timers>,
     sizes: Sizes,
     /// Index of the last entry.
     end: watch::Sender<u64>,
 }
 
 impl Log {
-    pub(crate) fn new(store: Arc<dyn LogStore>, faults: FaultCell) -> Self {
+    pub(crate) fn new(store: Arc<dyn LogStore>, faults: FaultCell, timers: Arc<Timers>) -> Self {
         Self {
             store,
             faults,
+            timers,
             sizes: Sizes::default(),
             end: watch::Sender::default(),
         }
@@ -135,7 +138,9 @@ impl RaftLogReader<TypeConfig> for Log {
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         let vote = self.store.vote().map(|bytes| decode_vote(&bytes)).transpose();
-        vote.map_err(|e| self.faults.note(format!("the stored vote is damaged: {e}")))
+        let vote = vote.map_err(|e| self.faults.note(format!("the stored vote is damaged: {e}")))?;
+        self.timers.vote_read(vote);
+        Ok(vote)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
@@ -165,10 +170,8 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.store
-            .save_vote(encode_vote(vote))
-            .await
-            .map_err(|e| self.faults.note(e))
+        let write = async { self.store.save_vote(encode_vote(vote)).await };
+        self.timers.voting(*vote, write).await.map_err(|e| self.faults.note(e))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -208,10 +211,9 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.sizes.purged(upto.index());
-        self.store
-            .purge(position_of(&upto))
-            .await
-            .map_err(|e| self.faults.note(e))
+        // Consensus would stand still until the disk has synced. Nothing relies on that: later writes follow this one, and fail if it does.
+        let written = self.store.purge(position_of(&upto)).now_or_never();
+        written.unwrap_or(Ok(())).map_err(|e| self.faults.note(e))
     }
 }
 

@@ -1,6 +1,7 @@
 //! The public API: one replica of the log and of the tables.
 
 use crate::core::{Core, Raft};
+use crate::election::{self, FACTOR_MAX, Timers};
 use crate::error::{ProposeError, RaftError};
 use crate::fault::FaultCell;
 use crate::log::Log;
@@ -75,6 +76,7 @@ impl Replica {
             core.tasks.spawn(async move { network.serve(routes, stop).await });
         }
         core.tasks.spawn(watching::fatal(core.clone()));
+        core.tasks.spawn(election::run(core.clone()));
         core.tasks.spawn(watching::roles(core.clone()));
         core.tasks.spawn(watching::removals(core.clone()));
         core.tasks.spawn(watching::limit_log_size(core.clone()));
@@ -375,7 +377,8 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
             advice: fatal.advice,
         }
     };
-    let log = Log::new(group.log.clone(), faults.clone());
+    let timers = Timers::of(&options);
+    let log = Log::new(group.log.clone(), faults.clone(), timers.clone());
     let views = Views::new(group.state);
     let machine = Machine::open(
         views.clone(),
@@ -387,12 +390,13 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
     let machine = machine.map_err(|e| start_error(&e))?;
     let peers = Peers::new(node, GROUP, identity.cluster, options.network.clone());
     let factory = Factory {
+        timers: timers.clone(),
         peers: peers.clone(),
         counters: board.counters.clone(),
         log_end: log.end(),
     };
     let config = config(&options)?;
-    let raft = Raft::new(node, Arc::new(config), factory, log.clone(), machine);
+    let raft = Raft::new(node, Arc::new(config), factory.clone(), log.clone(), machine);
     let raft = Runtime::scope(options.seed, raft).await.map_err(|e| start_error(&e))?;
     let (reads, rounds) = Reads::new();
     let bootstrap = match identity.cluster {
@@ -410,6 +414,8 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
         views,
         snapshots: group.snapshots,
         peers,
+        factory,
+        timers,
         board,
         reads,
         roles: watch::Sender::new(Role::default()),
@@ -428,13 +434,16 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
 }
 
 fn config(options: &Options) -> Result<Config, RaftError> {
+    let (step, call_ms) = (options.election_timeout_ms_min, options.election_timeout_ms_max);
     let config = Config {
         cluster_name: "sched".to_owned(),
-        heartbeat_interval: options.heartbeat_ms,
+        // `election.rs` has the timers. These three remain as the longest time for a heartbeat, for a vote, and without a quorum.
+        enable_tick: false,
+        heartbeat_interval: step * u64::from(FACTOR_MAX),
+        election_timeout_min: 3 * call_ms * u64::from(FACTOR_MAX),
+        election_timeout_max: 3 * call_ms * u64::from(FACTOR_MAX) + 1,
         // A follower that has just acknowledged entries needs no heartbeat.
-        heartbeat_min_interval: Some(options.heartbeat_ms),
-        election_timeout_min: options.election_timeout_ms_min,
-        election_timeout_max: options.election_timeout_ms_max,
+        heartbeat_min_interval: Some(options.heartbeat_ms * 2 / 3),
         // `watch::limit_log_size` triggers snapshots and purges, by bytes as well as by entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
@@ -442,9 +451,6 @@ fn config(options: &Options) -> Result<Config, RaftError> {
         replication_lag_threshold: u64::MAX,
         max_payload_entries: 256,
         backoff: "50ms 100ms 200ms ...500ms".to_owned(),
-        enable_pre_vote: Some(true),
-        // A leader without a quorum stops its heartbeats, so that followers that receive them but cannot answer can elect another leader.
-        quorum_loss_probe_interval: Some(2 * options.election_timeout_ms_max),
         // A restarted node waits for the next election: it must not continue to lead under a lease that it has forgotten.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms * 2),
@@ -461,7 +467,7 @@ pub(crate) fn members(core: &Core) -> Vec<Member> {
     let metrics = metrics.borrow_watched();
     let membership = &metrics.membership_config;
     let voters: std::collections::BTreeSet<u64> = membership.voter_ids().collect();
-    let alive = Duration::from_millis(core.options.election_timeout_ms_max);
+    let alive = core.timers.lease();
     let purged = metrics.purged.map(|id| id.index());
     let member = |(node, addresses): (&u64, &crate::types::Addresses)| {
         let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(node));
@@ -509,6 +515,7 @@ fn metrics(core: &Core) -> Metrics {
             .last_quorum_acked
             .as_ref()
             .map(|at| at.elapsed().as_millis() as u64),
+        lease_ms: core.timers.lease().as_millis() as u64,
         waiting_items: core.queue.waiting() as u64,
         log_syncs: log.syncs,
         log_sync_ns: log.write_ns,

@@ -87,6 +87,10 @@ pub struct Metrics {
     pub purged_index: u64,
     /// Milliseconds since a quorum last answered this leader; absent on followers.
     pub quorum_age_ms: Option<u64>,
+    /// Present length of the leader's lease. It grows on a busy machine.
+    pub lease_ms: u64,
+    /// Times that consensus ran too late, by the shortest election timeout or more.
+    pub delays: u64,
     /// Commands accepted into the proposal queue.
     pub proposed_items: u64,
     /// Log entries proposed with these commands.

@@ -41,6 +41,7 @@ pub(crate) struct Counters {
     pub(crate) applied_items: Counter,
     pub(crate) applied_batches: Counter,
     pub(crate) elections_won: Counter,
+    pub(crate) delays: Counter,
     pub(crate) snapshots_built: Counter,
     pub(crate) snapshots_sent: Counter,
     pub(crate) snapshots_installed: Counter,
@@ -58,6 +59,7 @@ impl Counters {
         metrics.applied_entries = self.applied_entries.get();
         metrics.applied_items = self.applied_items.get();
         metrics.applied_batches = self.applied_batches.get();
+        metrics.delays = self.delays.get();
         metrics.elections_won = self.elections_won.get();
         metrics.snapshots_built = self.snapshots_built.get();
         metrics.snapshots_sent = self.snapshots_sent.get();

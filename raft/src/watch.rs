@@ -1,6 +1,7 @@
 //! Background tasks that observe consensus: role changes, fatal failures, snapshot and purge triggers.
 
 use crate::core::Core;
+use crate::election::LEASES_WITHOUT_QUORUM;
 use crate::role::{Leader, Role};
 use crate::types::{StoredMembership, TypeConfig};
 use openraft::Instant as _;
@@ -50,12 +51,12 @@ pub(crate) async fn roles(core: Arc<Core>) {
 }
 
 /// Whether a quorum answered this leader recently. openraft keeps an isolated leader in office until it hears of another one; to everybody
-/// else it is no longer the leader.
+/// else it is no longer the leader. Time in which this node did not run counts here: its duties must begin anew, with fresh leases.
 fn has_quorum_contact(core: &Core, metrics: &RaftServerMetrics<TypeConfig>) -> bool {
     if metrics.membership_config.voter_ids().count() < 2 {
         return true;
     }
-    let limit = 3 * Duration::from_millis(core.options.election_timeout_ms_max);
+    let limit = LEASES_WITHOUT_QUORUM * core.timers.lease();
     let acked = core.raft.data_metrics().borrow_watched().last_quorum_acked;
     acked.is_none_or(|at| at.into_inner().elapsed() < limit)
 }

@@ -103,8 +103,8 @@ pub struct Settings {
     #[arg(long, env = "SCHED_HEARTBEAT_MS", value_name = "MS")]
     pub heartbeat_ms: Option<u64>,
 
-    /// Shortest time without a leader after which a node starts an election, in milliseconds. If it is too short, a busy machine loses its
-    /// leader; a longer one delays work after a leader dies.
+    /// Shortest time without a leader after which a node starts an election, in milliseconds. A longer one delays work after a leader dies.
+    /// On a busy machine, the node itself waits up to four times as long.
     #[arg(long, env = "SCHED_ELECTION_TIMEOUT_MS_MIN", value_name = "MS")]
     pub election_timeout_ms_min: Option<u64>,
 

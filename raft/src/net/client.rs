@@ -2,6 +2,7 @@
 
 use super::peers::{Peer, Peers};
 use super::{append, snapshot, wire};
+use crate::election::Timers;
 use crate::machine::{Snapshot, SnapshotData};
 use crate::shared::Counters;
 use crate::types::{Addresses, TypeConfig, Vote};
@@ -26,7 +27,9 @@ use tonic::{Code, Status};
 pub(crate) type RpcError = RPCError<TypeConfig>;
 
 /// Creates the network client for one member and purpose.
+#[derive(Clone)]
 pub(crate) struct Factory {
+    pub(crate) timers: Arc<Timers>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) counters: Arc<Counters>,
     /// Index of the last entry of this node's log.
@@ -35,6 +38,7 @@ pub(crate) struct Factory {
 
 /// The network client for one member.
 pub(crate) struct Net {
+    timers: Arc<Timers>,
     peers: Arc<Peers>,
     counters: Arc<Counters>,
     log_end: watch::Receiver<u64>,
@@ -44,9 +48,10 @@ pub(crate) struct Net {
 }
 
 impl Factory {
-    fn net(&self, target: u64, addresses: &Addresses, heartbeat: bool) -> Net {
+    pub(crate) fn net(&self, target: u64, addresses: &Addresses, heartbeat: bool) -> Net {
         let (peers, counters) = (self.peers.clone(), self.counters.clone());
         Net {
+            timers: self.timers.clone(),
             peers,
             counters,
             log_end: self.log_end.clone(),
@@ -194,7 +199,7 @@ impl RaftNetworkV2<TypeConfig> for Net {
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<wire::StreamAppendResult, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -216,7 +221,12 @@ impl RaftNetworkV2<TypeConfig> for Net {
                 let replies: BoxStream<'s, _> = Box::pin(replies);
                 return Ok(replies);
             }
-            let limit = option.hard_ttl();
+            if self.timers.is_muted() {
+                return Err(unreachable(
+                    "no quorum answers, so the followers may elect another leader",
+                ));
+            }
+            let limit = self.timers.heartbeat_timeout();
             let first = futures::StreamExt::next(&mut input).await;
             let answer = match first {
                 Some(request) => Some(self.append_once(request, limit).await?),

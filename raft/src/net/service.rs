@@ -5,6 +5,7 @@ use super::wire;
 use super::{CALL_TIMEOUT, snapshot};
 use crate::bootstrap::agreed;
 use crate::core::Core;
+use crate::election;
 use crate::error::ProposeError;
 use crate::join;
 use crate::machine::{Snapshot, SnapshotData, meta_of};
@@ -24,6 +25,7 @@ use sched_proto::peer::{
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -38,6 +40,9 @@ pub(crate) struct Service {
 /// Advice when a message reaches the wrong node. Only an operator knows which of the two is misplaced.
 const MISPLACED: &str = "one of the two nodes was started with the data folder or address of another: stop it, and start it \
      with its own folder, or with an empty one and --join";
+
+/// Time for which a heartbeat waits for this node's disk.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(10);
 
 type Replies = Pin<Box<dyn Stream<Item = Result<AppendReply, Status>> + Send>>;
 
@@ -177,10 +182,20 @@ impl peer::peer_server::Peer for Service {
         check(&core, &remote, request.route.as_ref())?;
         let append = wire::append(request)?;
         core.leader_contact.store(true, Ordering::Relaxed);
+        core.timers.heard(&append.vote);
+        let (leader, known, is_heartbeat) = (append.vote, append.prev_log_id, append.entries.is_empty());
         // Sent as a stream of one append, because only the stream API reports the position of a conflict.
         let replies = core.stream_append(stream::iter([append])).await;
         let mut replies = std::pin::pin!(replies);
-        let reply = tokio::time::timeout(CALL_TIMEOUT, replies.next()).await;
+        let reply = match tokio::time::timeout(HEARTBEAT_WAIT, replies.next()).await {
+            // openraft answers after all earlier entries are synced. A heartbeat claims less: that this node has voted for no other leader,
+            // and has an entry that it acknowledged before.
+            Err(_) if is_heartbeat && core.timers.follows(&leader) => {
+                return Ok(Response::new(wire::append_reply(&Ok(known))));
+            }
+            Err(_) => tokio::time::timeout(CALL_TIMEOUT, replies.next()).await,
+            reply => reply,
+        };
         let reply = reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
         let result = reply
             .ok_or_else(|| Status::unavailable("consensus has stopped"))?
@@ -192,11 +207,13 @@ impl peer::peer_server::Peer for Service {
         let (core, remote) = (self.core()?, remote(&request)?);
         let request = request.into_inner();
         check(&core, &remote, request.route.as_ref())?;
-        let reply = core
-            .raft
-            .vote(wire::ask_vote(&request)?)
-            .await
-            .map_err(|e| raft_error(&e))?;
+        let mut request = wire::ask_vote(&request)?;
+        if !request.leadership_transfer && core.timers.has_leader() {
+            return Ok(Response::new(wire::vote_reply(&election::refusal(&core))));
+        }
+        // All that this changes is that openraft's own, longer lease does not count.
+        request.leadership_transfer = true;
+        let reply = core.raft.vote(request).await.map_err(|e| raft_error(&e))?;
         Ok(Response::new(wire::vote_reply(&reply)))
     }
 
@@ -204,11 +221,7 @@ impl peer::peer_server::Peer for Service {
         let (core, remote) = (self.core()?, remote(&request)?);
         let request = request.into_inner();
         check(&core, &remote, request.route.as_ref())?;
-        let reply = core
-            .raft
-            .pre_vote(wire::ask_vote(&request)?)
-            .await
-            .map_err(|e| raft_error(&e))?;
+        let reply = election::answer_pre_vote(&core, &wire::ask_vote(&request)?);
         Ok(Response::new(wire::vote_reply(&reply)))
     }
 
@@ -320,7 +333,9 @@ async fn next_append(
     check_member(&core, remote, from)?;
     *sender = Some(from);
     core.leader_contact.store(true, Ordering::Relaxed);
-    wire::append(request).map(Some)
+    let append = wire::append(request)?;
+    core.timers.heard(&append.vote);
+    Ok(Some(append))
 }
 
 async fn receive_snapshot(

@@ -1,6 +1,7 @@
 //! openraft's test suite for log storage and state machine, on RocksDB.
 
 use super::support::open_group;
+use crate::election::Timers;
 use crate::fault::FaultCell;
 use crate::log::Log;
 use crate::machine::Machine;
@@ -23,7 +24,7 @@ impl StoreBuilder<TypeConfig, Log, Machine, Guard> for Builder {
         let dir = tempfile::tempdir().unwrap();
         let (data, group) = open_group(dir.path());
         let faults = FaultCell::new(1, 0, dir.path().display().to_string());
-        let log = Log::new(group.log, faults.clone());
+        let log = Log::new(group.log, faults.clone(), Timers::new(75, 250..500));
         let views = Views::new(group.state);
         let machine = Machine::open(views, group.snapshots, apply_entry, Board::new(), faults).unwrap();
         Ok(((data, dir), log, machine))

@@ -12,6 +12,7 @@ mod client;
 mod faults;
 mod recorder;
 mod run;
+mod slow_disks;
 mod verdict;
 
 use run::{Outcome, derived};

@@ -1,0 +1,136 @@
+//! The thread of consensus: the log, the peer port, the proposer and small batches of `apply` run here, and nothing else does.
+//!
+//! No request of a client or worker can delay a heartbeat, however long it computes. The system also favours a thread that mostly sleeps.
+
+use rustix::time::{ClockId, clock_gettime};
+use std::cell::Cell;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Processor time without a break that counts as a stall. It is a bug: an optimised program needs less than a tenth.
+const STALL: Duration = Duration::from_millis(250);
+/// Precision of the measurement. The processor time of a thread costs a system call, so it is read at most this often.
+const PRECISION: Duration = Duration::from_millis(1);
+/// Steps of tasks between two looks at sockets and timers.
+const EVENT_INTERVAL: u32 = 16;
+
+/// How long single steps have kept the thread. Only processor time counts, so the figures do not depend on the load of the machine.
+#[derive(Default)]
+pub(crate) struct Holds {
+    longest_ns: AtomicU64,
+    stalls: AtomicU64,
+}
+
+thread_local! {
+    /// When the current step began.
+    static BEGAN: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// When the processor time was last read, and its value.
+    static READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+}
+
+fn processor_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
+impl Holds {
+    /// Returns the processor time of the longest step.
+    pub(crate) fn longest(&self) -> Duration {
+        Duration::from_nanos(self.longest_ns.load(Ordering::Relaxed))
+    }
+
+    /// Returns the number of stalls.
+    pub(crate) fn stalls(&self) -> u64 {
+        self.stalls.load(Ordering::Relaxed)
+    }
+
+    fn begin_step() {
+        let now = Instant::now();
+        BEGAN.set(Some(now));
+        if READING.get().is_none_or(|(at, _)| now - at > PRECISION) {
+            READING.set(Some((now, processor_time())));
+        }
+    }
+
+    fn end_step(&self) {
+        let is_long = BEGAN.get().is_some_and(|began| began.elapsed() > PRECISION);
+        let Some((_, before)) = READING.get().filter(|_| is_long) else {
+            return;
+        };
+        let used = processor_time().saturating_sub(before);
+        self.longest_ns.fetch_max(used.as_nanos() as u64, Ordering::Relaxed);
+        if used >= STALL {
+            self.stalls.fetch_add(1, Ordering::Relaxed);
+            tracing::error!(
+                processor_ms = used.as_millis() as u64,
+                "consensus stalled in a computation"
+            );
+        }
+    }
+}
+
+/// The thread. It ends when this is dropped.
+pub(crate) struct Consensus {
+    /// Taken when it is dropped.
+    runtime: Option<Runtime>,
+    pub(crate) handle: Handle,
+    pub(crate) holds: Arc<Holds>,
+}
+
+impl Consensus {
+    pub(crate) fn start() -> io::Result<Self> {
+        let holds = Arc::new(Holds::default());
+        let measured = holds.clone();
+        // On a runtime for a single thread, `offload` would work in place.
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("consensus")
+            .event_interval(EVENT_INTERVAL)
+            .on_before_task_poll(|_| Holds::begin_step())
+            .on_after_task_poll(move |_| measured.end_step())
+            .enable_all()
+            .build()?;
+        Ok(Self {
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+            holds,
+        })
+    }
+}
+
+impl Drop for Consensus {
+    /// Does not wait, because the owner runs on another runtime.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_computation_is_a_stall_and_a_wait_is_none() {
+        let consensus = Consensus::start().unwrap();
+        let step = async |work: fn()| {
+            consensus.handle.spawn(async move { work() }).await.unwrap();
+            // A step is counted after its result is known.
+            consensus.handle.spawn(async {}).await.unwrap();
+            (consensus.holds.stalls(), consensus.holds.longest() >= STALL)
+        };
+        let wait = || {
+            let (_sender, never) = std::sync::mpsc::channel::<()>();
+            never.recv_timeout(STALL + PRECISION).unwrap_err();
+        };
+        assert_eq!(step(wait).await, (0, false));
+        let compute = || {
+            let began = processor_time();
+            while processor_time() < began + STALL {}
+        };
+        assert_eq!(step(compute).await, (1, true));
+    }
+}

@@ -1,0 +1,443 @@
+//! The timers of consensus: when a leader sends heartbeats, when a node asks for votes, and when it gives one.
+//!
+//! openraft's own timers are fixed, and tie the timeout of each call to them: a heartbeat counts only if it is answered within one interval,
+//! and a vote within one election timeout. On a busy machine neither is. So they are switched off, its lease is long and bypassed, and this
+//! module decides. None of it concerns safety: any node may ask for votes at any time, and reads never rely on a lease.
+//!
+//! - A follower that hears its leader has a *lease*, and helps to elect nobody else. After the lease and a random time, it asks the voters
+//!   whether they would elect it (pre-vote). Only if a quorum would, it begins a new term.
+//! - Time in which this node did not run does not count: the leader's messages may be waiting in a socket.
+//! - All timeouts double when they prove too short, up to [`FACTOR_MAX`], and halve after each [`CALM`].
+//! - While a vote is written to a slow disk, the election in progress is not disturbed.
+//! - A leader that hears no quorum stops its heartbeats, so that followers that receive them but cannot answer elect another one.
+
+use crate::core::Core;
+use crate::options::Options;
+use crate::record::vote_of;
+use crate::types::{TypeConfig, Vote};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::network::RPCOption;
+use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::{RaftNetworkV2, ServerState};
+use sched_core::hash::stable;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// Largest factor of the timeouts. With it, a dead leader is replaced after 3 to 4 s, within the lease of a worker.
+pub(crate) const FACTOR_MAX: u32 = 4;
+/// Time without trouble after which the timeouts halve.
+const CALM: Duration = Duration::from_secs(15);
+/// Leases without an answer of a quorum after which a leader gives up.
+pub(crate) const LEASES_WITHOUT_QUORUM: u32 = 3;
+
+/// What a node knows of its leader's silence, and how long it waits.
+pub(crate) struct Timers {
+    heartbeat: Duration,
+    /// The random part of the election timeout. Its end is also the lease.
+    spread: Range<Duration>,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The newest vote that was given to the log. No other node knows of a newer one of this node.
+    vote: Option<Vote>,
+    /// When `silence` and `waited` were brought up to date.
+    counted_at: Instant,
+    /// Time since a follower heard its leader, or a leader a quorum. Absent without a leader.
+    silence: Option<Duration>,
+    /// Time since this node last voted or asked for votes.
+    waited: Duration,
+    /// Until when an election gets time for its writes. Absent while this node writes a vote.
+    writes_until: Option<Instant>,
+    factor: u32,
+    /// When the factor last grew or shrank.
+    adapted_at: Instant,
+    /// The last term in which this node lost patience, and when it first did.
+    expired: Option<(u64, Instant)>,
+}
+
+impl State {
+    fn term(&self) -> u64 {
+        self.vote.map_or(0, |vote| vote.leader_id().term)
+    }
+
+    fn is_writing(&self) -> bool {
+        self.writes_until.is_none_or(|until| self.counted_at < until)
+    }
+
+    fn grow(&mut self, reason: &str) {
+        self.adapted_at = self.counted_at;
+        if self.factor < FACTOR_MAX {
+            self.factor *= 2;
+            tracing::info!(factor = self.factor, reason, "election timeouts grow");
+        }
+    }
+}
+
+impl Timers {
+    pub(crate) fn new(heartbeat_ms: u64, spread_ms: Range<u64>) -> Arc<Self> {
+        let (now, ms) = (Instant::now(), Duration::from_millis);
+        Arc::new(Self {
+            heartbeat: ms(heartbeat_ms),
+            spread: ms(spread_ms.start)..ms(spread_ms.end),
+            state: Mutex::new(State {
+                vote: None,
+                counted_at: now,
+                silence: None,
+                waited: Duration::ZERO,
+                writes_until: Some(now),
+                factor: 1,
+                adapted_at: now,
+                expired: None,
+            }),
+        })
+    }
+
+    pub(crate) fn of(options: &Options) -> Arc<Self> {
+        let spread = options.election_timeout_ms_min..options.election_timeout_ms_max;
+        Self::new(options.heartbeat_ms, spread)
+    }
+
+    /// Returns the state as of now. [`run`] looks at it once per heartbeat, so a longer gap is time in which this node did not run.
+    fn now(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let ran = now.duration_since(state.counted_at).min(2 * self.heartbeat);
+        state.counted_at = now;
+        state.silence = state.silence.map(|silence| silence + ran);
+        state.waited += ran;
+        if state.factor > 1 && now >= state.adapted_at + CALM {
+            (state.factor, state.adapted_at) = (state.factor / 2, now);
+            tracing::info!(factor = state.factor, "election timeouts shrink");
+        }
+        state
+    }
+
+    /// Returns the present length of the lease.
+    pub(crate) fn lease(&self) -> Duration {
+        self.spread.end * self.now().factor
+    }
+
+    /// Returns how long a heartbeat may take. The next one to that member waits for it.
+    pub(crate) fn heartbeat_timeout(&self) -> Duration {
+        self.spread.start * self.now().factor
+    }
+
+    /// Returns the longest time for which any node waits for its leader.
+    pub(crate) fn patience_max(&self) -> Duration {
+        2 * self.spread.end * FACTOR_MAX
+    }
+
+    /// Notes the vote that the log has at the start.
+    pub(crate) fn vote_read(&self, vote: Option<Vote>) {
+        self.now().vote = vote;
+    }
+
+    /// Notes a new vote, before it is written. An election takes two more such writes: the winner's, and those of its followers.
+    pub(crate) async fn voting<T>(&self, vote: Vote, write: impl Future<Output = T>) -> T {
+        let began = {
+            let mut state = self.now();
+            (state.vote, state.writes_until) = (Some(vote), None);
+            state.silence = vote.is_committed().then_some(Duration::ZERO);
+            state.counted_at
+        };
+        let written = write.await;
+        let mut state = self.now();
+        let took = state.counted_at.duration_since(began);
+        state.writes_until = Some(state.counted_at + (2 * took).min(self.patience_max()));
+        state.waited = Duration::ZERO;
+        written
+    }
+
+    /// Notes a message of a leader, unless a newer one is known.
+    pub(crate) fn heard(&self, leader: &Vote) {
+        let mut state = self.now();
+        if state.vote.is_some_and(|own| own > *leader) {
+            return;
+        }
+        // A longer silence was an outage, which no timeout would have covered.
+        let late = self.spread.end * state.factor..self.patience_max();
+        if state.vote == Some(*leader) && state.silence.is_some_and(|silence| late.contains(&silence)) {
+            state.grow("the leader was late");
+        }
+        state.silence = Some(Duration::ZERO);
+    }
+
+    /// Whether this node has accepted this leader, and has voted for no other since.
+    pub(crate) fn follows(&self, leader: &Vote) -> bool {
+        self.now().vote == Some(*leader)
+    }
+
+    /// Whether the lease of a leader runs.
+    pub(crate) fn has_leader(&self) -> bool {
+        let state = self.now();
+        state
+            .silence
+            .is_some_and(|silence| silence < self.spread.end * state.factor)
+    }
+
+    /// Whether this node would help with a new election.
+    fn is_free(&self) -> bool {
+        !self.has_leader() && !self.now().is_writing()
+    }
+
+    /// Whether this leader withholds its heartbeats. They return for one lease from time to time, in case no other node can win.
+    pub(crate) fn is_muted(&self) -> bool {
+        let (state, lease) = (self.now(), self.spread.end);
+        let limit = lease * state.factor * LEASES_WITHOUT_QUORUM;
+        let Some(muted) = state.silence.and_then(|silence| silence.checked_sub(limit)) else {
+            return false;
+        };
+        let pause = self.patience_max() + lease;
+        muted.as_millis() % (pause + lease).as_millis() < pause.as_millis()
+    }
+
+    /// Returns how long this node still waits before it asks for votes. `random` chooses a time of the spread.
+    fn remaining(&self, random: u64) -> Duration {
+        let state = self.now();
+        if state.is_writing() {
+            return self.heartbeat;
+        }
+        let part = (self.spread.end - self.spread.start) * (random % 1024) as u32 / 1024;
+        let wait = (self.spread.start + part) * state.factor;
+        let for_leader = |silence| (self.spread.end * state.factor + wait).saturating_sub(silence);
+        let for_leader = state.silence.map_or(Duration::ZERO, for_leader);
+        for_leader.max(wait.saturating_sub(state.waited))
+    }
+
+    /// Notes that this node asks for votes. Returns its term.
+    fn expire(&self) -> u64 {
+        let mut state = self.now();
+        let (term, now) = (state.term(), state.counted_at);
+        state.waited = Duration::ZERO;
+        // Rounds that find no quorum begin no term. They say nothing about the timeouts.
+        if state.expired.is_none_or(|(last, _)| last != term) {
+            let soon = 4 * self.spread.end * state.factor;
+            if state.expired.is_some_and(|(_, at)| now < at + soon) {
+                state.grow("an election failed, or its leader did not last");
+            }
+            state.expired = Some((term, now));
+        }
+        term
+    }
+
+    /// Notes how late a timer of this node was. Returns whether that was long enough to matter.
+    fn woke(&self, late: Duration) -> bool {
+        let is_long = late >= self.spread.start;
+        let mut state = self.now();
+        if late >= self.spread.start * state.factor {
+            state.grow("this node did not run");
+        } else if is_long {
+            state.adapted_at = state.counted_at;
+        }
+        is_long
+    }
+}
+
+/// Sends heartbeats while this node leads, and asks for votes when it has waited long enough.
+pub(crate) async fn run(core: Arc<Core>) {
+    let timers = &core.timers;
+    let draw = |before: u64| stable(&before.to_le_bytes()) >> 8;
+    let mut random = draw(core.options.seed);
+    let (mut rounds, mut acked, mut next) = (FuturesUnordered::new(), None, Instant::now());
+    loop {
+        tokio::select! {
+            biased;
+            () = core.stop.cancelled() => return,
+            Some(won) = rounds.next() => {
+                // The leader may have returned meanwhile, or another election begun.
+                if won == Some(timers.now().term()) && timers.is_free() {
+                    rounds.clear();
+                    // If consensus has stopped, `watch::fatal` reports it.
+                    let _ = core.raft.trigger().elect(false).await;
+                }
+                continue;
+            }
+            () = sleep_until(next) => {}
+        }
+        let late = next.elapsed();
+        if timers.woke(late) {
+            core.board.counters.delays.add(1);
+            tracing::warn!(late_ms = late.as_millis() as u64, "consensus did not run in time");
+        }
+        let mut pause = timers.heartbeat;
+        let (state, is_alone, may_lead) = standing(&core);
+        if state == ServerState::Leader {
+            let newest = core.raft.data_metrics().borrow_watched().last_quorum_acked;
+            if is_alone || std::mem::replace(&mut acked, newest) != newest {
+                timers.now().silence = Some(Duration::ZERO);
+            }
+            let _ = core.raft.trigger().heartbeat().await;
+        } else if is_alone {
+            if state != ServerState::Candidate || timers.remaining(random).is_zero() {
+                let _ = core.raft.trigger().elect(false).await;
+            }
+        } else if may_lead {
+            if timers.remaining(random).is_zero() {
+                random = draw(random);
+                rounds.push(pre_vote(&core, timers.expire()));
+            }
+            pause = pause.min(timers.remaining(random));
+        }
+        next = Instant::now() + pause;
+    }
+}
+
+/// Returns this node's state, whether it is the only voter, and whether it may be elected: a voter whose removal is not committed may.
+fn standing(core: &Core) -> (ServerState, bool, bool) {
+    let metrics = core.raft.server_metrics();
+    let metrics = metrics.borrow_watched();
+    let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+    let may_lead = effective
+        .voter_ids()
+        .chain(committed.voter_ids())
+        .any(|voter| voter == core.node);
+    (metrics.state, effective.voter_ids().eq([core.node]), may_lead)
+}
+
+/// Asks the voters whether they would elect this node. Returns `term`, its present one, if a quorum would.
+async fn pre_vote(core: &Core, term: u64) -> Option<u64> {
+    let membership = core.membership();
+    let last = core.raft.data_metrics().borrow_watched().last_log;
+    let request = VoteRequest::<TypeConfig>::new(vote_of(term.saturating_add(1), core.node, false), last);
+    let limit = core.timers.spread.start * FACTOR_MAX;
+    let others = membership.voter_ids().filter(|voter| *voter != core.node);
+    let ask = |voter| {
+        let mut net = core.factory.net(voter, membership.get_node(&voter)?, false);
+        let request = request.clone();
+        Some(async move { (voter, net.pre_vote(request, RPCOption::new(limit)).await) })
+    };
+    let mut answers: FuturesUnordered<_> = others.filter_map(ask).collect();
+    let mut granted = BTreeSet::from([core.node]);
+    let groups = membership.membership().get_joint_config();
+    while !groups
+        .iter()
+        .all(|voters| 2 * voters.intersection(&granted).count() > voters.len())
+    {
+        if let (voter, Ok(answer)) = answers.next().await?
+            && answer.vote_granted
+        {
+            granted.insert(voter);
+        }
+    }
+    Some(term)
+}
+
+/// Answers whether this node would elect another one. Terms do not count: a candidate learns of a higher one in the election itself.
+pub(crate) fn answer_pre_vote(core: &Core, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+    let mut answer = refusal(core);
+    answer.vote_granted = core.timers.is_free() && request.last_log_id >= answer.last_log_id;
+    answer
+}
+
+/// Returns the answer to a candidate that gets no vote.
+pub(crate) fn refusal(core: &Core) -> VoteResponse<TypeConfig> {
+    let vote = core.raft.server_metrics().borrow_watched().vote;
+    VoteResponse::new(vote, core.raft.data_metrics().borrow_watched().last_log, false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::{advance, sleep};
+
+    const fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    async fn follower() -> Arc<Timers> {
+        let timers = Timers::new(50, 250..500);
+        timers.voting(vote_of(1, 1, true), async {}).await;
+        timers
+    }
+
+    /// Lets time pass in which the node runs.
+    async fn pass(timers: &Timers, time: Duration) {
+        for _ in 0..time.as_millis() / 50 {
+            advance(ms(50)).await;
+            drop(timers.now());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_leader_is_given_up_within_a_second() {
+        let timers = follower().await;
+        pass(&timers, ms(450)).await;
+        assert!(timers.has_leader());
+        pass(&timers, ms(300)).await;
+        assert!(timers.is_free());
+        assert_eq!((timers.remaining(0), timers.remaining(512)), (ms(0), ms(125)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_in_which_a_node_did_not_run_does_not_count() {
+        let timers = follower().await;
+        advance(Duration::from_secs(25)).await;
+        assert!(timers.has_leader());
+        assert_eq!(timers.remaining(0), ms(650));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeouts_grow_with_elections_that_follow_each_other_and_shrink_again() {
+        let timers = follower().await;
+        for (term, lease) in [(2, 500), (3, 1000), (4, 2000), (5, 2000)] {
+            pass(&timers, ms(1000)).await;
+            // Rounds in the same term count once.
+            timers.expire();
+            timers.expire();
+            assert_eq!(timers.lease(), ms(lease), "before term {term}");
+            timers.voting(vote_of(term, 2, false), async {}).await;
+        }
+        for lease in [1000, 500, 500] {
+            pass(&timers, CALM).await;
+            assert_eq!(timers.lease(), ms(lease));
+        }
+        timers.expire();
+        assert_eq!(timers.lease(), ms(500), "a single election");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeouts_grow_when_the_leader_or_this_node_is_late() {
+        let timers = follower().await;
+        for (silence, lease) in [(450, 500), (600, 1000), (10_000, 1000)] {
+            pass(&timers, ms(silence)).await;
+            timers.heard(&vote_of(1, 1, true));
+            assert_eq!(timers.lease(), ms(lease), "after {silence} ms");
+        }
+        assert!(!timers.woke(ms(100)) && timers.woke(ms(500)));
+        assert_eq!(timers.lease(), ms(2000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_leader_is_neither_heard_nor_confirmed_once_a_new_vote_is_being_written() {
+        let (timers, old) = (follower().await, vote_of(1, 1, true));
+        assert!(timers.follows(&old));
+        let write = async {
+            timers.heard(&old);
+            assert!(!timers.follows(&old) && !timers.has_leader() && !timers.is_free());
+            sleep(ms(1000)).await;
+        };
+        timers.voting(vote_of(2, 2, false), write).await;
+        pass(&timers, ms(1900)).await;
+        assert!(
+            !timers.is_free() && !timers.remaining(0).is_zero(),
+            "the others write, too"
+        );
+        pass(&timers, ms(200)).await;
+        assert!(timers.is_free() && timers.remaining(0).is_zero());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_without_a_quorum_is_silent_for_longer_than_any_follower_waits() {
+        let timers = follower().await;
+        for (time, is_muted) in [(1450, false), (50, true), (4450, true), (50, false), (500, true)] {
+            pass(&timers, ms(time)).await;
+            assert_eq!(timers.is_muted(), is_muted);
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Elections on disks that take a long time for each sync.
+
+use sched_sim::{Environment, Host, Setup};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::{Builder, RngSeed};
+use tokio::time::{Instant, sleep};
+
+/// Time of a slow sync: more than an election timeout.
+const SYNC_MS: u64 = 1500;
+/// Interval between two looks at the cluster.
+const LOOK: Duration = Duration::from_millis(20);
+
+/// Runs a test on several clusters of three nodes.
+fn clusters(test: impl AsyncFn(&[Arc<Host>])) {
+    for seed in 0..5u64 {
+        let mut runtime = Builder::new_current_thread();
+        runtime.enable_time().start_paused(true);
+        let runtime = runtime.rng_seed(RngSeed::from_bytes(&seed.to_le_bytes())).build();
+        runtime.expect("a runtime").block_on(async {
+            Environment::begin(seed, None);
+            // The log is purged all the time.
+            let setup = Setup {
+                nodes: 3,
+                snapshot_entries: 5,
+                log_keep_entries: 2,
+            };
+            let hosts: Vec<Arc<Host>> = (1..=setup.nodes).map(|id| Host::new(id, setup)).collect();
+            for host in &hosts {
+                host.start().await;
+            }
+            test(&hosts).await;
+        });
+        Environment::end();
+    }
+}
+
+async fn leader(hosts: &[Arc<Host>], within: Duration) -> &Arc<Host> {
+    let until = Instant::now() + within;
+    loop {
+        if let Some(leader) = hosts.iter().find(|host| host.leads()) {
+            return leader;
+        }
+        assert!(Instant::now() < until, "no leader within {within:?}");
+        sleep(LOOK).await;
+    }
+}
+
+#[test]
+fn a_leader_stays_and_confirms_heartbeats_while_all_disks_are_slow() {
+    clusters(async |hosts| {
+        let replica = leader(hosts, Duration::from_secs(10)).await.replica().expect("it runs");
+        let before = replica.metrics();
+        hosts.iter().for_each(|host| host.disk.slow_down(SYNC_MS));
+        let writer = replica.clone();
+        let writes = tokio::spawn(async move {
+            for _ in 0..15 {
+                let beat = sched_core::command::Item::internal(sched_core::Command::Beat);
+                let answers = writer.propose_internal(vec![beat]).await;
+                assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+            }
+        });
+        while !writes.is_finished() {
+            let asked = Instant::now();
+            replica.confirm_leadership().await.expect("it is confirmed");
+            assert!(asked.elapsed() < Duration::from_millis(200), "{:?}", asked.elapsed());
+            sleep(10 * LOOK).await;
+        }
+        writes.await.expect("all writes succeed");
+        let after = replica.metrics();
+        assert!(
+            after.term == before.term && after.purged_index > before.purged_index,
+            "{after:?}"
+        );
+    });
+}
+
+#[test]
+fn a_dead_leader_is_replaced_in_a_second_or_as_fast_as_the_disks_allow() {
+    // Votes of the candidate, the voter and the winner, and the first entry. A split vote costs another round.
+    for (sync_ms, within_ms) in [(0, 1600), (SYNC_MS, 12 * SYNC_MS)] {
+        clusters(async |hosts| {
+            let first = leader(hosts, Duration::from_secs(10)).await;
+            sleep(Duration::from_secs(3)).await;
+            hosts.iter().for_each(|host| host.disk.slow_down(sync_ms));
+            first.crash();
+            leader(hosts, Duration::from_millis(within_ms)).await;
+        });
+    }
+}
