@@ -14,6 +14,7 @@ pub mod figures;
 pub mod fleet;
 pub mod guard;
 pub mod hook;
+pub mod hostile;
 pub mod http;
 pub mod impostor;
 pub mod keys;

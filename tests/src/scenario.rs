@@ -1,7 +1,7 @@
 //! Runs a test on a cluster.
 
 use crate::{Cluster, Plan};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
@@ -24,7 +24,10 @@ pub fn scenario(plan: Plan, limit: Duration, test: impl AsyncFnOnce(&mut Cluster
         let result = timeout(limit, test(&mut cluster.0))
             .await
             .with_context(|| format!("not done within {limit:?}"));
-        if let Err(error) = result.and_then(|result| result) {
+        if let Err(error) = result
+            .and_then(|result| result)
+            .and_then(|()| never_stalled(&cluster.0))
+        {
             panic!("{error:?}");
         }
         eprintln!(
@@ -33,6 +36,18 @@ pub fn scenario(plan: Plan, limit: Duration, test: impl AsyncFnOnce(&mut Cluster
             start.elapsed().as_secs_f64()
         );
     });
+}
+
+/// Checks that no node has computed for long on its thread of consensus. A node counts processor time, so a busy machine is no excuse.
+fn never_stalled(cluster: &Cluster) -> Result<()> {
+    for node in &cluster.nodes {
+        // A node that was never started has no log.
+        let log = node.log().unwrap_or_default();
+        if let Some(line) = log.lines().find(|line| line.contains("consensus stalled")) {
+            bail!("{}: {line}", node.name);
+        }
+    }
+    Ok(())
 }
 
 /// Prints the logs on panic.

@@ -7,7 +7,7 @@ use super::{errors, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::recurrences::compile;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, Shared};
 use crate::state;
 use crate::zones::SystemZones;
 use sched_core::access::Principal;
@@ -284,7 +284,8 @@ pub(super) async fn computed<T>(
         let seen = look(shared, caller, &task)?;
         let now = wire(shared.leader_time().await)?;
         let (compute, zones) = (compute.clone(), shared.zones.clone());
-        let command = wire(offload(move || compute(&zones, seen, now)).await?)?;
+        let work = move || compute(&zones, seen, now);
+        let command = wire(shared.gate.effort.run(caller.principal, work).await?)?;
         match propose(shared, asked, command).await {
             Err(ProposeError::Reject(Reject::Conflict { .. })) if !pinned => {}
             result => return on_wire(&result.map_err(|e| errors::refuse(&e))?),

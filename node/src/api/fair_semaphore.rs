@@ -1,11 +1,12 @@
 //! A semaphore whose next permit goes to the next flow of fair queuing.
 //!
 //! The runtime executes tasks first come, first served. When thousands of calls arrive together, a single call of another client would wait
-//! until all of them are authenticated, decoded and checked, and consensus would wait, too. So only a few calls at a time do this work. The
+//! until all of them are authenticated, decoded and checked, and so would the workers. So only a few calls at a time do this work. The
 //! others wait for a permit, which costs next to nothing.
 
 use sched_raft::{FairQueue, Origin, Ticket};
 use std::future::poll_fn;
+use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
@@ -31,7 +32,7 @@ impl Default for FairSemaphore {
 }
 
 impl FairSemaphore {
-    fn new(permits: usize) -> Self {
+    pub(super) fn new(permits: usize) -> Self {
         let state = State {
             free: permits,
             waiting: FairQueue::default(),
@@ -46,13 +47,19 @@ impl FairSemaphore {
     }
 
     /// Waits for a permit.
-    pub(super) async fn acquire(&self, flow: Origin) -> Permit<'_> {
+    pub(super) async fn acquire(&self, flow: Origin) -> Permit<&Self> {
+        Self::acquire_with(self, flow).await
+    }
+
+    /// Waits for a permit that lives as long as `this` can.
+    pub(super) async fn acquire_with<S: Deref<Target = Self>>(this: S, flow: Origin) -> Permit<S> {
         let (ticket, granted) = {
-            let mut state = self.lock();
+            let mut state = this.lock();
             if state.free > 0 {
                 state.free -= 1;
+                drop(state);
                 return Permit {
-                    semaphore: self,
+                    semaphore: this,
                     ticket: None,
                 };
             }
@@ -61,7 +68,7 @@ impl FairSemaphore {
         };
         // Dropped while it waits, it leaves the queue.
         let permit = Permit {
-            semaphore: self,
+            semaphore: this,
             ticket: Some(ticket),
         };
         // Only the grant takes the sender out of the queue.
@@ -71,12 +78,12 @@ impl FairSemaphore {
 }
 
 /// A permit, or a place in the queue for one.
-pub(super) struct Permit<'a> {
-    semaphore: &'a FairSemaphore,
+pub(super) struct Permit<S: Deref<Target = FairSemaphore>> {
+    semaphore: S,
     ticket: Option<Ticket>,
 }
 
-impl Permit<'_> {
+impl<S: Deref<Target = FairSemaphore>> Permit<S> {
     /// Runs a call. Gives the permit back when the call waits for the first time, for example for the log.
     pub(super) async fn until_it_waits<F: Future>(self, mut call: Pin<&mut F>) -> F::Output {
         let mut permit = Some(self);
@@ -89,7 +96,7 @@ impl Permit<'_> {
     }
 }
 
-impl Drop for Permit<'_> {
+impl<S: Deref<Target = FairSemaphore>> Drop for Permit<S> {
     fn drop(&mut self) {
         let mut state = self.semaphore.lock();
         let withdrawn = self.ticket.and_then(|ticket| state.waiting.withdraw(ticket));

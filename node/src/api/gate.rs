@@ -12,6 +12,7 @@ mod notes;
 mod rates;
 
 use super::browsers::is_grpc;
+use super::effort::Effort;
 use super::errors;
 use super::fair_semaphore::FairSemaphore;
 use super::origin::{Connection, Source};
@@ -21,7 +22,7 @@ use crate::state;
 use axum::Router;
 use axum::extract::State;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
 use futures::{Stream, StreamExt, stream};
@@ -91,6 +92,9 @@ fn unauthenticated(problem: impl Into<String>) -> Reject {
 pub(crate) struct Gate {
     notes: Mutex<Notes>,
     rates: Mutex<Rates>,
+    /// Requests of the HTTP API that change something. Each node counts them, also those that never become a call.
+    requests: Mutex<Rates>,
+    pub(crate) effort: Effort,
     /// Calls in progress of each token, whatever connection they came on.
     flows: Mutex<HashMap<u64, Weak<Connection>>>,
     /// Limits how many calls are authenticated, decoded and checked at once.
@@ -140,11 +144,12 @@ pub(crate) fn authenticate(shared: &Shared, bearer: &str) -> Result<Access, Stat
 }
 
 /// Authenticates the caller of the HTTP API or the dashboard before the body of its request is read, and returns what it may do. The gate checks
-/// each call itself. `call` is the one that the caller asks for.
+/// each call itself. `calls` are those that the request leads to. A request for a change needs the right to all of them, and counts against the
+/// token's rate.
 ///
 /// # Errors
-/// There is no token, or it is damaged, unknown, revoked or expired.
-pub(crate) async fn recognize(shared: &Shared, request: &Parts, call: Option<Call>) -> Result<Access, Status> {
+/// There is no token, or it is damaged, unknown, revoked or expired. It may not make the change, or not yet.
+pub(crate) async fn recognize(shared: &Shared, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
     let connection = request.extensions.get::<Arc<Connection>>();
     let sender = Sender {
         address: connection.and_then(|connection| connection.address()),
@@ -155,14 +160,26 @@ pub(crate) async fn recognize(shared: &Shared, request: &Parts, call: Option<Cal
         let token = bearer(&request.headers)?;
         known(shared, &token, &sender).await
     };
-    let refusal = match known.await {
-        Ok(known) => return Ok(known.access),
-        Err(refusal) => refusal,
+    let refused = |principal, call: Option<&Call>, refusal| {
+        if let Some(call) = call {
+            shared.gate.notes().refuse(principal, sender.address, *call);
+        }
+        errors::rejected(&refusal)
     };
-    if let Some(call) = call {
-        shared.gate.notes().refuse(None, sender.address, call);
+    let Known { access, token } = known.await.map_err(|refusal| refused(None, calls.first(), refusal))?;
+    if request.method == Method::GET || calls.is_empty() {
+        return Ok(access);
     }
-    Err(errors::rejected(&refusal))
+    for call in calls {
+        let allowed = access.allows(*call, None);
+        allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal))?;
+    }
+    if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
+        let mut requests = shared.gate.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let counted = requests.count(id, most, shared.clock.boot());
+        counted.map_err(|refusal| errors::rejected(&refusal))?;
+    }
+    Ok(access)
 }
 
 /// Returns the token of a request.

@@ -8,6 +8,7 @@ mod calendars;
 mod changes;
 mod check;
 mod definitions;
+pub(crate) mod effort;
 mod errors;
 mod fair_semaphore;
 mod forwarding;

@@ -7,7 +7,7 @@ use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::recurrences::compile;
 use crate::rules::check_task;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, Shared};
 use crate::zones::SystemZones;
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::NamespaceRules;
@@ -23,7 +23,7 @@ use sched_proto::convert::{self, from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::{
     Failure, FailureKind, SubmitManyReply, SubmitManyRequest, SubmitReply, SubmitRequest, SubmitResult,
-    SubmitStreamReply, SubmitStreamRequest, schedule::Form, submit_result,
+    SubmitStreamReply, SubmitStreamRequest, action::Kind, schedule::Form, submit_result,
 };
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -148,15 +148,10 @@ async fn batch(shared: &Shared, caller: &Caller, requests: Vec<SubmitRequest>) -
         zones: shared.zones.clone(),
     };
     let is_expensive = requests.iter().any(is_expensive);
-    let work = move || {
-        let mut calendars = Compiled::default();
-        let prepared = requests
-            .into_iter()
-            .map(|request| basis.prepare(&mut calendars, request));
-        prepared.collect::<Vec<_>>()
-    };
+    let mut calendars = Compiled::default();
+    let prepare = move |request| basis.prepare(&mut calendars, request);
     let prepared = if is_expensive {
-        match offload(work).await {
+        match shared.gate.effort.each(caller.principal, requests, prepare).await {
             Ok(prepared) => prepared,
             Err(_) => {
                 let failure = convert::failure(FailureKind::Internal, "a task could not be prepared");
@@ -164,7 +159,7 @@ async fn batch(shared: &Shared, caller: &Caller, requests: Vec<SubmitRequest>) -
             }
         }
     } else {
-        work()
+        requests.into_iter().map(prepare).collect()
     };
     let (mut items, mut answers) = (Vec::with_capacity(count), Vec::with_capacity(count));
     for item in prepared {
@@ -212,8 +207,18 @@ fn depends_on_time(request: &SubmitRequest) -> bool {
     )
 }
 
-/// Whether the first run time needs a search (rules, calendars), which is offloaded. The other schedules need only arithmetic.
+/// Whether the first run time needs a search (rules, calendars), or the action has regular expressions or a template to check. Other tasks
+/// need only arithmetic.
 fn is_expensive(request: &SubmitRequest) -> bool {
+    match request
+        .task
+        .as_ref()
+        .and_then(|task| task.action.as_ref()?.kind.as_ref())
+    {
+        Some(Kind::Http(http)) if http.expect.is_some() || !http.expect_headers.is_empty() => return true,
+        Some(Kind::Kubernetes(_)) => return true,
+        _ => {}
+    }
     let bounds = request.task.as_ref().and_then(|task| task.bounds.as_ref());
     if bounds.is_some_and(|bounds| !bounds.calendars.is_empty()) {
         return true;

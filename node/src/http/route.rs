@@ -4,6 +4,7 @@ use super::errors::Problem;
 use super::key::{IDEMPOTENCY_KEY, Key};
 use super::local::{Local, Transport};
 use super::parameter::{Parameter, Values};
+use crate::api::effort::BODY_MEMORY_BYTES_MAX;
 use crate::api::gate::recognize;
 use crate::shared::Shared;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
@@ -27,6 +28,14 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value};
 use std::error::Error;
 use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// Memory that a value of JSON or YAML takes at most once it is parsed, without its text.
+const VALUE_BYTES: usize = 320;
+/// Largest body in JSON that is parsed in place. That takes less time than to wake a thread.
+const IN_PLACE_BYTES_MAX: usize = 4096;
+/// Largest product of the length of a text in YAML and its brackets. The parser's time grows with both; this is about a second.
+const YAML_WORK_MAX: usize = 1 << 30;
 
 /// Result of a handler.
 pub(super) type Answer = Result<Response, Problem>;
@@ -199,7 +208,7 @@ impl Api {
         now: Timestamp,
     ) -> Result<Input, Problem> {
         let (mut parts, body) = request.into_parts();
-        let access = recognize(&self.shared, &parts, route.calls.first().copied()).await?;
+        let access = recognize(&self.shared, &parts, route.calls).await?;
         let path = RawPathParams::from_request_parts(&mut parts, &()).await;
         let path = path.map_err(|error| Problem::malformed("path", error.to_string()))?;
         let path = path.iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
@@ -218,41 +227,35 @@ impl Api {
             principal: access.principal,
             now,
             parts,
+            memory: None,
         };
-        match &route.body {
-            Content::Nothing if body.is_end_stream() => {}
-            Content::Nothing => {
-                if !bytes(&input.parts, body).await?.trim_ascii().is_empty() {
-                    return Err(Problem::malformed("body", "this request has no body"));
-                }
-            }
-            Content::Fields(known) => {
-                let bytes = bytes(&input.parts, body).await?;
-                // A request without fields needs no body.
-                let fields = match bytes.trim_ascii().is_empty() {
-                    true => Value::Object(Map::new()),
-                    false => json(&input.parts, &bytes)?,
-                };
-                let Value::Object(fields) = fields else {
-                    return Err(not_an_object());
-                };
-                values.extend(Values::of_fields(&fields, known)?);
-            }
-            Content::Task | Content::Tasks => {
-                let bytes = bytes(&input.parts, body).await?;
-                input.documents = documents(&input.parts, &bytes)?;
-                input.is_list = input.documents.len() != 1 || bytes.trim_ascii_start().starts_with(b"[");
-            }
-            Content::Patch | Content::Settings => {
-                input.json = json(&input.parts, &bytes(&input.parts, body).await?)?;
-                if !input.json.is_object() {
-                    return Err(not_an_object());
-                }
-            }
+        if !(matches!(route.body, Content::Nothing) && body.is_end_stream()) {
+            let bytes = bytes(&input.parts, body).await?;
+            let shared = input.api.shared.clone();
+            let is_quick = bytes.len() <= IN_PLACE_BYTES_MAX && is_json(content_type(&input.parts));
+            input.memory = Some(shared.gate.effort.reserve(memory_of(&bytes)?)?);
+            let parse = move || input.parse(&route.body, &bytes).map(|fields| (input, fields));
+            let fields;
+            (input, fields) = match is_quick {
+                true => parse()?,
+                false => shared.gate.effort.run(access.principal, parse).await??,
+            };
+            values.extend(fields);
         }
         input.values = values;
         Ok(input)
     }
+}
+
+/// Estimates the memory for a body and all that is made of it.
+fn memory_of(body: &[u8]) -> Result<usize, Problem> {
+    let values = body.iter().filter(|byte| b"{[,\n".contains(byte)).count();
+    let memory = 4 * body.len() + VALUE_BYTES * values;
+    if memory > BODY_MEMORY_BYTES_MAX {
+        let problem = format!("has about {values} values and lines, which is too many; send several requests");
+        return Err(Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE));
+    }
+    Ok(memory)
 }
 
 fn not_an_object() -> Problem {
@@ -333,6 +336,10 @@ fn documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
 pub(crate) fn read_yaml(name: &str, text: &str) -> Result<Vec<Document>, String> {
     if sched_document::may_repeat(text) {
         return Err("repeats parts of itself with &NAME and *NAME; write them out".to_owned());
+    }
+    let brackets = text.bytes().filter(|byte| b"{[".contains(byte)).count();
+    if brackets.saturating_mul(text.len()) > YAML_WORK_MAX {
+        return Err("has too many brackets for YAML of its length; send it as JSON, or in several requests".to_owned());
     }
     sched_document::read(name, text)
 }
@@ -428,9 +435,47 @@ pub(super) struct Input {
     pub(super) principal: Principal,
     /// When the request arrived, by this node's clock.
     pub(super) now: Timestamp,
+    /// Reserved for the body.
+    memory: Option<OwnedSemaphorePermit>,
 }
 
 impl Input {
+    /// Takes the documents or the patch from a body, or returns its fields.
+    fn parse(&mut self, content: &Content, bytes: &[u8]) -> Result<Values, Problem> {
+        let is_empty = bytes.trim_ascii().is_empty();
+        match content {
+            Content::Nothing if is_empty => {}
+            Content::Nothing => return Err(Problem::malformed("body", "this request has no body")),
+            // A request without fields needs no body.
+            Content::Fields(known) if is_empty => return Values::of_fields(&Map::new(), known),
+            Content::Fields(known) => {
+                let Value::Object(fields) = json(&self.parts, bytes)? else {
+                    return Err(not_an_object());
+                };
+                return Values::of_fields(&fields, known);
+            }
+            Content::Task | Content::Tasks => {
+                self.documents = documents(&self.parts, bytes)?;
+                self.is_list = self.documents.len() != 1 || bytes.trim_ascii_start().starts_with(b"[");
+            }
+            Content::Patch | Content::Settings => {
+                self.json = json(&self.parts, bytes)?;
+                if !self.json.is_object() {
+                    return Err(not_an_object());
+                }
+            }
+        }
+        Ok(Values::default())
+    }
+
+    /// Does work that grows with the request on another thread.
+    pub(super) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        Ok(self.api.shared.gate.effort.run(self.principal, work).await?)
+    }
+
     pub(super) fn scheduler(&self) -> SchedulerClient<Transport> {
         self.api.local.scheduler(&self.parts)
     }

@@ -7,7 +7,6 @@ use super::route::{Answer, Input};
 use super::wait::wait;
 use crate::api::answered;
 use crate::recurrences::compile;
-use crate::shared::offload;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use prost::Message;
@@ -34,38 +33,51 @@ const FIRST_GENERATION: u64 = 1;
 /// Occurrences when the caller does not say how many.
 const OCCURRENCES_DEFAULT: u32 = 5;
 
-/// Runs something that reads documents or schedules, which can take long. A document from the network has no folder of its own.
-async fn with_context<T: Send + 'static>(
+/// Returns a function that gives work the context of a request. A document from the network has no folder of its own.
+fn with_context<I, T, F: Fn(I, &Context<'_>) -> T>(
     input: &Input,
     namespace: &str,
-    work: impl FnOnce(&Context<'_>) -> T + Send + 'static,
-) -> Result<T, Problem> {
+    work: F,
+) -> impl Fn(I) -> T + use<I, T, F> {
     let (zones, now, namespace) = (input.api.shared.zones.clone(), input.now, namespace.to_owned());
-    let work = move || {
+    move |item| {
         let context = Context {
             zones: &*zones,
             now,
             namespace: &namespace,
             folder: Path::new(""),
         };
-        work(&context)
-    };
-    Ok(offload(work).await?)
+        work(item, &context)
+    }
 }
 
 /// Checks the documents of a request. A mistake in one refuses all of them.
 async fn read_tasks(input: &mut Input) -> Result<Vec<Task>, Problem> {
     let (documents, is_list) = (std::mem::take(&mut input.documents), input.is_list);
-    let read = move |context: &Context<'_>| {
-        let read = |(index, document): (usize, &Document)| {
-            document.task(context).map_err(|reject| match reject {
-                Reject::Invalid { field, problem } if is_list => Reject::invalid(format!("[{index}].{field}"), problem),
-                reject => reject,
-            })
-        };
-        documents.iter().enumerate().map(read).collect::<Result<Vec<_>, _>>()
+    if documents.len() > SUBMIT_MANY_ITEMS_MAX {
+        let problem = format!(
+            "has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}",
+            documents.len()
+        );
+        return Err(Reject::invalid("body", problem).into());
+    }
+    let read = with_context(input, input.namespace(), |document: Document, context| {
+        document.task(context)
+    });
+    let tasks = input
+        .api
+        .shared
+        .gate
+        .effort
+        .each(input.principal, documents, read)
+        .await?;
+    let numbered = |(index, task): (usize, Result<Task, Reject>)| {
+        task.map_err(|reject| match reject {
+            Reject::Invalid { field, problem } if is_list => Reject::invalid(format!("[{index}].{field}"), problem),
+            reject => reject,
+        })
     };
-    Ok(with_context(input, input.namespace(), read).await??)
+    Ok(tasks.into_iter().enumerate().map(numbered).collect::<Result<_, _>>()?)
 }
 
 fn submission(task: &Task, key: &Key) -> v1::SubmitRequest {
@@ -91,10 +103,6 @@ pub(super) async fn submit(mut input: Input) -> Answer {
         let reply = input.scheduler().submit(submission(task, &input.key)).await?;
         let handle = Handle::from(reply.into_inner());
         return Ok(created(format!("tasks/{}", handle.id), &handle));
-    }
-    if tasks.len() > SUBMIT_MANY_ITEMS_MAX {
-        let problem = format!("has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}", tasks.len());
-        return Err(Reject::invalid("body", problem).into());
     }
     let numbered = tasks.iter().enumerate();
     let items = numbered
@@ -324,7 +332,8 @@ pub(super) async fn patch(input: Input) -> Answer {
         input.condition.check(Some(stored.generation))?;
         let (patch, old) = (input.json.clone(), spec.clone());
         let namespace = spec.namespace.clone();
-        let wanted = with_context(&input, &namespace, move |context| patched(&old, &patch, context)).await??;
+        let change = with_context(&input, &namespace, move |(), context| patched(&old, &patch, context));
+        let wanted = input.compute(move || change(())).await??;
         match replace(&input, &asked, &wanted, &stored, spec).await {
             Err(problem) if problem.is(FailureKind::Conflict) && attempt < CONFLICTS_MAX => {}
             outcome => return outcome,
@@ -471,7 +480,7 @@ pub(super) async fn next(input: Input) -> Answer {
         .instant("after", input.now)
         .map_or(input.now, Timestamp::from_millis);
     let zones = input.api.shared.zones.clone();
-    let explained = offload(move || {
+    let explained = input.compute(move || {
         let invalid = |error: ScheduleError| Reject::invalid("schedule", error.to_string());
         let closed = named.into_iter().map(|(name, calendar)| {
             let closed = ClosedTimes::compile(&calendar, &*zones).map_err(invalid)?;

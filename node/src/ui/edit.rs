@@ -10,7 +10,7 @@ use crate::calendars::Compiled;
 use crate::http::errors::Problem;
 use crate::http::read_yaml;
 use crate::recurrences::{compile, guarded};
-use crate::shared::{OrStop, offload};
+use crate::shared::OrStop;
 use askama::Template;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -192,7 +192,7 @@ async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
             folder: Path::new(""),
         })
     };
-    Ok(offload(read).await??)
+    Ok(visit.ui.shared.gate.effort.run(visit.access.principal, read).await??)
 }
 
 /// Stores the task. Returns its id and what was done.
@@ -278,7 +278,7 @@ async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Probl
         let failed = || Reject::invalid("schedule", "cannot be computed because of an internal error");
         guarded(look).ok_or_else(failed)
     };
-    let (starts, meaning, clock_changes) = offload(look).await??;
+    let (starts, meaning, clock_changes) = visit.ui.shared.gate.effort.run(visit.access.principal, look).await??;
     page.has_preview = true;
     page.meaning = meaning;
     page.clock_changes = clock_changes;

@@ -3,6 +3,7 @@
 
 mod command_line;
 mod daemon;
+mod expensive;
 mod garbage;
 mod hostile;
 mod wire;

@@ -1,0 +1,132 @@
+//! Limits work that grows with a request: parsing, regular expressions, schedules. It runs on other threads than the calls, a few pieces at
+//! a time, and callers take turns.
+
+use super::errors;
+use super::fair_semaphore::FairSemaphore;
+use crate::offload::offload;
+use sched_core::access::Principal;
+use sched_raft::Origin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tonic::Status;
+
+/// Pieces of work at a time.
+const THREADS_MAX: usize = 4;
+/// Time after which work on a list lets other callers go first.
+const TURN: Duration = Duration::from_millis(20);
+/// Memory for all bodies that are parsed, or whose requests are being answered.
+const MEMORY_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Memory for one of them.
+pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Smaller amounts are not counted, so that large requests cannot keep small ones out.
+const MEMORY_BYTES_MIN: usize = 64 * 1024;
+/// Retry delay when there is no memory.
+const RETRY_AFTER_MS: u64 = 500;
+
+/// Threads and memory for such work.
+pub(crate) struct Effort {
+    threads: Arc<FairSemaphore>,
+    memory: Arc<Semaphore>,
+}
+
+impl Default for Effort {
+    fn default() -> Self {
+        Self {
+            threads: Arc::new(FairSemaphore::new(THREADS_MAX)),
+            memory: Arc::new(Semaphore::new(MEMORY_BYTES_MAX)),
+        }
+    }
+}
+
+impl Effort {
+    /// Does work for a caller when it has its turn.
+    ///
+    /// # Errors
+    /// The work panicked.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        caller: Principal,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let flow = match caller {
+            Principal::Token(id) => Origin(id),
+            _ => Origin::default(),
+        };
+        let permit = FairSemaphore::acquire_with(self.threads.clone(), flow).await;
+        offload(move || {
+            // The work continues if its caller gives up.
+            let _held = permit;
+            work()
+        })
+        .await
+    }
+
+    /// Does work for each item of a list, in as many turns as it takes. Returns the results in order.
+    ///
+    /// # Errors
+    /// The work panicked.
+    pub(crate) async fn each<I: Send + 'static, T: Send + 'static>(
+        &self,
+        caller: Principal,
+        items: Vec<I>,
+        mut work: impl FnMut(I) -> T + Send + 'static,
+    ) -> Result<Vec<T>, Status> {
+        let (mut done, mut items) = (Vec::with_capacity(items.len()), items.into_iter());
+        while items.len() > 0 {
+            let turn = move || {
+                let until = Instant::now() + TURN;
+                for item in items.by_ref() {
+                    done.push(work(item));
+                    if Instant::now() >= until {
+                        break;
+                    }
+                }
+                (done, items, work)
+            };
+            (done, items, work) = self.run(caller, turn).await?;
+        }
+        Ok(done)
+    }
+
+    /// Reserves memory until the result is dropped.
+    ///
+    /// # Errors
+    /// Other requests have it.
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
+        let counted = if bytes < MEMORY_BYTES_MIN { 0 } else { bytes };
+        let counted = u32::try_from(counted).unwrap_or(u32::MAX);
+        let reserved = self.memory.clone().try_acquire_many_owned(counted);
+        reserved.map_err(|_| errors::overloaded("too many large requests are being answered", RETRY_AFTER_MS))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::poll;
+
+    #[test]
+    fn large_requests_share_the_memory_and_small_ones_pass() {
+        let effort = Effort::default();
+        let all = effort.reserve(MEMORY_BYTES_MAX).unwrap();
+        assert!(effort.reserve(MEMORY_BYTES_MIN).is_err() && effort.reserve(MEMORY_BYTES_MIN - 1).is_ok());
+        drop(all);
+        assert!(effort.reserve(BODY_MEMORY_BYTES_MAX).is_ok());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn work_keeps_its_thread_when_the_caller_gives_up() {
+        let (effort, caller) = (Effort::default(), Principal::Token(1));
+        let mut ends = Vec::new();
+        for _ in 0..THREADS_MAX {
+            let (end, ended) = std::sync::mpsc::channel::<()>();
+            assert!(poll!(Box::pin(effort.run(caller, move || ended.recv()))).is_pending());
+            ends.push(end);
+        }
+        assert!(poll!(Box::pin(effort.threads.acquire(Origin(2)))).is_pending());
+        ends.pop();
+        assert_eq!(effort.each(caller, vec![1, 2, 3], |n| 2 * n).await.unwrap(), [2, 4, 6]);
+    }
+}

@@ -1,0 +1,88 @@
+//! Requests that cost a node as much work as their size allows.
+
+use crate::Cluster;
+use crate::http;
+use anyhow::{Context, Result, ensure};
+use sched_proto::v1;
+use sched_trust::{Secret, Token};
+
+const JSON: &str = "Content-Type: application/json";
+const YAML: &str = "Content-Type: application/yaml";
+
+/// Creates a token with a role, and perhaps a limit of calls per second.
+///
+/// # Errors
+/// The cluster refuses it.
+pub async fn token(cluster: &Cluster, role: &str, calls_per_second_max: Option<u32>) -> Result<Token> {
+    let secret = Secret::generate()?;
+    let request = v1::CreateTokenRequest {
+        request: Some(crate::tasks::timeless_key()),
+        name: format!("{role} token"),
+        secret_sha256: secret.hash().0.to_vec().into(),
+        role: role.to_owned(),
+        calls_per_second_max,
+        ..v1::CreateTokenRequest::default()
+    };
+    let created = cluster.nodes[cluster.leader().await?]
+        .access()
+        .create_token(request)
+        .await;
+    let id = created.context("creating a token")?.into_inner().id;
+    Ok(Token::new(cluster.keys.admin().cluster, id, secret))
+}
+
+fn list(item: &str, count: usize) -> String {
+    format!("[{}]", vec![item; count].join(","))
+}
+
+/// Sends expensive requests of all roles to a node, and checks their answers.
+///
+/// # Errors
+/// A request gets another answer than it should.
+pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
+    let (submitter, operator) = (
+        token(cluster, "submitter", None).await?,
+        token(cluster, "operator", None).await?,
+    );
+    let task = |action: &str| format!(r#"{{"schedule": {{"in": "300d"}}, "action": {action}}}"#);
+    let expressions = list(&task(r#"{"http": "http://127.0.0.1:1/", "expect": "id=\\w{16}"}"#), 20);
+    let many = list(&task(r#"{"sample": "ok"}"#), 1000);
+    let large = list(
+        &task(&format!(r#"{{"queue": "q", "payload": "{}"}}"#, "x".repeat(30_000))),
+        120,
+    );
+    let values = |count| format!(r#"{{"a": {}}}"#, list(r#"{"a": 1}"#, count));
+    let (submit, configure) = (("POST", "/v1/tasks"), ("PATCH", "/v1/config"));
+    for (token, target, kind, body, expected) in [
+        (&submitter, submit, JSON, expressions, 200),
+        (&submitter, submit, JSON, many, 200),
+        (&submitter, submit, JSON, large, 200),
+        (
+            &submitter,
+            submit,
+            YAML,
+            "- {action: {sample: ok}}\n".repeat(10_000),
+            422,
+        ),
+        (
+            &submitter,
+            submit,
+            YAML,
+            "- action:\n    sample: ok\n".repeat(10_000),
+            422,
+        ),
+        (&operator, configure, JSON, values(90_000), 422),
+        (&operator, configure, JSON, values(450_000), 413),
+        (&submitter, ("GET", "/v1/tasks?limit=1000"), JSON, String::new(), 200),
+    ] {
+        let stream = http::connect(&cluster.nodes[node].client, token.cluster).await?;
+        let answer = http::send(stream, &http::request(Some(token), target, &[kind], &body)).await?;
+        let (status, text) = http::parse(&answer)?;
+        let is_whole = status != 200 || target != submit || !text.contains("\"detail\"");
+        ensure!(
+            status == expected && is_whole,
+            "{target:?} with {body:.80}: {status} {text:.400}"
+        );
+    }
+    Ok(())
+}

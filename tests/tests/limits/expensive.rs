@@ -1,0 +1,50 @@
+//! Requests that are expensive to read or to check.
+
+use crate::LIMIT;
+use anyhow::{Result, ensure};
+use sched_tests::{Cluster, Plan, hostile, http, scenario};
+use sched_trust::Token;
+
+#[test]
+fn expensive_requests_cause_no_election() {
+    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+        let leader = cluster.leader().await?;
+        let term = cluster.nodes[leader].status().await?.term;
+        hostile::send_all(cluster, leader).await?;
+        let after = cluster.nodes[leader].status().await?.term;
+        ensure!(after == term, "term {term} became {after}");
+        Ok(())
+    });
+}
+
+/// Announces a body that is too large, and sends none. Returns the status of the answer.
+async fn announce(cluster: &Cluster, token: &Token, (method, path): (&str, &str)) -> Result<u16> {
+    let request = format!(
+        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\nContent-Length: 9000000\r\n\r\n",
+        *token.to_text()
+    );
+    let stream = http::connect(&cluster.nodes[0].client, token.cluster).await?;
+    Ok(http::parse(&http::send(stream, &request).await?)?.0)
+}
+
+#[test]
+fn role_and_rate_are_checked_before_a_body_is_read() {
+    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+        let submit = ("POST", "/v1/tasks");
+        for (role, target, expected) in [
+            ("viewer", submit, 403),
+            ("viewer", ("PATCH", "/v1/config"), 403),
+            ("viewer", ("POST", "/v1/runs/cancel"), 403),
+            ("submitter", ("PATCH", "/v1/config"), 403),
+            ("worker", ("PATCH", "/v1/tasks/x"), 403),
+            ("submitter", submit, 413),
+        ] {
+            let status = announce(cluster, &hostile::token(cluster, role, None).await?, target).await?;
+            ensure!(status == expected, "{role} gets {status} for {target:?}");
+        }
+        // Requests that never become a call count, too. Sooner or later, two fall into the same second.
+        let limited = hostile::token(cluster, "submitter", Some(1)).await?;
+        while announce(cluster, &limited, submit).await? != 429 {}
+        Ok(())
+    });
+}
