@@ -182,6 +182,7 @@ prove_needs() {
     command -v debootstrap >/dev/null || missing+=(debootstrap)
     command -v iptables-restore >/dev/null || missing+=(iptables)
     command -v ip >/dev/null || missing+=(iproute2)
+    command -v haproxy >/dev/null || missing+=(haproxy)
     command -v xfs_io >/dev/null || missing+=(xfsprogs)
     command -v kubectl >/dev/null || missing+=(kubernetes-client)
     [ ${#missing[@]} = 0 ] && return

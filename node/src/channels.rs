@@ -49,6 +49,11 @@ impl Channels {
         Some(channel)
     }
 
+    /// Returns a connection that nobody else uses. It ends with its last call.
+    pub(crate) fn separate(&self, address: &str) -> Option<Channel> {
+        (self.connect)(address)
+    }
+
     /// Forgets all connections, because they trust a cluster key that was replaced. Calls in progress continue.
     pub(crate) fn clear(&self) {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner).clear();

@@ -16,6 +16,8 @@ pub const HERE: &str = "sched-here";
 /// Request metadata, whatever its value: a read is answered from the tables of the node that is asked, as they are. The node asks no quorum
 /// whether they are up to date, so there is an answer without one, too.
 pub const UNCONFIRMED: &str = "sched-unconfirmed";
+/// Request metadata of a worker's stream, whatever its value: the worker cannot reach the leader, so a follower passes the stream on.
+pub const RELAY: &str = "sched-relay";
 /// Request metadata: the caller's trace, as W3C's Trace Context defines it.
 pub const TRACEPARENT: &str = "traceparent";
 /// The name by which clients call any node of any cluster, in place of its address: a browser never does.

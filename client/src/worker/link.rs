@@ -1,4 +1,7 @@
 //! The stream to a leader: dialled, opened with Hello, and then two queues of batches.
+//!
+//! A node may name a leader that the worker cannot reach, for example behind a load balancer. The worker then dials that node again, and
+//! asks it to pass the stream on. The engine does not notice.
 
 use super::credentials::WorkerCredentials;
 use crate::endpoint::{Bearer, Service};
@@ -6,19 +9,28 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use sched_core::text::chain;
+use sched_proto::metadata::RELAY;
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_trust::{Trusted, Untrusted};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
+use tonic::metadata::MetadataValue;
 use tonic::service::interceptor::InterceptedService;
+use tonic::{Code, Request};
 
 /// Timeout for connecting, name resolution included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for a leader that a node has named. It is short, because there is another way.
+const HINT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which a named leader that did not answer is not dialled again.
+const SILENT_FOR: Duration = Duration::from_secs(300);
+/// Addresses that are remembered; a cluster has few nodes.
+const ADDRESSES_MAX: usize = 64;
 /// Timeout for the leader to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// A peer that answers no ping for this long is gone.
@@ -51,10 +63,22 @@ pub trait Dial: Send + Sync + 'static {
 }
 
 /// Dials over gRPC and TLS.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Grpc {
     credentials: WorkerCredentials,
-    refusals: Refusals,
+    known: Arc<Mutex<Known>>,
+}
+
+/// What earlier streams have shown.
+#[derive(Default, Debug)]
+struct Known {
+    /// The leader that the last redirect named, and the address from which it came. It stays until that address fails, because a worker
+    /// whose stream breaks dials the same leader first.
+    hint: Option<(String, String)>,
+    /// Named leaders that did not answer, and until when they are left alone.
+    silent: BTreeMap<String, Instant>,
+    /// The last failure of each address since the last session.
+    failures: BTreeMap<String, String>,
 }
 
 impl Grpc {
@@ -62,92 +86,154 @@ impl Grpc {
     pub fn new(credentials: impl Into<WorkerCredentials>) -> Self {
         Self {
             credentials: credentials.into(),
-            refusals: Refusals::default(),
+            known: Arc::default(),
+        }
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Logs a failure, and returns its reason. The worker keeps dialling, so a repetition is not logged.
+    fn failed(&self, address: &str, what: &str, reason: String) -> String {
+        let mut known = self.known();
+        known.hint.take_if(|(_, via)| via == address);
+        let failures = &mut known.failures;
+        if failures.len() >= ADDRESSES_MAX {
+            failures.pop_first();
+        }
+        if failures.insert(address.to_owned(), reason.clone()).as_ref() != Some(&reason) {
+            tracing::warn!(address, reason, "{what}");
+        }
+        reason
+    }
+
+    /// Connects to an address or, if it is a named leader that cannot be reached, to the node that named it.
+    async fn reach(self, address: String) -> Result<Connected, String> {
+        let (via, is_silent) = {
+            let mut known = self.known();
+            known.silent.retain(|_, until| Instant::now() < *until);
+            let hint = known
+                .hint
+                .clone()
+                .filter(|(leader, via)| *leader == address && *via != address);
+            (hint.map(|(_, via)| via), known.silent.contains_key(&address))
+        };
+        let Some(via) = via else {
+            return self.connect(address, CONNECT_TIMEOUT).await;
+        };
+        if !is_silent {
+            let began = Instant::now();
+            if let Ok(connected) = self.connect(address.clone(), HINT_TIMEOUT).await {
+                return Ok(connected);
+            }
+            // An address that fails at once costs nothing, and may be that of a leader that has just died.
+            let silent = &mut self.known().silent;
+            if began.elapsed() >= HINT_TIMEOUT && silent.len() < ADDRESSES_MAX {
+                silent.insert(address.clone(), began + SILENT_FOR);
+            }
+        }
+        tracing::debug!(leader = address, via, "asking a node to pass the stream on");
+        let connected = self.connect(via, CONNECT_TIMEOUT).await?;
+        Ok(Connected {
+            is_relayed: true,
+            ..connected
+        })
+    }
+
+    async fn connect(&self, address: String, limit: Duration) -> Result<Connected, String> {
+        let refused = |reason| self.failed(&address, NO_ACCESS, reason);
+        let unreachable = |reason| self.failed(&address, NO_CONNECTION, reason);
+        let (token, certificate) = self.credentials.read().map_err(|e| refused(e.to_string()))?;
+        let trusted = Trusted::Cluster(token.cluster);
+        let endpoint = sched_trust::endpoint(&address, trusted, certificate.as_deref(), CONNECT_TIMEOUT);
+        let endpoint = endpoint
+            .map_err(|e| unreachable(chain(&e)))?
+            .http2_keep_alive_interval(KEEPALIVE.0)
+            .keep_alive_timeout(KEEPALIVE.1)
+            .keep_alive_while_idle(true)
+            .initial_connection_window_size(WINDOW_BYTES)
+            .initial_stream_window_size(WINDOW_BYTES);
+        match timeout(limit, endpoint.connect()).await {
+            Ok(Ok(channel)) => Ok(Connected {
+                service: InterceptedService::new(channel, Bearer::new(&token)),
+                dialler: self.clone(),
+                address,
+                is_relayed: false,
+            }),
+            Ok(Err(e)) => Err(match Untrusted::find(&e) {
+                Some(reason) => refused(reason.to_string()),
+                None => unreachable(chain(&e)),
+            }),
+            Err(_) => Err(unreachable(format!("no connection within {limit:?}"))),
+        }
+    }
+
+    /// Notes a message that came from an address.
+    fn received(&self, address: &str, message: &pb::ToWorker) {
+        if message.welcome.is_some() {
+            self.known().failures.clear();
+        }
+        if let Some(redirect) = &message.redirect {
+            self.known().hint = Some((redirect.leader.clone(), address.to_owned()));
         }
     }
 }
 
 impl Dial for Grpc {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
-        let (credentials, refusals, address) = (self.credentials.clone(), self.refusals.clone(), address.to_owned());
-        async move {
-            let read = credentials.read();
-            let (token, certificate) = read.map_err(|e| refusals.log(e.to_string()))?;
-            let trusted = Trusted::Cluster(token.cluster);
-            let endpoint = sched_trust::endpoint(&address, trusted, certificate.as_deref(), CONNECT_TIMEOUT);
-            let endpoint = endpoint
-                .map_err(|e| chain(&e))?
-                .http2_keep_alive_interval(KEEPALIVE.0)
-                .keep_alive_timeout(KEEPALIVE.1)
-                .keep_alive_while_idle(true)
-                .initial_connection_window_size(WINDOW_BYTES)
-                .initial_stream_window_size(WINDOW_BYTES);
-            match timeout(CONNECT_TIMEOUT, endpoint.connect()).await {
-                Ok(Ok(channel)) => {
-                    let service = InterceptedService::new(channel, Bearer::new(&token));
-                    Ok(Box::new(Connected { service, refusals }) as Box<dyn Connection>)
-                }
-                Ok(Err(e)) => Err(match Untrusted::find(&e) {
-                    Some(reason) => refusals.log(reason.to_string()),
-                    None => chain(&e),
-                }),
-                Err(_) => Err(format!("no connection within {} s", CONNECT_TIMEOUT.as_secs())),
-            }
-        }
-        .boxed()
+        let connected = self.clone().reach(address.to_owned());
+        async move { Ok(Box::new(connected.await?) as Box<dyn Connection>) }.boxed()
     }
 }
 
-/// The last reason why the worker had no access. The worker keeps dialling, and the reason is logged once.
-#[derive(Clone, Default, Debug)]
-struct Refusals(Arc<Mutex<Option<String>>>);
-
-impl Refusals {
-    fn log(&self, reason: String) -> String {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.as_ref() != Some(&reason) {
-            tracing::warn!(reason, "no access to the cluster");
-            *last = Some(reason.clone());
-        }
-        reason
-    }
-
-    fn end(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
-    }
-}
+const NO_ACCESS: &str = "no access to the cluster";
+const NO_CONNECTION: &str = "node not reached";
 
 struct Connected {
     service: Service,
-    refusals: Refusals,
+    dialler: Grpc,
+    address: String,
+    /// Whether a follower is to pass the stream on.
+    is_relayed: bool,
 }
 
 impl Connection for Connected {
     fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
-        let Connected { service, refusals } = *self;
+        let Connected {
+            service,
+            dialler,
+            address,
+            is_relayed,
+        } = *self;
         async move {
             let (tx, rx) = mpsc::channel(QUEUE);
             // Cannot be full or closed: it is new. Before the call, as the leader may want it before it answers.
             tx.try_send(hello).map_err(|e| e.to_string())?;
+            let mut request = Request::new(ReceiverStream::new(rx));
+            if is_relayed {
+                request.metadata_mut().insert(RELAY, MetadataValue::from_static("1"));
+            }
             let mut client = WorkerGatewayClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            match timeout(OPEN_TIMEOUT, client.connect(ReceiverStream::new(rx))).await {
+            let (what, reason) = match timeout(OPEN_TIMEOUT, client.connect(request)).await {
                 Ok(Ok(response)) => {
-                    refusals.end();
-                    let rx = response
-                        .into_inner()
-                        .map(|item| item.map_err(|status| describe(&status)))
-                        .boxed();
-                    Ok(Link { tx, rx })
+                    let rx = response.into_inner().map(move |item| {
+                        let message = item.map_err(|status| describe(&status))?;
+                        dialler.received(&address, &message);
+                        Ok(message)
+                    });
+                    return Ok(Link { tx, rx: rx.boxed() });
                 }
                 Ok(Err(status)) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
-                    Err(refusals.log(status.message().to_owned()))
+                    (NO_ACCESS, status.message().to_owned())
                 }
-                Ok(Err(status)) => Err(describe(&status)),
-                Err(_) => Err(format!(
-                    "the stream was not accepted within {} s",
-                    OPEN_TIMEOUT.as_secs()
-                )),
-            }
+                Ok(Err(status)) => (NO_CONNECTION, describe(&status)),
+                Err(_) => (
+                    NO_CONNECTION,
+                    format!("the stream was not accepted within {OPEN_TIMEOUT:?}"),
+                ),
+            };
+            Err(dialler.failed(&address, what, reason))
         }
         .boxed()
     }

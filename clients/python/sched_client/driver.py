@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import queue
 import random
+import socket
 import threading
 import time
 from collections import deque
@@ -17,11 +18,12 @@ from google.protobuf.message import DecodeError
 from . import attempt
 from ._proto import worker_pb2 as pb
 from ._proto.task_pb2 import Action
-from .connection import connect
+from .connection import Connection, connect
 from .credentials import Credentials
 from .engine import Engine
 from .errors import SchedError
 from .job import Job, Token
+from .transport import LEARNED_MAX, SILENT_FOR
 
 log = logging.getLogger("sched_client.worker")
 
@@ -37,6 +39,8 @@ READS_MAX, READ_WAIT_MAX = 64, 30.0
 OUTPUTS_KEPT_MAX = 64
 #: Time for a node to send the cluster's certificate, in seconds.
 CERTIFICATE_TIMEOUT = 2.0
+#: The same for a leader that a node has named. It is short, because that node can pass the stream on.
+HINT_TIMEOUT = 0.5
 OPTIONS = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.keepalive_time_ms", 2000),
@@ -65,10 +69,21 @@ def action_of(encoded: bytes) -> Action:
 
 
 class Stream:
-    """A connection to a node. A thread opens and reads it, and its messages become events."""
+    """A connection to a node. A thread opens and reads it, and its messages become events.
 
-    def __init__(self, address: str, credentials: Credentials, events: "queue.SimpleQueue[Tuple[Any, str, Any]]") -> None:
-        self.address = address
+    ``via`` is the node that named ``address`` as the leader. If that cannot be reached, ``via`` passes the stream on. ``silent`` has the
+    leaders that did not answer, and until when they are left alone.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        via: Optional[str],
+        silent: Dict[str, float],
+        credentials: Credentials,
+        events: "queue.SimpleQueue[Tuple[Any, str, Any]]",
+    ) -> None:
+        self.address, self._via, self._silent = address, via, silent
         self._credentials = credentials
         self._events = events
         # Few, so that further messages are gathered into larger ones.
@@ -83,10 +98,28 @@ class Stream:
         self._outgoing.put(pb.FromWorker(hello=hello))
         threading.Thread(target=self._read, name="sched-worker-stream", daemon=True).start()
 
+    def _connect(self) -> Tuple[Connection, Tuple[Tuple[str, str], ...]]:
+        """Returns a connection, and the metadata for the stream."""
+        if self._via is None or time.monotonic() >= self._silent.get(self.address, 0.0):
+            try:
+                connection = connect(self.address, self._credentials, OPTIONS, HINT_TIMEOUT if self._via else CERTIFICATE_TIMEOUT)
+                return connection, connection.metadata
+            except (OSError, SchedError) as error:
+                if self._via is None:
+                    raise
+                self._events.put((self, "unreachable", (self.address, str(error))))
+                if isinstance(error, socket.timeout):
+                    if len(self._silent) >= LEARNED_MAX:
+                        self._silent.clear()
+                    self._silent[self.address] = time.monotonic() + SILENT_FOR
+        self.address = self._via
+        connection = connect(self.address, self._credentials, OPTIONS, CERTIFICATE_TIMEOUT)
+        return connection, (*connection.metadata, ("sched-relay", "1"))
+
     def _read(self) -> None:
         reason = "the leader ended the stream"
         try:
-            connection = connect(self.address, self._credentials, OPTIONS, CERTIFICATE_TIMEOUT)
+            connection, metadata = self._connect()
             with self._lock:
                 self._channel = connection.channel
                 if self._is_closed:
@@ -98,7 +131,7 @@ class Stream:
                 response_deserializer=pb.ToWorker.FromString,
             )
             # Fails at once when the port is closed: the next node is asked.
-            for message in open_stream(iter(self._outgoing.get, None), wait_for_ready=False, metadata=connection.metadata):
+            for message in open_stream(iter(self._outgoing.get, None), wait_for_ready=False, metadata=metadata):
                 self._events.put((self, "message", message))
         except (OSError, SchedError) as error:
             reason = str(error)
@@ -153,6 +186,9 @@ class Driver:
         self._silent_since, self._has_warned = time.monotonic(), False
         #: Last error of each node since the last session.
         self._errors: Dict[str, str] = {}
+        #: The leader that the last redirect named, with the address from which it came, until a stream to it cannot be opened.
+        self._named_by: Dict[str, str] = {}
+        self._silent: Dict[str, float] = {}
 
     def leave(self) -> None:
         """Asks the worker to leave. For other threads."""
@@ -181,7 +217,14 @@ class Driver:
                 self._ended.append(self._jobs.pop(value[0]))
             elif event == "message":
                 self._log(value)
+                if value.HasField("redirect") and value.redirect.leader != source.address:
+                    self._named_by = {value.redirect.leader: source.address}
+            elif event == "unreachable":
+                self._errors[value[0]] = value[1]
+                event = "tick"
             elif event == "disconnected":
+                if not self._engine.welcomed:
+                    self._named_by = {}
                 # Of gRPC's long text, the part that names the cause.
                 self._errors[source.address] = value.rpartition("Failed to connect to remote host: ")[2]
             self._engine.handle(boot_ms(), event, value)
@@ -196,7 +239,7 @@ class Driver:
         orders, self._engine.orders = self._engine.orders, []
         for order, *arguments in orders:
             if order == "dial":
-                self._stream = Stream(arguments[0], self._credentials, self._events)
+                self._stream = Stream(arguments[0], self._named_by.get(arguments[0]), self._silent, self._credentials, self._events)
             elif order == "hello" and self._stream is not None:
                 self._stream.open(arguments[0])
             elif order == "hang up" and self._stream is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import socket
 import threading
 import time
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple, Union
@@ -27,6 +28,8 @@ ATTEMPT_TIMEOUT = 1.5
 BACKOFF = (0.05, 0.5)
 #: Addresses of leaders that are remembered beside those that were given.
 LEARNED_MAX = 16
+#: Time for which such an address is not dialled again after it did not answer, in seconds. Every answer names it again.
+SILENT_FOR = 300.0
 OPTIONS = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -110,6 +113,7 @@ class Transport:
         self._lock = threading.Lock()
         self._leader: Optional[str] = None
         self._learned: List[str] = []
+        self._silent: Dict[str, float] = {}
         self._first = 0
         self._connections: Dict[str, Connection] = {}
 
@@ -147,7 +151,7 @@ class Transport:
                 except (OSError, Untrusted) as error:
                     said[address] = str(error)
                     strangers += [error] if isinstance(error, Untrusted) else []
-                    self._failed(address)
+                    self._failed(address, error)
                     continue
                 try:
                     reply, call = _method(connection, method).with_call(request, timeout=limit + poll, metadata=connection.metadata)
@@ -171,7 +175,7 @@ class Transport:
                     maybe_done = maybe_done or failure.kind == pb.FAILURE_KIND_OUTCOME_UNKNOWN
                     patience = failure
                     pause = max(pause, failure.retry_after_ms / 1000)
-                    if leader and leader not in asked:
+                    if leader and leader not in asked and not self._is_silent(leader):
                         queue.insert(0, leader)
                     continue
                 self._answered(address)
@@ -199,7 +203,7 @@ class Transport:
                     connection = self._connection(address, ATTEMPT_TIMEOUT)
                 except (OSError, Untrusted) as error:
                     said[address] = str(error)
-                    self._failed(address)
+                    self._failed(address, error)
                     continue
                 try:
                     for message in _method(connection, method)(request, timeout=timeout, metadata=connection.metadata):
@@ -247,7 +251,10 @@ class Transport:
         with self._lock:
             rotated = self._given[self._first :] + self._given[: self._first]
             leader = [self._leader] if self._leader else []
-            return list(dict.fromkeys(leader + rotated + self._learned))
+            return [address for address in dict.fromkeys(leader + rotated + self._learned) if not self._is_silent(address)]
+
+    def _is_silent(self, address: str) -> bool:
+        return time.monotonic() < self._silent.get(address, 0.0)
 
     def _learn(self, leader: Optional[str]) -> None:
         if not leader:
@@ -262,8 +269,12 @@ class Transport:
             if address in self._given:
                 self._first = self._given.index(address)
 
-    def _failed(self, address: str) -> None:
+    def _failed(self, address: str, error: Optional[Exception] = None) -> None:
         with self._lock:
+            # An address that fails at once costs nothing, and may be that of a node that restarts.
+            if isinstance(error, socket.timeout) and address in self._learned:
+                self._silent = {known: until for known, until in self._silent.items() if known in self._learned}
+                self._silent[address] = time.monotonic() + SILENT_FOR
             if self._leader == address:
                 self._leader = None
             if address in self._given and len(self._given) > 1:

@@ -7,6 +7,7 @@ import socket
 import threading
 from pathlib import Path
 
+import grpc
 import pytest
 from conftest import eventually
 from fake_node import CLUSTER, FakeNode, refusal, token
@@ -133,3 +134,43 @@ def test_a_worker_sends_the_token(monkeypatch: pytest.MonkeyPatch, caplog: pytes
         worker.stop()
         assert node.calls[0] == ("Connect", f"Bearer {token(7)}")
 
+
+
+def test_a_leader_that_did_not_answer_is_not_dialled_again() -> None:
+    # The system accepts its connections, and nobody reads them.
+    with socket.create_server(("127.0.0.1", 0)) as silent, FakeNode() as node, Client(node.address, token=token(7)) as client:
+
+        def status(_: bytes, context: grpc.ServicerContext) -> bytes:
+            context.send_initial_metadata((("sched-leader", f"127.0.0.1:{silent.getsockname()[1]}"),))
+            return STATUS
+
+        node.answers["Status"] = status
+        assert [client.get_status().term for _ in range(4)] == 4 * [7]
+        silent.setblocking(False)
+        silent.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            silent.accept()
+
+
+def test_a_worker_that_cannot_reach_the_leader_asks_to_be_passed_on() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent, FakeNode() as node:
+        is_relayed = []
+
+        def connect(_: bytes, context: grpc.ServicerContext) -> bytes:
+            is_relayed.append("sched-relay" in dict(context.invocation_metadata()))
+            leader = "" if is_relayed[-1] else f"127.0.0.1:{silent.getsockname()[1]}"
+            return worker_pb2.ToWorker(redirect=worker_pb2.Redirect(leader=leader)).SerializeToString()
+
+        node.answers["Connect"] = connect
+        worker = Worker(node.address, token=token(7))
+        worker.task("q")(lambda job: None)
+        worker.start()
+        try:
+            eventually("four streams", lambda: len(is_relayed) >= 4)
+        finally:
+            worker.stop()
+        assert is_relayed[:4] == [False, True, False, True]
+        silent.setblocking(False)
+        silent.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            silent.accept()

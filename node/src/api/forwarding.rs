@@ -58,13 +58,13 @@ fn class(call: Call) -> (Place, Length) {
         Minutes | Timeline | ListGroups => (Place::Here, Length::Short),
         ListTokens | ListNamespaces | ListSecrets | GetTrust => (Place::Here, Length::Short),
         Wait | Audit | Watch | Backup => (Place::Here, Length::Long),
-        // Any node answers with a redirect.
-        Connect => (Place::Here, Length::Stream),
 
         // Only the leader knows the progress of runs, and which workers are connected.
         GetRun | ListRuns | Workers => (Place::Leader, Length::Short),
         Logs => (Place::Leader, Length::Long),
         SubmitStream => (Place::Leader, Length::Stream),
+        // Only for a worker that cannot reach the leader. Any node answers the others, with a redirect.
+        Connect => (Place::Leader, Length::Stream),
         Submit | SubmitMany | Update | Dequeue | Move | Pause | Resume => (Place::Leader, Length::Short),
         Trigger | Retry | Cancel | Resolve | Backfill | DeleteHistory => (Place::Leader, Length::Short),
         SetCalendar | DeleteCalendar | SetConfig => (Place::Leader, Length::Short),
@@ -179,7 +179,12 @@ async fn forward(
     shared.counters.forwarded.add(1);
     let unknown = |text: String| convert::status(&convert::failure(FailureKind::OutcomeUnknown, text));
     let address = leader.client_address;
-    let Some(channel) = shared.channels.get(&address) else {
+    let channel = match request.extensions().get::<Call>() {
+        // Streams of workers last, and would use up those of the shared connection.
+        Some(Call::Connect) => shared.channels.separate(&address),
+        _ => shared.channels.get(&address),
+    };
+    let Some(channel) = channel else {
         return Err(unknown(format!("the leader's address {address:?} cannot be dialled")));
     };
     let term = shared.replica.roles().borrow().term;
@@ -228,7 +233,7 @@ mod tests {
                 Call::Audit,
                 Call::Backup,
             ];
-            if is_change && !reads.contains(call) && *call != Call::Connect {
+            if is_change && !reads.contains(call) {
                 assert_eq!(class(*call).0, Place::Leader, "{call:?}");
             }
         }

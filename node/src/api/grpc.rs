@@ -11,6 +11,7 @@ use crate::shared::Shared;
 use axum::Router;
 use http::{Request, Response};
 use sched_proto::limits::MESSAGE_BYTES_MAX;
+use sched_proto::metadata::RELAY;
 use sched_proto::v1::access_server::{self, AccessServer};
 use sched_proto::v1::maintenance_server::{self, MaintenanceServer};
 use sched_proto::v1::scheduler_server::{self, SchedulerServer};
@@ -93,10 +94,12 @@ impl Grpc {
 
     /// Answers a call.
     pub(super) async fn answer(&self, service: Service, mut request: Request<Body>) -> Response<Body> {
-        let admitted = |request| async move {
+        let admitted = |request: Request<Body>| async move {
             match service {
-                // Any node answers a worker, with a redirect if need be.
-                Service::Workers => self.call(service, request).await.unwrap_or_else(|never| match never {}),
+                // Any node answers a worker, with a redirect if need be, unless it asks to be passed on.
+                Service::Workers if !request.headers().contains_key(RELAY) => {
+                    self.call(service, request).await.unwrap_or_else(|never| match never {})
+                }
                 _ => {
                     forwarding::answer(&self.shared, &self.short, request, |request| {
                         self.call(service, request)

@@ -2,6 +2,7 @@
 //! optimised build, since other work would distort the measurements.
 
 mod backup;
+mod balancer;
 mod busy;
 mod catch_up;
 mod figures;
