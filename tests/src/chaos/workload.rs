@@ -244,6 +244,7 @@ fn asked(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan
         asked_at_ms,
         answer,
         delivery,
+        lease_ms: 10_000,
         plan,
         watched: true,
         success_codes: vec![0],

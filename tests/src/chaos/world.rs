@@ -287,6 +287,7 @@ impl World {
             tasks,
             intended: intended.to_vec(),
             faults: std::mem::take(&mut self.faults),
+            deaths: Vec::new(),
             replicas,
             operations,
         };

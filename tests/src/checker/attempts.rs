@@ -103,10 +103,11 @@ fn success(case: &Case<'_>, found: &RunFound, processes: &[&Process], report: &m
 
 /// If a process ends without completing its run, the next attempt must start in time.
 fn restarts(case: &Case<'_>, seen: &Seen<'_>, report: &mut Report) {
-    // A dead worker is given up when its lease expires, which takes about as long as recovery after a heal.
+    // A dead worker is given up when the lease expires. The shortest one takes about as long as recovery after a heal.
     let bound = case.history.bounds.heal_ms_max.max(case.history.bounds.start_ms_max);
+    let longer = case.task.lease_ms.saturating_sub(10_000).max(0);
     let by = |ended: i64| {
-        let since = ended.saturating_add(case.task.retry_delay_ms_max);
+        let since = ended.saturating_add(case.task.retry_delay_ms_max.max(longer));
         case.timeline.deadline_within(since, bound)
     };
     let mut over = i64::MIN;

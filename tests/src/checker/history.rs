@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Format version of a saved history. Other versions are rejected.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// A test run of a cluster under load and faults.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -36,6 +36,8 @@ pub struct History {
     pub intended: Vec<FaultKind>,
     /// Injected faults.
     pub faults: Vec<Fault>,
+    /// Machines that died with their processes. A fault that only ends a daemon has none.
+    pub deaths: Vec<Death>,
     /// State of each node after the last heal.
     pub replicas: Vec<Replica>,
     /// Calls on tasks, for the linearizability check; may be empty.
@@ -80,6 +82,8 @@ pub struct TaskAsked {
     pub answer: Answer,
     /// Delivery guarantee.
     pub delivery: Delivery,
+    /// Lease of its attempts.
+    pub lease_ms: i64,
     /// Schedule.
     pub plan: Plan,
     /// Whether its processes report to the recorder. For other tasks, only the replicas are checked.
@@ -206,6 +210,18 @@ pub struct Process {
     pub worker: String,
 }
 
+/// The death of a machine: of its daemon, its supervisors and their processes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Death {
+    /// Its worker.
+    pub worker: String,
+    /// Time before the first of them was killed.
+    pub from_ms: i64,
+    /// Time after the last of them was gone.
+    pub to_ms: i64,
+}
+
 /// An injected fault, with evidence.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -226,7 +242,7 @@ pub struct Fault {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultKind {
-    /// SIGKILL of nodes.
+    /// SIGKILL of nodes. [`History::deaths`] says whether their processes died too.
     Kill,
     /// SIGSTOP of nodes.
     Stop,

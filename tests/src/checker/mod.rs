@@ -14,6 +14,7 @@
 mod attempts;
 mod case;
 mod history;
+mod kills;
 mod linear;
 mod replicas;
 mod report;
@@ -24,8 +25,8 @@ mod timeline;
 mod validity;
 
 pub use history::{
-    Answer, Asked, Bounds, Call, Delivery, Evidence, EvidenceKind, FORMAT, Fault, FaultKind, History, Operation, Plan,
-    Process, Replica, Reply, RunFound, TaskAsked, TaskFound,
+    Answer, Asked, Bounds, Call, Death, Delivery, Evidence, EvidenceKind, FORMAT, Fault, FaultKind, History, Operation,
+    Plan, Process, Replica, Reply, RunFound, TaskAsked, TaskFound,
 };
 pub use report::{Class, Figures, Report, Verdict, Violation};
 
@@ -52,6 +53,7 @@ pub fn check(history: &History) -> Report {
         starts::check(case, &mut report);
         attempts::check(case, &mut report);
         attempts::tokens(case, &mut report);
+        kills::check(case, &mut report);
     }
     for process in orphans {
         let detail = format!(

@@ -28,11 +28,13 @@ pub enum Class {
     ReplicasDiffer,
     /// No order of the API calls explains their answers.
     NotLinearizable,
+    /// An attempt was ended although its machine lived and its lease had not run out.
+    NeedlessKill,
 }
 
 impl Class {
     /// All kinds.
-    pub const ALL: [Class; 10] = [
+    pub const ALL: [Class; 11] = [
         Class::Missed,
         Class::Early,
         Class::Orphan,
@@ -43,6 +45,7 @@ impl Class {
         Class::Stuck,
         Class::ReplicasDiffer,
         Class::NotLinearizable,
+        Class::NeedlessKill,
     ];
 }
 
@@ -59,6 +62,7 @@ impl fmt::Display for Class {
             Class::Stuck => "stuck after heal",
             Class::ReplicasDiffer => "replicas differ",
             Class::NotLinearizable => "not linearizable",
+            Class::NeedlessKill => "needless kill",
         })
     }
 }
@@ -95,6 +99,8 @@ pub struct Figures {
     pub processes: u64,
     /// Attempts after the first one of a run.
     pub further_attempts: u64,
+    /// Processes that ran when a fault began, and ended by themselves.
+    pub survivors: u64,
     /// Overlaps that were flagged.
     pub flagged_overlaps: u64,
     /// Runs that are LOST.
@@ -121,6 +127,7 @@ impl Figures {
         self.processes += other.processes;
         self.further_attempts += other.further_attempts;
         self.flagged_overlaps += other.flagged_overlaps;
+        self.survivors += other.survivors;
         self.lost += other.lost;
         self.operations += other.operations;
         self.operations_undecided += other.operations_undecided;

@@ -57,6 +57,23 @@ impl Timeline {
         deadline
     }
 
+    /// Returns how long a worker can have been without contact at this time, if a fault lasts or the cluster still recovers from one.
+    /// Faults that overlap count as one; workers have contact between the others.
+    pub(super) fn longest_outage(&self, at_ms: i64) -> Option<i64> {
+        let mut outages: Vec<(i64, i64)> = Vec::new();
+        for &(applied, healed) in self.faults.iter().take_while(|(applied, _)| *applied <= at_ms) {
+            match outages.last_mut() {
+                Some((_, end)) if applied <= *end => *end = healed.max(*end),
+                _ => outages.push((applied, healed)),
+            }
+        }
+        let lasts = |(_, healed): &&(i64, i64)| healed.saturating_add(self.bounds.heal_ms_max) >= at_ms;
+        outages
+            .iter()
+            .find(lasts)
+            .map(|(applied, _)| at_ms.saturating_sub(*applied))
+    }
+
     /// Returns the time of the last heal, if there were faults.
     pub(super) fn last_heal(&self) -> Option<i64> {
         self.faults.iter().map(|(_, healed)| *healed).max()

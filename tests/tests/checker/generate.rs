@@ -6,8 +6,8 @@ use crate::calls;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sched_tests::checker::{
-    Answer, Asked, Bounds, Delivery, Evidence, FORMAT, Fault, FaultKind, History, Plan, Process, Replica, RunFound,
-    TaskAsked, TaskFound,
+    Answer, Asked, Bounds, Death, Delivery, Evidence, FORMAT, Fault, FaultKind, History, Plan, Process, Replica,
+    RunFound, TaskAsked, TaskFound,
 };
 
 const KINDS: [FaultKind; 14] = [
@@ -79,6 +79,7 @@ pub(crate) fn history(seed: u64) -> Made {
         processes: Vec::new(),
         intended: faults.iter().map(|fault| fault.kind).collect(),
         faults,
+        deaths: Vec::new(),
         replicas: Vec::new(),
         operations: calls::history(&mut rng, started * 1000),
     };
@@ -200,6 +201,7 @@ impl Made {
             asked_at_ms: asked,
             answer: answer.clone(),
             delivery,
+            lease_ms: 10_000,
             plan,
             watched: steady || self.chance(0.85),
             success_codes: vec![0],
@@ -375,8 +377,31 @@ impl Made {
             self.facts.pop();
             return Some(found);
         }
+        let before = self.history.processes.len();
         self.attempts(&task, &mut found, start);
+        self.explain_kills(&task, before);
         Some(found)
+    }
+
+    /// Lets the machine of each killed process die, from this process on, unless its lease has run out in a fault.
+    fn explain_kills(&mut self, task: &TaskAsked, first: usize) {
+        let History {
+            processes,
+            faults,
+            deaths,
+            ..
+        } = &mut self.history;
+        for process in processes[first..].iter().filter(|process| process.exit_code.is_none()) {
+            let Some(ended) = process.ended_at_ms else { continue };
+            let outlasts = |fault: &Fault| fault.applied_at_ms + 6_000 <= ended && fault.healed_at_ms >= Some(ended);
+            if task.delivery == Delivery::AtMostOnce || !faults.iter().any(outlasts) {
+                deaths.push(Death {
+                    worker: process.worker.clone(),
+                    from_ms: ended - 20,
+                    to_ms: ended,
+                });
+            }
+        }
     }
 
     fn attempts(&mut self, task: &TaskAsked, found: &mut RunFound, mut start: i64) {
@@ -393,7 +418,7 @@ impl Made {
                 started_at_ms: start,
                 ended_at_ms: Some(start + length),
                 exit_code: Some(0),
-                worker: String::new(),
+                worker: format!("worker of {token}"),
             };
             found.state = "FINISHED".to_owned();
             found.success_token = self.chance(0.5).then(|| token.clone());

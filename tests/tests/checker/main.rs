@@ -178,6 +178,7 @@ fn long_history_is_checked_in_seconds() {
         asked_at_ms: started,
         answer: accepted(task),
         delivery: Delivery::AtLeastOnce,
+        lease_ms: 10_000,
         plan,
         watched: true,
         success_codes: vec![0],

@@ -35,6 +35,15 @@ pub(crate) const WRONGS: &[(Class, &[Mutation])] = &[
     (Class::Stuck, &[pending_for_ever, late_after_heal, restarted_late]),
     (Class::ReplicasDiffer, &[another_end, another_hash, run_on_one_only]),
     (Class::NotLinearizable, &[contradiction]),
+    (
+        Class::NeedlessKill,
+        &[
+            killed_without_a_fault,
+            killed_with_its_daemon,
+            killed_within_its_lease,
+            another_machine_died,
+        ],
+    ),
 ];
 
 /// Mutations that make a history inconclusive.
@@ -227,6 +236,56 @@ fn submitted_twice(made: &mut Made) -> Option<&'static str> {
         replica.tasks.push(task_found(&key, 903));
     }
     Some("one submit made two tasks")
+}
+
+/// Returns a killed process of a task that was not dequeued, and its task.
+fn killed(made: &Made, which: impl Fn(&Process, &TaskAsked) -> bool) -> Option<(Process, usize)> {
+    let processes = made.history.processes.iter();
+    let mut killed = processes.filter(|process| process.exit_code.is_none() && process.ended_at_ms.is_some());
+    killed.find_map(|process| {
+        let fits = |task: &TaskAsked| task.key == process.key && task.dequeued.is_none() && which(process, task);
+        Some((process.clone(), made.history.tasks.iter().position(fits)?))
+    })
+}
+
+fn is_in_a_fault(made: &Made, process: &Process, after_ms: i64) -> bool {
+    let mut faults = made.history.faults.iter();
+    faults.any(|fault| {
+        Some(fault.applied_at_ms) <= process.ended_at_ms
+            && fault.healed_at_ms.map(|healed| healed + after_ms) >= process.ended_at_ms
+    })
+}
+
+fn killed_without_a_fault(made: &mut Made) -> Option<&'static str> {
+    killed(made, |process, task| {
+        task.delivery == Delivery::AtLeastOnce && !is_in_a_fault(made, process, 15_000)
+    })?;
+    made.history.deaths.clear();
+    Some("killed without a fault")
+}
+
+fn killed_with_its_daemon(made: &mut Made) -> Option<&'static str> {
+    killed(made, |process, task| {
+        task.delivery == Delivery::AtMostOnce && is_in_a_fault(made, process, 0)
+    })?;
+    made.history.deaths.clear();
+    Some("an at-most-once process killed in a fault that its machine survived")
+}
+
+fn killed_within_its_lease(made: &mut Made) -> Option<&'static str> {
+    let (process, task) = killed(made, |process, task| {
+        task.delivery == Delivery::AtLeastOnce && is_in_a_fault(made, process, 0)
+    })?;
+    made.history.tasks[task].lease_ms = 300_000;
+    made.history.deaths.retain(|death| death.worker != process.worker);
+    Some("killed in a fault that was shorter than its lease")
+}
+
+fn another_machine_died(made: &mut Made) -> Option<&'static str> {
+    let (process, _) = killed(made, |_, task| task.delivery == Delivery::AtMostOnce)?;
+    let mut deaths = made.history.deaths.iter_mut();
+    deaths.find(|death| death.worker == process.worker)?.worker = "another".to_owned();
+    Some("killed when another machine died")
 }
 
 fn started_again(made: &mut Made) -> Option<&'static str> {
