@@ -1,7 +1,7 @@
 //! A simulated worker: the product's engine and driver on a machine whose disk, processes and network are simulated.
 //!
-//! The journal and the processes outlive the worker. A process ends with its lease, whatever becomes of the worker, as its supervisor would
-//! end it.
+//! The journal and the processes outlive the worker, which follows them again after a restart. A process ends with its lease, whatever
+//! becomes of the worker, as its supervisor would end it.
 
 use crate::recorder::{Recorder, Start};
 use futures::StreamExt as _;
@@ -14,14 +14,13 @@ use sched_core::ids::{RunId, Token};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::task::Delivery;
-use sched_engine::{Cause, Engine, Event, Identity, Journal, Order, Record, Recovered};
+use sched_engine::{Cause, Engine, Event, Identity, Journal, Order, Record, Recovered, stop_times};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{Job, job_from_wire};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_raft::Channel;
 use sched_sim::{Chance, Environment, Mutant, Port, env};
-use sched_supervisor::Lease;
 use sched_worker::journal::{Book, extend};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -59,14 +58,25 @@ impl Disk {
     }
 }
 
+/// What a supervisor knows, until the end of its attempt is recorded.
+struct Process {
+    kill: CancellationToken,
+    /// Absent if it is never stopped for lack of contact.
+    lease: Option<Duration>,
+    result: Option<RunResult>,
+}
+
 /// A worker.
 pub(crate) struct Actor {
     name: String,
     nodes: Vec<String>,
     slots: u32,
     disk: Mutex<Disk>,
-    processes: Mutex<BTreeMap<Token, CancellationToken>>,
-    lease: watch::Sender<Option<Lease>>,
+    processes: Mutex<BTreeMap<Token, Process>>,
+    /// Events for the newest life of the worker.
+    tell: Mutex<Option<mpsc::UnboundedSender<Event>>>,
+    /// When the last acknowledged heartbeat was sent, as the supervisors know it.
+    contact: watch::Sender<Duration>,
     recorder: Arc<Recorder>,
     frozen: watch::Sender<bool>,
 }
@@ -102,7 +112,8 @@ impl Actor {
             slots,
             disk: Mutex::new(disk),
             processes: Mutex::default(),
-            lease: watch::Sender::new(None),
+            tell: Mutex::default(),
+            contact: watch::Sender::new(Duration::ZERO),
             recorder,
             frozen: watch::Sender::new(false),
         })
@@ -124,7 +135,24 @@ impl Actor {
 
     /// The machine goes down: no process is left.
     pub(crate) fn kill_processes(&self) {
-        locked(&self.processes).values().for_each(CancellationToken::cancel);
+        let processes = std::mem::take(&mut *locked(&self.processes));
+        processes.values().for_each(|process| process.kill.cancel());
+    }
+
+    /// Tells the worker to leave without its processes.
+    pub(crate) fn leave(&self) {
+        self.tell(Event::Leave(Duration::from_secs(1)));
+        for (token, _) in locked(&self.processes)
+            .iter()
+            .filter(|(_, process)| process.result.is_none())
+        {
+            self.tell(Event::Detached(*token));
+        }
+    }
+
+    fn tell(&self, event: Event) {
+        // A worker that is away finds out when it starts.
+        let _ = locked(&self.tell).as_ref().map(|tell| tell.send(event));
     }
 
     /// Whether the worker knows how an attempt ended, or will.
@@ -142,13 +170,14 @@ impl Actor {
             tokio::select! {
                 biased;
                 () = life.cancelled() => {}
-                () = this.run(port, chance) => {}
+                () = this.run(port, chance) => life.cancel(),
             }
         });
     }
 
     async fn run(self: Arc<Self>, port: Port, mut chance: Chance) {
-        self.end_former_life().await;
+        let (tell, events) = mpsc::unbounded_channel();
+        *locked(&self.tell) = Some(tell.clone());
         let recovered = self.recover();
         let identity = Identity {
             name: self.name.clone(),
@@ -162,8 +191,7 @@ impl Actor {
         let first = chance.below(nodes.len() as u64);
         nodes.rotate_left(usize::try_from(first).unwrap_or(0));
         let (to_disk, records) = mpsc::unbounded_channel();
-        let (tell, events) = mpsc::unbounded_channel();
-        tokio::spawn(write(self.clone(), port.life.clone(), chance, records, tell.clone()));
+        tokio::spawn(write(self.clone(), port.life.clone(), chance, records, tell));
         // Before the first Hello, as the product does.
         let number = env().draw(Chance::number);
         locked(&self.disk).append(&[Record::Opening { number }]);
@@ -174,7 +202,6 @@ impl Actor {
             actor: self.clone(),
             env: env(),
             to_disk,
-            tell,
             events,
             leader: None,
         };
@@ -194,21 +221,23 @@ impl Actor {
         }
     }
 
-    async fn end_former_life(&self) {
-        self.kill_processes();
-        while !locked(&self.processes).is_empty() {
-            sleep(Duration::from_millis(1)).await;
-        }
-    }
-
     fn recover(&self) -> Recovered {
         if env().is(Mutant::JournalNotRead) {
             return Recovered::nothing();
         }
-        let recovered = locked(&self.disk).book.recovered(self.wall());
+        let mut recovered = locked(&self.disk).book.recovered(self.wall());
+        let processes = locked(&self.processes);
         for record in &recovered.open {
-            if let Record::Started { token, .. } = record {
+            let Record::Started { token, .. } = record else {
+                continue;
+            };
+            let Some(process) = processes.get(token) else {
                 self.recorder.interrupted(*token);
+                continue;
+            };
+            recovered.followed.insert(*token, process.lease);
+            if let Some(result) = process.result.clone() {
+                self.tell(Event::Ended(*token, result));
             }
         }
         recovered
@@ -250,7 +279,6 @@ struct Machine {
     actor: Arc<Actor>,
     env: Arc<Environment>,
     to_disk: mpsc::UnboundedSender<Record>,
-    tell: mpsc::UnboundedSender<Event>,
     events: mpsc::UnboundedReceiver<Event>,
     /// The last leader, for the log.
     leader: Option<String>,
@@ -270,16 +298,22 @@ impl Machine {
             worker: actor.name.clone(),
             scheduled_at_ms: job.scheduled_at.as_millis(),
             at_most_once: job.delivery == Delivery::AtMostOnce,
+            lease: job.lease,
         };
         actor.recorder.started(&self.env, &start);
         let kill = CancellationToken::new();
-        locked(&actor.processes).insert(job.token, kill.clone());
-        tokio::spawn(process(actor, job, kill, self.tell.clone()));
+        let supervised = Process {
+            kill: kill.clone(),
+            lease: (job.delivery == Delivery::AtLeastOnce).then_some(job.lease),
+            result: None,
+        };
+        locked(&actor.processes).insert(job.token, supervised);
+        tokio::spawn(process(actor, job, kill));
     }
 }
 
 /// Runs a process under its supervisor.
-async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken, tell: mpsc::UnboundedSender<Event>) {
+async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken) {
     let (env, begun) = (env(), actor.wall());
     let (duration, success) = match &job.action {
         Action::Sample(sample) => (Duration::from_millis(sample.duration_ms), sample.succeed),
@@ -288,7 +322,7 @@ async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken, tell: mps
     let verdict = tokio::select! {
         biased;
         () = kill.cancelled() => Cause::Cancelled.verdict(),
-        () = lease_over(actor.lease.subscribe()), if job.delivery == Delivery::AtLeastOnce => Cause::ContactLost.verdict(),
+        () = lease_over(actor.contact.subscribe(), job.lease), if job.delivery == Delivery::AtLeastOnce => Cause::ContactLost.verdict(),
         () = sleep(duration) => match success {
             true => Verdict::Success,
             false => Verdict::Failure { reason: "exit code 1".to_owned() },
@@ -296,19 +330,22 @@ async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken, tell: mps
     };
     let (run, token): (RunId, Token) = (job.run, job.token);
     actor.recorder.ended(&env, run, token, verdict == Verdict::Success);
-    locked(&actor.processes).remove(&token);
-    // A worker that has crashed finds the start in its journal.
-    let _ = tell.send(Event::Ended(token, RunResult::new(verdict, begun, actor.wall())));
+    // Nothing is left of it if the machine has died.
+    if let Some(process) = locked(&actor.processes).get_mut(&token) {
+        let result = RunResult::new(verdict, begun, actor.wall());
+        process.result = Some(result.clone());
+        actor.tell(Event::Ended(token, result));
+    }
 }
 
 /// Waits until a supervisor kills what needs contact.
-async fn lease_over(mut lease: watch::Receiver<Option<Lease>>) {
+async fn lease_over(mut contact: watch::Receiver<Duration>, lease: Duration) {
     loop {
-        let until = lease.borrow_and_update().map_or(Duration::ZERO, Lease::kill_at);
+        let until = *contact.borrow_and_update() + stop_times(lease).1;
         let left = until.saturating_sub(boot()) * slowness(&env());
         tokio::select! {
             () = sleep(left) => return,
-            changed = lease.changed() => if changed.is_err() { return },
+            changed = contact.changed() => if changed.is_err() { return },
         }
     }
 }
@@ -316,7 +353,12 @@ async fn lease_over(mut lease: watch::Receiver<Option<Lease>>) {
 impl Host for Machine {
     fn obey(&mut self, order: Order) {
         match order {
-            Order::Write(record) => self.write(record),
+            Order::Write(record) => {
+                if let Record::Recorded { token } = &record {
+                    locked(&self.actor.processes).remove(token);
+                }
+                self.write(record);
+            }
             Order::Opened => {
                 if let Some(number) = locked(&self.actor.disk).book.openings.last().copied() {
                     self.write(Record::Opened { number });
@@ -335,10 +377,16 @@ impl Host for Machine {
                     .env
                     .finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
             },
-            Order::Stop(token, ..) => {
-                if let Some(kill) = locked(&self.actor.processes).get(&token) {
-                    kill.cancel();
+            Order::Stop(token, _, cause) => {
+                let processes = locked(&self.actor.processes);
+                let Some(process) = processes.get(&token).filter(|process| process.result.is_none()) else {
+                    return;
+                };
+                if cause == Cause::Leaving {
+                    return self.actor.tell(Event::Detached(token));
                 }
+                self.actor.recorder.stopped(&self.env, token, cause);
+                process.kill.cancel();
             }
             Order::Dial(_) | Order::Hello(_) | Order::HangUp => {}
         }
@@ -356,13 +404,13 @@ impl Host for Machine {
     }
 
     fn look(&mut self, engine: &Engine) {
-        if let Some((since, length)) = engine.lease() {
-            let lease = Some(Lease { since, length });
-            self.actor.lease.send_if_modified(|known| {
-                let is_newer = *known != lease;
-                *known = lease;
-                is_newer
-            });
+        if let Some((sent, _)) = engine.lease()
+            && sent > *self.actor.contact.borrow()
+        {
+            self.actor.contact.send_replace(sent);
+            self.actor
+                .recorder
+                .contact(&self.actor.name, sent * slowness(&self.env));
         }
         let leader = engine.status().leader;
         if leader != self.leader {

@@ -232,6 +232,16 @@ impl Client {
         if policy.is_empty() && self.chance.permille(600) {
             policy.push(Param::new("delivery", "at-most-once"));
         }
+        if self.chance.permille(500) {
+            policy.push(Param::new(
+                "lease",
+                if self.chance.permille(500) { "16s" } else { "5m" },
+            ));
+            // Long enough to outlive the lease of a session.
+            if duration_ms > 10_000 {
+                duration_ms *= 2;
+            }
+        }
         let periodic = self.periodic();
         let form = wanted.unwrap_or_else(|| match self.chance.below(10) {
             0..4 => Form::Now(NowSchedule {}),

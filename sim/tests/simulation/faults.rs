@@ -163,9 +163,11 @@ impl Targets {
 
     /// Crashes all nodes, as in a power cut.
     fn crash_all(&self, chance: &mut Chance) {
+        // Some last longer than the lease of a session.
+        let least = if chance.permille(200) { 12_000 } else { 0 };
         self.env.note("power cut");
         for host in &self.hosts {
-            self.crash_for(host, chance.range(100, 1_500));
+            self.crash_for(host, least + chance.range(100, 1_500));
         }
     }
 
@@ -313,9 +315,9 @@ impl Targets {
         let Some(seat) = chance.pick(&self.seats).cloned() else {
             return;
         };
-        // Half of the faults last longer than a worker may keep its processes without contact.
-        let from = [200, 7_000][usize::try_from(chance.below(2)).unwrap_or(0)];
-        let (what, ms) = (chance.below(4), chance.range(from, 14_000));
+        // Half of the faults last longer than a worker may keep processes with short leases, and some longer than long leases.
+        let (from, to) = [(200, 14_000), (7_000, 22_000)][usize::try_from(chance.below(2)).unwrap_or(0)];
+        let (what, ms) = (chance.below(5), chance.range(from, to));
         let name = seat.actor.name();
         if what == 3 {
             self.env.note(format!("{name}: is cut off for {ms} ms"));
@@ -330,6 +332,10 @@ impl Targets {
             1 => {
                 self.env.note(format!("{name}: its worker crashes for {ms} ms"));
                 seat.crash(false);
+            }
+            4 => {
+                self.env.note(format!("{name}: its worker leaves for {ms} ms"));
+                seat.actor.leave();
             }
             _ => {
                 self.env.note(format!("{name}: its machine crashes for {ms} ms"));
@@ -409,10 +415,12 @@ impl Targets {
         });
     }
 
-    /// Restarts nodes that have stopped themselves.
+    /// Restarts nodes and workers that have stopped themselves.
     pub(crate) async fn keep_up(&self) {
         for host in &self.hosts {
             host.start().await;
         }
+        // A worker may have left only after its time to return.
+        self.seats.iter().for_each(|seat| seat.start());
     }
 }

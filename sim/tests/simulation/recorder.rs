@@ -4,9 +4,11 @@ use sched_core::codec::{self, Kind};
 use sched_core::ids::{RunId, Token};
 use sched_core::run::{AttemptEnd, Run};
 use sched_core::tables::{Change, Key, Meta, Table};
+use sched_engine::Cause;
 use sched_sim::Environment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// Maximum time by which a process may start early: leader time may be ahead of a quorum's clocks.
 const EARLY_MS_MAX: i64 = 600;
@@ -29,15 +31,23 @@ struct Inner {
     ended: BTreeMap<Token, bool>,
     /// Attempts whose worker crashed after it had recorded their start. They may never have started, and their end is unknown.
     interrupted: BTreeSet<Token>,
+    /// Processes that are alive, and that the cluster has not given up.
+    alive: BTreeMap<Token, Start>,
+    /// When each worker sent its last acknowledged heartbeat, in true time since boot.
+    contacts: BTreeMap<String, Duration>,
+    /// Runs that were told to stop, or have ended without their workers.
+    cancelled: BTreeSet<RunId>,
 }
 
 /// The start of a process.
+#[derive(Clone)]
 pub(crate) struct Start {
     pub(crate) run: RunId,
     pub(crate) token: Token,
     pub(crate) worker: String,
     pub(crate) scheduled_at_ms: i64,
     pub(crate) at_most_once: bool,
+    pub(crate) lease: Duration,
 }
 
 impl Recorder {
@@ -55,6 +65,7 @@ impl Recorder {
         }
         let (before, beside) = {
             let mut inner = self.inner();
+            inner.alive.insert(*token, start.clone());
             let starts = inner.starts.entry(*run).or_default();
             let before = starts.clone();
             starts.push(*token);
@@ -82,9 +93,50 @@ impl Recorder {
         ));
         let mut inner = self.inner();
         inner.ended.insert(token, well);
+        inner.alive.remove(&token);
         if let Some(executing) = inner.executing.get_mut(&run) {
             executing.remove(&token);
         }
+    }
+
+    /// Records the contact of a worker.
+    pub(crate) fn contact(&self, worker: &str, sent: Duration) {
+        self.inner().contacts.insert(worker.to_owned(), sent);
+    }
+
+    /// Returns a process that is alive, and how long its worker has been without contact.
+    fn silence(&self, env: &Environment, token: Token) -> Option<(Start, Duration)> {
+        let inner = self.inner();
+        let start = inner.alive.get(&token)?;
+        let contact = inner.contacts.get(&start.worker).copied().unwrap_or_default();
+        Some((start.clone(), env.boot().saturating_sub(contact)))
+    }
+
+    /// Checks that a worker has a reason to end a process: a cancel, or an at-least-once lease that is about to end.
+    pub(crate) fn stopped(&self, env: &Environment, token: Token, cause: Cause) {
+        let Some((start, silence)) = self.silence(env, token) else {
+            return;
+        };
+        let is_expiring = cause == Cause::ContactLost && !start.at_most_once && silence >= start.lease * 3 / 5;
+        if !is_expiring && !self.inner().cancelled.contains(&start.run) {
+            let run = start.run;
+            env.finding(format!(
+                "needless kill of {run} under {token}: {cause:?} after {silence:?} without contact"
+            ));
+        }
+    }
+
+    /// Checks that the cluster gives up a process that is alive only after its lease.
+    fn given_up(&self, env: &Environment, token: Token) {
+        let Some((Start { run, lease, .. }, silence)) = self.silence(env, token) else {
+            return;
+        };
+        if silence < lease {
+            env.finding(format!(
+                "{run} under {token} is given up after {silence:?} of its lease of {lease:?}"
+            ));
+        }
+        self.inner().alive.remove(&token);
     }
 
     /// Records that a restarted worker found the start of an attempt in its journal, and no end.
@@ -143,7 +195,13 @@ impl Recorder {
                 env.finding("a run that cannot be read");
                 continue;
             };
+            if run.stopping.is_some() || run.state.is_terminal() {
+                self.inner().cancelled.insert(run.id);
+            }
             for attempt in &run.attempts {
+                if attempt.ended == Some(AttemptEnd::WorkerLost) {
+                    self.given_up(env, attempt.token);
+                }
                 let said = match attempt.ended {
                     Some(AttemptEnd::Success) => true,
                     Some(AttemptEnd::Failure) => false,
