@@ -6,7 +6,7 @@ mod properties;
 mod protocol;
 mod state;
 
-use properties::{COUNTS_ONCE, NO_OVERLAP, ONE_START};
+use properties::{COUNTS_ONCE, NO_NEEDLESS_KILL, NO_OVERLAP, ONE_START};
 use protocol::{Delivery, Mutant, Protocol, Step};
 use stateright::{Checker, HasDiscoveries, Model};
 use std::time::Instant;
@@ -75,6 +75,28 @@ fn at_least_once_never_overlaps_under_the_lease_rule() {
         explore("at-least-once", Protocol::new(Delivery::AtLeastOnce, Mutant::None)),
         553_000,
     );
+}
+
+#[test]
+fn a_long_lease_outlasts_the_session_and_never_overlaps() {
+    about(explore("long lease", Protocol::with_long_lease(Mutant::None)), 779_000);
+}
+
+#[test]
+fn each_rule_of_long_leases_is_needed() {
+    for (name, mutant, promise) in [
+        ("a start without a grant", Mutant::NoGrant, NO_OVERLAP),
+        ("a silence that stays after a return", Mutant::SilenceKept, NO_OVERLAP),
+        ("a restart that kills", Mutant::NoAdoption, NO_NEEDLESS_KILL),
+        (
+            "a kill by the lease of the session",
+            Mutant::SessionLease,
+            NO_NEEDLESS_KILL,
+        ),
+    ] {
+        let steps = broken(name, Protocol::with_long_lease(mutant), promise);
+        assert!((6..=30).contains(&steps.len()), "{name}: {} steps", steps.len());
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use stateright::Property;
 
 pub(crate) const ONE_START: &str = "an at-most-once occurrence is started at most once";
 pub(crate) const NO_OVERLAP: &str = "no two attempts of an at-least-once run are alive at once";
+pub(crate) const NO_NEEDLESS_KILL: &str = "no process is killed while its machine lives and its lease lasts";
 pub(crate) const COUNTS_ONCE: &str = "the completion of a token counts at most once";
 pub(crate) const TRUE_SUCCESS: &str = "a run that is finished has an attempt that ended well and counted";
 
@@ -14,6 +15,7 @@ pub(crate) fn of(protocol: &Protocol) -> Vec<Property<Protocol>> {
         always(COUNTS_ONCE, |_, state| {
             state.attempts.iter().all(|attempt| attempt.counted <= 1)
         }),
+        always(NO_NEEDLESS_KILL, |_, state| !state.needless_kill),
         always(TRUE_SUCCESS, |_, state| {
             state.run != Run::Finished || counted_success(state)
         }),
@@ -27,6 +29,12 @@ pub(crate) fn of(protocol: &Protocol) -> Vec<Property<Protocol>> {
                 .machines
                 .iter()
                 .all(|machine| machine.journal.iter().any(|record| *record != Record::None))
+        }),
+        sometimes("a restarted worker follows a process", |_, state| {
+            let follows = |machine: &Machine| {
+                !machine.down && machine.session == 0 && machine.processes.contains(&Process::Alive)
+            };
+            state.crashes > 0 && state.machines.iter().any(follows)
         }),
         sometimes("a session is opened again and the run finishes under it", |_, state| {
             state.run == Run::Finished && state.sessions.iter().any(|session| session.live && session.opened > 1)
@@ -65,6 +73,11 @@ pub(crate) fn of(protocol: &Protocol) -> Vec<Property<Protocol>> {
                 state.starts > 1 && state.run == Run::Finished
             }),
         ]),
+    }
+    if protocol.longer > 0 {
+        properties.push(sometimes("a process outlives the lease of its session", |_, state| {
+            state.alive() == 1 && state.sessions.iter().any(|session| session.stored > 0)
+        }));
     }
     properties
 }

@@ -3,11 +3,12 @@
 use crate::state::{Attempt, Beat, Machine, Process, Record, Run, State, TOKENS, Token, WORKERS, Worker};
 use stateright::{Model, Property};
 
-/// Time passes in ticks; only the order of deadlines matters. After two ticks without contact the worker has killed every process (8 s in
-/// the protocol), after three the leader may expire the session (11 s). The rule that nothing starts after 4 s is omitted, since it only
-/// reduces the number of kills.
+/// Time passes in ticks; only the order of deadlines matters. After two ticks without contact the worker starts nothing and has killed the
+/// processes with short leases (8 s in the protocol), after three the leader may expire the session (11 s).
 const KILLED: u8 = 2;
 const EXPIRED: u8 = 3;
+/// What a long lease adds to both: its process is still alive when the session expires.
+const LONGER: u8 = 2;
 
 /// Delivery guarantee.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,6 +33,14 @@ pub(crate) enum Mutant {
     NoKill,
     /// Contact counts from the arrival of the acknowledgement, not from the sending of the heartbeat.
     NoSendTime,
+    /// An attempt with a long lease starts without a grant.
+    NoGrant,
+    /// The stored silence of a session stays when its worker returns.
+    SilenceKept,
+    /// A restarted worker kills the processes that it finds.
+    NoAdoption,
+    /// Processes end with the lease of the session.
+    SessionLease,
 }
 
 /// Parameters of the exploration.
@@ -39,6 +48,8 @@ pub(crate) enum Mutant {
 pub(crate) struct Protocol {
     pub(crate) delivery: Delivery,
     pub(crate) mutant: Mutant,
+    /// Ticks by which the lease of an attempt is longer than that of a session.
+    pub(crate) longer: u8,
     /// Maximum number of attempts, up to [`TOKENS`].
     pub(crate) tokens: usize,
     /// Maximum number of sessions of both workers.
@@ -54,7 +65,7 @@ pub(crate) struct Protocol {
 pub(crate) enum Step {
     /// Committed: `Assign`.
     Assign(Worker),
-    /// Committed: `Start`, requested earlier by the worker.
+    /// Committed: `Grant`, requested earlier by the worker.
     Grant(Token),
     /// Committed: `Complete`, sent from the journal, for the first time or again.
     Complete(Token),
@@ -62,9 +73,9 @@ pub(crate) enum Step {
     Nack(Token),
     /// Committed: `SessionExpire`.
     Expire(Worker),
-    /// A new leader renews every lease.
+    /// A new leader renews every lease, or continues from the stored silence.
     Elect,
-    /// `Run` (at-least-once) or `Granted` (at-most-once) arrives, and `S` is written.
+    /// `Run` arrives, or `Granted` if the attempt needs it, and `S` is written.
     Accept(Token),
     /// The worker writes `R`: it will not start this attempt.
     Refuse(Token),
@@ -74,7 +85,9 @@ pub(crate) enum Step {
     End(Token, bool),
     /// The worker dies; its processes continue under their supervisor.
     Crash(Worker),
-    /// The worker restarts, kills its remaining processes, and reads its journal.
+    /// The machine dies, with its worker and its processes.
+    Die(Worker),
+    /// The worker restarts, reads its journal, and follows the processes that are left.
     Restart(Worker),
     /// A heartbeat or `Hello` is sent, and confirmed by a quorum round that began after its receipt. Without a live session this is
     /// `SessionOpen`.
@@ -95,11 +108,25 @@ impl Protocol {
         Self {
             delivery,
             mutant,
+            longer: 0,
             tokens,
             sessions: 3,
             crashes,
             elections: 1,
         }
+    }
+
+    /// Returns the protocol of an at-least-once run with a long lease.
+    pub(crate) fn with_long_lease(mutant: Mutant) -> Self {
+        Self {
+            longer: LONGER,
+            sessions: 2,
+            ..Self::new(Delivery::AtLeastOnce, mutant)
+        }
+    }
+
+    fn needs_grant(&self) -> bool {
+        !self.timed() || self.longer > 0
     }
 
     fn timed(&self) -> bool {
@@ -119,14 +146,15 @@ impl Protocol {
             .iter()
             .take(self.tokens)
             .any(|attempt| attempt.to.is_none());
-        state.run == Run::Pending && state.sessions[worker].live && fresh
+        let session = &state.sessions[worker];
+        state.run == Run::Pending && session.live && session.stored == 0 && fresh
     }
 
     /// The assignment or grant is committed, the worker is in that session, and does not know the attempt yet.
     fn may_accept(&self, state: &State, token: Token) -> bool {
         let Attempt { to, granted, .. } = state.attempts[token];
         let Some((_, session)) = to else { return false };
-        let stated = self.timed() || granted;
+        let stated = granted || !self.needs_grant() || self.mutant == Mutant::NoGrant;
         Self::owner(state, token).is_some_and(|(_, machine)| {
             stated
                 && machine.session == session
@@ -183,7 +211,7 @@ impl Protocol {
                 Process::Coming if !machine.down && (!self.timed() || machine.contact < KILLED) => {
                     steps.push(Step::Start(token));
                 }
-                // Runs under the supervisor, whether the machine is alive or not.
+                // Runs under the supervisor, whether the worker is alive or not.
                 Process::Alive => steps.extend([Step::End(token, true), Step::End(token, false)]),
                 _ => {}
             }
@@ -192,7 +220,7 @@ impl Protocol {
             if machine.down {
                 steps.push(Step::Restart(worker));
             } else if state.crashes < self.crashes {
-                steps.push(Step::Crash(worker));
+                steps.extend([Step::Crash(worker), Step::Die(worker)]);
             }
             match machine.beat {
                 Beat::None if !machine.down && self.may_open(state, worker) => steps.push(Step::Beat(worker)),
@@ -244,7 +272,7 @@ impl Model for Protocol {
             Step::Elect => {
                 state.elections += 1;
                 for session in &mut state.sessions {
-                    session.silence = 0;
+                    session.silence = session.stored;
                 }
             }
             Step::Accept(token) => {
@@ -277,10 +305,16 @@ impl Model for Protocol {
                 state.crashes += 1;
                 self.crash(&mut state.machines[worker]);
             }
-            Step::Restart(worker) => self.restart(&mut state.machines[worker]),
-            Step::Beat(worker) => confirm(&mut state, worker),
+            Step::Die(worker) => {
+                state.crashes += 1;
+                let machine = &mut state.machines[worker];
+                self.crash(machine);
+                (machine.processes, machine.forgotten) = Default::default();
+            }
+            Step::Restart(worker) => state.needless_kill |= self.restart(&mut state.machines[worker]),
+            Step::Beat(worker) => self.confirm(&mut state, worker),
             Step::Acknowledge(worker) => self.acknowledge(&mut state.machines[worker])?,
-            Step::Tick => tick(&mut state, self.mutant),
+            Step::Tick => self.tick(&mut state),
         }
         if self.mutant == Mutant::None {
             // Workers are interchangeable, so keep one of two states that differ only in their names. Counterexamples keep the names.
@@ -299,10 +333,10 @@ impl Protocol {
         let session = state.sessions[worker].opened;
         if let Some(token) = state.attempts.iter().position(|attempt| attempt.to.is_none()) {
             state.attempts[token].to = Some((worker, session));
-            state.run = if self.timed() {
-                Run::Running(token)
-            } else {
+            state.run = if self.needs_grant() {
                 Run::Assigned(token)
+            } else {
+                Run::Running(token)
             };
         }
     }
@@ -332,8 +366,13 @@ impl Protocol {
             let to = state.attempts[*token].to;
             to == Some((worker, state.sessions[worker].opened))
         });
-        state.sessions[worker].live = false;
-        state.sessions[worker].silence = 0;
+        let session = &mut state.sessions[worker];
+        let lasts = self.timed() && self.mutant != Mutant::NoLease && session.silence < EXPIRED + self.longer;
+        if lasts && held.is_some_and(|token| state.run == Run::Running(token)) {
+            session.stored = session.silence;
+            return;
+        }
+        (session.live, session.silence, session.stored) = (false, 0, 0);
         let Some(token) = held else { return };
         state.run = match (state.run, self.delivery) {
             (Run::Running(_), Delivery::AtMostOnce) => Run::Lost(token),
@@ -341,23 +380,19 @@ impl Protocol {
         };
     }
 
-    /// Contact counts from the sending of the acknowledged heartbeat.
+    /// Contact counts from the sending of the acknowledged heartbeat, in whichever session.
     fn acknowledge(&self, machine: &mut Machine) -> Option<()> {
         let Beat::Confirmed(age, session) = machine.beat else {
             return None;
         };
         let age = if self.mutant == Mutant::NoSendTime { 0 } else { age };
         machine.beat = Beat::None;
-        machine.contact = if machine.session == session {
-            machine.contact.min(age)
-        } else {
-            age
-        };
+        machine.contact = machine.contact.min(age);
         machine.session = session;
         Some(())
     }
 
-    /// Memory is lost, including exits that were not written to the journal.
+    /// Memory is lost.
     fn crash(&self, machine: &mut Machine) {
         machine.down = true;
         machine.session = 0;
@@ -372,63 +407,68 @@ impl Protocol {
         }
     }
 
-    /// Attempts that started but did not end, by the journal, are killed and recorded as failed.
-    fn restart(&self, machine: &mut Machine) {
+    /// Attempts that started by the journal, and of which nothing is left, are recorded as failed. Returns whether a process was killed.
+    fn restart(&self, machine: &mut Machine) -> bool {
         machine.down = false;
+        let kills = self.mutant == Mutant::NoAdoption && machine.processes.contains(&Process::Alive);
         for token in 0..TOKENS {
-            if machine.journal[token] == Record::Started {
-                machine.processes[token] = Process::None;
-                machine.journal[token] = Record::Failed;
+            if machine.journal[token] == Record::Started && (kills || machine.processes[token] != Process::Alive) {
+                ended(machine, token, false);
             }
         }
+        kills
     }
-}
 
-/// A process ends. If the worker dies before it writes `X`, this equals a death before the process ended: the outcome is unknown either
-/// way.
-fn ended(machine: &mut Machine, token: Token, well: bool) {
-    machine.processes[token] = Process::None;
-    if !machine.down {
-        machine.journal[token] = if well { Record::Succeeded } else { Record::Failed };
-    }
-}
-
-fn confirm(state: &mut State, worker: Worker) {
-    let session = &mut state.sessions[worker];
-    if !session.live {
-        session.live = true;
-        session.opened += 1;
-    }
-    session.silence = 0;
-    state.machines[worker].beat = Beat::Confirmed(0, session.opened);
-}
-
-/// Time passes for all. The supervisor enforces the deadline, whether the worker is alive, stopped or dead.
-fn tick(state: &mut State, mutant: Mutant) {
-    for session in state.sessions.iter_mut().filter(|session| session.live) {
-        session.silence = (session.silence + 1).min(EXPIRED);
-    }
-    for machine in &mut state.machines {
-        machine.contact = (machine.contact + 1).min(KILLED);
-        machine.beat = match machine.beat {
-            // An older acknowledgement is useless, unless contact counts from its arrival.
-            Beat::Confirmed(age, session) if age + 1 < KILLED || mutant == Mutant::NoSendTime => {
-                Beat::Confirmed((age + 1).min(EXPIRED), session)
-            }
-            Beat::None | Beat::Confirmed(..) => Beat::None,
-        };
-        if machine.contact < KILLED {
-            continue;
+    fn confirm(&self, state: &mut State, worker: Worker) {
+        let session = &mut state.sessions[worker];
+        if !session.live {
+            session.live = true;
+            session.opened += 1;
         }
-        // The worker gives up the session at 10 s. Until then, only an acknowledgement could still happen.
-        machine.session = 0;
-        if mutant != Mutant::NoKill {
-            machine.forgotten = 0;
+        session.silence = 0;
+        if self.mutant != Mutant::SilenceKept {
+            session.stored = 0;
+        }
+        state.machines[worker].beat = Beat::Confirmed(0, session.opened);
+    }
+
+    /// Time passes for all. The supervisor enforces the deadline, whether the worker is alive, stopped or dead.
+    fn tick(&self, state: &mut State) {
+        let killed = KILLED + self.longer;
+        for session in state.sessions.iter_mut().filter(|session| session.live) {
+            session.silence = (session.silence + 1).min(EXPIRED + self.longer);
+        }
+        for machine in &mut state.machines {
+            machine.contact = (machine.contact + 1).min(killed);
+            machine.beat = match machine.beat {
+                // An older acknowledgement is left out, unless contact counts from its arrival: the worker has given up the stream.
+                Beat::Confirmed(age, session) if age + 1 < KILLED || self.mutant == Mutant::NoSendTime => {
+                    Beat::Confirmed((age + 1).min(EXPIRED), session)
+                }
+                Beat::None | Beat::Confirmed(..) => Beat::None,
+            };
+            if machine.contact < KILLED {
+                continue;
+            }
+            // The worker gives up the session at 10 s. Until then, only an acknowledgement could still happen.
+            machine.session = 0;
+            let is_over = machine.contact == killed;
+            let kills = self.mutant != Mutant::NoKill && (is_over || self.mutant == Mutant::SessionLease);
+            if kills {
+                machine.forgotten = 0;
+                state.needless_kill |= !is_over && machine.processes.contains(&Process::Alive);
+            }
             for token in 0..TOKENS {
-                if machine.processes[token] != Process::None {
+                if machine.processes[token] == Process::Coming || kills && machine.processes[token] == Process::Alive {
                     ended(machine, token, false);
                 }
             }
         }
     }
+}
+
+/// A process ends. Its supervisor keeps the result for a worker that is away, which writes `X` before it does anything else.
+fn ended(machine: &mut Machine, token: Token, well: bool) {
+    machine.processes[token] = Process::None;
+    machine.journal[token] = if well { Record::Succeeded } else { Record::Failed };
 }

@@ -19,10 +19,10 @@ pub(crate) type Worker = usize;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Run {
     Pending,
-    /// At-most-once: assigned, but the start is not granted yet.
+    /// Assigned, but the start is not granted yet.
     Assigned(Token),
     Running(Token),
-    /// At-most-once: the session ended after the grant.
+    /// At-most-once: the lease ended after the grant.
     Lost(Token),
     Finished,
     Failed,
@@ -98,6 +98,8 @@ pub(crate) struct Session {
     pub(crate) live: bool,
     /// Ticks since the leader confirmed a heartbeat or was elected.
     pub(crate) silence: u8,
+    /// The silence that `SessionExpire` has stored; 0: none.
+    pub(crate) stored: u8,
 }
 
 /// An attempt in the log.
@@ -119,6 +121,8 @@ pub(crate) struct State {
     pub(crate) machines: [Machine; WORKERS],
     /// Number of starts, up to two.
     pub(crate) starts: u8,
+    /// A process was killed although its machine lived and its lease lasted.
+    pub(crate) needless_kill: bool,
     /// Crashes and leader changes so far.
     pub(crate) crashes: u8,
     pub(crate) elections: u8,
@@ -132,6 +136,7 @@ impl State {
             sessions: Default::default(),
             machines: Default::default(),
             starts: 0,
+            needless_kill: false,
             crashes: 0,
             elections: 0,
         }
