@@ -54,6 +54,7 @@ fn job(number: u64, payload: &str) -> wire::Job {
         params: vec![("k".into(), "v".into())],
         delivery: Delivery::AtLeastOnce,
         lease: Duration::from_secs(10),
+        only_follows: false,
         last_result: Vec::new(),
         rules: NamespaceRules::default(),
         secrets: wire::Secrets::default(),

@@ -126,8 +126,10 @@ pub struct Attempt {
     pub assigned_at: Timestamp,
     /// How the attempt ended; absent while it runs.
     pub ended: Option<AttemptEnd>,
-    /// Whether it is at-most-once. Like the next two, later changes of the task do not affect it.
+    /// Whether it is at-most-once. Like the next three, later changes of the task do not affect it.
     pub at_most_once: bool,
+    /// Whether another worker can follow its action ([`crate::task::Site::Remote`]).
+    pub can_be_followed: bool,
     /// How long the cluster waits for its worker when that is silent, in milliseconds.
     pub lease_ms: u64,
     /// Longest duration, in milliseconds.
@@ -246,6 +248,11 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
+    /// Outcome unknown, and no other worker can find it out by following the action.
+    Unknown {
+        /// Explanation for operators.
+        reason: String,
+    },
 }
 
 /// The record of a run.
@@ -273,6 +280,8 @@ pub struct Run {
     pub tries: u32,
     /// Number of tries before the last retry by an operator, if there was one.
     pub tries_before: Option<u32>,
+    /// The at-most-once try whose action may have started under an earlier attempt. Further attempts of this try only follow it.
+    pub followed_try: Option<u32>,
     /// Number of workers lost during the run.
     pub losses: u32,
     /// Number of attempts, including those no longer in `attempts`.
@@ -444,6 +453,7 @@ impl Verdict {
             Verdict::Cancelled => "cancelled",
             Verdict::Abandoned { .. } => "abandoned",
             Verdict::Lost { .. } => "lost",
+            Verdict::Unknown { .. } => "unknown",
         }
     }
 }

@@ -68,7 +68,7 @@ impl Action {
             Action::Sample(_) => (None, again, Site::Worker),
             Action::Command(_) => (None, once, Site::Machine),
             Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, Site::Machine),
-            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, Site::Machine),
+            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, Site::Remote),
         };
         let bytes = v1::Action { kind: Some(self) }.encode_to_vec();
         let most = limits::PAYLOAD_BYTES_MAX;

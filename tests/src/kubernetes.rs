@@ -147,6 +147,11 @@ impl Kubernetes {
         self.end_for(pod, KILLED, Some("Evicted"))
     }
 
+    /// Deletes all Jobs, as their time to live does.
+    pub fn forget_jobs(&self) {
+        self.cluster.send_modify(|cluster| cluster.jobs.clear());
+    }
+
     fn end_for(&self, pod: &str, code: i64, reason: Option<&str>) -> Result<()> {
         let mut has_run = false;
         self.cluster.send_modify(|cluster| {

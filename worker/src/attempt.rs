@@ -177,7 +177,10 @@ fn log_end(job: &Job, result: &RunResult) {
 fn error(verdict: &Verdict) -> Option<&str> {
     match verdict {
         Verdict::Success | Verdict::Snooze { .. } => None,
-        Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } | Verdict::Lost { reason } => Some(reason),
+        Verdict::Failure { reason }
+        | Verdict::Abandoned { reason, .. }
+        | Verdict::Lost { reason }
+        | Verdict::Unknown { reason } => Some(reason),
         Verdict::Cancelled => Some("cancelled"),
     }
 }

@@ -223,7 +223,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dial>, journal: JournalOptions) -
                 options.grace,
                 clock.clone(),
             ),
-            kubernetes: KubernetesExecutor::new(rules.clone(), outside.clone(), cluster_id, clock.clone()),
+            kubernetes: KubernetesExecutor::new(rules.clone(), cluster_id),
             node: options.node_tasks,
         },
         output,

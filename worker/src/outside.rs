@@ -1,4 +1,4 @@
-//! Attempts outside of this process: commands, containers, and Jobs of Kubernetes. They continue when the worker ends, and the next worker on
+//! Attempts outside of this process: commands and containers. They continue when the worker ends, and the next worker on
 //! this folder adopts them.
 //!
 //! Each has an [`AttemptFile`] in the folder `outside`, from before anything is started until the cluster has recorded the end. Its record

@@ -61,6 +61,7 @@ pub(super) fn complete<V: View>(ctx: &mut Ctx<'_, V>, report: &Report, result: &
         }
         Verdict::Abandoned { reason, stopping } => abandoned(ctx, &mut status, &old, new, token, reason, *stopping)?,
         Verdict::Lost { reason } => lose(ctx, &mut status, &old, new, token, reason)?,
+        Verdict::Unknown { reason } => give_up(ctx, &mut status, &old, new, token, reason)?,
     }
     ctx.set_status(id.task, Some(&old_status), Some(&status))?;
     Ok(Reply::Completed { current: true })
@@ -68,7 +69,7 @@ pub(super) fn complete<V: View>(ctx: &mut Ctx<'_, V>, report: &Report, result: &
 
 /// Adds the worker's report of the attempt to the run's record.
 fn record(run: &mut Run, result: &RunResult) {
-    if matches!(result.verdict, Verdict::Lost { .. }) {
+    if matches!(result.verdict, Verdict::Lost { .. } | Verdict::Unknown { .. }) {
         // A restarted worker knows nothing about the attempt.
         return;
     }
@@ -100,6 +101,18 @@ fn is_at_most_once(run: &Run, token: Token) -> bool {
     attempt(run, token).is_some_and(|attempt| attempt.at_most_once)
 }
 
+/// Whether another worker can follow the action of an attempt.
+fn can_be_followed(run: &Run, token: Token) -> bool {
+    attempt(run, token).is_some_and(|attempt| attempt.can_be_followed)
+}
+
+/// Notes that the action of the current try may exist, so that the next attempt does not start an at-most-once action again.
+fn leave_to_follower(run: &mut Run, token: Token) {
+    if can_be_followed(run, token) && is_at_most_once(run, token) {
+        run.followed_try = Some(run.tries);
+    }
+}
+
 /// Checks that the attempt was assigned to the worker that reports it. Attempts too old for the record are accepted: they only change a
 /// counter.
 fn check_assigned_to(run: &Run, token: Token, session: &Session) -> Result<(), Reject> {
@@ -128,7 +141,8 @@ fn stale<V: View>(
     session: &Session,
     result: &RunResult,
 ) -> Result<(), Fault> {
-    if is_recorded(old, token) {
+    // Two workers that follow the same action are no overlap.
+    if is_recorded(old, token) || can_be_followed(old, token) {
         return Ok(());
     }
     ctx.meta.stale_reports += 1;
@@ -194,6 +208,7 @@ fn snooze<V: View>(
     (delay_ms, reason): (u64, &str),
 ) -> Result<(), Fault> {
     end_attempt(&mut new, token, AttemptEnd::Snoozed);
+    leave_to_follower(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
     new.snoozes = new.snoozes.saturating_add(1);
     let delay = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
@@ -285,7 +300,7 @@ fn abandoned<V: View>(
     reason: &str,
     stopping: bool,
 ) -> Result<(), Fault> {
-    if is_at_most_once(old, token) {
+    if is_at_most_once(old, token) && !can_be_followed(old, token) {
         // It has started and must not start again.
         return failed(ctx, status, old, new, token, reason);
     }
@@ -293,12 +308,38 @@ fn abandoned<V: View>(
         return lose(ctx, status, old, new, token, reason);
     }
     end_attempt(&mut new, token, AttemptEnd::WorkerStopped);
+    leave_to_follower(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
     requeue(ctx, status, old, new, 0, reason.to_owned())
 }
 
-/// Handles an attempt whose worker is lost. Losses are counted and limited apart from tries.
+/// Handles an attempt whose worker is lost. If another worker can follow its action, that goes on, and the run has lost nothing.
 pub(super) fn lose<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    status: &mut TaskStatus,
+    old: &Run,
+    mut new: Run,
+    token: Token,
+    reason: &str,
+) -> Result<(), Fault> {
+    if !can_be_followed(old, token) || !matches!(old.state, RunState::Running { .. }) {
+        return give_up(ctx, status, old, new, token, reason);
+    }
+    end_attempt(&mut new, token, AttemptEnd::WorkerLost);
+    leave_to_follower(&mut new, token);
+    new.tries = new.tries.saturating_sub(1);
+    requeue(
+        ctx,
+        status,
+        old,
+        new,
+        0,
+        format!("continues, and waits for a worker to follow it: {reason}"),
+    )
+}
+
+/// Handles an attempt whose outcome is unknown. Losses are counted and limited apart from tries.
+fn give_up<V: View>(
     ctx: &mut Ctx<'_, V>,
     status: &mut TaskStatus,
     old: &Run,

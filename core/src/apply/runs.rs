@@ -10,7 +10,7 @@ use crate::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, R
 use crate::schedule::format_duration;
 use crate::session::Session;
 use crate::tables::{Key, TaskOutcome, View, decode_u64};
-use crate::task::{Delivery, Mark, NextRun, Overlap, Policy, ScheduleKind, TaskState, TaskStatus};
+use crate::task::{Delivery, Mark, NextRun, Overlap, Policy, ScheduleKind, Site, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Properties of a new run.
@@ -60,6 +60,7 @@ impl<V: View> Ctx<'_, V> {
             stopping: None,
             tries: 0,
             tries_before: None,
+            followed_try: None,
             losses: 0,
             attempts_count: 0,
             attempts: Vec::new(),
@@ -417,6 +418,7 @@ pub(super) fn begin_attempt(
         assigned_at: now,
         ended: None,
         at_most_once: policy.delivery == Some(Delivery::AtMostOnce),
+        can_be_followed: policy.site == Site::Remote,
         lease_ms,
         time_limit_ms: policy.time_limit_ms,
         journal: session.journal,

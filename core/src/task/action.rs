@@ -26,4 +26,6 @@ pub enum Site {
     Worker,
     /// On the worker's machine. It survives the worker's process.
     Machine,
+    /// On other machines, under a name that says which try of which run it is. Any worker can follow it, and none ends it by leaving.
+    Remote,
 }

@@ -36,7 +36,7 @@ impl TaskStatus {
             _ => None,
         };
         self.policy.lease_ms.unwrap_or(match self.policy.site {
-            Site::Worker => lease::SESSION_MS,
+            Site::Worker | Site::Remote => lease::SESSION_MS,
             Site::Machine => lease::default_ms(period),
         })
     }

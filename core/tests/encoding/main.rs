@@ -189,6 +189,7 @@ fn run() -> Run {
         stopping: Some(RunState::Terminated),
         tries: 2,
         tries_before: Some(1),
+        followed_try: Some(2),
         losses: 1,
         attempts_count: 4,
         attempts: vec![Attempt {
@@ -197,6 +198,7 @@ fn run() -> Run {
             assigned_at: t(1001),
             ended: Some(AttemptEnd::WorkerLost),
             at_most_once: true,
+            can_be_followed: true,
             lease_ms: 120_000,
             time_limit_ms: Some(8),
             journal: 5,

@@ -23,7 +23,7 @@ use sched_core::run::Run;
 use sched_core::schedule::{Schedule, parse_duration};
 use sched_core::tables::{Key, MemTables, Meta, Staged, Table, View, decode_run, decode_task, decode_u64};
 use sched_core::task::{
-    Bounds, EncodedAction, Ending, NextRun, POLICIES, Policy, PolicySpec, TaskRef, TaskSpec, TaskStatus,
+    Bounds, EncodedAction, Ending, NextRun, POLICIES, Policy, PolicySpec, Site, TaskRef, TaskSpec, TaskStatus,
 };
 use sched_core::{Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,6 +146,7 @@ impl World {
         };
         let action = EncodedAction {
             queue: Some(format!("q{}", self.rng.below(2))),
+            site: [Site::Worker, Site::Machine, Site::Remote][self.rng.below(3) as usize],
             ..EncodedAction::default()
         };
         TaskSpec {

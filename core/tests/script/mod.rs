@@ -436,6 +436,9 @@ impl Machine {
                 reason: "killed: the worker lost contact with the leader".into(),
                 stopping: false,
             },
+            "vanished" => Verdict::Unknown {
+                reason: "it is not there".into(),
+            },
             "unknown" => Verdict::Lost {
                 reason: "its worker was restarted while it ran".into(),
             },

@@ -228,6 +228,7 @@ fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
         queue: line.options.get("queue").map(|queue| (*queue).to_owned()),
         site: match line.options.get("site") {
             Some(&"machine") => sched_core::task::Site::Machine,
+            Some(&"remote") => sched_core::task::Site::Remote,
             _ => sched_core::task::Site::Worker,
         },
         ..EncodedAction::default()

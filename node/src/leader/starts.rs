@@ -76,6 +76,8 @@ impl Assigned {
             params: params(&run.params),
             delivery: delivery_to_wire(delivery).into(),
             lease_ms: attempt.lease_ms,
+            can_be_followed: attempt.can_be_followed,
+            only_follows: run.followed_try == Some(run.tries),
             last_result: run.result.into(),
             rules: Some(rules_to_wire(&rules)),
             secrets,

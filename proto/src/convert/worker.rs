@@ -77,6 +77,8 @@ pub struct Job {
     pub delivery: Delivery,
     /// How long the cluster waits for it without contact.
     pub lease: Duration,
+    /// Whether an earlier attempt may have started the action, which must not start again.
+    pub only_follows: bool,
     /// Newest result of an earlier attempt.
     pub last_result: Vec<u8>,
     /// Rules of the namespace.
@@ -171,6 +173,8 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         params: params(&job.params),
         delivery: delivery_to_wire(job.delivery).into(),
         lease_ms: millis(job.lease),
+        can_be_followed: matches!(job.action, Action::Kubernetes(_)),
+        only_follows: job.only_follows,
         last_result: Bytes::copy_from_slice(&job.last_result),
         rules: Some(rules_to_wire(&job.rules)),
         secrets: job.secrets.0.clone().into_iter().collect(),
@@ -208,6 +212,7 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
     let (id, token) = attempt_from_wire(run.attempt.as_ref())?;
     Ok(Job {
         lease: lease_of(&run),
+        only_follows: run.only_follows,
         run: id,
         token,
         namespace: run.namespace,
@@ -246,6 +251,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         } => (pb::Verdict::Abandoned, reason.as_str(), 0),
         Verdict::Abandoned { reason, stopping: true } => (pb::Verdict::Stopped, reason.as_str(), 0),
         Verdict::Lost { reason } => (pb::Verdict::Lost, reason.as_str(), 0),
+        Verdict::Unknown { reason } => (pb::Verdict::Unknown, reason.as_str(), 0),
     };
     pb::Result {
         verdict: verdict.into(),
@@ -282,6 +288,7 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
             stopping: true,
         },
         pb::Verdict::Lost => Verdict::Lost { reason: result.reason },
+        pb::Verdict::Unknown => Verdict::Unknown { reason: result.reason },
     };
     let result = RunResult {
         verdict,

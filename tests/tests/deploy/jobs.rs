@@ -34,14 +34,19 @@ fn each_run_has_one_pod_whatever_fails() {
         for kill in 0..KILLS {
             for number in 0..TASKS_PER_KILL {
                 let program = if number == 0 { ["hold", ""] } else { ["exit", "0"] };
-                tasks.push(cluster.enqueue(&["--kubernetes", &template(&program)]).await?);
+                // An at-most-once run is LOST if its worker dies just before it creates the Job. That of the first one exists by then.
+                let tries = if number == 0 { "1" } else { "2" };
+                tasks.push(
+                    cluster
+                        .enqueue(&["--tries", tries, "--kubernetes", &template(&program)])
+                        .await?,
+                );
             }
             let held = kubernetes.running().await?;
             let victim = &mut workers[kill % WORKERS];
             victim.kill9(cluster).await?;
             victim.start(cluster)?;
             kubernetes.end(&held, 0)?;
-            // A run that loses its worker five times fails, so these runs end before the next worker dies.
             for task in &tasks[kill * TASKS_PER_KILL..] {
                 eventually(&format!("task {task} is done"), RUN_LIMIT, async || {
                     let runs = cluster.json(&["runs", &task.to_string()]).await?;

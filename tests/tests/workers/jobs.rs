@@ -2,6 +2,7 @@
 
 use crate::lifecycle::{await_worker, is_connected};
 use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
 use sched_tests::kubernetes::{Kubernetes, template};
 use sched_tests::{Cluster, Plan, Worker, eventually, scenario};
 use serde_json::Value;
@@ -18,7 +19,7 @@ fn one_node() -> Plan {
 
 /// Starts a worker that runs Jobs.
 async fn worker(cluster: &mut Cluster, kubernetes: &Kubernetes, name: &str) -> Result<Worker> {
-    let mut worker = Worker::new(cluster, name, &["--kubernetes", "shop"]);
+    let mut worker = Worker::new(cluster, name, &["--kubernetes", "shop", "--drain-ms", "0"]);
     kubernetes.equip(&mut worker)?;
     worker.start(cluster)?;
     await_worker(cluster, name, "is there", is_connected).await?;
@@ -98,8 +99,12 @@ fn another_worker_follows_the_same_job() {
         // Also those to the creation of Jobs.
         kubernetes.lose_answers(3);
         let mut tasks = Vec::new();
-        for _ in 0..6 {
-            tasks.push(cluster.enqueue(&["--kubernetes", &template(&["hold"])]).await?);
+        for tries in ["1", "2"].repeat(3) {
+            tasks.push(
+                cluster
+                    .enqueue(&["--tries", tries, "--kubernetes", &template(&["hold"])])
+                    .await?,
+            );
         }
         let pods = eventually("all pods run", SOON, async || {
             let pods = kubernetes.pods();
@@ -123,22 +128,62 @@ fn another_worker_follows_the_same_job() {
     });
 }
 
+/// Waits until this attempt of the first run of a task has started.
+async fn attempt(cluster: &Cluster, task: u64, number: u32) -> Result<Value> {
+    let fits = |run: &Value| run["state"] == "RUNNING" && run["attempts"] == number;
+    run(cluster, task, &format!("has attempt {number}"), fits).await
+}
+
 #[test]
-fn a_restarted_worker_follows_what_runs_at_most_once() {
+fn an_at_most_once_job_outlives_workers_that_are_killed_stopped_and_frozen() {
+    scenario(one_node(), Duration::from_secs(180), async |cluster| {
+        let kubernetes = Kubernetes::start().await?;
+        let mut a1 = worker(cluster, &kubernetes, "a1").await?;
+        let task = cluster.enqueue(&["--kubernetes", &template(&["hold"])]).await?;
+        let pod = kubernetes.running().await?;
+        a1.kill9(cluster).await?;
+        a1.start(cluster)?;
+        attempt(cluster, task, 2).await?;
+        a1.signal(Signal::TERM)?;
+        a1.ended(cluster, SOON).await?;
+        let a2 = worker(cluster, &kubernetes, "a2").await?;
+        attempt(cluster, task, 3).await?;
+        a2.signal(Signal::STOP)?;
+        a1.start(cluster)?;
+        attempt(cluster, task, 4).await?;
+        // It is told that its attempt is over, and must not take that for a cancel.
+        a2.signal(Signal::CONT)?;
+        await_worker(cluster, "a2", "is back", is_connected).await?;
+        kubernetes.end(&pod, 0)?;
+        let done = run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
+        ensure!(done["losses"] == 0 && done["stale_reports"] == 0, "{done}");
+        ensure!(kubernetes.pods().len() == 1 && kubernetes.jobs().len() == 1, "{done}");
+        let log = cluster.cli(&["logs", &task.to_string()]).await?.done()?;
+        ensure!(log == format!("runs {task}:1\ndone\n"), "{log:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_at_most_once_job_that_is_gone_is_lost_and_not_created_again() {
     scenario(one_node(), Duration::from_secs(180), async |cluster| {
         let kubernetes = Kubernetes::start().await?;
         let mut worker = worker(cluster, &kubernetes, "a1").await?;
-        let line = ["--delivery", "at-most-once", "--kubernetes", &template(&["hold"])];
-        let task = cluster.enqueue(&line).await?;
+        let task = cluster.enqueue(&["--kubernetes", &template(&["hold"])]).await?;
         let pod = kubernetes.running().await?;
         worker.kill9(cluster).await?;
-        worker.start(cluster)?;
-        await_worker(cluster, "a1", "is back", is_connected).await?;
         kubernetes.end(&pod, 0)?;
-        let done = run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
-        ensure!(done["attempts"] == 1 && kubernetes.pods().len() == 1, "{done}");
-        let log = cluster.cli(&["logs", &task.to_string()]).await?.done()?;
-        ensure!(log == format!("runs {task}:1\ndone\n"), "{log:?}");
+        kubernetes.forget_jobs();
+        worker.start(cluster)?;
+        run(cluster, task, "is lost", |run| run["state"] == "LOST").await?;
+        ensure!(kubernetes.pods().len() == 1, "{:?}", kubernetes.pods());
+        // An operator's retry is another try, with a Job of its own.
+        cluster
+            .cli(&["resolve", &format!("{task}:1"), "--as", "retry"])
+            .await?
+            .done()?;
+        kubernetes.end(&kubernetes.running().await?, 0)?;
+        run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
         Ok(())
     });
 }

@@ -284,7 +284,8 @@ impl Held {
         let Some(State::Coming { run, .. }) = self.entries.get(&token).map(|entry| &entry.state) else {
             return;
         };
-        let lease = (run.delivery() != pb::Delivery::AtMostOnce).then(|| lease_of(run));
+        // The worker lets go of what another one will follow. Otherwise it would take the end of its attempt for a cancel.
+        let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_be_followed).then(|| lease_of(run));
         let running = self.begin_running(lease);
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Coming { run, .. } = std::mem::replace(&mut entry.state, running)

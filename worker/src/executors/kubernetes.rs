@@ -1,17 +1,16 @@
 //! `kubernetes`: runs a Job and follows it.
 //!
 //! The Job lives in the cluster, not on this worker. Its name says which try of which run it is, so a worker that takes over the run finds the
-//! Job of the one before, and nothing starts twice. So a worker that loses contact or is stopped leaves the Job alone.
+//! Job of the one before, and nothing starts twice. So a worker that loses contact or is stopped leaves the Job alone, with either
+//! delivery, and keeps no record of it.
 
 mod api;
 mod log;
 mod template;
 
 use super::{Executor, Outcome};
-use crate::WorkerClock;
 use crate::config::OwnerRules;
 use crate::output::OutputWriter;
-use crate::outside::{Outside, Started};
 use crate::stop::{Cause, StopSignal, Urgency};
 use crate::wire::Job;
 use api::{Api, Connection, Problem};
@@ -21,10 +20,8 @@ use log::Log;
 use sched_core::task::Delivery;
 use sched_proto::action::{Action, KubernetesAction};
 use serde_json::Value;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 /// Pause between two looks at a Job.
@@ -41,25 +38,16 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Runs Jobs of Kubernetes.
 pub struct KubernetesExecutor {
     rules: OwnerRules,
-    outside: Arc<Outside>,
     /// The cluster's id, once it is known.
     cluster: watch::Receiver<String>,
-    clock: WorkerClock,
     connection: Connection,
 }
 
 impl KubernetesExecutor {
-    pub(crate) fn new(
-        rules: OwnerRules,
-        outside: Arc<Outside>,
-        cluster: watch::Receiver<String>,
-        clock: WorkerClock,
-    ) -> Self {
+    pub(crate) fn new(rules: OwnerRules, cluster: watch::Receiver<String>) -> Self {
         Self {
             rules,
-            outside,
             cluster,
-            clock,
             connection: Connection::default(),
         }
     }
@@ -125,21 +113,13 @@ impl KubernetesExecutor {
     /// Finds the Job of this try, or creates it.
     async fn begin(&self, job: &Job, template: &Value) -> Result<(Api, String), Outcome> {
         let api = self.api(template).await.map_err(Outcome::failure)?;
-        let record = self.outside.record(job.token);
-        let was_restarted = record.is_some();
-        let cluster = match record {
-            Some(record) => record.cluster,
-            None => self.known_cluster().await?,
-        };
-        if job.delivery == Delivery::AtMostOnce && !was_restarted {
-            self.note(job, &cluster).await?;
-        }
+        let cluster = self.known_cluster().await?;
         let name = template::name(&cluster, job);
         let wanted = template::job(&cluster, job, template);
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
-            // After a restart, a Job that is missing may have run and be deleted.
-            let answer = match was_restarted {
+            // A Job that is missing may have run and be deleted.
+            let answer = match job.only_follows {
                 true => api.job(&name).await,
                 false => api.create(&wanted).await,
             };
@@ -151,8 +131,10 @@ impl KubernetesExecutor {
                 // It is being deleted, and its name is free again soon.
                 Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {}
                 Ok(found) => break found,
-                Err(Problem::Missing) if was_restarted => {
-                    return Err(Outcome::lost("its worker was restarted, and the Job is not there"));
+                Err(Problem::Missing) if job.only_follows => {
+                    return Err(Outcome::unknown(format!(
+                        "the Job {name} of an earlier attempt is not there"
+                    )));
                 }
                 Err(Problem::Refused(reason)) => return Err(Outcome::failure(Problem::Refused(reason).describe())),
                 Err(problem) if Instant::now() >= give_up => {
@@ -186,20 +168,9 @@ impl KubernetesExecutor {
         known.map_err(|_| Outcome::stopped())
     }
 
-    /// Writes the record with which a restarted worker finds the Job again. At-least-once runs need none: the next worker follows the Job.
-    async fn note(&self, job: &Job, cluster: &str) -> Result<(), Outcome> {
-        let (outside, job, cluster) = (self.outside.clone(), job.clone(), cluster.to_owned());
-        let started = Started::now(&self.clock);
-        let written = spawn_blocking(move || outside.note(&job, &cluster, started)).await;
-        let failed =
-            |e: &dyn std::fmt::Display| Outcome::failure(format!("the record of the Job cannot be written: {e}"));
-        written.map_err(|e| failed(&e))?.map_err(|e| failed(&e))
-    }
-
     /// Obeys the order to end: deletes the Job, unless another worker will follow it.
     async fn leave(&self, job: &Job, template: &Value, stop: &StopSignal) -> Outcome {
-        let continues = matches!(stop.cause(), Some(Cause::ContactLost | Cause::Leaving));
-        if continues && job.delivery == Delivery::AtLeastOnce {
+        if matches!(stop.cause(), Some(Cause::ContactLost | Cause::Leaving)) {
             return Outcome::stopped();
         }
         let (Ok(api), Ok(cluster)) = (self.api(template).await, self.known_cluster().await) else {
@@ -215,7 +186,7 @@ impl KubernetesExecutor {
                 Err(problem) => problem.describe(),
             };
             if Instant::now() >= give_up {
-                return Outcome::lost(format!("the Job {name} may still run: {problem}"));
+                return Outcome::unknown(format!("the Job {name} may still run: {problem}"));
             }
             sleep(LOOK_AGAIN).await;
         }

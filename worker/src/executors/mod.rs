@@ -87,6 +87,11 @@ impl Outcome {
         Self::new(Some(Verdict::Lost { reason: reason.into() }))
     }
 
+    /// The same, and no other worker can find it out.
+    pub fn unknown(reason: impl Into<String>) -> Self {
+        Self::new(Some(Verdict::Unknown { reason: reason.into() }))
+    }
+
     /// It ended because it was told to.
     pub fn stopped() -> Self {
         Self::new(None)

@@ -65,6 +65,7 @@ pub(crate) fn job(n: u64, action: Action) -> Job {
         params: Vec::new(),
         delivery: Delivery::AtLeastOnce,
         lease: Duration::from_secs(10),
+        only_follows: false,
         last_result: Vec::new(),
         rules: NamespaceRules {
             users: AllowList::ANY,
@@ -150,7 +151,7 @@ impl Bench {
             sample: SampleExecutor,
             mail: MailExecutor::new(mail, clock()),
             container: ContainerExecutor::new(engine, outside.clone(), None, cluster.clone(), grace, clock()),
-            kubernetes: KubernetesExecutor::new(OwnerRules::default(), outside.clone(), cluster, clock()),
+            kubernetes: KubernetesExecutor::new(OwnerRules::default(), cluster),
             node: None,
         };
         let runner = Runner {

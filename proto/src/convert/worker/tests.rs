@@ -36,6 +36,7 @@ fn jobs() -> Vec<Job> {
             } else {
                 Delivery::AtLeastOnce
             },
+            only_follows: i == 0,
             lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
             last_result: vec![i as u8; i],
             rules: NamespaceRules {
@@ -91,6 +92,7 @@ fn results_read_back_and_long_tails_keep_their_end() {
             stopping: true,
         },
         Verdict::Lost { reason: "gone".into() },
+        Verdict::Unknown { reason: "gone".into() },
     ];
     for verdict in verdicts {
         let mut result = RunResult {
