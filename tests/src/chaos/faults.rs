@@ -3,7 +3,7 @@
 use super::net::Link;
 use super::watch;
 use super::world::{Death, World};
-use crate::checker::{Evidence, EvidenceKind, Fault, FaultKind};
+use crate::checker::{self, Evidence, EvidenceKind, Fault, FaultKind};
 use crate::{eventually, procfs};
 use anyhow::{Context, Result, ensure};
 use std::os::unix::process::ExitStatusExt;
@@ -71,14 +71,58 @@ impl World {
         names.join(",")
     }
 
-    /// Kills nodes with SIGKILL. `leader` is the leader before that.
+    /// Kills the machines of nodes: daemons, supervisors and commands. `leader` is the leader before that.
     ///
     /// # Errors
     /// A node does not run, or does not end.
     pub(super) async fn kill(&mut self, nodes: &[usize], leader: usize) -> Result<(Begun, Instant)> {
+        let at_ms = self.clock.now_ms();
+        let killed = self.kill_daemons(nodes).await?;
+        for node in nodes {
+            self.kill_survivors(*node)?;
+        }
+        self.measured.deaths.push(Death {
+            at_ms,
+            with_leader: nodes.contains(&leader),
+        });
+        Ok(killed)
+    }
+
+    /// Kills what has outlived the daemon of a node, and records the death of its machine.
+    ///
+    /// # Errors
+    /// `/proc` cannot be read.
+    pub(super) fn kill_survivors(&mut self, node: usize) -> Result<()> {
+        let from_ms = self.clock.now_ms();
+        procfs::kill_survivors(&self.cluster.nodes[node].data)?;
+        self.deaths.push(checker::Death {
+            worker: self.names(&[node]),
+            from_ms,
+            to_ms: self.clock.now_ms(),
+        });
+        Ok(())
+    }
+
+    /// Stops a daemon with SIGTERM. Its commands continue.
+    ///
+    /// # Errors
+    /// The node does not run, or does not end well.
+    pub(super) async fn terminate(&mut self, node: usize) -> Result<Begun> {
+        let name = self.names(&[node]);
+        let fault = self.begin(FaultKind::Restart, &name);
+        let status = self.cluster.sigterm(node).await?;
+        ensure!(status.success(), "{name} ended with {status}");
+        self.seen(fault, EvidenceKind::ProcessEnded, format!("{name}: {status}"));
+        Ok(fault)
+    }
+
+    /// Kills daemons with SIGKILL. Their commands continue.
+    ///
+    /// # Errors
+    /// A node does not run, or does not end.
+    pub(super) async fn kill_daemons(&mut self, nodes: &[usize]) -> Result<(Begun, Instant)> {
         let fault = self.begin(FaultKind::Kill, self.names(nodes));
         let since = Instant::now();
-        let at_ms = self.clock.now_ms();
         for node in nodes {
             self.cluster.nodes[*node].signal(rustix::process::Signal::KILL)?;
         }
@@ -92,10 +136,6 @@ impl World {
             let detail = format!("{}: {status}", self.names(&[*node]));
             self.seen(fault, EvidenceKind::ProcessEnded, detail);
         }
-        self.measured.deaths.push(Death {
-            at_ms,
-            with_leader: nodes.contains(&leader),
-        });
         Ok((fault, since))
     }
 

@@ -138,6 +138,11 @@ impl Figures {
                 ),
             ),
             zero(
+                "needless kills",
+                &[Class::NeedlessKill],
+                format!("{} processes survived a fault", total.survivors),
+            ),
+            zero(
                 "linearizability violations",
                 &[Class::NotLinearizable],
                 format!("{} calls", total.operations),

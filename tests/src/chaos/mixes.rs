@@ -52,16 +52,22 @@ const FIVE: Setting = Setting {
 };
 
 /// All scenarios.
-pub const MIXES: [Mix; 9] = [
+pub const MIXES: [Mix; 10] = [
     Mix {
         name: "kill",
-        about: "SIGKILL of the leader, of a follower, of all nodes",
+        about: "machines die with their commands: the leader, a follower, all",
         intended: &[FaultKind::Kill],
         setting: USUAL,
     },
     Mix {
+        name: "restart",
+        about: "SIGTERM and SIGKILL of daemons, whose commands continue",
+        intended: &[FaultKind::Restart],
+        setting: USUAL,
+    },
+    Mix {
         name: "stop",
-        about: "SIGSTOP of the leader and of followers, for less and for more than a lease",
+        about: "SIGSTOP of the leader, of followers and of all, for less and for more than a lease",
         intended: &[FaultKind::Stop],
         setting: USUAL,
     },
@@ -170,6 +176,7 @@ async fn drive(mix: &Mix, world: &mut World) -> Result<()> {
     world.works().await?;
     match mix.name {
         "kill" => nodes::kill(world).await,
+        "restart" => nodes::restart(world).await,
         "stop" => nodes::stop(world).await,
         "partition" => network::partition(world).await,
         "network" => network::lossy_and_slow(world).await,

@@ -21,6 +21,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Key prefix of tasks that exist only for the calls on them. They are checked as calls, not as tasks.
 pub(super) const CALLS_PREFIX: &str = "call-";
+/// Key prefix of tasks whose runs outlast the lease of a session.
+pub(super) const LASTING_PREFIX: &str = "lasting-";
+/// Length of their runs.
+const LASTING: Duration = Duration::from_secs(20);
 /// Retention of each task: keeps all runs.
 const KEPT: u32 = 100_000;
 /// A day: later than the end of any scenario.
@@ -173,6 +177,7 @@ impl Shared {
         };
         task.policy = vec![
             v1::Param::new("delivery", delivery),
+            v1::Param::new("lease", format!("{}ms", lease_ms(key))),
             v1::Param::new("overlap", "allow"),
             v1::Param::new("missed", "all:1000"),
             v1::Param::new("keep_finished", KEPT.to_string()),
@@ -238,13 +243,22 @@ impl Shared {
     }
 }
 
+/// Returns the lease of a task. The long one outlasts every fault, and ends within a scenario.
+fn lease_ms(key: &str) -> i64 {
+    if key.starts_with(LASTING_PREFIX) {
+        50_000
+    } else {
+        10_000
+    }
+}
+
 fn asked(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan: Plan) -> TaskAsked {
     TaskAsked {
+        lease_ms: lease_ms(&key),
         key,
         asked_at_ms,
         answer,
         delivery,
-        lease_ms: 10_000,
         plan,
         watched: true,
         success_codes: vec![0],
@@ -316,7 +330,7 @@ async fn one_shots(shared: Arc<Shared>, rate: f64, until_ms: i64, seed: u64) -> 
     Ok(())
 }
 
-/// At-least-once only: other tasks lose enough at-most-once runs with their worker.
+/// Submits runs of some seconds. Every third one lasts longer and has a long lease, with either delivery.
 async fn long(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Result<()> {
     let mut ticks = between(rate);
     let mut under_way = JoinSet::new();
@@ -325,15 +339,16 @@ async fn long(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Result<()> {
             () = shared.stop.cancelled() => break,
             _ = ticks.tick() => {}
         }
-        let (due_ms, hold) = (shared.clock.now_ms() + 1500, Duration::from_secs(4));
+        let due_ms = shared.clock.now_ms() + 1500;
         if due_ms >= until_ms {
             break;
         }
-        under_way.spawn(
-            shared
-                .clone()
-                .one_shot(format!("long-{number}"), due_ms, hold, Delivery::AtLeastOnce),
-        );
+        let (key, hold, delivery) = if number.is_multiple_of(3) {
+            (format!("{LASTING_PREFIX}{number}"), LASTING, shared.delivery(number))
+        } else {
+            (format!("long-{number}"), Duration::from_secs(4), Delivery::AtLeastOnce)
+        };
+        under_way.spawn(shared.clone().one_shot(key, due_ms, hold, delivery));
     }
     while let Some(done) = under_way.join_next().await {
         done??;

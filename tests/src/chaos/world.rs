@@ -5,9 +5,9 @@ use super::net::{self, Network};
 use super::proxy::Proxies;
 use super::recorder::{Clock, Recorder};
 use super::shim::{Shim, Tools};
-use super::workload::{Rates, Workload};
+use super::workload::{LASTING_PREFIX, Rates, Workload};
 use super::{read, watch};
-use crate::checker::{Bounds, FORMAT, Fault, FaultKind, History, Process};
+use crate::checker::{self, Bounds, FORMAT, Fault, FaultKind, History, Process};
 use crate::{Cluster, Node, Plan, Site, eventually};
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 pub(super) const CLIENT_PORT: u16 = 7400;
 /// Peer port of every node.
 pub(super) const PEER_PORT: u16 = 7500;
-/// Longest wait for due runs to end after the load. The checker reports what did not end.
-const SETTLE_LIMIT: Duration = Duration::from_secs(30);
+/// Longest wait for due runs to end after the load: a long lease, and a long run. The checker reports what did not end.
+const SETTLE_LIMIT: Duration = Duration::from_secs(70);
 /// Longest time to read all pages of one node.
 const READ_LIMIT: Duration = Duration::from_secs(60);
 /// Time without faults at the end of the load, in which due runs must end.
@@ -56,7 +56,7 @@ impl Setting {
     };
 }
 
-/// The death of a node and its worker.
+/// The death of a node's machine.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Death {
     pub(super) at_ms: i64,
@@ -90,6 +90,7 @@ pub(super) struct World {
     pub(super) recorder: Arc<Recorder>,
     workload: Option<Workload>,
     pub(super) faults: Vec<Fault>,
+    pub(super) deaths: Vec<checker::Death>,
     pub(super) measured: Measured,
     pub(super) rng: StdRng,
     seed: u64,
@@ -162,6 +163,7 @@ impl World {
             recorder,
             workload: Some(workload),
             faults: Vec::new(),
+            deaths: Vec::new(),
             measured: Measured::default(),
             rng: StdRng::seed_from_u64(seed),
             seed,
@@ -287,7 +289,7 @@ impl World {
             tasks,
             intended: intended.to_vec(),
             faults: std::mem::take(&mut self.faults),
-            deaths: Vec::new(),
+            deaths: std::mem::take(&mut self.deaths),
             replicas,
             operations,
         };
@@ -309,7 +311,7 @@ impl World {
 /// Returns how long interrupted runs took to start again after their worker died, in milliseconds: first where the leader survived, then
 /// where it died too. Deaths followed by another fault are skipped, because a new leader renews all leases in full.
 pub(super) fn restarts(processes: &[Process], deaths: &[Death], faults: &[Fault]) -> (Vec<u64>, Vec<u64>) {
-    /// Orphaned processes are killed within this time.
+    /// The processes of a machine die within this time.
     const KILLED_MS: i64 = 3000;
     /// Longer than a lease and an election.
     const ALONE_MS: i64 = 13_000;
@@ -319,7 +321,11 @@ pub(super) fn restarts(processes: &[Process], deaths: &[Death], faults: &[Fault]
     };
     let deaths: Vec<&Death> = deaths.iter().filter(alone).collect();
     let mut by_run: BTreeMap<&str, Vec<&Process>> = BTreeMap::new();
-    for process in processes {
+    // Those with long leases wait for longer.
+    for process in processes
+        .iter()
+        .filter(|process| !process.key.starts_with(LASTING_PREFIX))
+    {
         by_run.entry(&process.run).or_default().push(process);
     }
     let (mut alone, mut with_leader) = (Vec::new(), Vec::new());

@@ -65,7 +65,7 @@ fn about(states: usize, expected: usize) {
 fn at_most_once_never_starts_twice() {
     about(
         explore("at-most-once", Protocol::new(Delivery::AtMostOnce, Mutant::None)),
-        505_000,
+        517_000,
     );
 }
 
@@ -73,7 +73,7 @@ fn at_most_once_never_starts_twice() {
 fn at_least_once_never_overlaps_under_the_lease_rule() {
     about(
         explore("at-least-once", Protocol::new(Delivery::AtLeastOnce, Mutant::None)),
-        553_000,
+        559_000,
     );
 }
 

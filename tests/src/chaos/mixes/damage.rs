@@ -49,6 +49,7 @@ pub(super) async fn one(world: &mut World) -> Result<()> {
         if world.cluster.nodes[node].runs() {
             world.cluster.kill9(node).await?;
         }
+        world.kill_survivors(node)?;
         world.healed(fault);
         spoke = world.cluster.nodes[node].log()?[log_from..].contains(SPOKE);
         if spoke {

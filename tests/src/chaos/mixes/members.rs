@@ -22,6 +22,7 @@ pub(super) async fn change(world: &mut World) -> Result<()> {
     let nodes = replace(world, old_id, new).await?;
     world.seen(fault, EvidenceKind::MembersChanged, nodes.to_string());
     world.cluster.kill9(old).await?;
+    world.kill_survivors(old)?;
     empty(world, old, &[within.as_slice(), &[new]].concat())?;
     world.cluster.ready().await?;
     world.healed(fault);

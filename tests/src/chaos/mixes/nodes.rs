@@ -1,13 +1,13 @@
-//! Killed and stopped nodes.
+//! Killed, restarted and stopped nodes.
 
 use crate::chaos::world::World;
 use anyhow::Result;
 
-/// Longer than a lease, so that the node's runs start on other workers.
+/// Longer than a short lease, so that those of the node's runs start on other workers.
 const LONG_MS: (u64, u64) = (13_000, 15_000);
 const SHORT_MS: (u64, u64) = (300, 2500);
 
-/// Kills the leader, a follower or all nodes.
+/// Kills the machine of the leader, of a follower, or of all nodes.
 pub(super) async fn kill(world: &mut World) -> Result<()> {
     let leader = world.cluster.leader().await?;
     let follower = world.cluster.follower().await?;
@@ -27,8 +27,45 @@ pub(super) async fn kill(world: &mut World) -> Result<()> {
     world.restart(fault, &nodes).await
 }
 
-/// Stops the leader or a follower with SIGSTOP.
+/// Ends the daemon of the leader or of a follower, in turn with SIGTERM and with SIGKILL, or kills all daemons. The machines live.
+pub(super) async fn restart(world: &mut World) -> Result<()> {
+    let mut nodes = vec![match world.draw(2) {
+        0 => world.cluster.leader().await?,
+        _ => world.cluster.follower().await?,
+    }];
+    let fault = if world.turn().is_multiple_of(2) {
+        world.terminate(nodes[0]).await?
+    } else {
+        if world.draw(4) == 0 {
+            nodes = (0..world.cluster.nodes.len()).collect();
+        }
+        world.kill_daemons(&nodes).await?.0
+    };
+    let (from, to) = if world.draw(4) == 0 { LONG_MS } else { SHORT_MS };
+    world.pause(from, to).await;
+    world.restart(fault, &nodes).await
+}
+
+/// Stops all nodes with SIGSTOP, for longer than the lease of a session.
+async fn stop_all(world: &mut World) -> Result<()> {
+    let mut faults = Vec::new();
+    for node in 0..world.cluster.nodes.len() {
+        faults.push(world.stop(node).await?.0);
+    }
+    world.pause(LONG_MS.0, LONG_MS.1).await;
+    for node in 0..faults.len() {
+        world.cluster.sigcont(node)?;
+    }
+    world.cluster.ready().await?;
+    faults.into_iter().for_each(|fault| world.healed(fault));
+    Ok(())
+}
+
+/// Stops the leader, a follower or all nodes with SIGSTOP.
 pub(super) async fn stop(world: &mut World) -> Result<()> {
+    if world.draw(10) == 0 {
+        return stop_all(world).await;
+    }
     let leader = world.cluster.leader().await?;
     let (node, long) = match world.draw(10) {
         0..=5 => (leader, false),

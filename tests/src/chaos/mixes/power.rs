@@ -46,6 +46,7 @@ pub(super) async fn cut(world: &mut World) -> Result<()> {
     for node in nodes {
         world.cluster.nodes[node].signal(rustix::process::Signal::KILL)?;
         world.cluster.ended(node, UNUSED_LIMIT).await?;
+        world.kill_survivors(node)?;
     }
     for disk in &world.disks {
         eventually("the file system is free", UNUSED_LIMIT, async || disk.power_on()).await?;
