@@ -31,7 +31,7 @@ alone() { built test "$@" -- --nocapture --test-threads 1; }
 
 compile() {
     built build --bins && built test --no-run --test schedule --test policies --test random --test storage --test model \
-        --test checker --test deploy --test browser --test measured --test security --test replay --test simulation
+        --test checker --test deploy --test failover --test browser --test measured --test security --test replay --test simulation
 }
 
 faults() {
@@ -46,6 +46,8 @@ prove compile compile
 prove core built test --test schedule --test policies --test random --test storage
 prove model built test --test model --test checker -- --nocapture
 prove deploy alone --test deploy
+# Outages of two minutes and leases of five. These tests mostly wait, so they run side by side.
+DEFAULT_LEASES=1 prove leases built test --test failover leases:: -- --nocapture --test-threads 4
 # With a thousand runs. `make test` runs the other tests in a browser, `make bench` has a million tasks.
 prove browser alone --test browser actions_on_thousands_happen_once
 prove mixed scripts/mixed.sh

@@ -105,7 +105,10 @@ async fn feed(
             tasks::at(due),
             tasks::command(recorder.argv_then(&number.to_string(), more)),
         );
-        task.policy = vec![v1::Param::new("delivery", delivery(number))];
+        task.policy = vec![
+            v1::Param::new("delivery", delivery(number)),
+            v1::Param::new("lease", "10s"),
+        ];
         task.labels.insert(LABEL.to_owned(), number.to_string());
         let submission = tasks::submission(task)?;
         let client = client.clone();

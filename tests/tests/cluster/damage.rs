@@ -63,7 +63,7 @@ fn damaged_journal_stops_only_the_worker() {
             cluster.ready().await?;
             let recorder = Recorder::at(cluster.file("starts"))?;
             let once = recorder.argv_then("once", "exec sleep 600");
-            let line = ["--delivery", "at-most-once", "--require", "journal=damaged", "--"];
+            let line = ["--lease", "10s", "--require", "journal=damaged", "--"];
             let line: Vec<&str> = line.into_iter().chain(once.iter().map(String::as_str)).collect();
             let once = format!("{}:1", cluster.enqueue(&line).await?);
             recorder.hear("once", 1, REFUSE_LIMIT).await?;

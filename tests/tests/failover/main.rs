@@ -1,6 +1,7 @@
 //! Failover: tasks start, no run repeats unnoticed, no acknowledged task is lost, and a cluster without a quorum reports it.
 
 mod frozen;
+mod leases;
 mod no_quorum;
 mod notifications;
 mod restarts;

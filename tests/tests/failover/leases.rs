@@ -1,0 +1,216 @@
+//! A command waits for its silent worker until its lease ends, and for a quorum as long as it takes.
+//!
+//! The leases and outages are short. With `DEFAULT_LEASES=1`, as in `make prove`, the tasks have default settings, and outages last two minutes.
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+use sched_tests::hook::Hook;
+use sched_tests::{Cluster, Plan, Recorder, Worker, eventually, scenario};
+use serde_json::Value;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Timeout for expected events.
+const SOON: Duration = Duration::from_secs(30);
+/// The last contact is at most this much older than a fault.
+const HEARTBEAT: Duration = Duration::from_secs(4);
+const SCENARIO_LIMIT: Duration = Duration::from_secs(600);
+
+fn has_defaults() -> bool {
+    std::env::var_os("DEFAULT_LEASES").is_some()
+}
+
+/// Returns the length of an outage: longer than the lease of a session.
+fn outage() -> Duration {
+    Duration::from_secs(if has_defaults() { 120 } else { 14 })
+}
+
+/// Commands that run until the test lets them end, and whose failures are notified.
+struct Commands {
+    recorder: Recorder,
+    hook: Hook,
+}
+
+impl Commands {
+    async fn new(cluster: &Cluster) -> Result<Self> {
+        Ok(Self {
+            recorder: Recorder::at(cluster.file("starts"))?,
+            hook: Hook::start().await?,
+        })
+    }
+
+    /// Starts a command, and returns its first run.
+    async fn start(&self, cluster: &Cluster, name: &str, lease: &str, flags: &[&str]) -> Result<String> {
+        let wait = format!("until [ -e '{}' ]; do sleep 0.2; done", cluster.file("go").display());
+        let argv = self.recorder.argv_then(name, &wait);
+        let notify = format!("failure={}", self.hook.url);
+        let mut line = vec!["--name", name, "--notify", &notify];
+        if !has_defaults() {
+            line.extend(["--lease", lease]);
+        }
+        line.extend(flags);
+        line.push("--");
+        line.extend(argv.iter().map(String::as_str));
+        cluster.enqueue(&line).await?;
+        Ok(self.recorder.hear(name, 1, 3 * SOON).await?.remove(0).run)
+    }
+
+    /// Lets the commands end, and checks that nothing has happened to their runs.
+    async fn end_undisturbed(&self, cluster: &Cluster, runs: &[String]) -> Result<()> {
+        std::fs::write(cluster.file("go"), "")?;
+        for id in runs {
+            let run = await_run(cluster, id, SOON, |run| run["state"] == "FINISHED").await?;
+            ensure!(run["attempts"] == 1 && run["stale_reports"] == 0, "{run}");
+        }
+        ensure!(
+            self.recorder.starts().len() == runs.len(),
+            "{:?}",
+            self.recorder.starts()
+        );
+        ensure!(self.hook.received().is_empty(), "{:?}", self.hook.received());
+        Ok(())
+    }
+}
+
+async fn await_run(cluster: &Cluster, id: &str, limit: Duration, fits: impl Fn(&Value) -> bool) -> Result<Value> {
+    eventually(&format!("a state of run {id}"), limit, async || {
+        let run = cluster.json(&["get", id]).await?;
+        ensure!(fits(&run), "{run}");
+        Ok(run)
+    })
+    .await
+}
+
+fn has_no_contact(run: &Value) -> bool {
+    let reason = run["reason"].as_str().unwrap_or_default();
+    run["state"] == "RUNNING" && reason.starts_with("no contact with worker a1 since")
+}
+
+fn worker(cluster: &mut Cluster, name: &str) -> Result<Worker> {
+    let mut worker = Worker::new(cluster, name, &["--slots", "8"]);
+    worker.start(cluster)?;
+    Ok(worker)
+}
+
+fn voters(nodes: usize) -> Plan {
+    Plan::nodes(nodes).with("--slots").with("0")
+}
+
+#[test]
+fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
+    scenario(voters(3), SCENARIO_LIMIT, async |cluster| {
+        let lease = Duration::from_secs(if has_defaults() { 300 } else { 25 });
+        let mut dead = worker(cluster, "a1")?;
+        let commands = Commands::new(cluster).await?;
+        let once = commands.start(cluster, "once", "25s", &[]).await?;
+        let again = commands.start(cluster, "again", "25s", &["--tries", "2"]).await?;
+        let resolved = commands.start(cluster, "resolved", "1h", &[]).await?;
+        let _other = worker(cluster, "a2")?;
+        let died = Instant::now();
+        dead.kill_machine(cluster).await?;
+        cluster.cli(&["enqueue", "--wait", "--", "true"]).await?.done()?;
+        await_run(cluster, &resolved, SOON, has_no_contact).await?;
+        cluster.cli(&["resolve", &resolved, "--as", "finished"]).await?.done()?;
+        // The next leader continues the count.
+        let leader = cluster.leader().await?;
+        cluster.kill9(leader).await?;
+
+        let told = commands.hook.hear("the loss", lease + SOON, |_| true).await?;
+        ensure!(died.elapsed() + HEARTBEAT >= lease, "after {:?}", died.elapsed());
+        ensure!(told.body.to_string().contains("LOST"), "{told:?}");
+        await_run(cluster, &once, SOON, |run| run["state"] == "LOST").await?;
+        let second = commands.recorder.hear("again", 2, SOON).await?.remove(1);
+        ensure!(
+            second.heard + HEARTBEAT >= died + lease,
+            "after {:?}",
+            second.heard - died
+        );
+        println!("lease of {lease:?}: started elsewhere after {:?}", second.heard - died);
+        std::fs::write(cluster.file("go"), "")?;
+        cluster.cli(&["workers", "drain", "a2", "--wait"]).await?.done()?;
+        let run = cluster.json(&["get", &again]).await?;
+        ensure!(run["state"] == "FINISHED" && run["worker"] == "a2", "{run}");
+        ensure!(
+            commands.recorder.starts().len() == 4,
+            "{:?}",
+            commands.recorder.starts()
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_dead_machine_costs_a_recurring_task_at_most_one_further_occurrence() {
+    scenario(voters(1), SCENARIO_LIMIT, async |cluster| {
+        let period = Duration::from_secs(if has_defaults() { 60 } else { 20 });
+        let mut dead = worker(cluster, "a1")?;
+        let recorder = Recorder::at(cluster.file("starts"))?;
+        let (every, argv) = (
+            format!("{}s", period.as_secs()),
+            recorder.argv_then("due", "exec sleep 100"),
+        );
+        let mut line = vec!["--every", &every, "--"];
+        line.extend(argv.iter().map(String::as_str));
+        let task = cluster.enqueue(&line).await?;
+        recorder.hear("due", 1, period + SOON).await?;
+        dead.kill_machine(cluster).await?;
+        let _other = worker(cluster, "a2")?;
+        let starts = recorder.hear("due", 2, 2 * period + SOON).await?;
+        let due = |number: usize| starts[number].scheduled_at.parse::<sched_core::Timestamp>().ok();
+        let apart = due(1).context("a time")?.millis_since(due(0).context("a time")?);
+        ensure!(u128::try_from(apart)? <= 2 * period.as_millis(), "{starts:?}");
+        await_run(cluster, &starts[0].run, SOON, |run| run["state"] == "LOST").await?;
+        cluster.cli(&["dequeue", "--kill", &task.to_string()]).await?.done()?;
+        Ok(())
+    });
+}
+
+#[test]
+fn time_without_a_quorum_does_not_count_against_a_worker() {
+    // A single node remains the leader when it is frozen.
+    for nodes in [1, 3] {
+        scenario(voters(nodes), SCENARIO_LIMIT, async |cluster| {
+            let _worker = worker(cluster, "a1")?;
+            let commands = Commands::new(cluster).await?;
+            let runs = [
+                commands.start(cluster, "once", "10s", &[]).await?,
+                commands.start(cluster, "again", "2m", &["--tries", "2"]).await?,
+            ];
+            (0..nodes).try_for_each(|node| cluster.sigstop(node))?;
+            sleep(outage()).await;
+            (0..nodes).try_for_each(|node| cluster.sigcont(node))?;
+            cluster.ready().await?;
+            commands.end_undisturbed(cluster, &runs).await
+        });
+    }
+}
+
+#[test]
+fn a_worker_that_returns_within_the_lease_continues_its_runs_and_learns_of_a_cancel() {
+    scenario(voters(1), SCENARIO_LIMIT, async |cluster| {
+        let worker = worker(cluster, "a1")?;
+        let commands = Commands::new(cluster).await?;
+        let runs = [
+            commands.start(cluster, "once", "2m", &[]).await?,
+            commands.start(cluster, "again", "2m", &["--tries", "2"]).await?,
+        ];
+        let task = cluster.enqueue(&["--", "sleep", "600"]).await?;
+        let cancelled = format!("{task}:1");
+        await_run(cluster, &cancelled, SOON, |run| run["state"] == "RUNNING").await?;
+        let back = Instant::now() + outage();
+        worker.signal(Signal::STOP)?;
+        await_run(cluster, &runs[0], SOON, has_no_contact).await?;
+        let listed = cluster.cli(&["runs", "--state", "running"]).await?.done()?;
+        ensure!(listed.contains("no contact with worker a1"), "{listed}");
+        let workers = cluster.json(&["workers"]).await?;
+        ensure!(
+            workers[0]["state"] == "DISCONNECTED" && workers[0]["running"] == 3,
+            "{workers}"
+        );
+        cluster.cli(&["cancel", &cancelled]).await?.done()?;
+        tokio::time::sleep_until(back).await;
+        worker.signal(Signal::CONT)?;
+        await_run(cluster, &cancelled, SOON, |run| run["state"] == "TERMINATED").await?;
+        commands.end_undisturbed(cluster, &runs).await
+    });
+}
