@@ -19,8 +19,8 @@ x-node: &node
   restart: unless-stopped
   # Tasks start processes. An init process collects those that lose their parent.
   init: true
-  # Must exceed the time to transfer leadership and to send the last replies to workers.
-  stop_grace_period: 30s
+  # At least SCHED_DRAIN_MS plus 20 s, to end the remaining runs and to transfer leadership.
+  stop_grace_period: 60s
   healthcheck:
     # Checks only that the node is alive, with or without a quorum. A node must not restart because its peers are down.
     test:
@@ -40,6 +40,8 @@ x-environment: &environment
   SCHED_INITIAL_CLUSTER: node1:7500,node2:7500,node3:7500
   # Read only by a node without a key.
   SCHED_CLUSTER_KEY_FILE: /etc/sched/cluster.key
+  # Commands cannot outlive their container, so a node that stops waits this long for them.
+  SCHED_DRAIN_MS: "30000"
 
 services:
   # Creates the cluster key before the first start, and then ends. It exists on its volume under its name only when it is complete.

@@ -12,6 +12,8 @@ nodes:
   replicas: 3
   # Maximum number of concurrent runs on each node's worker; 0 if only other workers execute tasks.
   slots: 64
+  # Time for runs to end when a node stops, in seconds. Commands cannot outlive their pod.
+  drainSeconds: 30
   # Other settings, by the names that `schednode config` prints. For example:
   #   smtp_relay: mail.example.org:587
   #   heartbeat_url: https://hc-ping.com/…

@@ -20,7 +20,7 @@ spec:
       labels:
         app.kubernetes.io/name: sched
     spec:
-      # Must exceed the time to transfer leadership and to send the last replies to workers.
+      # At least SCHED_DRAIN_MS plus 20 s, to end the remaining runs and to transfer leadership.
       terminationGracePeriodSeconds: 60
       # The pod's first process collects processes that lose their parent.
       shareProcessNamespace: true
@@ -110,6 +110,9 @@ spec:
             # Read only by a node without a key.
             - name: SCHED_CLUSTER_KEY_FILE
               value: /run/sched/cluster.key
+            # Commands cannot outlive their pod, so a node that stops waits this long for them.
+            - name: SCHED_DRAIN_MS
+              value: "30000"
           # Without TLS, the client port answers only these checks.
           #
           # Opening a large data folder or receiving a snapshot may take minutes. Do not restart the node during that time.

@@ -19,8 +19,8 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      # Must exceed the time to transfer leadership and to send the last replies to workers.
-      terminationGracePeriodSeconds: 60
+      # At least SCHED_DRAIN_MS plus 20 s, to end the remaining runs and to transfer leadership.
+      terminationGracePeriodSeconds: {{ add .Values.nodes.drainSeconds 30 }}
       # The pod's first process collects processes that lose their parent.
       shareProcessNamespace: true
       enableServiceLinks: false
@@ -102,6 +102,8 @@ spec:
             # Read only by a node without a key.
             - name: SCHED_CLUSTER_KEY_FILE
               value: /run/sched/cluster.key
+            - name: SCHED_DRAIN_MS
+              value: {{ mul .Values.nodes.drainSeconds 1000 | quote }}
             - name: SCHED_SLOTS
               value: {{ .Values.nodes.slots | quote }}
             {{- include "sched.settings" .Values.nodes.settings | nindent 12 }}
