@@ -40,7 +40,7 @@ deb() {
     prepare
     package=$OUT/sched_${VERSION:-$RELEASE-1}_$(dpkg --print-architecture).deb
     CARGO_TARGET_DIR=$work XZ_DEFAULTS=-T0 .tools/bin/cargo-deb --package schednode --locked --no-build --no-strip --quiet \
-        --output "$package" ${VERSION:+--deb-version "$VERSION"} ${FAST:+--fast}
+        --output "$package" ${VERSION:+--deb-version "$VERSION"} ${FAST:+--fast --compress-type gz --compress-system}
 }
 
 # The archive has the same files as the package.

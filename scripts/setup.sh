@@ -6,6 +6,7 @@
 #   scripts/setup.sh test    python-dateutil and the Python client's dependencies in .tools/; Chromium and its driver for the dashboard;
 #                            curl and openssl for the commands in docs/
 #   scripts/setup.sh prove   docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for the deployment tests,
+#                            systemd-nspawn and QEMU for the tests under systemd,
 #                            iptables, iproute2 and xfsprogs for the fault tests, schemathesis in .tools/ for the HTTP API
 #   scripts/setup.sh package cargo-deb for `make package`, compiled into .tools/
 #   scripts/setup.sh sbom    cargo-cyclonedx for releases, compiled into .tools/
@@ -148,6 +149,24 @@ promtool() {
     rm -rf "$folder"
 }
 
+# Unpacks QEMU and the libraries that this machine lacks. To install it, apt would remove other programs of QEMU that have another version.
+qemu() {
+    local folder=$TOOLS/qemu packages package
+    [ ! -x "$folder/qemu-system-x86_64" ] && [ -z "$(type -P qemu-system-x86_64)" ] && [ "$(uname -m)" = x86_64 ] || return 0
+    say "installing QEMU into .tools/qemu"
+    mkdir -p "$folder"
+    mapfile -t packages < <(apt-get install --simulate --no-install-recommends qemu-system-x86 | awk '$1 == "Inst" { print $2 }')
+    { [ ${#packages[@]} -gt 0 ] && (cd "$folder" && apt-get download -qq "${packages[@]}") >&2; } ||
+        { say "could not install QEMU: the tests that need it will report it"; return; }
+    for package in "$folder"/*.deb; do dpkg --extract "$package" "$folder" && rm "$package"; done
+    install /dev/stdin "$folder/qemu-system-x86_64" <<'EOF'
+#!/bin/sh
+here=$(dirname "$0")
+export LD_LIBRARY_PATH="$here/usr/lib/x86_64-linux-gnu:$here/lib/x86_64-linux-gnu" QEMU_MODULE_DIR="$here/usr/lib/x86_64-linux-gnu/qemu"
+exec "$here/usr/bin/qemu-system-x86_64" -L "$here/usr/share/qemu" -L "$here/usr/share/seabios" "$@"
+EOF
+}
+
 helm() {
     local folder
     [ ! -x "$TOOLS/bin/helm" ] && [ -z "$(type -P helm)" ] || return 0
@@ -180,6 +199,7 @@ prove_needs() {
     # Containers of the tests have nothing else, so it must not need libraries.
     command -v busybox >/dev/null || missing+=(busybox-static)
     command -v debootstrap >/dev/null || missing+=(debootstrap)
+    command -v systemd-nspawn >/dev/null || missing+=(systemd-container)
     command -v iptables-restore >/dev/null || missing+=(iptables)
     command -v ip >/dev/null || missing+=(iproute2)
     command -v haproxy >/dev/null || missing+=(haproxy)
@@ -278,7 +298,7 @@ for part in "${@:-build}"; do
         build) build ;;
         lint) lint ;;
         test) docs_needs; venv; dateutil; python_client; browser ;;
-        prove) prove_needs; promtool; venv; helm; schemathesis; package ;;
+        prove) prove_needs; promtool; qemu; venv; helm; schemathesis; package ;;
         package) package ;;
         sbom) sbom ;;
         book) book ;;

@@ -7,9 +7,10 @@
 //! - `containers`: the image is built, the compose file is started, and its leader's container is killed;
 //! - `actions`: tasks run containers on Docker and Podman, whose answers are lost while the worker is killed;
 //! - `jobs`: tasks run Jobs of Kubernetes, whose API loses answers while workers are killed;
-//! - `package`: the Debian package is installed on a new Debian, and upgraded while tasks run;
 //! - `chart`: the Helm chart, with its defaults and with every option, is what Kubernetes and the binary accept;
 //! - `observability`: alerts, dashboard and runbook match each other and the metrics of a node.
+//!
+//! `tests/systemd/` tests the Debian package.
 //!
 //! A test that cannot run on this machine prints the reason. With `CI=true`, it fails.
 
@@ -19,7 +20,6 @@ mod containers;
 mod jobs;
 mod manifests;
 mod observability;
-mod package;
 mod pods;
 mod sandbox;
 mod stateful_set;

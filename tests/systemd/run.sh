@@ -1,0 +1,117 @@
+#!/usr/bin/env bash
+# Tests the Debian package under a real systemd, on a new machine for each daemon. Needs root. docs/proof.md lists the tests.
+#
+#   tests/systemd/run.sh [TEST…]    only the tests with these names, such as `restart` or `schedworker/shutdown`
+#   TARGET_DIR=…                    folder of the programs (default: target/debug)
+#   PACKAGES=…                      folder that keeps the packages; those that it already has are not built again
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+
+lab=tests/systemd/lab.sh
+# Two packages with the same programs.
+VERSIONS=(0.1.0-1 0.1.0-2)
+wanted=("$@") passed=0 failed=0 not_run=0
+
+cannot_run() {
+    echo "NOT RUN: $1"
+    not_run=$((not_run + 1))
+}
+
+finish() {
+    echo "$passed passed, $failed failed"
+    [ $failed = 0 ] || exit 1
+    if [ $not_run = 0 ]; then [ $passed -gt 0 ]; else [ "${CI:-}" != true ]; fi
+    exit
+}
+
+clean_up() {
+    local status=$?
+    $lab halt "$work" || status=1
+    rm -rf "$work"
+    exit $status
+}
+
+is_wanted() { [[ ${#wanted[@]} = 0 || " ${wanted[*]} " == *" $1 "* || " ${wanted[*]} " == *" ${1#*/} "* ]]; }
+
+# Runs a command as the test with this name. Shows its output only after a failure.
+check() {
+    local name=$1 start=$SECONDS; shift
+    is_wanted "$name" || return 0
+    if "$@" >"$work/log" 2>&1 </dev/null; then
+        passed=$((passed + 1))
+        echo "ok      $name, $((SECONDS - start)) s"
+    else
+        failed=$((failed + 1))
+        echo "FAILED  $name, $((SECONDS - start)) s"
+        sed 's/^/        /' "$work/log"
+    fi
+}
+
+build_packages() {
+    local version forms='deb tar'
+    for version in "${VERSIONS[@]}"; do
+        compgen -G "$packages/sched_${version}_*.deb" >/dev/null ||
+            TARGET_DIR=${TARGET_DIR:-target/debug} OUT=$packages VERSION=$version FORMS=$forms FAST=1 scripts/package.sh 2>"$work/log" ||
+            { cat "$work/log" >&2; exit 1; }
+        forms=deb
+    done
+}
+
+archive_has_the_files() {
+    local file
+    tar -tzf "$packages"/sched-*.tar.gz >"$work/files" || return
+    for file in bin/schednode 'bin/sched-supervise-[0-9]*' lib/systemd/system/schednode.service etc/sched/schednode.env \
+        share/man/man1/schedcli-enqueue.1.gz; do
+        grep -q "/$file\$" "$work/files" || { echo "no $file in the archive"; return 1; }
+    done
+}
+
+new_machine() {
+    local files=$work/root/srv/lab
+    $lab halt "$work"
+    rm -rf "$work/root"
+    $lab create "$work"
+    mkdir -p "$files/next"
+    cp tests/systemd/{tests,job}.sh README.md "$packages/sched_${VERSIONS[0]}"_*.deb "$files"
+    cp "$packages/sched_${VERSIONS[1]}"_*.deb "$files/next"
+    $lab boot "$work"
+}
+
+# Runs a function of tests.sh for the current daemon.
+inside() { $lab exec "$work" /srv/lab/tests.sh "$daemon" "$1"; }
+
+across_shutdown() { inside before_shutdown && $lab halt "$work" && $lab boot "$work" && inside after_shutdown; }
+
+emulated() {
+    inside before_emulation && $lab halt "$work" &&
+        $lab emulate "$work" sh -c '"$@" && echo passed' sh /srv/lab/tests.sh "$daemon" "$1" | tee "$work/emulated" &&
+        grep -qx passed "$work/emulated"
+}
+
+reason=$($lab missing)
+[ -x .tools/bin/cargo-deb ] || reason=${reason:-"cargo-deb is missing (scripts/setup.sh package installs it)"}
+[ -z "$reason" ] || { cannot_run "$reason"; finish; }
+
+# Not in /tmp, which often forbids programs and devices.
+mkdir -p target
+work=$(mktemp -d "$PWD/target/systemd.XXXXXX")
+trap clean_up EXIT
+trap 'exit 130' INT
+trap 'exit 143' TERM
+packages=${PACKAGES:-$work/packages}
+build_packages
+check archive archive_has_the_files
+
+for daemon in schednode schedworker; do
+    new_machine
+    tests=(restart sigkill confined end_while_stopped needrestart upgrade removal systemctl_kill priorities journal invalid_setting
+        repeated_failures)
+    if [ $daemon = schednode ]; then tests=(readme no_quorum "${tests[@]}"); else tests+=(cgroups); fi
+    for name in "${tests[@]}"; do check "$daemon/$name" inside "test_$name"; done
+    check $daemon/shutdown across_shutdown
+    is_wanted $daemon/out_of_memory || continue
+    reason=$($lab missing emulate)
+    if [ -n "$reason" ]; then cannot_run "$daemon/out_of_memory: $reason"
+    else check $daemon/out_of_memory emulated test_out_of_memory; fi
+done
+finish
