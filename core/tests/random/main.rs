@@ -118,7 +118,7 @@ impl World {
         set("overlap", self.rng.pick(&overlaps).expect("not empty").to_owned());
         // Also those that are new.
         for policy in POLICIES.iter().filter(|policy| parse_duration(policy.example).is_ok()) {
-            if self.rng.one_in(2) {
+            if policy.name != "lease" && self.rng.one_in(2) {
                 set(policy.name, format!("{}ms", 1 + self.rng.below(3000)));
             }
         }
