@@ -650,6 +650,7 @@ fn commands(line: &str) -> Vec<Shown> {
                 "namespace",
                 "secret",
                 "trust",
+                "workers",
             ];
             let parts = if groups.contains(&words[at]) { 2 } else { 1 };
             let verb = words[at..].iter().take(parts).take_while(|word| is_verb(word));
