@@ -183,6 +183,10 @@ impl Host for Machine {
         if let (Some(supervision), Some((since, length))) = (&self.supervision, engine.lease()) {
             supervision.extend(Lease { since, length });
         }
+        if let Some(supervision) = &self.supervision {
+            let ends_with_worker = |token: &Token| self.runner.outside.file(*token).is_none();
+            supervision.depart(|| self.stoppers.keys().any(ends_with_worker));
+        }
         let new = WorkerStatus {
             engine: engine.status(),
             started: self.started,

@@ -341,7 +341,7 @@ impl WorkerHandle {
         self.begin_drain(Duration::MAX);
         match (survival::obstacle().await, &self.supervision) {
             (Some(reason), _) => tracing::info!(reason, ?patience, "runs cannot survive; waiting for them"),
-            (None, Some(supervision)) => supervision.detach(),
+            (None, Some(supervision)) => supervision.announce_departure(),
             (None, None) => {}
         }
         self.drain(patience).await;

@@ -186,6 +186,30 @@ fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
 }
 
 #[test]
+fn lease_of_a_command_is_renewed_while_its_stopping_node_waits_for_other_runs() {
+    scenario(
+        Plan::nodes(1).with("--drain-ms").with("60000"),
+        LIMIT,
+        async |cluster| {
+            let flags = ["--delivery", "at-least-once", "--lease", "30s"];
+            let mut leased = Counter::start(cluster, "leased", 1, &flags).await?;
+            // Longer than the command may run without a renewal.
+            cluster.enqueue(&["--name", "other", "--sample", "ok,24000"]).await?;
+            eventually("the sample runs", SOON, async || {
+                let runs = cluster.json(&["runs", "other"]).await?;
+                ensure!(runs[0]["state"] == "RUNNING", "{runs}");
+                Ok(())
+            })
+            .await?;
+            stop_node(cluster, 0, Signal::TERM).await?;
+            start_node(cluster, 0).await?;
+            leased.step().await?;
+            leased.is_complete(cluster).await
+        },
+    );
+}
+
+#[test]
 fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
     scenario(Plan::nodes(1), LIMIT, async |cluster| {
         let secret = "canary-0123456789";

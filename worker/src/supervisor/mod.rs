@@ -66,8 +66,7 @@ struct Inner {
     cgroups: Option<Cgroups>,
     /// The lease of the worker's session.
     lease: watch::Sender<Option<Lease>>,
-    /// When running attempts are detached. Set when the worker stops, if they can survive that.
-    detach_at: watch::Sender<Option<Instant>>,
+    departure: watch::Sender<Departure>,
     births: Arc<Semaphore>,
     /// Started with the first process, and again when it has died.
     server: Mutex<Option<ForkServer>>,
@@ -79,6 +78,16 @@ struct Inner {
 #[derive(Debug)]
 pub(super) struct Leave {
     _permit: Option<OwnedSemaphorePermit>,
+}
+
+/// How far a worker has come that stops, and whose commands and containers can survive that.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Departure {
+    None,
+    /// It waits for its other runs, and still renews the leases of these.
+    Announced,
+    /// It detaches them at this time.
+    At(Instant),
 }
 
 /// What is to be done with a running attempt.
@@ -106,7 +115,7 @@ impl Supervision {
             grace,
             cgroups,
             lease: watch::Sender::new(None),
-            detach_at: watch::Sender::new(None),
+            departure: watch::Sender::new(Departure::None),
             births: Arc::new(Semaphore::new(BIRTHS_PER_CORE * cores)),
             server: Mutex::default(),
             idle: Mutex::default(),
@@ -147,24 +156,37 @@ impl Supervision {
         (job.delivery == Delivery::AtLeastOnce).then_some(Lease { since, length })
     }
 
-    /// Lets go of all commands and containers soon, because the worker stops.
-    pub(super) fn detach(&self) {
-        self.0.detach_at.send_replace(Some(Instant::now() + LINGER));
+    /// Notes that the worker stops, and that commands and containers continue without it.
+    pub(super) fn announce_departure(&self) {
+        self.0.departure.send_replace(Departure::Announced);
+    }
+
+    /// Detaches all commands and containers soon, if the worker stops and `waits_for_others` says that it has no other runs.
+    pub(super) fn depart(&self, waits_for_others: impl FnOnce() -> bool) {
+        let is_announced = *self.0.departure.borrow() == Departure::Announced;
+        if is_announced && !waits_for_others() {
+            self.0.departure.send_replace(Departure::At(Instant::now() + LINGER));
+        }
     }
 
     /// Whether an attempt that is told to stop is detached instead.
     pub(super) fn spares(&self, stop: &StopSignal) -> bool {
-        stop.cause() == Some(Cause::Leaving) && self.0.detach_at.borrow().is_some()
+        stop.cause() == Some(Cause::Leaving) && *self.0.departure.borrow() != Departure::None
     }
 
     /// Waits for what is next for a running attempt. `told` is how urgently it was told to end so far. Cancel-safe.
     pub(super) async fn next(&self, stop: &mut StopSignal, told: &mut Urgency) -> Next {
         let is_untold = *told == Urgency::None;
         let detached = async {
-            let mut detach_at = self.0.detach_at.subscribe();
-            // The sender lives as long as `self`.
-            let at = detach_at.wait_for(Option::is_some).await.ok().and_then(|at| *at);
-            sleep_until(at.unwrap_or_else(Instant::now)).await;
+            let mut departure = self.0.departure.subscribe();
+            loop {
+                let known = *departure.borrow_and_update();
+                match known {
+                    Departure::At(at) => return sleep_until(at).await,
+                    // The sender lives as long as `self`.
+                    _ => drop(departure.changed().await),
+                }
+            }
         };
         tokio::select! {
             biased;
