@@ -3,7 +3,7 @@
 
 use crate::lifecycle::{await_worker, is_connected, started, voters};
 use anyhow::{Context, Result, ensure};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use sched_tests::{Cluster, Plan, Recorder, eventually, procfs, scenario, tasks};
 use serde_json::Value;
 use std::path::PathBuf;
@@ -207,6 +207,33 @@ fn lease_of_a_command_is_renewed_while_its_stopping_node_waits_for_other_runs() 
             leased.is_complete(cluster).await
         },
     );
+}
+
+#[test]
+fn group_of_an_adopted_command_ends_with_its_supervisor() {
+    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+        let recorder = Recorder::at(cluster.file("starts"))?;
+        let argv = recorder.argv_then("start", "sleep 600 & echo $!; wait");
+        let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
+        cluster
+            .enqueue(&[&["--name", "parent", "--"], &argv[..]].concat())
+            .await?;
+        recorder.hear("start", 1, SOON).await?;
+        stop_node(cluster, 0, Signal::KILL).await?;
+        let supervisors = procfs::supervisors(&cluster.nodes[0].data)?;
+        start_node(cluster, 0).await?;
+        let child: u32 = eventually("the adopted command names its child", SOON, async || {
+            Ok(cluster.cli(&["logs", "parent"]).await?.done()?.trim().parse()?)
+        })
+        .await?;
+        let supervisor = Pid::from_raw(supervisors[0].try_into()?).context("a pid is positive")?;
+        kill_process(supervisor, Signal::KILL)?;
+        eventually("the child ends", SOON, async || {
+            ensure!(procfs::state(child).unwrap_or('Z') == 'Z');
+            Ok(())
+        })
+        .await
+    });
 }
 
 #[test]

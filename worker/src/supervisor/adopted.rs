@@ -4,6 +4,7 @@ use super::{End, Ended, Next, Supervision};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, Urgency};
 use crate::wire::Job;
+use rustix::process::{Signal, kill_process_group};
 use sched_supervisor::{self as supervisor, AttemptFile, LOOK_AGAIN, Order};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -40,19 +41,28 @@ impl Supervision {
         output.begin_again().await;
         let (mut mail, mut written) = (Mail::default(), Mail::default());
         let (mut told, mut offset) = (Urgency::None, 0);
+        let mut was_supervised = false;
         loop {
             mail.contact = self.lease_of(job).map(|lease| lease.since);
-            let file = file.clone();
+            let shared = file.clone();
             let look = spawn_blocking(move || {
                 // What the disk refuses is written again at the next look.
-                let is_written = mail == written || mail.write(&file).is_ok();
+                let is_written = mail == written || mail.write(&shared).is_ok();
                 // In this order, because a supervisor that has ended writes no more.
-                (is_written, file.is_supervised(), file.output(offset))
+                (is_written, shared.is_supervised(), shared.output(offset))
             });
             let Ok((is_written, is_supervised, part)) = look.await else {
                 // The runtime is ending.
                 return (End::Detached.into(), None);
             };
+            // Right after the death of the supervisor, because the id of the group can be used again later.
+            let has_just_ended = std::mem::replace(&mut was_supervised, is_supervised) && !is_supervised;
+            if has_just_ended
+                && file.end().is_none()
+                && let Some(group) = file.process()
+            {
+                let _ = kill_process_group(group, Signal::KILL);
+            }
             if is_written {
                 written = mail;
             }

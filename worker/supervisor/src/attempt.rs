@@ -15,6 +15,7 @@
 //! an unset cell reads as absent.
 
 use crate::order::{Order, Why};
+use rustix::process::Pid;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -50,6 +51,8 @@ enum Cell {
     Why = 6,
     EndedAt = 7,
     End = 8,
+    /// Id of the process, its group and its session.
+    Process = 9,
 }
 
 /// How a process has ended.
@@ -170,6 +173,15 @@ impl AttemptFile {
     /// Returns why the supervisor has ended the attempt, if it has.
     pub fn why(&self) -> Option<Why> {
         Why::from_code(self.get(Cell::Why)?)
+    }
+
+    pub(crate) fn set_process(&self, process: Pid) -> io::Result<()> {
+        self.set(Cell::Process, process.as_raw_pid().cast_unsigned().into())
+    }
+
+    /// Returns the id of the process, which leads a group. It is valid only while the file is supervised, and a moment longer.
+    pub fn process(&self) -> Option<Pid> {
+        Pid::from_raw(self.get(Cell::Process)?.try_into().ok()?)
     }
 
     /// Records the end, at a time since boot.
@@ -325,14 +337,15 @@ mod tests {
         Appender::default().append(&file, b"four");
         file.set_why(Why::Limit).unwrap();
         file.set_end(End::NotStarted(8), Duration::from_millis(7)).unwrap();
+        file.set_process(Pid::from_raw(9).unwrap()).unwrap();
         let mut bytes = vec![0; (16 << 20) + 4];
         file.0.read_exact_at(&mut bytes, 0).unwrap();
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
         let record = 6 << 32 | u64::from(crc32c::crc32c(b"record"));
         assert_eq!(&bytes[..16], b"sched-attempt-1\n");
         assert_eq!(
-            [16, 32, 40, 48, 64, 80, 96, 112, 128].map(number),
-            [record, 2, !2, 0x202, 4, 0, 4, 7, 1 << 32 | 8]
+            [16, 32, 40, 48, 64, 80, 96, 112, 128, 144].map(number),
+            [record, 2, !2, 0x202, 4, 0, 4, 7, 1 << 32 | 8, 9]
         );
         assert_eq!((&bytes[256..262], &bytes[16 << 20..]), (&b"record"[..], &b"four"[..]));
     }

@@ -68,6 +68,8 @@ pub(crate) fn supervise(
             leaf.remove();
         }
     })?;
+    // Only needed if this process is killed.
+    let _ = file.set_process(main);
     send(
         worker,
         &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()),
