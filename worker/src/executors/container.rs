@@ -49,7 +49,7 @@ const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
 const SNOOZE_CODE: i32 = 75;
 /// For how long, as an exit code cannot say.
 const SNOOZE_MS: u64 = 60_000;
-/// When the engine does not answer before anything has started.
+/// When the engine or the disk fails before anything has started.
 const NO_ENGINE_DELAY_MS: u64 = 10_000;
 /// How often a container is created whose start has had no answer.
 const STARTS_MAX: usize = 3;
@@ -124,17 +124,37 @@ impl ContainerExecutor {
         }
     }
 
+    /// Waits for the engine of an adopted container. It may be restarting too, and the container may have run.
+    async fn engine_again(&self, stop: &mut StopSignal) -> Result<Engine, Outcome> {
+        loop {
+            let problem = match self.engine() {
+                Ok(engine) => return Ok(engine),
+                Err(problem) => problem,
+            };
+            let is_stopped = timeout(LOOK_AGAIN, stop.reached(Urgency::Terminate)).await.is_ok();
+            if self.supervision.as_ref().is_some_and(|all| all.spares(stop)) {
+                return Err(Outcome::detached());
+            }
+            if is_stopped || matches!(self.engine, EngineChoice::None) {
+                return Err(not_contained(&describe(problem)));
+            }
+        }
+    }
+
     async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
         let Action::Container(action) = &job.action else {
             return Outcome::failure(format!("not a container: {}", job.action.name()));
         };
+        if let Some(record) = self.outside.record(job.token) {
+            return match self.engine_again(stop).await {
+                Ok(engine) => self.supervise(&engine, &record, None, action, stop, output).await,
+                Err(outcome) => outcome,
+            };
+        }
         let engine = match self.engine() {
             Ok(engine) => engine,
             Err(problem) => return not_started(problem),
         };
-        if let Some(record) = self.outside.record(job.token) {
-            return self.supervise(&engine, &record, None, action, stop, output).await;
-        }
         let prepared = tokio::select! {
             prepared = self.prepare(&engine, job, action) => prepared,
             () = stop.reached(Urgency::Terminate) => return Outcome::stopped_before_start(stop),
@@ -223,9 +243,10 @@ impl ContainerExecutor {
         };
         match spawn_blocking(note).await.unwrap_or_else(|e| Err(e.into())) {
             Ok(record) => Ok((record, body)),
-            Err(e) => Err(Outcome::failure(format!(
-                "the record of the container cannot be written: {e}"
-            ))),
+            Err(e) => Err(Outcome::snooze(
+                NO_ENGINE_DELAY_MS,
+                format!("the record of the container cannot be written: {e}"),
+            )),
         }
     }
 
@@ -244,7 +265,7 @@ impl ContainerExecutor {
             if let Some(Err(e)) = watch.map(Watch::begin) {
                 tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next heartbeat");
             }
-            let attending = self.attend(engine, &id, stop);
+            let attending = self.attend(engine, job, &id, stop);
             log.follow(engine.docker(), &id, output, attending).await
         } else {
             Ok((Some(state), false))
@@ -271,8 +292,26 @@ impl ContainerExecutor {
         }
     }
 
+    /// Ends a container. The reason is noted first, so that a later worker does not take the exit code for the container's own answer.
+    async fn end(&self, engine: &Engine, job: &Job, id: &str, order: Order) {
+        if let (Order::Terminate(why) | Order::Kill(why), Some(file)) = (order, self.outside.file(job.token)) {
+            // A full disk must not keep the container alive.
+            let _ = spawn_blocking(move || file.set_why(why)).await;
+        }
+        match order {
+            Order::Kill(_) => kill(engine, id).await,
+            _ => engine.stop(id, self.grace).await,
+        }
+    }
+
     /// Waits for the end of a container. Returns whether it was told to end.
-    async fn attend(&self, engine: &Engine, id: &str, stop: &mut StopSignal) -> Result<(Option<State>, bool), Outcome> {
+    async fn attend(
+        &self,
+        engine: &Engine,
+        job: &Job,
+        id: &str,
+        stop: &mut StopSignal,
+    ) -> Result<(Option<State>, bool), Outcome> {
         let mut ended = pin!(engine.ended(id));
         let mut told = Urgency::None;
         let mut ending: BoxFuture<'_, ()> = pending().boxed();
@@ -288,8 +327,7 @@ impl ContainerExecutor {
                 state = &mut ended => return Ok((state, told > Urgency::None)),
                 next = next => ending = match next {
                     Next::Detach => return Err(Outcome::detached()),
-                    Next::Order(Order::Kill(_)) => kill(engine, id).boxed(),
-                    Next::Order(_) => engine.stop(id, self.grace).boxed(),
+                    Next::Order(order) => self.end(engine, job, id, order).boxed(),
                 },
                 () = &mut ending => {
                     if told == Urgency::Kill {

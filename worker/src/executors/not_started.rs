@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// When this machine has no process, memory or file handle left for a start.
+/// When this machine has no process, memory, file handle or disk space left for a start.
 const NO_RESOURCES_DELAY_MS: u64 = 5_000;
 /// When nothing was tried, because the lease was too old by then, or one request after the other was lost.
 const NOT_TRIED_DELAY_MS: u64 = 1_000;
@@ -20,7 +20,15 @@ const FIRST_LINE_BYTES_MAX: u64 = 255;
 
 /// Returns the outcome of a run whose program was not started in `dir` with this `PATH` and view of the file system.
 pub(super) fn outcome(program: &str, dir: &Path, path: &OsStr, view: Option<&View>, error: &io::Error) -> Outcome {
-    let passing = [Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::TXTBSY];
+    let passing = [
+        Errno::AGAIN,
+        Errno::NOMEM,
+        Errno::MFILE,
+        Errno::NFILE,
+        Errno::TXTBSY,
+        Errno::NOSPC,
+        Errno::DQUOT,
+    ];
     match Errno::from_io_error(error) {
         // Its supervisor's word. Nothing was tried that could have failed.
         Some(Errno::TIME) => {

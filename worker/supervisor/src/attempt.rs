@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker recognizes it without a process id, and a restart of
-//! the machine needs no special case. Each cell has one writer, and its complement exposes a read that meets a write.
+//! the machine needs no special case. The complement in a cell exposes a read that meets a write.
 //!
 //! **This layout is a released format.** A new worker adopts the supervisors of the release before it. A new cell needs no new version, because
 //! an unset cell reads as absent.
@@ -166,7 +166,11 @@ impl AttemptFile {
         Order::from_code(self.get(Cell::Order)?)
     }
 
-    pub(crate) fn set_why(&self, why: Why) -> io::Result<()> {
+    /// Notes why the attempt is ended, before that happens. The worker does so only for a container that it stops itself.
+    ///
+    /// # Errors
+    /// The disk refuses the write.
+    pub fn set_why(&self, why: Why) -> io::Result<()> {
         self.set(Cell::Why, why as u64)
     }
 
