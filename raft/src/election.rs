@@ -274,7 +274,8 @@ pub(crate) async fn run(core: Arc<Core>) {
             }
             let _ = core.raft.trigger().heartbeat().await;
         } else if is_alone {
-            if state != ServerState::Candidate || timers.remaining(random).is_zero() {
+            // The state is published only after the vote is written. Each further election would begin a term, and another write.
+            if timers.is_free() && (state != ServerState::Candidate || timers.remaining(random).is_zero()) {
                 let _ = core.raft.trigger().elect(false).await;
             }
         } else if may_lead {

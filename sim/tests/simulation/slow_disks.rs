@@ -11,8 +11,8 @@ const SYNC_MS: u64 = 1500;
 /// Interval between two looks at the cluster.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Runs a test on several clusters of three nodes.
-fn clusters(test: impl AsyncFn(&[Arc<Host>])) {
+/// Runs a test on several clusters.
+fn clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
     for seed in 0..5u64 {
         let mut runtime = Builder::new_current_thread();
         runtime.enable_time().start_paused(true);
@@ -21,7 +21,7 @@ fn clusters(test: impl AsyncFn(&[Arc<Host>])) {
             Environment::begin(seed, None);
             // The log is purged all the time.
             let setup = Setup {
-                nodes: 3,
+                nodes,
                 snapshot_entries: 5,
                 log_keep_entries: 2,
             };
@@ -48,7 +48,7 @@ async fn leader(hosts: &[Arc<Host>], within: Duration) -> &Arc<Host> {
 
 #[test]
 fn a_leader_stays_and_confirms_heartbeats_while_all_disks_are_slow() {
-    clusters(async |hosts| {
+    clusters(3, async |hosts| {
         let replica = leader(hosts, Duration::from_secs(10)).await.replica().expect("it runs");
         let before = replica.metrics();
         hosts.iter().for_each(|host| host.disk.slow_down(SYNC_MS));
@@ -79,7 +79,7 @@ fn a_leader_stays_and_confirms_heartbeats_while_all_disks_are_slow() {
 fn a_dead_leader_is_replaced_in_a_second_or_as_fast_as_the_disks_allow() {
     // Votes of the candidate, the voter and the winner, and the first entry. A split vote costs another round.
     for (sync_ms, within_ms) in [(0, 1600), (SYNC_MS, 12 * SYNC_MS)] {
-        clusters(async |hosts| {
+        clusters(3, async |hosts| {
             let first = leader(hosts, Duration::from_secs(10)).await;
             sleep(Duration::from_secs(3)).await;
             hosts.iter().for_each(|host| host.disk.slow_down(sync_ms));
@@ -87,4 +87,15 @@ fn a_dead_leader_is_replaced_in_a_second_or_as_fast_as_the_disks_allow() {
             leader(hosts, Duration::from_millis(within_ms)).await;
         });
     }
+}
+
+#[test]
+fn a_single_node_leads_after_a_few_syncs() {
+    clusters(1, async |hosts| {
+        let host = leader(hosts, Duration::from_secs(10)).await;
+        host.crash();
+        host.disk.slow_down(SYNC_MS);
+        host.start().await;
+        leader(hosts, Duration::from_millis(12 * SYNC_MS)).await;
+    });
 }
