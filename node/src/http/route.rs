@@ -233,7 +233,11 @@ impl Api {
             let bytes = bytes(&input.parts, body).await?;
             let shared = input.api.shared.clone();
             let is_quick = bytes.len() <= IN_PLACE_BYTES_MAX && is_json(content_type(&input.parts));
-            input.memory = Some(shared.gate.effort.reserve(memory_of(&bytes)?)?);
+            let memory = memory_of(&bytes, is_json(content_type(&input.parts)))?;
+            // Nothing is made of such a body, and a request that waits would keep the memory from others.
+            if !matches!(route.body, Content::Nothing) {
+                input.memory = Some(shared.gate.effort.reserve(memory)?);
+            }
             let parse = move || input.parse(&route.body, &bytes).map(|fields| (input, fields));
             let fields;
             (input, fields) = match is_quick {
@@ -248,8 +252,10 @@ impl Api {
 }
 
 /// Estimates the memory for a body and all that is made of it.
-fn memory_of(body: &[u8]) -> Result<usize, Problem> {
-    let values = body.iter().filter(|byte| b"{[,\n".contains(byte)).count();
+fn memory_of(body: &[u8], is_json: bool) -> Result<usize, Problem> {
+    // YAML has more line breaks than JSON, and begins items without one. The last three bytes end NEL, LS and PS.
+    let marks: &[u8] = if is_json { b"{[,\n" } else { b"{[,\n\r-?\x85\xa8\xa9" };
+    let values = body.iter().filter(|byte| marks.contains(byte)).count();
     let memory = 4 * body.len() + VALUE_BYTES * values;
     if memory > BODY_MEMORY_BYTES_MAX {
         let problem = format!("has about {values} values and lines, which is too many; send several requests");
@@ -528,6 +534,20 @@ mod tests {
             request = request.header(*name, *value);
         }
         request.body(Body::empty()).unwrap().into_parts().0
+    }
+
+    #[test]
+    fn every_way_to_begin_a_value_counts_towards_the_memory_of_a_body() {
+        for (item, is_json) in [
+            ("1,", true),
+            ("-\n", false),
+            ("a:\r", false),
+            ("- ", false),
+            ("a:\u{2028}", false),
+        ] {
+            let memory = memory_of(item.repeat(10).as_bytes(), is_json).unwrap();
+            assert!(memory >= 10 * VALUE_BYTES, "{item:?}: {memory}");
+        }
     }
 
     #[test]
