@@ -10,8 +10,9 @@ use crate::leader::Gateway;
 use crate::shared::Shared;
 use axum::Router;
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
-use sched_proto::metadata::RELAY;
+use sched_proto::metadata::{FORWARDED_FOR, RELAY};
 use sched_proto::v1::access_server::{self, AccessServer};
 use sched_proto::v1::maintenance_server::{self, MaintenanceServer};
 use sched_proto::v1::scheduler_server::{self, SchedulerServer};
@@ -26,6 +27,8 @@ use tower::Service as _;
 
 /// Maximum message size of workers: a batch of results with their output tails.
 const WORKER_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Retry delay for a worker whose stream is not passed on.
+const RELAY_AGAIN_MS: u64 = 1000;
 
 /// A gRPC service of the client port.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,6 +68,8 @@ pub(super) struct Grpc {
     callers: Callers,
     /// Limits the short calls of all services together.
     short: Arc<Semaphore>,
+    /// Limits the streams of workers that this node passes on. Each takes a connection, here and on the leader.
+    relays: Arc<Semaphore>,
     scheduler: SchedulerServer<Api>,
     access: AccessServer<AccessApi>,
     maintenance: MaintenanceServer<MaintenanceApi>,
@@ -79,6 +84,7 @@ impl Grpc {
             shared: shared.clone(),
             callers,
             short: limit(),
+            relays: Arc::new(Semaphore::new(shared.config.connections_max.div_ceil(4) as usize)),
             scheduler: SchedulerServer::new(Api::new(shared.clone(), long.clone()))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
@@ -100,12 +106,10 @@ impl Grpc {
                 Service::Workers if !request.headers().contains_key(RELAY) => {
                     self.call(service, request).await.unwrap_or_else(|never| match never {})
                 }
-                _ => {
-                    forwarding::answer(&self.shared, &self.short, request, |request| {
-                        self.call(service, request)
-                    })
-                    .await
+                Service::Workers if !request.headers().contains_key(FORWARDED_FOR) => {
+                    Box::pin(self.relay(request)).await
                 }
+                _ => self.forward(service, request).await,
             }
         };
         match self.callers {
@@ -115,6 +119,27 @@ impl Grpc {
                 Err(status) => status.into_http(),
             },
         }
+    }
+
+    async fn forward(&self, service: Service, request: Request<Body>) -> Response<Body> {
+        forwarding::answer(&self.shared, &self.short, request, |request| {
+            self.call(service, request)
+        })
+        .await
+    }
+
+    /// Passes on the stream of a worker, which counts until the leader's side of it ends.
+    async fn relay(&self, request: Request<Body>) -> Response<Body> {
+        let Ok(permit) = self.relays.clone().try_acquire_owned() else {
+            let problem = "this node passes on too many workers; let them reach the leader, or raise connections_max";
+            return super::errors::overloaded(problem, RELAY_AGAIN_MS).into_http();
+        };
+        let counted = move |frame| {
+            let _held = &permit;
+            frame
+        };
+        let response = self.forward(Service::Workers, request).await;
+        response.map(|body| Body::new(body.map_frame(counted)))
     }
 
     /// The generated services are always ready.
