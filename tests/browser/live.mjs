@@ -21,6 +21,7 @@ await test('live', async open => {
   // A change is visible within 2 s.
   await cli('pause', 'task-03');
   await page.waitForFunction(() => /task-03[^]*?PAUSED/.test(document.querySelector('main').textContent), null, { timeout: 3000 });
+  await cli('resume', 'task-03');
 
   // 100 changes arrive while the user works.
   await page.evaluate(() => scrollTo(0, 200));
