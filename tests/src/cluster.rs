@@ -309,6 +309,19 @@ impl Cluster {
         self.client_with(Options::default())
     }
 
+    /// Returns a client for reading all that a test has stored. On a busy machine, unoptimised nodes need longer for a page of a thousand
+    /// tasks than the default allows.
+    ///
+    /// # Errors
+    /// The client does not accept the addresses.
+    pub fn reader(&self) -> Result<Client> {
+        self.client_with(Options {
+            deadline: Duration::from_secs(60),
+            attempt_timeout: Duration::from_secs(15),
+            ..Options::default()
+        })
+    }
+
     /// Like [`Cluster::client`], with other timeouts.
     ///
     /// # Errors

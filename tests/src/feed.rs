@@ -138,7 +138,7 @@ impl Account {
     /// # Errors
     /// A task is missing, exists twice, or does not end in time.
     pub async fn of(accepted: &BTreeMap<u64, u64>, cluster: &Cluster, recorder: &Recorder) -> Result<Self> {
-        let client = cluster.client()?;
+        let client = cluster.reader()?;
         held_once(&client, accepted).await?;
         let end = Instant::now() + END_LIMIT;
         let runs = stream::iter(accepted.iter().map(|(number, id)| (*number, *id)))

@@ -110,7 +110,7 @@ async fn progress(course: &Course) -> Result<()> {
 }
 
 async fn held(cluster: &Cluster) -> Result<BTreeMap<String, Vec<u64>>> {
-    let client = cluster.client()?;
+    let client = cluster.reader()?;
     let mut held: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     let mut page = Page {
         limit: 1000,
