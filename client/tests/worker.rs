@@ -483,7 +483,11 @@ async fn without_contact_nothing_begins_and_what_runs_is_given_up_in_time() {
     let began = Instant::now();
     let mut stream = leader.welcome(SHORT).await;
     stream.acknowledges = false;
-    stream.run(vec![run(1)]).await;
+    let leased = wire::Job {
+        lease: SHORT,
+        ..job(1, "")
+    };
+    stream.run(vec![job_to_wire(&leased)]).await;
     let (why, at, dropped) = told.recv().await.expect("the handler is told");
     assert_eq!(why, Cause::ContactLost);
     let after = at.duration_since(began);
