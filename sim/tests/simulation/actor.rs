@@ -152,7 +152,9 @@ impl Actor {
 
     fn tell(&self, event: Event) {
         // A worker that is away finds out when it starts.
-        let _ = locked(&self.tell).as_ref().map(|tell| tell.send(event));
+        if let Some(tell) = locked(&self.tell).as_ref() {
+            let _ = tell.send(event);
+        }
     }
 
     /// Whether the worker knows how an attempt ended, or will.
