@@ -150,7 +150,7 @@ show schedcli status
 show schedcli dequeue heartbeat minutely even-seconds
 
 step "Kill the node under a running command, and start it again"
-counter=$(enqueue --name counter -- /bin/sh -c "n=0; until [ -e $work/enough ]; do echo \$((n += 1)) | tee -a $work/count.txt; sleep 0.3; done")
+counter=$(enqueue --name counter -- /bin/sh -c "n=0; until [ -e $work/enough ]; do n=\$((n + 1)); echo \$n | tee -a $work/count.txt; sleep 0.3; done")
 eventually "the command counts" has_counted 3
 host=$(json runs "$counter" | value worker)
 info "task $counter counts on $host, and has reached $(counted)"
