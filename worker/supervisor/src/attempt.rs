@@ -64,7 +64,7 @@ pub enum End {
     NotStarted(i32),
 }
 
-/// See the [module](self). All calls block.
+/// The file through which a worker continues an attempt that an earlier one has started. All calls block.
 #[derive(Debug)]
 pub struct AttemptFile(File);
 
