@@ -296,3 +296,35 @@ fn worker_that_returns_without_its_processes_reports_them_at_once() {
         Ok(())
     });
 }
+
+#[test]
+fn main_process_of_a_container_waits_for_its_commands_and_then_ends_them() {
+    scenario(Plan::nodes(1).with("--drain-ms").with("8000"), LIMIT, async |cluster| {
+        stop_node(cluster, 0, Signal::TERM).await?;
+        let mut prefix = vec!["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
+        if !rustix::process::geteuid().is_root() {
+            prefix.push("--map-current-user");
+        }
+        cluster.nodes[0].set_prefix(prefix.into_iter().map(str::to_owned).collect());
+        start_node(cluster, 0).await?;
+        let mut short = Counter::start(cluster, "short", 1, &[]).await?;
+        let long = Counter::start(cluster, "long", 1, &[]).await?;
+        let node = procfs::children(cluster.nodes[0].pid()?)?[0];
+        kill_process(
+            Pid::from_raw(node.try_into()?).context("a pid is positive")?,
+            Signal::TERM,
+        )?;
+        eventually("the node waits", SOON, async || {
+            ensure!(cluster.nodes[0].log()?.contains("runs cannot survive"));
+            Ok(())
+        })
+        .await?;
+        short.step().await?;
+        ensure!(cluster.ended(0, SOON).await?.success());
+        start_node(cluster, 0).await?;
+        short.is_complete(cluster).await?;
+        let run = long.reaches(cluster, "FAILED").await?;
+        ensure!(run["reason"] == "killed: the worker is stopping", "{run}");
+        Ok(())
+    });
+}
