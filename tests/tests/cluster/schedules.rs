@@ -52,21 +52,24 @@ fn every_schedule_kind_starts_on_time() {
         let cron = format!("{second} * * * * *");
         let minutely = format!("FREQ=MINUTELY;BYSECOND={second}");
         let secondly = "FREQ=SECONDLY;INTERVAL=2;COUNT=3";
-        for (note, schedule) in [
-            ("now", &[][..]),
-            ("in", &["--in", "500ms"]),
-            ("at", &["--at", &at]),
-            ("every", &["--every", "2s"]),
+        let schedules = [
+            ("at", &["--at", &at][..]),
             ("cron", &["--cron", &cron]),
             ("minutely", &["--rrule", &minutely]),
             ("secondly", &["--rrule", secondly, "--dtstart", &at]),
-        ] {
+            ("now", &[]),
+            ("in", &["--in", "500ms"]),
+            ("every", &["--every", "2s"]),
+        ];
+        let enqueue = async |&(note, schedule): &(&str, &[&str])| {
             let argv = recorder.argv(note);
             let command: Vec<&str> = argv.iter().map(String::as_str).collect();
-            cluster
-                .cli(&[&["enqueue", "--name", note], schedule, &["--"], &command].concat())
-                .await?
-                .done()?;
+            let line = [&["enqueue", "--name", note], schedule, &["--"], &command].concat();
+            cluster.cli(&line).await?.done()
+        };
+        // The first four must arrive before their instant, so they wait neither for each other nor for the rest.
+        for together in schedules.chunks(4) {
+            futures::future::try_join_all(together.iter().map(&enqueue)).await?;
         }
         for (note, number) in [
             ("now", 1),
