@@ -116,7 +116,11 @@ async fn follow_journal(shared: Arc<Shared>, mut status: watch::Receiver<WorkerS
 }
 
 fn address(role: &Role, this: sched_core::NodeId, own: &str) -> Option<String> {
-    let leader = role.leader.as_ref()?;
+    // A new member can hear of its leader before it has the membership with the addresses.
+    let leader = role
+        .leader
+        .as_ref()
+        .filter(|leader| !leader.client_address.is_empty())?;
     Some(if leader.node == this {
         own.to_owned()
     } else {
