@@ -423,7 +423,7 @@ pub(crate) fn cause(why: Why, job: &Job) -> Cause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_engine::{Contact, Phase};
+    use sched_engine::{Contact, Phase, stop_times};
 
     #[test]
     fn a_supervisor_counts_a_lease_as_the_engine_does() {
@@ -440,6 +440,11 @@ mod tests {
         ] {
             assert_eq!(contact.phase(at), phase);
             assert!(contact.phase(at - Duration::from_millis(1)) < phase);
+        }
+        for length in [10, 49, 51, 300, 86_400].map(Duration::from_secs) {
+            let since = Duration::ZERO;
+            let lease = Lease { since, length };
+            assert_eq!((lease.terminate_at(), lease.kill_at()), stop_times(length));
         }
     }
 }
