@@ -98,6 +98,17 @@ impl Consensus {
             holds,
         })
     }
+
+    /// Forgets the steps so far. Until the replica has started, no peer can wait for this thread, and the start is long: the histograms of
+    /// openraft (base2histogram 0.2) fill 26 MiB of tables when the first one is created.
+    pub(crate) async fn measure_from_now(&self) {
+        let holds = self.holds.clone();
+        // On the thread itself, so that the step before is counted already. Fails only while the runtime ends.
+        let _ = self
+            .handle
+            .spawn(async move { holds.longest_ns.store(0, Ordering::Relaxed) })
+            .await;
+    }
 }
 
 impl Drop for Consensus {
@@ -132,5 +143,7 @@ mod tests {
             while processor_time() < began + STALL {}
         };
         assert_eq!(step(compute).await, (1, true));
+        consensus.measure_from_now().await;
+        assert_eq!(step(wait).await, (1, false));
     }
 }

@@ -183,6 +183,7 @@ impl Node {
         options.key_holder = Some(entrance.clone());
         let replica = consensus.handle.spawn(Replica::start(data.clone(), options)).await;
         let replica = replica.map_err(|e| RaftError::Stopped(e.to_string()))??;
+        consensus.measure_from_now().await;
         let listener = async_listener(&config, listeners.client)?;
         let zones = Arc::new(SystemZones::open());
         let connect = channels::connect(keys.clone());
