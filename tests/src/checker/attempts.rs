@@ -107,7 +107,8 @@ fn restarts(case: &Case<'_>, seen: &Seen<'_>, report: &mut Report) {
     let bound = case.history.bounds.heal_ms_max.max(case.history.bounds.start_ms_max);
     let longer = case.task.lease_ms.saturating_sub(10_000).max(0);
     let by = |ended: i64| {
-        let since = ended.saturating_add(case.task.retry_delay_ms_max.max(longer));
+        let paused = ended.saturating_add(case.task.retry_delay_ms_max);
+        let since = paused.max(case.timeline.lease_extended(ended, bound, longer));
         case.timeline.deadline_within(since, bound)
     };
     let mut over = i64::MIN;
