@@ -230,9 +230,11 @@ impl Timers {
     fn woke(&self, late: Duration) -> bool {
         let is_long = late >= self.spread.start;
         let mut state = self.now();
-        if late >= self.spread.start * state.factor {
+        // A longer delay was a freeze, which twice the lease would not have covered. Growing would only slow the next election.
+        let too_short = self.spread.start * state.factor..2 * self.spread.end * state.factor;
+        if too_short.contains(&late) {
             state.grow("this node did not run");
-        } else if is_long {
+        } else if is_long && late < too_short.start {
             state.adapted_at = state.counted_at;
         }
         is_long
@@ -410,6 +412,8 @@ mod tests {
             timers.heard(&vote_of(1, 1, true));
             assert_eq!(timers.lease(), ms(lease), "after {silence} ms");
         }
+        assert!(timers.woke(ms(2000)));
+        assert_eq!(timers.lease(), ms(1000), "after a freeze");
         assert!(!timers.woke(ms(100)) && timers.woke(ms(500)));
         assert_eq!(timers.lease(), ms(2000));
     }
