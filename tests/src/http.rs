@@ -58,6 +58,8 @@ fn config(cluster: Fingerprint) -> Result<ClientConfig, rustls::Error> {
 /// The connection breaks before an answer.
 pub async fn send(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> std::io::Result<Vec<u8>> {
     stream.write_all(request.as_bytes()).await?;
+    // TLS keeps the end of a large request in its buffer if the socket is full, and reading does not send it.
+    stream.flush().await?;
     let mut answer = Vec::new();
     match stream.take(BYTES_MAX).read_to_end(&mut answer).await {
         // Some servers do not end the TLS session before they close the connection.
