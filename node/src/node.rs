@@ -20,6 +20,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -127,6 +128,7 @@ pub struct Node {
     server_stop: CancellationToken,
     disk: JoinHandle<()>,
     upkeep: JoinHandle<()>,
+    catch_up: JoinHandle<()>,
     /// Signals that the data folder is released.
     released: oneshot::Receiver<()>,
     _consensus: Consensus,
@@ -196,6 +198,7 @@ impl Node {
         let server_stop = CancellationToken::new();
         let disk = tokio::spawn(disk::watch(shared.clone()));
         let upkeep = tokio::spawn(upkeep(shared.clone(), web, plain));
+        let catch_up = tokio::spawn(catch_up(shared.clone()));
         let server = tokio::spawn({
             let (shared, stop) = (shared.clone(), server_stop.clone());
             async move {
@@ -216,6 +219,7 @@ impl Node {
             server_stop,
             disk,
             upkeep,
+            catch_up,
             released,
             _consensus: consensus,
         })
@@ -311,6 +315,7 @@ impl Node {
         }
         self.disk.abort();
         self.upkeep.abort();
+        self.catch_up.abort();
         let node = shared.replica.node();
         drop((shared, self.services.shared));
         // Wait, so that the next node on this folder does not find it in use.
@@ -319,6 +324,11 @@ impl Node {
         }
         tracing::info!(%node, "stopped");
     }
+}
+
+async fn catch_up(shared: Arc<Shared>) {
+    shared.replica.caught_up().await;
+    shared.has_caught_up.store(true, Ordering::Relaxed);
 }
 
 /// Returns the certificate for browsers and monitoring, with all names by which they reach this node.

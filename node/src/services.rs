@@ -18,6 +18,7 @@ use crate::zones::SystemZones;
 use sched_core::Effect;
 use sched_raft::{Channel, Replica};
 use sched_worker::traces::Tracer;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tokio::task::JoinHandle;
@@ -58,6 +59,7 @@ impl Services {
             watchers: Arc::new(Watchers::default()),
             events: Arc::new(Events::new(applied)),
             stopping: CancellationToken::new(),
+            has_caught_up: AtomicBool::new(false),
             worker_fault: WorkerFault::default(),
             gate: Gate::default(),
             holds: OnceLock::new(),

@@ -23,6 +23,7 @@ use sched_raft::{Bootstrap, Origin, ProposeError, Replica, Role};
 use sched_worker::executors::MailOptions;
 use sched_worker::traces::Tracer;
 use std::io::Write;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -51,6 +52,8 @@ pub(crate) struct Shared {
     pub(crate) events: Arc<Events>,
     /// Cancelled when the node begins to stop, so that waiting callers go to another node.
     pub(crate) stopping: CancellationToken,
+    /// Set once a leader has reached this node since its start, and it has caught up.
+    pub(crate) has_caught_up: AtomicBool,
     pub(crate) worker_fault: WorkerFault,
     pub(crate) gate: Gate,
     /// Expected starts, for charts.

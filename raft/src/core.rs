@@ -25,7 +25,7 @@ use sched_storage::{LogStore, Snapshots, Storage};
 use sched_trust::KeyHash;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -59,8 +59,8 @@ pub(crate) struct Core {
     pub(crate) refusal_log: LogOnce,
     /// Limits the log lines about strangers, by address.
     pub(crate) stranger_log: LogOnce<Option<IpAddr>>,
-    /// Set when a leader sends a message; cleared by [`crate::join::maintain_membership`].
-    pub(crate) leader_contact: AtomicBool,
+    /// Messages and streams from leaders since the start.
+    pub(crate) leader_contacts: AtomicU64,
     /// Cancelled when this node learns that it was removed from the cluster.
     pub(crate) removed: CancellationToken,
     /// Removed nodes that were started again.

@@ -242,9 +242,11 @@ async fn verify_address(core: &Core, node: u64, peer_address: &str) -> Result<Ad
 /// member, because a node that was removed while it was down is not notified.
 pub(crate) async fn maintain_membership(core: &Core) {
     let mut roles = core.roles.subscribe();
+    let mut seen = 0;
     loop {
         let address_current = core.is_membership_current();
-        let leader_contact = core.leader_contact.swap(false, Ordering::Relaxed) || core.is_leader();
+        let contacts = core.leader_contacts.load(Ordering::Relaxed);
+        let leader_contact = std::mem::replace(&mut seen, contacts) != contacts || core.is_leader();
         let status = match (address_current, leader_contact) {
             (true, true) => Ok(MemberStatus::Member),
             _ if core.is_leader() => {

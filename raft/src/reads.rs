@@ -11,6 +11,7 @@ use sched_core::NodeId;
 use sched_proto::peer::read_index_reply::Outcome;
 use sched_proto::peer::{NotLeader, ReadIndexRequest};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,6 +21,8 @@ type Waiter = oneshot::Sender<Result<ReadIndex, ProposeError>>;
 
 /// Maximum number of reads that wait for the next round; more are rejected.
 const WAITING_MAX: usize = 16 * 1024;
+/// Pause between two tries of a node to catch up.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
 
 /// Queues of reads that wait for a round. If this node is not the leader, its own reads ask the leader. Reads of peers never do, or two
 /// nodes that each take the other for the leader would wait for each other.
@@ -70,6 +73,14 @@ pub(crate) async fn barrier(core: &Core) -> Result<(), ProposeError> {
     tokio::select! {
         waited = waited => waited.unwrap_or(Err(ProposeError::NotLeader { leader: None })),
         () = core.stop.cancelled() => Err(ProposeError::Stopped),
+    }
+}
+
+/// See [`crate::Replica::caught_up`]. A barrier alone shows only that this node reaches the leader: the log may not have grown.
+pub(crate) async fn catch_up(core: &Core) {
+    let is_reached = || core.is_leader() || core.leader_contacts.load(Ordering::Relaxed) > 0;
+    while !is_reached() || barrier(core).await.is_err() {
+        tokio::time::sleep(CATCH_UP_PAUSE).await;
     }
 }
 

@@ -29,7 +29,7 @@ use sched_proto::peer::entrance_server::EntranceServer;
 use sched_proto::peer::peer_server::PeerServer;
 use sched_storage::{Group, SnapshotReader, StateView, Storage, StorageError, offload};
 use sched_trust::{KeyHash, Peer};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};
@@ -113,6 +113,11 @@ impl Replica {
     /// There is no leader, or it could not confirm its leadership in time.
     pub async fn read_barrier(&self) -> Result<(), ProposeError> {
         reads::barrier(&self.core).await
+    }
+
+    /// Waits until a leader has reached this node since its start, and its tables hold everything that was acknowledged until then.
+    pub async fn caught_up(&self) {
+        reads::catch_up(&self.core).await;
     }
 
     /// Waits until a quorum confirms, in a round that begins after the call, that this node leads. The tables may lag behind.
@@ -424,7 +429,7 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
         faults: faults.clone(),
         refusal_log: LogOnce::default(),
         stranger_log: LogOnce::every(STRANGER_LOG_INTERVAL),
-        leader_contact: AtomicBool::new(false),
+        leader_contacts: AtomicU64::new(0),
         removed: CancellationToken::new(),
         returned: Returned::default(),
         stop: CancellationToken::new(),

@@ -10,6 +10,7 @@ use axum::routing::get;
 use sched_raft::Bootstrap;
 use sched_trust::Plain;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Returns the routes.
 pub(super) fn router(shared: Arc<Shared>) -> Router {
@@ -51,8 +52,8 @@ pub(crate) fn plain(shared: &Arc<Shared>) -> Plain {
     Plain::new(&issuer, move || readiness(&shared))
 }
 
-/// Ready if the node can answer calls and others reach it: it belongs to a cluster, knows a leader, and the members have its current
-/// addresses. Otherwise a rolling restart could stop the next node too early. An error says what is missing.
+/// Ready if the node can answer calls and others reach it: it belongs to a cluster, knows a leader, has caught up, and the members have
+/// its current addresses. Otherwise a rolling restart could stop the next node too early. An error says what is missing.
 fn readiness(shared: &Shared) -> Result<String, String> {
     if let Bootstrap::Waiting { waiting } = &*shared.replica.bootstrap().borrow() {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
@@ -62,6 +63,9 @@ fn readiness(shared: &Shared) -> Result<String, String> {
     match leader.filter(|leader| !shared.is_refused_by(leader.node)) {
         Some(_) if !shared.replica.is_reached_by_members() => {
             Err("the other members have an old name or address of this node; it is telling the leader\n".to_owned())
+        }
+        Some(_) if !shared.has_caught_up.load(Ordering::Relaxed) => {
+            Err("no leader has reached this node since its start, or it is still catching up\n".to_owned())
         }
         Some(leader) => Ok(format!("ready, node {} leads\n", leader.node)),
         None => {

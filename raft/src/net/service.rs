@@ -181,7 +181,7 @@ impl peer::peer_server::Peer for Service {
         let request = request.into_inner();
         check(&core, &remote, request.route.as_ref())?;
         let append = wire::append(request)?;
-        core.leader_contact.store(true, Ordering::Relaxed);
+        core.leader_contacts.fetch_add(1, Ordering::Relaxed);
         core.timers.heard(&append.vote);
         let (leader, known, is_heartbeat) = (append.vote, append.prev_log_id, append.entries.is_empty());
         // Sent as a stream of one append, because only the stream API reports the position of a conflict.
@@ -332,7 +332,7 @@ async fn next_append(
     // For each message, as the sender may be removed meanwhile.
     check_member(&core, remote, from)?;
     *sender = Some(from);
-    core.leader_contact.store(true, Ordering::Relaxed);
+    core.leader_contacts.fetch_add(1, Ordering::Relaxed);
     let append = wire::append(request)?;
     core.timers.heard(&append.vote);
     Ok(Some(append))

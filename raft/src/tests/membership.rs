@@ -105,6 +105,24 @@ async fn restarted_node_with_new_address_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_node_has_caught_up_only_after_the_leader_has_reached_it() {
+    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    cluster.stop(follower).await;
+    // It listens elsewhere, like a pod whose old address is still in a cache of names.
+    cluster.nodes[follower].listener = Some(bind().0);
+    let unreached = cluster.start(follower).await;
+    let patience = std::time::Duration::from_secs(1);
+    assert!(tokio::time::timeout(patience, unreached.caught_up()).await.is_err());
+    drop(unreached);
+    cluster.stop(follower).await;
+    let reached = cluster.start(follower).await;
+    within("the node has caught up", reached.caught_up()).await;
+    drop(reached);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_knows_whether_members_have_its_new_address() {
     let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
     for node in 0..3 {

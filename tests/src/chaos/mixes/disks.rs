@@ -158,7 +158,5 @@ async fn sync_fails(world: &mut World) -> Result<()> {
     world.shims[node].fail_syncs(false)?;
     world.works().await?;
     world.restart(fault, &[node]).await?;
-    let (ready, _) = http::get(&world.cluster.nodes[node].client, "/readyz").await?;
-    ensure!(ready == 200, "{ready} at /readyz after the restart");
-    Ok(())
+    world.cluster.ready().await
 }
