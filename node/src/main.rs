@@ -24,7 +24,7 @@ use tokio::runtime::Runtime;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const NAME: &str = "schednode";
-/// Exit code of a node removed from its cluster. Restarting it on the same folder is useless, and systemd is configured not to.
+/// Exit code of a node that its cluster has removed or refused. Restarting it on the same folder is useless, and systemd is configured not to.
 const REMOVED: u8 = 78;
 const REMOVED_ADVICE: &str =
     "this node was removed from the cluster; to add it again, empty its data folder and use --join";
@@ -317,6 +317,7 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
                 Ok(ExitCode::SUCCESS)
             }
             () = node.removed() => Err(Failure(REMOVED, REMOVED_ADVICE.to_owned())),
+            reason = node.refused() => Err(Failure(REMOVED, reason)),
             () = announce(&node, dev) => Ok(ExitCode::SUCCESS),
         };
         stop_at_once_on(NAME, signals);

@@ -11,7 +11,7 @@ use crate::shared::Shared;
 use crate::zones::SystemZones;
 use crate::{api, channels, disk};
 use sched_core::NodeId;
-use sched_raft::{Options, RaftError, Replica, Tcp};
+use sched_raft::{Bootstrap, Options, RaftError, Replica, Tcp};
 use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
 use sched_trust::{Listener, TrustError, WebCertificate};
 use sched_worker::journal::JournalError;
@@ -260,6 +260,18 @@ impl Node {
             .roles()
             .wait_for(|role| role.leader.is_some())
             .await;
+    }
+
+    /// Waits until this node cannot become part of a cluster, and returns the reason and the remedy.
+    pub async fn refused(&self) -> String {
+        let mut bootstrap = self.services.shared.replica.bootstrap();
+        loop {
+            if let Bootstrap::Failed { reason } = &*bootstrap.borrow_and_update() {
+                return reason.clone();
+            }
+            // The channel stays open as long as this node lives.
+            let _ = bootstrap.changed().await;
+        }
     }
 
     /// Waits until this node was removed from the cluster and its worker's runs have ended. The node is useless then: [`stop`](Self::stop)

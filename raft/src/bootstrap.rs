@@ -191,7 +191,7 @@ async fn agree(core: &Core) -> Result<Agreed, RaftError> {
                 Err(Obstacle::Exists(cluster)) => {
                     let cluster = hex(&cluster);
                     return Err(RaftError::Bootstrap(format!(
-                        "{address} already belongs to cluster {cluster}; start this node with an empty list and join that cluster instead"
+                        "{address} already belongs to cluster {cluster}; start this node with --join in place of --initial-cluster"
                     )));
                 }
                 Err(Obstacle::Permanent(why)) => return Err(RaftError::Bootstrap(format!("{address} {why}"))),

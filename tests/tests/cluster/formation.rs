@@ -71,23 +71,11 @@ fn wiped_node_forms_no_second_cluster() {
         std::fs::remove_dir_all(&cluster.nodes[wiped].data)?;
         cluster.start(wiped)?;
         // The two others already belong to a cluster, which does not know the wiped node.
-        eventually(
-            "the wiped node says that the others have a cluster",
-            REFUSE_LIMIT,
-            async || {
-                let log = cluster.nodes[wiped].log()?;
-                ensure!(
-                    log.contains("already"),
-                    "nothing about a cluster that exists already in its log"
-                );
-                Ok(())
-            },
-        )
-        .await?;
-        let readiness = http::get(&cluster.nodes[wiped].client, "/readyz").await;
+        let status = cluster.ended(wiped, REFUSE_LIMIT).await?;
+        let log = cluster.nodes[wiped].log()?;
         ensure!(
-            readiness.is_err() || readiness.is_ok_and(|(status, _)| status == 503),
-            "the wiped node reports that it is ready"
+            status.code() == Some(78) && log.contains("already belongs") && log.contains("--join"),
+            "{status}: {log}"
         );
         for index in (0..3).filter(|index| *index != wiped) {
             ensure!(
