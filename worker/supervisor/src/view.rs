@@ -35,7 +35,7 @@ pub struct View {
     pub shown: PathBuf,
     /// Device and inode of that folder, as the worker sees it. A supervisor cannot see from inside the view that it was replaced.
     pub shown_id: (u64, u64),
-    /// Files that seem to be empty, and sockets that seem to be closed. They need not exist.
+    /// Files and folders that seem to be empty, and sockets that seem to be closed. They need not exist.
     pub emptied: Vec<PathBuf>,
     /// Whether to create a user namespace, for a process that is not root.
     pub in_user_namespace: bool,
@@ -67,7 +67,11 @@ impl View {
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
         self.cover()?;
         for file in &self.emptied {
-            match mount_bind("/dev/null", file) {
+            let emptied = match file.is_dir() {
+                true => mount("tmpfs", file, "tmpfs", MountFlags::RDONLY, COVER_OPTIONS),
+                false => mount_bind("/dev/null", file),
+            };
+            match emptied {
                 // It does not exist, or is already covered.
                 Err(Errno::NOENT | Errno::NOTDIR) => {}
                 // It is in a folder that is closed to this process, and so to the command.
@@ -133,7 +137,8 @@ fn is_emptied(file: &Path) -> bool {
     match stat(file) {
         Ok(found) => match FileType::from_raw_mode(found.st_mode) {
             FileType::CharacterDevice => found.st_rdev == makedev(NULL_DEVICE.0, NULL_DEVICE.1),
-            kind => kind == FileType::Directory,
+            FileType::Directory => fs::read_dir(file).map_or(true, |mut entries| entries.next().is_none()),
+            _ => false,
         },
         Err(e) => matches!(e, Errno::NOENT | Errno::NOTDIR | Errno::ACCESS),
     }
