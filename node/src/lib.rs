@@ -11,7 +11,7 @@
 //! - `embedded` this node's own worker, of `sched-worker`
 //! - [`inspect`] checks the data folder of a stopped node
 //! - `backup` copies of the state, and [`restore`] new clusters from them
-//! - [`kubernetes`] the cluster key in a Secret
+//! - [`stateful_set`] a node as a pod of Kubernetes
 #![forbid(unsafe_code)]
 // These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -39,7 +39,7 @@ mod events;
 mod http;
 pub mod inspect;
 pub mod keys;
-pub mod kubernetes;
+mod kubernetes;
 mod leader;
 mod metrics;
 pub mod node;
@@ -53,6 +53,7 @@ pub mod services;
 mod shared;
 mod sources;
 mod state;
+pub mod stateful_set;
 mod ui;
 mod watchers;
 pub mod zones;

@@ -13,7 +13,7 @@ use schednode::config::{self, Config, ConfigError, Settings};
 use schednode::keys::KeyError;
 use schednode::node::{Listeners, Node, StartError};
 use schednode::restore::restore;
-use schednode::{inspect, kubernetes};
+use schednode::{inspect, stateful_set};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -67,11 +67,7 @@ enum Command {
         schednode key > cluster.key\n\n\
         Anyone who has the key is an admin. A cluster on one machine needs no key file."
     )]
-    Key {
-        /// Prints the key in this Secret of Kubernetes instead, and creates the Secret if it does not exist. Works only in a pod.
-        #[arg(long, value_name = "NAME")]
-        kubernetes_secret: Option<String>,
-    },
+    Key,
     /// Checks the data folder of a stopped node, and prints what is wrong.
     #[command(after_help = "Example:\n  schednode check --data-dir /var/lib/sched")]
     Check {
@@ -163,13 +159,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             })?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Key { kubernetes_secret } => {
-            let key = match kubernetes_secret {
-                Some(secret) => runtime()?
-                    .block_on(kubernetes::cluster_key(&secret))
-                    .map_err(|e| Failure(FAILED, e.to_string()))?,
-                None => ClusterKey::generate().map_err(|e| Failure(FAILED, e.to_string()))?,
-            };
+        Command::Key => {
+            let key = ClusterKey::generate().map_err(|e| Failure(FAILED, e.to_string()))?;
             keep_output_private();
             print(&key.to_pem())?;
             Ok(ExitCode::SUCCESS)
@@ -327,8 +318,14 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
                 format_args!("runs that were ended: {count}; the lines above name them"),
             );
         }
+        node.leave().await;
+        let config = node.config();
+        let discarded = (node.is_removed() && !config.stateful_set.is_empty()).then(|| config.data_dir.clone());
         node.stop().await;
-        ended
+        let Some(folder) = discarded else { return ended };
+        stateful_set::discard(&folder).map_err(|e| Failure(FAILED, format!("{}: {e}", folder.display())))?;
+        tracing::info!("this node was removed, and its data discarded; its pod can join as a new node");
+        Ok(ExitCode::SUCCESS)
     })
 }
 

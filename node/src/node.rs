@@ -8,8 +8,10 @@ use crate::enter::Entrance;
 use crate::keys::{KeyError, Keys, upkeep};
 use crate::services::Services;
 use crate::shared::Shared;
+use crate::stateful_set::StatefulSet;
 use crate::zones::SystemZones;
 use crate::{api, channels, disk};
+use futures::FutureExt;
 use sched_core::NodeId;
 use sched_raft::{Bootstrap, Options, RaftError, Replica, Tcp};
 use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
@@ -155,7 +157,9 @@ impl Node {
             ..StorageOptions::for_memory(config.memory)
         };
         let data = DataDir::open_with(&config.data_dir, storage)?;
-        if data.identity().cluster.is_none() && config.initial_cluster.is_empty() && config.join.is_empty() {
+        let set = StatefulSet::of(&config).map_err(KeyError::Kubernetes)?;
+        let is_new = data.identity().cluster.is_none();
+        if is_new && set.is_none() && config.initial_cluster.is_empty() && config.join.is_empty() {
             return Err(StartError::NoCluster {
                 data_dir: config.data_dir.display().to_string(),
             });
@@ -183,6 +187,10 @@ impl Node {
         let entrance = Arc::new(Entrance::new(keys.clone()));
         let mut options = options(&config, peers, clock.clone());
         options.key_holder = Some(entrance.clone());
+        if let Some(set) = &set {
+            options.initial_cluster = set.peers(&config, is_new).await;
+            options.rejoin = true;
+        }
         let replica = consensus.handle.spawn(Replica::start(data.clone(), options)).await;
         let replica = replica.map_err(|e| RaftError::Stopped(e.to_string()))??;
         consensus.measure_from_now().await;
@@ -192,6 +200,9 @@ impl Node {
         let services = Services::start(config, replica, clock, zones, keys, connect);
         let shared = &services.shared;
         shared.holds.get_or_init(|| consensus.holds.clone());
+        if let Some(set) = set {
+            shared.stateful_set.get_or_init(|| set);
+        }
         entrance.open(shared);
         let plain = api::plain(shared);
         let listener = Listener::new(listener, shared.keys.tls().with_web(web.clone()), plain.clone());
@@ -281,6 +292,18 @@ impl Node {
         self.runs_ended().await;
     }
 
+    /// Whether this node knows that it was removed from the cluster.
+    pub fn is_removed(&self) -> bool {
+        self.services.shared.replica.removed().now_or_never().is_some()
+    }
+
+    /// Waits some seconds for the removal of this node, if its StatefulSet has shrunk below it. Call it before [`stop`](Self::stop).
+    pub async fn leave(&self) {
+        if let Some(set) = self.services.shared.stateful_set.get() {
+            set.leave(&self.services.shared).await;
+        }
+    }
+
     /// Lets the worker take no new runs, and waits until its current ones have ended.
     pub async fn runs_ended(&self) {
         if let Some(worker) = &self.worker {
@@ -341,6 +364,9 @@ impl Node {
 async fn catch_up(shared: Arc<Shared>) {
     shared.replica.caught_up().await;
     shared.has_caught_up.store(true, Ordering::Relaxed);
+    if let Some(set) = shared.stateful_set.get() {
+        set.keep_key(&shared).await;
+    }
 }
 
 /// Returns the certificate for browsers and monitoring, with all names by which they reach this node.
@@ -382,7 +408,6 @@ fn options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     options.name.clone_from(&config.name);
     options.initial_cluster.clone_from(&config.initial_cluster);
     options.join.clone_from(&config.join);
-    options.rejoin = config.rejoin;
     options.heartbeat_ms = config.heartbeat_ms;
     options.election_timeout_ms_min = config.election_timeout_ms_min;
     options.election_timeout_ms_max = config.election_timeout_ms_max;

@@ -62,6 +62,7 @@ impl Services {
             has_caught_up: AtomicBool::new(false),
             worker_fault: WorkerFault::default(),
             gate: Gate::default(),
+            stateful_set: OnceLock::new(),
             holds: OnceLock::new(),
             forecast: Forecast::default(),
             config,

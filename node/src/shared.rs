@@ -58,6 +58,8 @@ pub(crate) struct Shared {
     pub(crate) gate: Gate,
     /// Expected starts, for charts.
     pub(crate) forecast: Forecast,
+    /// Set if this node is a pod of one.
+    pub(crate) stateful_set: std::sync::OnceLock<Arc<crate::stateful_set::StatefulSet>>,
     /// Absent in the simulation, where consensus has no thread of its own.
     pub(crate) holds: std::sync::OnceLock<Arc<crate::consensus::Holds>>,
 }

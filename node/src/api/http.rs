@@ -67,6 +67,9 @@ fn readiness(shared: &Shared) -> Result<String, String> {
         Some(_) if !shared.has_caught_up.load(Ordering::Relaxed) => {
             Err("no leader has reached this node since its start, or it is still catching up\n".to_owned())
         }
+        Some(_) if shared.stateful_set.get().is_some() && !has_place(shared) => {
+            Err("this pod has no vote yet, so the cluster could not lose another one\n".to_owned())
+        }
         Some(leader) => Ok(format!("ready, node {} leads\n", leader.node)),
         None => {
             let refusals = shared.replica.members().into_iter().filter_map(|member| {
@@ -79,6 +82,13 @@ fn readiness(shared: &Shared) -> Result<String, String> {
             Err(format!("no leader is known\n{}", refusals.collect::<String>()))
         }
     }
+}
+
+/// Whether this node votes, and no earlier node of its pod does.
+fn has_place(shared: &Shared) -> bool {
+    let members = shared.replica.members().into_iter();
+    let voters = members.filter(|member| member.voter && member.name == shared.config.name);
+    voters.map(|member| member.node).eq([shared.replica.node()])
 }
 
 /// Returns the metrics for Prometheus.

@@ -16,12 +16,12 @@ use tokio::time::Instant;
 use tonic::Status;
 
 /// Maximum number of voters. More would slow down every write and hardly add safety.
-const VOTERS_MAX: usize = 5;
+pub(crate) const VOTERS_MAX: usize = 5;
 /// Maximum lag of a new voter. With more, it would delay every write as soon as its vote counts. This is about one second of entries at
 /// full load.
 const LAG_ENTRIES_MAX: u64 = 1000;
 /// Timeout for transferring leadership.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A new leader hears from every running member within this time, two of the longest election timeouts. Clients wait longer for an answer.
 const HEARD: Duration = Duration::from_secs(1);
 /// Interval of checks for members; heartbeats are as frequent.
@@ -201,7 +201,7 @@ fn find(members: &[Member], node: u64) -> Result<&Member, Reject> {
 }
 
 /// Checks that a member can vote without delaying the others.
-fn votes_next(member: &Member) -> Result<(), Reject> {
+pub(crate) fn votes_next(member: &Member) -> Result<(), Reject> {
     let node = member.node.0;
     match member {
         Member { voter: true, .. } => Ok(()),
@@ -231,7 +231,7 @@ fn votes_next(member: &Member) -> Result<(), Reject> {
 }
 
 /// Rejects a set of voters without a majority that the leader can reach: the change could commit, but nothing after it.
-fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Reject> {
+pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Reject> {
     let invalid = |problem: String| Reject::Invalid {
         field: "change".to_owned(),
         problem,

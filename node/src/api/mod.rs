@@ -21,7 +21,7 @@ mod incoming;
 mod lists;
 mod logs;
 mod maintenance;
-mod members;
+pub(crate) mod members;
 pub(crate) mod minutes;
 mod origin;
 mod overview;

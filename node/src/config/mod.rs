@@ -10,6 +10,7 @@ pub use join_token::JoinToken;
 pub use sched_worker::config::{CommonSettings, ConfigError, LogFormat};
 pub use settings::Settings;
 
+use crate::{kubernetes, stateful_set};
 use clap::Args as _;
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::text::is_http_url;
@@ -61,8 +62,8 @@ pub struct Config {
     pub initial_cluster: Vec<String>,
     /// See [`Settings::join`].
     pub join: Vec<String>,
-    /// See [`Settings::rejoin`].
-    pub rejoin: bool,
+    /// See [`Settings::stateful_set`]; empty for none.
+    pub stateful_set: String,
     /// See [`Settings::cluster_key_file`]; empty for none.
     pub cluster_key_file: PathBuf,
     /// See [`Settings::token`].
@@ -190,7 +191,7 @@ impl Config {
             web_url: web_url(settings.web_url.unwrap_or_default())?,
             initial_cluster,
             join,
-            rejoin: settings.rejoin.unwrap_or(false),
+            stateful_set: settings.stateful_set.unwrap_or_default(),
             cluster_key_file: settings.cluster_key_file.unwrap_or_default(),
             token: join_token(settings.token)?,
             tls_cert,
@@ -222,7 +223,24 @@ impl Config {
             log_format: common.log_format.unwrap_or_default(),
         };
         config.check_timing()?;
+        config.check_stateful_set()?;
         Ok(config)
+    }
+
+    fn check_stateful_set(&self) -> Result<(), ConfigError> {
+        let set = &self.stateful_set;
+        let problem = if set.is_empty() {
+            return Ok(());
+        } else if !self.initial_cluster.is_empty() || !self.join.is_empty() {
+            "excludes initial_cluster and join: the pods of the set are the members".to_owned()
+        } else if stateful_set::ordinal(set, &self.name).is_none() {
+            format!("needs the pod's name, such as {set}-0, but name is {}", self.name)
+        } else if !self.peer_advertise.starts_with(&self.name) {
+            format!("needs a peer_advertise that begins with the pod's name, {}", self.name)
+        } else {
+            return Ok(());
+        };
+        Err(bad("stateful_set", set, problem))
     }
 
     fn check_timing(&self) -> Result<(), ConfigError> {
@@ -268,6 +286,11 @@ impl Config {
             self.cluster_key_file.clone(),
             self.tls_key.clone(),
             self.mail.password_file.clone(),
+            // Its token may read the cluster key.
+            match self.stateful_set.is_empty() {
+                true => PathBuf::new(),
+                false => kubernetes::ACCOUNT.into(),
+            },
         ]
     }
 

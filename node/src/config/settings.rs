@@ -62,11 +62,10 @@ pub struct Settings {
     #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
 
-    /// Joins the initial cluster if it exists already and this node has no data, and takes the place of the lost member with its name and
-    /// address. For StatefulSets, whose pods keep both when a volume is lost. Without it, such a node refuses to start.
-    #[arg(long, env = "SCHED_REJOIN", value_name = "BOOL", num_args = 0..=1, require_equals = true,
-        default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
-    pub rejoin: Option<bool>,
+    /// StatefulSet of Kubernetes whose pod this node is. The members of the cluster then follow its pods, and the cluster key is in the Secret
+    /// NAME-key unless `cluster_key_file` is set. Replaces `initial_cluster` and `join`.
+    #[arg(long, env = "SCHED_STATEFUL_SET", value_name = "NAME")]
+    pub stateful_set: Option<String>,
 
     /// File with the cluster key, from `schednode key`. Read only while this node has no key; it then has a copy in its data folder. Not needed
     /// if all addresses are on this machine, or with `token`.
@@ -157,7 +156,7 @@ impl Settings {
             web_url: self.web_url.or(less.web_url),
             initial_cluster: self.initial_cluster.or(less.initial_cluster),
             join: self.join.or(less.join),
-            rejoin: self.rejoin.or(less.rejoin),
+            stateful_set: self.stateful_set.or(less.stateful_set),
             cluster_key_file: self.cluster_key_file.or(less.cluster_key_file),
             token: self.token.or(less.token),
             tls_cert: self.tls_cert.or(less.tls_cert),

@@ -3,6 +3,7 @@
 use super::ByEpoch;
 use super::files::Folder;
 use crate::config::Config;
+use crate::stateful_set::StatefulSet;
 use sched_raft::{EnterError, enter};
 use sched_trust::{ClusterKey, NodeCertificate, Token, TokenError, TrustError, Trusted, paths};
 use std::sync::Arc;
@@ -32,6 +33,9 @@ pub enum KeyError {
          --cluster-key-file"
     )]
     NoHome,
+    /// The node is not in a pod.
+    #[error("stateful_set works only in a pod with the token of a service account: {0}")]
+    Kubernetes(String),
     /// The join token is damaged.
     #[error("token: {0}")]
     Token(#[from] TokenError),
@@ -43,8 +47,8 @@ pub enum KeyError {
     Trust(#[from] TrustError),
 }
 
-/// Gets the cluster keys from the first of these that is configured: the key file, the other members if this one has lost the key, the
-/// members in `join`, and the user's own key. `itself` proves which node key this node has.
+/// Gets the cluster keys from the first of these that is configured: the key file, the Secret of a StatefulSet, the other members if
+/// this one has lost the key, the members in `join`, and the user's own key. `itself` proves which node key this node has.
 pub(super) async fn cluster_keys(
     config: &Config,
     folder: &Folder,
@@ -53,6 +57,9 @@ pub(super) async fn cluster_keys(
 ) -> Result<ByEpoch, KeyError> {
     if !config.cluster_key_file.as_os_str().is_empty() {
         return Ok(one(from_file(config)?));
+    }
+    if let Some(set) = StatefulSet::of(config).map_err(KeyError::Kubernetes)? {
+        return Ok(one(set.key().await));
     }
     if is_member && let Some(keys) = from_members(config, folder, itself).await? {
         return Ok(keys);

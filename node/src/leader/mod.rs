@@ -17,10 +17,10 @@ mod keys;
 mod leases;
 mod link;
 mod notify;
+mod membership;
 mod quorum;
 mod refresh;
 pub(crate) mod registry;
-mod replacements;
 mod reports;
 mod sessions;
 mod starts;
@@ -240,7 +240,7 @@ impl Duties {
         tasks.spawn(disk_guard::run(shared.clone(), term.clone()));
         tasks.spawn(alarms::run(shared.clone(), term.clone()));
         tasks.spawn(upgrade::run(shared.clone(), term.clone()));
-        tasks.spawn(replacements::run(shared.clone(), term.clone()));
+        tasks.spawn(membership::run(shared.clone(), term.clone()));
         shared.terms.set(Some(term.clone()));
         Self { term, tasks }
     }

@@ -77,7 +77,19 @@ fn wiped_node_forms_no_second_cluster() {
             status.code() == Some(78) && log.contains("already belongs") && log.contains("--join"),
             "{status}: {log}"
         );
-        for index in (0..3).filter(|index| *index != wiped) {
+        // As the message says. The node then takes the place of its former self.
+        let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer.clone()).collect();
+        cluster.nodes[wiped].set_arguments(vec!["--join".to_owned(), peers.join(",")]);
+        cluster.start(wiped)?;
+        eventually("the new node has replaced the lost one", LIMIT / 2, async || {
+            let (nodes, id) = (cluster.json(&["nodes"]).await?, cluster.nodes[wiped].id()?.to_string());
+            let rows = nodes.as_array().context("no list of nodes")?;
+            let votes = rows.iter().any(|row| row["id"] == id && row["role"] != "LEARNER");
+            ensure!(rows.len() == 3 && votes, "{nodes}");
+            Ok(())
+        })
+        .await?;
+        for index in 0..3 {
             ensure!(
                 cluster.nodes[index].status().await?.cluster == before,
                 "the cluster has changed"

@@ -3,7 +3,7 @@
 use crate::chaos::workload::CALLS_PREFIX;
 use crate::chaos::world::World;
 use crate::checker::{EvidenceKind, FaultKind};
-use crate::{eventually, http, keys, tasks};
+use crate::{eventually, keys, tasks};
 use anyhow::{Context, Result, bail, ensure};
 use sched_client::{Client, Options};
 use sched_proto::v1::FailureKind;

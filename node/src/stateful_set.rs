@@ -1,0 +1,189 @@
+//! A node that is a pod of a StatefulSet. The set decides who the members are: the pods `SET-0` to `SET-N`.
+//!
+//! - A pod without data asks all pods of the set. It joins their cluster if they have one, and otherwise bootstraps one with them.
+//! - The leader promotes and removes members until they match the set (`leader/membership.rs`).
+//! - A pod that the set no longer has waits for its removal before it stops, so that it is not missed for a quorum.
+//! - A removed node discards its data. If its pod comes back with the same volume, it joins as a new node.
+//!
+//! A pod with data starts and works without the API of Kubernetes.
+
+use crate::api::members::VOTERS_MAX;
+use crate::config::Config;
+use crate::kubernetes::Api;
+use crate::shared::Shared;
+use sched_trust::ClusterKey;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+use tokio::time::{sleep, timeout};
+
+/// Pause before the API is asked again.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// Time that a pod waits for its removal. The grace period of the chart includes it.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns the number of a pod of a set, or `None` for any other name.
+pub(crate) fn ordinal(set: &str, name: &str) -> Option<u64> {
+    let digits = name.strip_prefix(set)?.strip_prefix('-')?;
+    digits.parse().ok().filter(|number: &u64| number.to_string() == digits)
+}
+
+/// The StatefulSet of this pod.
+pub(crate) struct StatefulSet {
+    pub(crate) name: String,
+    /// Number of this pod.
+    ordinal: u64,
+    api: Api,
+}
+
+impl StatefulSet {
+    /// Returns the set of a node, if it has one.
+    ///
+    /// # Errors
+    /// The node has no service account.
+    pub(crate) fn of(config: &Config) -> Result<Option<Arc<Self>>, String> {
+        let Some(ordinal) = ordinal(&config.stateful_set, &config.name).filter(|_| !config.stateful_set.is_empty())
+        else {
+            return Ok(None);
+        };
+        let (name, api) = (config.stateful_set.clone(), Api::of_pod()?);
+        Ok(Some(Arc::new(Self { name, ordinal, api })))
+    }
+
+    /// Returns how many pods the set is to have.
+    pub(crate) async fn replicas(&self) -> Result<u64, String> {
+        self.api.replicas(&self.name).await
+    }
+
+    /// Returns the peer addresses through which this node enters the cluster. A new node waits until it is among the pods of the set.
+    pub(crate) async fn peers(&self, config: &Config, is_new: bool) -> Vec<String> {
+        let read = || async {
+            match self.replicas().await? {
+                replicas if self.ordinal < replicas => Ok(replicas),
+                replicas => Err(format!("the set has only {replicas}")),
+            }
+        };
+        // A node that was stopped while it joined needs only one member that answers.
+        let pods = match is_new {
+            true => persist("the number of pods", read).await,
+            false => VOTERS_MAX as u64,
+        };
+        let name = |pod| format!("{}-{pod}", self.name);
+        let address = |pod| config.peer_advertise.replacen(&config.name, &name(pod), 1);
+        (0..pods.min(VOTERS_MAX as u64)).map(address).collect()
+    }
+
+    fn secret(&self) -> String {
+        format!("{}-key", self.name)
+    }
+
+    /// Waits for the cluster key. Only the first pod creates one, because it may have been restored with the key of a backup.
+    pub(crate) async fn key(&self) -> ClusterKey {
+        persist("the cluster key", || async {
+            if self.ordinal == 0 {
+                self.publish(&ClusterKey::generate().map_err(|e| e.to_string())?).await?;
+            }
+            let key = self.api.key(&self.secret()).await?;
+            key.ok_or_else(|| format!("{}-0 has not created the Secret {} yet", self.name, self.secret()))
+        })
+        .await
+    }
+
+    async fn publish(&self, key: &ClusterKey) -> Result<(), String> {
+        self.api.create_key(&self.secret(), key).await
+    }
+
+    /// Creates the Secret from the key of the first pod, if it is missing. Reports one with another key.
+    pub(crate) async fn keep_key(&self, shared: &Shared) {
+        if self.ordinal > 0 || !shared.config.cluster_key_file.as_os_str().is_empty() {
+            return;
+        }
+        let (own, secret) = (shared.keys.cluster(), self.secret());
+        let stored = persist("the Secret", || async {
+            self.publish(&own).await?;
+            self.api.key(&secret).await
+        });
+        if stored.await.is_some_and(|stored| stored.to_pem() != own.to_pem()) {
+            tracing::error!(
+                secret,
+                "the Secret has another cluster key, so new pods cannot join; delete it, and restart this pod"
+            );
+        }
+    }
+
+    /// Waits for the removal of this node, if the set has shrunk below it. A set without pods keeps its members.
+    pub(crate) async fn leave(&self, shared: &Shared) {
+        let removed = async {
+            // No answer means unknown. The first pod is the last to go, so it need not ask.
+            if self.ordinal > 0 && (1..=self.ordinal).contains(&persist("the number of pods", || self.replicas()).await)
+            {
+                shared.replica.removed().await;
+            }
+        };
+        if timeout(REMOVAL_TIMEOUT, removed).await.is_err() {
+            tracing::warn!(
+                "this node stops as a member, although the set may have shrunk: Kubernetes or too many pods do not answer"
+            );
+        }
+    }
+}
+
+/// Repeats a request until it succeeds, and logs each new reason why it does not.
+async fn persist<T, F: Future<Output = Result<T, String>>>(what: &str, request: impl Fn() -> F) -> T {
+    let mut logged = String::new();
+    loop {
+        match request().await {
+            Ok(answer) => return answer,
+            Err(reason) if reason == logged => {}
+            Err(reason) => {
+                tracing::warn!(what, reason, "waiting for Kubernetes");
+                logged = reason;
+            }
+        }
+        sleep(ASK_AGAIN).await;
+    }
+}
+
+/// Discards the data folder of a removed node that has stopped. After a crash, the folder is either whole or gone.
+///
+/// # Errors
+/// The folder cannot be renamed, as when it is the root of its volume, or deleted.
+pub fn discard(data_dir: &Path) -> io::Result<()> {
+    let removed = data_dir.with_extension("removed");
+    if removed.exists() {
+        fs::remove_dir_all(&removed)?;
+    }
+    fs::rename(data_dir, &removed)?;
+    fs::remove_dir_all(removed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pods_of_the_set_have_an_ordinal() {
+        for (name, expected) in [
+            ("sched-0", Some(0)),
+            ("sched-12", Some(12)),
+            ("sched-01", None),
+            ("sched-+1", None),
+            ("sched-worker-1", None),
+            ("sched0", None),
+            ("other-0", None),
+        ] {
+            assert_eq!(ordinal("sched", name), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_folder_is_discarded_also_after_an_interrupted_try() {
+        let volume = tempfile::tempdir().unwrap();
+        for folder in ["data/keys", "data.removed/groups"] {
+            fs::create_dir_all(volume.path().join(folder)).unwrap();
+        }
+        discard(&volume.path().join("data")).unwrap();
+        assert_eq!(fs::read_dir(volume.path()).unwrap().count(), 0);
+    }
+}
