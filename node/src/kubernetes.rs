@@ -66,7 +66,8 @@ impl Api {
         let encoded = answer["data"][ENTRY].as_str().unwrap_or_default();
         let text = BASE64.decode(encoded.as_bytes()).unwrap_or_default();
         let key = ClusterKey::from_pem(&String::from_utf8_lossy(&text));
-        key.map(Some).map_err(|e| format!("entry {ENTRY} of the Secret {secret}: {e}"))
+        key.map(Some)
+            .map_err(|e| format!("entry {ENTRY} of the Secret {secret}: {e}"))
     }
 
     /// Creates a Secret with a cluster key. A Secret that exists stays as it is.

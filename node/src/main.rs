@@ -79,7 +79,7 @@ enum Command {
     #[command(after_help = "Example:\n  schedcli cluster backup sched.backup\n  \
         schednode restore sched.backup --data-dir /var/lib/sched\n  schednode run --data-dir /var/lib/sched …\n  schedcli start")]
     Restore {
-        /// The backup.
+        /// The backup: a file, s3://BUCKET/FILE, or s3://BUCKET/FOLDER for the newest one there.
         #[arg(value_name = "FILE")]
         file: PathBuf,
         /// The data folder.

@@ -4,7 +4,7 @@
 //! while the old one lives. No worker continues the runs that were in progress at the backup: they are lost or due again, according to
 //! their policies.
 
-use crate::backup::{CHUNK_BYTES, Head, MAGIC, StoredKeys};
+use crate::backup::{CHUNK_BYTES, Head, MAGIC, StoredKeys, store};
 use crate::clock::wall;
 use crate::{keys, state};
 use ring::digest::{Context, SHA256};
@@ -67,10 +67,12 @@ pub struct Restored {
 
 /// Makes a new cluster in an empty folder, or one that does not exist. Blocks while it copies.
 ///
+/// `file` may be `s3://BUCKET/FILE`, or `s3://BUCKET/FOLDER` for the newest backup there.
+///
 /// # Errors
 /// The file is damaged, truncated or not a backup; the folder contains something or cannot be written; the passphrase is missing or wrong.
 pub async fn restore(file: &Path, data_dir: &Path, passphrase: Option<&[u8]>) -> Result<Restored, RestoreError> {
-    let mut backup = Backup::open(file)?;
+    let mut backup = Backup::open(file).await?;
     let keys = unlock(&backup.head.keys, passphrase)?;
     backup.verify()?;
     let is_new = !data_dir.exists();
@@ -224,13 +226,21 @@ struct Backup {
 
 impl Backup {
     /// Reads everything before the files, and checks the length.
-    fn open(path: &Path) -> Result<Self, RestoreError> {
+    async fn open(path: &Path) -> Result<Self, RestoreError> {
         let bad = |problem: String| RestoreError::File {
             path: path.to_owned(),
             problem,
         };
         let failed = |error: io::Error| bad(error.to_string());
-        let mut file = File::open(path).map_err(failed)?;
+        let mut file = match path.to_str().and_then(|path| path.strip_prefix(store::BUCKET)) {
+            Some(place) => {
+                let mut copy = tempfile::tempfile().map_err(failed)?;
+                store::download(place, &mut copy).await.map_err(bad)?;
+                copy.rewind().map_err(failed)?;
+                copy
+            }
+            None => File::open(path).map_err(failed)?,
+        };
         let about = file.metadata().map_err(failed)?;
         if !about.is_file() {
             return Err(bad("not a file; copy the backup to a file first".to_owned()));

@@ -82,7 +82,8 @@ impl StatefulSet {
     pub(crate) async fn key(&self) -> ClusterKey {
         persist("the cluster key", || async {
             if self.ordinal == 0 {
-                self.publish(&ClusterKey::generate().map_err(|e| e.to_string())?).await?;
+                self.publish(&ClusterKey::generate().map_err(|e| e.to_string())?)
+                    .await?;
             }
             let key = self.api.key(&self.secret()).await?;
             key.ok_or_else(|| format!("{}-0 has not created the Secret {} yet", self.name, self.secret()))

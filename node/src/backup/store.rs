@@ -1,12 +1,17 @@
 //! Where scheduled backups are kept: a folder, or a bucket of an S3-compatible store.
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
+use std::collections::BTreeMap;
+use std::io::Write;
 use std::sync::Arc;
 
+/// Start of the address of a bucket.
+pub(crate) const BUCKET: &str = "s3://";
 /// Suffix of the files. Other files in the same place are never deleted.
 const ENDING: &str = ".backup";
 /// Parts sent at once.
@@ -35,18 +40,15 @@ impl Store {
     /// It is neither, or the settings of the bucket are incomplete.
     pub(super) fn open(to: &str, cluster: &str) -> Result<Self, String> {
         let prefix = format!("sched-{}-", cluster.get(..8).unwrap_or(cluster));
-        let (store, folder): (Arc<dyn ObjectStore>, &str) = if let Some(rest) = to.strip_prefix("s3://") {
-            let (bucket, folder) = rest.split_once('/').unwrap_or((rest, ""));
-            let store = AmazonS3Builder::from_env().with_bucket_name(bucket).build();
-            (Arc::new(store.map_err(|e| e.to_string())?), folder)
+        let (store, folder): (Arc<dyn ObjectStore>, Path) = if let Some(place) = to.strip_prefix(BUCKET) {
+            bucket(place)?
         } else if to.starts_with('/') {
             std::fs::create_dir_all(to).map_err(|e| format!("{to}: {e}"))?;
             let store = LocalFileSystem::new_with_prefix(to).map_err(|e| e.to_string())?;
-            (Arc::new(store.with_fsync(true)), "")
+            (Arc::new(store.with_fsync(true)), Path::default())
         } else {
             return Err(format!("{to:?} is neither an absolute folder nor s3://BUCKET/FOLDER"));
         };
-        let folder = Path::parse(folder.trim_matches('/')).map_err(|e| e.to_string())?;
         Ok(Self { store, folder, prefix })
     }
 
@@ -116,6 +118,52 @@ impl Upload {
     }
 }
 
+/// Opens `BUCKET/PATH`. An endpoint that begins with `http://` is used without TLS.
+fn bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), String> {
+    let (bucket, path) = place.split_once('/').unwrap_or((place, ""));
+    let store = AmazonS3Builder::from_env().with_bucket_name(bucket);
+    let store = store.with_allow_http(true).build().map_err(|e| e.to_string())?;
+    let path = Path::parse(path.trim_matches('/')).map_err(|e| e.to_string())?;
+    Ok((Arc::new(store), path))
+}
+
+/// Copies a backup from `BUCKET/FILE`, or the newest one from `BUCKET/FOLDER`. Blocks while it writes.
+///
+/// # Errors
+/// The store refuses, the folder has no backups or those of several clusters, or the copy cannot be written.
+pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), String> {
+    let (store, mut path) = bucket(place)?;
+    if !place.ends_with(ENDING) {
+        let listed = store.list_with_delimiter(Some(&path)).await;
+        let objects = listed.map_err(|e| e.to_string())?.objects;
+        let names = objects.iter().filter_map(|object| object.location.filename());
+        path = path.join(newest(names)?);
+    }
+    let mut parts = store.get(&path).await.map_err(|e| e.to_string())?.into_stream();
+    while let Some(part) = parts.try_next().await.map_err(|e| e.to_string())? {
+        to.write_all(&part).map_err(|e| format!("its copy in TMPDIR: {e}"))?;
+    }
+    Ok(())
+}
+
+/// Returns the newest of the scheduled backups in a folder, if all are of one cluster.
+fn newest<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, String> {
+    let mut by_cluster = BTreeMap::new();
+    for name in names.filter(|name| name.starts_with("sched-") && name.ends_with(ENDING)) {
+        let cluster = name.rsplit_once('-').map(|(cluster, _)| cluster);
+        let newest = by_cluster.entry(cluster).or_insert(name);
+        *newest = name.max(newest);
+    }
+    match by_cluster.into_values().collect::<Vec<_>>()[..] {
+        [] => Err("the folder has no backup".to_owned()),
+        [name] => Ok(name),
+        ref names => Err(format!(
+            "the folder has backups of several clusters; add the name of one: {}",
+            names.join(", ")
+        )),
+    }
+}
+
 /// Returns the names of the oldest backups beyond the newest `keep`.
 fn excess(mut names: Vec<String>, prefix: &str, keep: usize) -> Vec<String> {
     names.retain(|name| name.starts_with(prefix) && name.ends_with(ENDING));
@@ -140,6 +188,15 @@ mod tests {
         let excess = |keep| excess(names.map(str::to_owned).to_vec(), "sched-a-", keep);
         assert_eq!(excess(1), ["sched-a-1.backup", "sched-a-2.backup"]);
         assert!(excess(3).is_empty() && excess(9).is_empty());
+    }
+
+    #[test]
+    fn a_folder_stands_for_the_newest_backup_of_its_only_cluster() {
+        let names = ["sched-a-2.backup", "sched-a-3.backup", "sched-a-1.backup", "z.backup"];
+        assert_eq!(newest(names.into_iter()), Ok("sched-a-3.backup"));
+        let several = newest(names.into_iter().chain(["sched-b-0.backup"])).unwrap_err();
+        assert!(several.ends_with("sched-a-3.backup, sched-b-0.backup"), "{several}");
+        assert!(newest(["sched-a-1.txt"].into_iter()).is_err());
     }
 
     #[tokio::test]

@@ -104,9 +104,10 @@ impl Situation<'_> {
             let has_quorum = check_quorum(self.members, self.leader, &after).is_ok();
             return has_quorum.then_some(Step::Voters(after));
         }
-        let mut leaving = self.members.iter().filter(|member| {
-            self.is_pod(member) == Some(false) || self.successor(member).is_some()
-        });
+        let mut leaving = self
+            .members
+            .iter()
+            .filter(|member| self.is_pod(member) == Some(false) || self.successor(member).is_some());
         if let Some(learner) = leaving.clone().find(|member| !member.voter) {
             return Some(Step::Remove(learner.node));
         }
@@ -213,7 +214,11 @@ mod tests {
             ("1:s-0:v 2:outside:v 3:elsewhere:", 1, None),
             ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-4:v 6:s-5:", 6, None),
         ] {
-            assert_eq!(plan(members, Some(replicas), false), expected, "{members} of {replicas}");
+            assert_eq!(
+                plan(members, Some(replicas), false),
+                expected,
+                "{members} of {replicas}"
+            );
         }
     }
 

@@ -254,7 +254,7 @@ fn fuzz_backup() {
             bytes.extend_from_slice(&part);
         }
         fs::write(&path, &bytes).unwrap();
-        match Backup::open(&path) {
+        match futures::FutureExt::now_or_never(Backup::open(&path)).unwrap() {
             Ok(backup) => format!("read, keys {:?}", backup.head.keys),
             Err(error) => error.to_string(),
         }
