@@ -8,7 +8,7 @@ image:
   pullSecrets: []
 
 nodes:
-  # 1, 3 or 5, for a new cluster. Later, use `schedcli cluster`: a cluster does not follow a changed number by itself.
+  # 1, 3 or 5. The members of the cluster follow a change.
   replicas: 3
   # Maximum number of concurrent runs on each node's worker; 0 if only other workers execute tasks.
   slots: 64
@@ -21,13 +21,17 @@ nodes:
   settings: {}
   # More environment variables, as in a pod: for values from a Secret.
   env: []
+  envFrom: []
+  # Backup for a new release with one replica: s3://BUCKET/FOLDER for the newest one, or s3://BUCKET/FILE. The variables `AWS_…`, and
+  # `passphrase` for an encrypted key, come from `env` and `envFrom`.
+  restoreFrom: ""
   storage:
     size: 10Gi
     # Default: the Kubernetes cluster's default class. It must not lose synced data.
     className: ""
   resources:
     requests:
-      cpu: 500m
+      cpu: 250m
       memory: 512Mi
     limits:
       memory: 2Gi
@@ -37,13 +41,9 @@ nodes:
   priorityClassName: ""
   annotations: {}
 
-# The Secret with the cluster key. Every reader of it is an admin of the cluster.
-key:
-  # Default: the release's name and `-key`.
-  secret: ""
-  # Creates the Secret at the first start. Without it, create it before: `schednode key > cluster.key`, then
-  # `kubectl create secret generic NAME --from-file=cluster.key`.
-  create: true
+# Your own Secret with the cluster key: `schednode key > cluster.key`, then `kubectl create secret generic NAME --from-file=cluster.key`.
+# Default: the first node creates one, with the release's name and `-key`. Every reader of it is an admin of the cluster.
+keySecret: ""
 
 service:
   type: ClusterIP

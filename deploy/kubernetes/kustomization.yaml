@@ -7,12 +7,7 @@ kind: Kustomization
 namespace: sched
 resources:
   - namespace.yaml
-  - service-account.yaml
-  - service-peers.yaml
-  - service-client.yaml
-  - statefulset.yaml
-  - disruption-budget.yaml
-  - network-policy.yaml
+  - nodes.yaml
 images:
   - name: sched
     newTag: latest

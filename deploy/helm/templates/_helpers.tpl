@@ -28,26 +28,30 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{ include "sched.common" . }}
 {{- end }}
 
-{{- define "sched.keySecret" -}}
-{{ .Values.key.secret | default (printf "%s-key" .Release.Name) }}
+{{- define "sched.podName" -}}
+- name: POD_NAME
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.name
+- name: POD_NAMESPACE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.namespace
+- name: SCHED_NAME
+  value: $(POD_NAME)
 {{- end }}
 
-{{/* Addresses of all nodes: a list of the root and a port. */}}
-{{- define "sched.nodes" -}}
-{{- $root := index . 0 -}}
-{{- $port := index . 1 -}}
-{{- $nodes := list -}}
-{{- range $n := until (int $root.Values.nodes.replicas) -}}
-{{- $nodes = append $nodes (printf "%s-%d.%s-peers:%d" $root.Release.Name $n $root.Release.Name (int $port)) -}}
-{{- end -}}
-{{- join "," $nodes -}}
-{{- end }}
-
-{{/* Settings as environment variables. */}}
+{{/* Settings as environment variables. Helm reads all numbers of a values file as floating point, and would print 1e+06. */}}
 {{- define "sched.settings" -}}
 {{- range $name, $value := . }}
 - name: SCHED_{{ upper $name }}
-  value: {{ $value | toString | quote }}
+  {{- if kindIs "slice" $value }}
+  value: {{ join "," $value | quote }}
+  {{- else if kindIs "float64" $value }}
+  value: {{ toJson $value | quote }}
+  {{- else }}
+  value: {{ toString $value | quote }}
+  {{- end }}
 {{- end }}
 {{- end }}
 

@@ -1,3 +1,24 @@
+{{- $name := .Release.Name }}
+{{- if and .Values.nodes.restoreFrom (ne (int .Values.nodes.replicas) 1) }}
+{{- fail "nodes.restoreFrom needs nodes.replicas=1; add the other nodes afterwards, without nodes.restoreFrom" }}
+{{- end }}
+{{- range $n := untilStep 1 5 1 }}
+{{- if and $.Values.nodes.restoreFrom (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name $n)) }}
+{{- fail (printf "the volume data-%s-%d is of an earlier cluster, which would run beside the restored one; use another name or namespace" $name $n) }}
+{{- end }}
+{{- end }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if and $running (lt (int .Values.nodes.replicas) (int $running.spec.replicas)) }}
+{{- range $n := until (int .Values.nodes.replicas) }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list (lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $n)) }}
+{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
+{{- end }}
+{{- if not $isReady }}
+{{- fail (printf "the pod %s-%d is not ready, so fewer nodes could lose the quorum; repair it first" $name $n) }}
+{{- end }}
+{{- end }}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -19,14 +40,14 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      # At least SCHED_DRAIN_MS plus 20 s, to end the remaining runs and to transfer leadership.
-      terminationGracePeriodSeconds: {{ add .Values.nodes.drainSeconds 30 }}
+      # SCHED_DRAIN_MS, 20 s to leave a set that has shrunk, and 20 s to end the remaining runs and to transfer leadership.
+      terminationGracePeriodSeconds: {{ add .Values.nodes.drainSeconds 40 }}
       # The pod's first process collects processes that lose their parent.
       shareProcessNamespace: true
       enableServiceLinks: false
       serviceAccountName: {{ .Release.Name }}
-      # Only the init container has a token for the API of Kubernetes.
-      automountServiceAccountToken: false
+      # The node hides the token from its commands.
+      automountServiceAccountToken: true
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -39,34 +60,37 @@ spec:
           labelSelector:
             matchLabels: {{- include "sched.selector" . | nindent 14 }}
       {{- include "sched.place" .Values.nodes | nindent 6 }}
-      {{- if .Values.key.create }}
+      {{- with .Values.nodes.restoreFrom }}
       initContainers:
-        # Copies the cluster key from its Secret, and creates the Secret at the first start. A node that has stored the key starts without it.
-        - name: key
-          image: {{ include "sched.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+        # Restores only the single pod of a set, and only into an empty volume. Beside other pods, it would start a second cluster.
+        - name: restore
+          image: {{ include "sched.image" $ }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
           command:
             - /bin/sh
             - -ec
             - |
-              [ -e /var/lib/sched/data/keys/cluster.key ] ||
-                { umask 077; schednode key --kubernetes-secret {{ include "sched.keySecret" . }} > /run/sched/cluster.key; }
-          resources:
-            requests:
-              cpu: 10m
-              memory: 32Mi
-            limits:
-              memory: 128Mi
-          securityContext: {{- include "sched.containerSecurity" . | nindent 12 }}
+              if [ "$(hostname)" != {{ $name }}-0 ] || [ -e /var/lib/sched/data ]; then exit; fi
+              if getent hosts {{ $name }}-1.{{ $name }}-peers; then echo "the set has other pods; remove nodes.restoreFrom to join them"; exit 1; fi
+              rm -rf /var/lib/sched/restored
+              printf %s "$passphrase" | schednode restore "$0" --passphrase-file /dev/stdin --data-dir /var/lib/sched/restored
+              mv /var/lib/sched/restored /var/lib/sched/data
+            - {{ quote . }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: TMPDIR
+              value: /var/lib/sched
+            {{- with $.Values.nodes.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          {{- with $.Values.nodes.envFrom }}
+          envFrom: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          resources: {{- toYaml $.Values.nodes.resources | nindent 12 }}
+          securityContext: {{- include "sched.containerSecurity" $ | nindent 12 }}
           volumeMounts:
             - name: data
               mountPath: /var/lib/sched
-              readOnly: true
-            - name: key
-              mountPath: /run/sched
-            - name: api
-              mountPath: /var/run/secrets/kubernetes.io/serviceaccount
-              readOnly: true
       {{- end }}
       containers:
         - name: schednode
@@ -79,37 +103,38 @@ spec:
             - name: peer
               containerPort: 7500
           env:
-            - name: POD_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - name: SCHED_NAME
-              value: $(POD_NAME)
+            {{- include "sched.podName" . | nindent 12 }}
+            # The number of pods is not part of this template, so that a change of it restarts none.
+            - name: SCHED_STATEFUL_SET
+              value: {{ $name }}
             - name: SCHED_DATA_DIR
               value: /var/lib/sched/data
             - name: SCHED_LISTEN
               value: 0.0.0.0:7400
             - name: SCHED_PEER_LISTEN
               value: 0.0.0.0:7500
-            # DNS names, not IP addresses: a pod keeps its name when it moves.
+            # The pod's own Service.
             - name: SCHED_ADVERTISE
-              value: $(POD_NAME).{{ .Release.Name }}-peers:7400
+              value: $(POD_NAME).$(POD_NAMESPACE).svc:7400
             - name: SCHED_PEER_ADVERTISE
-              value: $(POD_NAME).{{ .Release.Name }}-peers:7500
-            # Used only by a node without data.
-            - name: SCHED_INITIAL_CLUSTER
-              value: {{ include "sched.nodes" (list . 7500) }}
-            # Read only by a node without a key.
-            - name: SCHED_CLUSTER_KEY_FILE
-              value: /run/sched/cluster.key
-            - name: SCHED_DRAIN_MS
-              value: {{ mul .Values.nodes.drainSeconds 1000 | quote }}
-            - name: SCHED_SLOTS
-              value: {{ .Values.nodes.slots | quote }}
-            {{- include "sched.settings" .Values.nodes.settings | nindent 12 }}
+              value: $(POD_NAME).$(POD_NAMESPACE).svc:7500
+            {{- $service := printf "%s.$(POD_NAMESPACE)" $name }}
+            {{- $names := list $name $service (print $service ".svc") (print $service ".svc.cluster.local") }}
+            {{- $settings := dict "web_names" $names "slots" .Values.nodes.slots "drain_ms" (mul .Values.nodes.drainSeconds 1000) }}
+            {{- if .Values.keySecret }}
+            {{- $_ := set $settings "cluster_key_file" "/run/sched/cluster.key" }}
+            {{- end }}
+            {{- range $key, $value := .Values.nodes.settings }}
+            {{- $_ := set $settings $key $value }}
+            {{- end }}
+            {{- include "sched.settings" $settings | trim | nindent 12 }}
             {{- with .Values.nodes.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with .Values.nodes.envFrom }}
+          envFrom: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          terminationMessagePolicy: FallbackToLogsOnError
           # Without TLS, the client port answers only these checks. Opening a large data folder or receiving a snapshot may take minutes.
           startupProbe:
             httpGet:
@@ -125,7 +150,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # A ready node knows a leader.
+          # A ready node votes and has caught up, so the cluster can lose another one.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -140,37 +165,18 @@ spec:
               mountPath: /var/lib/sched
             - name: tmp
               mountPath: /tmp
+            {{- if .Values.keySecret }}
             - name: key
               mountPath: /run/sched
               readOnly: true
+            {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
-        {{- if .Values.key.create }}
-        - name: key
-          emptyDir:
-            medium: Memory
-            sizeLimit: 1Mi
-        - name: api
-          projected:
-            sources:
-              - serviceAccountToken:
-                  path: token
-                  expirationSeconds: 3600
-              - configMap:
-                  name: kube-root-ca.crt
-                  items:
-                    - key: ca.crt
-                      path: ca.crt
-              - downwardAPI:
-                  items:
-                    - path: namespace
-                      fieldRef:
-                        fieldPath: metadata.namespace
-        {{- else }}
+        {{- with .Values.keySecret }}
         - name: key
           secret:
-            secretName: {{ include "sched.keySecret" . }}
+            secretName: {{ . }}
             defaultMode: 288 # 0440, which not every tool reads as octal
         {{- end }}
   volumeClaimTemplates:

@@ -44,17 +44,11 @@ spec:
           # It opens no port. `schedcli workers` shows its health.
           command: ["/usr/local/bin/schedworker"]
           env:
-            - name: POD_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - name: SCHED_NAME
-              value: $(POD_NAME)
+            {{- include "sched.podName" . | nindent 12 }}
             - name: SCHED_DATA_DIR
               value: /var/lib/sched/data
-            # The nodes' own addresses instead of the client service, so that the worker reaches the leader directly.
             - name: SCHED_JOIN
-              value: {{ include "sched.nodes" (list . 7400) }}
+              value: {{ .Release.Name }}.$(POD_NAMESPACE).svc:7400
             - name: SCHED_SLOTS
               value: {{ $workers.slots | quote }}
             - name: SCHED_DRAIN_MS
@@ -66,7 +60,9 @@ spec:
             # Read again for each connection, so that the token can be replaced.
             - name: SCHED_TOKEN_FILE
               value: /run/secrets/sched/token
-            {{- include "sched.settings" $workers.settings | nindent 12 }}
+            {{- with $workers.settings }}
+            {{- include "sched.settings" . | trim | nindent 12 }}
+            {{- end }}
             {{- with $workers.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -89,39 +85,4 @@ spec:
           emptyDir: {}
         - name: tmp
           emptyDir: {}
-{{- if $workers.autoscaling.enabled }}
----
-# Scales the workers with the number of ready and running runs.
-apiVersion: autoscaling/v2
-kind: HorizontalPodAutoscaler
-metadata:
-  name: {{ .Release.Name }}-worker
-  labels: {{- include "sched.workerLabels" . | nindent 4 }}
-spec:
-  scaleTargetRef:
-    apiVersion: apps/v1
-    kind: Deployment
-    name: {{ .Release.Name }}-worker
-  minReplicas: {{ $workers.autoscaling.minReplicas }}
-  maxReplicas: {{ $workers.autoscaling.maxReplicas }}
-  metrics:
-    - type: External
-      external:
-        metric:
-          name: sched_slots_wanted
-          selector:
-            matchLabels:
-              job: {{ .Release.Name }}
-        target:
-          type: AverageValue
-          averageValue: {{ $workers.slots | quote }}
-  behavior:
-    scaleDown:
-      # Removing a worker ends the runs that are left after its drain. A short pause between runs is no reason.
-      stabilizationWindowSeconds: {{ $workers.autoscaling.scaleDownAfterSeconds }}
-      policies:
-        - type: Pods
-          value: 1
-          periodSeconds: 60
-{{- end }}
 {{- end }}

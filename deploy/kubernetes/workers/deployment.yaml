@@ -1,18 +1,20 @@
-# As many workers as needed: `kubectl -n sched scale deployment sched-worker --replicas 20`.
-#
-# Each pod is a new worker, with the pod's name and a data folder that is deleted with the pod. If a pod dies without a clean shutdown, its
-# runs start again on other workers.
+# Written by deploy/kubernetes/generate.sh. Change deploy/helm instead.
+---
+# Each pod is a new worker, with a data folder that is deleted with the pod. If a pod dies without a clean shutdown, its runs start again on other
+# workers.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: sched-worker
   labels:
     app.kubernetes.io/name: sched-worker
+    app.kubernetes.io/instance: sched
 spec:
   replicas: 2
   selector:
     matchLabels:
       app.kubernetes.io/name: sched-worker
+      app.kubernetes.io/instance: sched
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -23,8 +25,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: sched-worker
+        app.kubernetes.io/instance: sched
     spec:
-      # Must exceed SCHED_DRAIN_MS, plus the grace period of the remaining runs and the time to sign off from the cluster.
+      # The drain, the grace period of the remaining runs, and the time to sign off from the cluster.
       terminationGracePeriodSeconds: 60
       # The pod's first process collects processes that lose their parent.
       shareProcessNamespace: true
@@ -35,6 +38,7 @@ spec:
         runAsUser: 7400
         runAsGroup: 7400
         fsGroup: 7400
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       containers:
@@ -48,13 +52,16 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
             - name: SCHED_NAME
               value: $(POD_NAME)
             - name: SCHED_DATA_DIR
               value: /var/lib/sched/data
-            # The nodes' own addresses instead of the client service, so that the worker reaches the leader directly.
             - name: SCHED_JOIN
-              value: sched-0.sched-peers:7400,sched-1.sched-peers:7400,sched-2.sched-peers:7400
+              value: sched.$(POD_NAMESPACE).svc:7400
             - name: SCHED_SLOTS
               value: "16"
             - name: SCHED_DRAIN_MS
@@ -63,11 +70,11 @@ spec:
             - name: SCHED_TOKEN_FILE
               value: /run/secrets/sched/token
           resources:
+            limits:
+              memory: 1Gi
             requests:
               cpu: 100m
               memory: 128Mi
-            limits:
-              memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

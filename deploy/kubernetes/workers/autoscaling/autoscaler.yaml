@@ -1,9 +1,13 @@
+# Written by deploy/kubernetes/generate.sh. Change deploy/helm instead.
+---
+# Scales the workers with the number of ready and running runs.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
   name: sched-worker
   labels:
     app.kubernetes.io/name: sched-worker
+    app.kubernetes.io/instance: sched
 spec:
   scaleTargetRef:
     apiVersion: apps/v1
@@ -18,11 +22,9 @@ spec:
           name: sched_slots_wanted
           selector:
             matchLabels:
-              # The scrape job of the cluster.
               job: sched
         target:
           type: AverageValue
-          # SCHED_SLOTS of a worker.
           averageValue: "16"
   behavior:
     scaleDown:

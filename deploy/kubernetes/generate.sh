@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Writes the manifests of the kustomizations from the Helm chart, into this folder or the one given.
+set -euo pipefail
+deploy=$(dirname "${BASH_SOURCE[0]}")/..
+out=${1:-$deploy/kubernetes}
+PATH=$PATH:$deploy/../.tools/bin
+
+render() {
+    local file=$out/$1; shift
+    mkdir -p "${file%/*}"
+    {
+        echo '# Written by deploy/kubernetes/generate.sh. Change deploy/helm instead.'
+        helm template sched "$deploy/helm" --namespace sched "$@" |
+            grep -Ev '^(# Source: | *(helm.sh/chart|app.kubernetes.io/(managed-by|version)): | *$)' | sed -E 's/(image: sched):.*/\1/'
+    } >"$file"
+}
+
+render nodes.yaml
+render workers/deployment.yaml --set workers.enabled=true --show-only templates/workers.yaml
+render workers/autoscaling/autoscaler.yaml --set workers.enabled=true,workers.autoscaling.enabled=true --show-only templates/autoscaler.yaml
