@@ -206,7 +206,7 @@ impl Cluster {
         let pod = json!({
             "metadata": metadata,
             "spec": template["spec"],
-            "status": { "phase": "Running", "containerStatuses": [{ "state": { "running": {} } }] },
+            "status": { "phase": "Running", "containerStatuses": [{ "name": "job", "state": { "running": {} } }] },
         });
         let pod_key = (key.0.clone(), name);
         let program = pod["spec"]["containers"][0]["command"].clone();
@@ -227,7 +227,7 @@ impl Cluster {
             "phase": if code == 0 { "Succeeded" } else { "Failed" },
             "reason": reason,
             "message": reason.map(|_| "the node was low on memory"),
-            "containerStatuses": [{ "state": { "terminated": { "exitCode": code, "reason": cause } } }],
+            "containerStatuses": [{ "name": "job", "state": { "terminated": { "exitCode": code, "reason": cause } } }],
         });
         let job_key = (
             key.0.clone(),

@@ -2,6 +2,7 @@
 
 use crate::WorkerStatus;
 use crate::attempt::{Runner, log};
+use crate::executors::Waits;
 use crate::journal::Journal;
 use crate::output::{OutputStore, ReadError};
 use crate::outside::Record as Outsider;
@@ -14,6 +15,7 @@ use sched_client::worker::driver::{Host, no_output};
 use sched_core::Token;
 use sched_core::run::{RunResult, Verdict};
 use sched_engine::{Engine, Event, Order, Record};
+use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker as pb;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +41,9 @@ pub(crate) struct Machine {
     runs: JoinSet<(Token, Option<RunResult>)>,
     stoppers: BTreeMap<Token, Stopper>,
     started: u64,
+    waits: watch::Receiver<Waits>,
+    /// Whether the leader has not heard the newest of `waits`.
+    is_progress_due: bool,
 }
 
 impl Machine {
@@ -55,6 +60,8 @@ impl Machine {
         nodes.mark_changed();
         Self {
             journal,
+            waits: runner.executors.kubernetes.waits(),
+            is_progress_due: false,
             runner: Arc::new(runner),
             supervision,
             cluster,
@@ -132,7 +139,10 @@ impl Host for Machine {
                 }
                 self.journal.write(record);
             }
-            Order::Opened => self.journal.opened(),
+            Order::Opened => {
+                self.is_progress_due = true;
+                self.journal.opened();
+            }
             Order::Renew => self.journal.renew(),
             Order::Start(token, run) => self.start(token, *run),
             Order::Stop(token, urgency, cause) => {
@@ -162,6 +172,10 @@ impl Host for Machine {
                     Event::Tick
                 }
             },
+            Ok(()) = self.waits.changed() => {
+                self.is_progress_due = true;
+                Event::Tick
+            }
             patience = self.leave.recv() => match patience {
                 Some(patience) => Event::Leave(patience),
                 // The handle is gone, and the worker is being aborted.
@@ -172,6 +186,19 @@ impl Host for Machine {
 
     fn read(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
         read(self.runner.output.clone(), request).boxed()
+    }
+
+    fn progress(&mut self) -> Vec<pb::Progress> {
+        if !std::mem::take(&mut self.is_progress_due) {
+            return Vec::new();
+        }
+        let waits = self.waits.borrow();
+        let reports = waits.iter().map(|(token, (run, message))| pb::Progress {
+            attempt: Some(attempt_to_wire(*run, *token)),
+            percent: None,
+            message: message.clone(),
+        });
+        reports.collect()
     }
 
     fn cluster(&self) -> String {

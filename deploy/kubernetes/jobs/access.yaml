@@ -28,7 +28,7 @@ rules:
     resources: ["jobs"]
     verbs: ["create", "get", "delete"]
   - apiGroups: [""]
-    resources: ["pods"]
+    resources: ["pods", "events"]
     verbs: ["list"]
   - apiGroups: [""]
     resources: ["pods/log"]

@@ -6,9 +6,10 @@
 
 mod api;
 mod log;
+mod pod;
 mod template;
 
-use super::{Executor, Outcome};
+use super::{Executor, Outcome, in_words};
 use crate::config::OwnerRules;
 use crate::output::OutputWriter;
 use crate::stop::{Cause, StopSignal, Urgency};
@@ -17,9 +18,12 @@ use api::{Api, Connection, Problem};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use log::Log;
+use pod::Wait;
 use sched_core::task::Delivery;
+use sched_core::{RunId, Token};
 use sched_proto::action::{Action, KubernetesAction};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -35,12 +39,25 @@ const POD_TRIES: usize = 5;
 /// Time for the pods of a deleted Job to end. By default, they have 30 s themselves.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
 
+/// Why the pods of attempts have not started, by attempt.
+pub(crate) type Waits = BTreeMap<Token, (RunId, String)>;
+
+/// How following a Job has ended.
+enum End {
+    /// With this condition.
+    Ended(Value),
+    Deleted,
+    /// Its pod has not started in time, for this reason.
+    Stuck(String),
+}
+
 /// Runs Jobs of Kubernetes.
 pub struct KubernetesExecutor {
     rules: OwnerRules,
     /// The cluster's id, once it is known.
     cluster: watch::Receiver<String>,
     connection: Connection,
+    waits: watch::Sender<Waits>,
 }
 
 impl KubernetesExecutor {
@@ -49,7 +66,13 @@ impl KubernetesExecutor {
             rules,
             cluster,
             connection: Connection::default(),
+            waits: watch::Sender::default(),
         }
+    }
+
+    /// Returns a watch of the attempts that have waited for their pod. The worker reports it as their progress.
+    pub(crate) fn waits(&self) -> watch::Receiver<Waits> {
+        self.waits.subscribe()
     }
 
     async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
@@ -68,16 +91,18 @@ impl KubernetesExecutor {
         let mut log = Log::default();
         let end = async {
             tokio::select! {
-                ended = ended(&api, &name) => Some(ended),
+                ended = self.ended(&api, &name, job) => Some(ended),
                 () = stop.reached(Urgency::Terminate) => None,
             }
         };
         let followed = log.follow(&api, &name, output, end).await;
-        let Some(ended) = followed else {
-            return self.leave(job, &template, stop).await;
-        };
-        let Some(ended) = ended else {
-            return Outcome::failure(format!("the Job {name} was deleted while it ran"));
+        self.waits.send_if_modified(|waits| waits.remove(&job.token).is_some());
+        let ended = match followed {
+            None => return self.leave(job, &template, stop).await,
+            Some(End::Deleted) => return Outcome::failure(format!("the Job {name} was deleted while it ran")),
+            // Otherwise it could still start, beside the next try.
+            Some(End::Stuck(reason)) => return delete(&api, &name, Outcome::failure(reason)).await,
+            Some(End::Ended(condition)) => condition,
         };
         let pod = last_pod(&api, &name).await;
         if pod.is_object() {
@@ -176,20 +201,54 @@ impl KubernetesExecutor {
         let (Ok(api), Ok(cluster)) = (self.api(template).await, self.known_cluster().await) else {
             return Outcome::stopped();
         };
-        let name = template::name(&cluster, job);
-        let give_up = Instant::now() + DELETE_TIMEOUT;
+        delete(&api, &template::name(&cluster, job), Outcome::stopped()).await
+    }
+
+    /// Waits until a Job has ended, or has waited for its pod too long.
+    async fn ended(&self, api: &Api, name: &str, job: &Job) -> End {
+        let mut since: Option<(Duration, Instant)> = None;
         loop {
-            // Also until a request to create it, which may still be under way, has arrived.
-            let problem = match api.delete(&name).await {
-                Err(Problem::Missing) => return Outcome::stopped(),
-                Ok(()) => "its pods do not end".to_owned(),
-                Err(problem) => problem.describe(),
+            let found = match api.job(name).await {
+                Err(Problem::Missing) => return End::Deleted,
+                found => found.unwrap_or_default(),
             };
-            if Instant::now() >= give_up {
-                return Outcome::unknown(format!("the Job {name} may still run: {problem}"));
+            let mut conditions = found["status"]["conditions"].as_array().into_iter().flatten();
+            let is_end = |condition: &&Value| {
+                condition["status"] == "True" && (condition["type"] == "Complete" || condition["type"] == "Failed")
+            };
+            if let Some(end) = conditions.find(is_end) {
+                return End::Ended(end.clone());
+            }
+            if found.is_object()
+                && let Ok(pod) = api.pod(name).await
+            {
+                let wait = Wait::of(api, &found, pod.as_ref()).await;
+                self.report(job, wait.as_ref());
+                // Each kind of wait has its own time.
+                let patience = wait.as_ref().map(Wait::patience);
+                since = since.filter(|(before, _)| Some(*before) == patience);
+                if let Some((wait, patience)) = wait.zip(patience)
+                    && since.get_or_insert((patience, Instant::now())).1.elapsed() >= patience
+                {
+                    let (time, reason) = (in_words(patience), wait.reason());
+                    return End::Stuck(format!("the pod has not started within {time}: {reason}"));
+                }
             }
             sleep(LOOK_AGAIN).await;
         }
+    }
+
+    /// Publishes what the pod of an attempt waits for. A start without a delay is not worth a report.
+    fn report(&self, job: &Job, wait: Option<&Wait>) {
+        self.waits.send_if_modified(|waits| {
+            let text = match wait {
+                None | Some(Wait::Usual) if !waits.contains_key(&job.token) => return false,
+                None => "the pod has started".to_owned(),
+                Some(wait) => format!("the pod has not started: {}", wait.reason()),
+            };
+            let old = waits.insert(job.token, (job.run, text.clone()));
+            old.is_none_or(|(_, old)| old != text)
+        });
     }
 }
 
@@ -204,21 +263,18 @@ impl Executor for KubernetesExecutor {
     }
 }
 
-/// Waits until a Job has ended, and returns the condition that says how. `None`: it was deleted.
-async fn ended(api: &Api, name: &str) -> Option<Value> {
+/// Deletes a Job, and returns `outcome` once it is gone with its pods.
+async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
+    let give_up = Instant::now() + DELETE_TIMEOUT;
     loop {
-        match api.job(name).await {
-            Ok(job) => {
-                let conditions = job["status"]["conditions"].as_array().cloned().unwrap_or_default();
-                let is_end = |condition: &Value| {
-                    condition["status"] == "True" && (condition["type"] == "Complete" || condition["type"] == "Failed")
-                };
-                if let Some(end) = conditions.into_iter().find(is_end) {
-                    return Some(end);
-                }
-            }
-            Err(Problem::Missing) => return None,
-            Err(_) => {}
+        // Also until a request to create it, which may still be under way, has arrived.
+        let problem = match api.delete(name).await {
+            Err(Problem::Missing) => return outcome,
+            Ok(()) => "its pods do not end".to_owned(),
+            Err(problem) => problem.describe(),
+        };
+        if Instant::now() >= give_up {
+            return Outcome::unknown(format!("the Job {name} may still run: {problem}"));
         }
         sleep(LOOK_AGAIN).await;
     }
@@ -238,10 +294,10 @@ async fn last_pod(api: &Api, name: &str) -> Value {
 /// Returns the outcome of a Job, from the condition with which it ended and its pod, as far as there is one.
 fn judge(end: &Value, pod: &Value, job: &Job) -> Outcome {
     let status = &pod["status"];
-    let terminated = &status["containerStatuses"][0]["state"]["terminated"];
-    let code = terminated["exitCode"]
-        .as_i64()
-        .and_then(|code| i32::try_from(code).ok());
+    let failed = pod::failed(pod);
+    let of_main = pod::state(pod, pod::main_container(pod))["terminated"]["exitCode"].as_i64();
+    let code = failed.as_ref().map(|failed| failed.code);
+    let code = code.or(of_main.and_then(|code| i32::try_from(code).ok()));
     let with_code = |outcome: Outcome| match code {
         Some(code) => outcome.with_code(code),
         None => outcome,
@@ -256,20 +312,14 @@ fn judge(end: &Value, pod: &Value, job: &Job) -> Outcome {
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
         return with_code(Outcome::ended_for(Cause::TimeLimit(limit)));
     }
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    // The pod says more than the Job: evicted, out of memory, or just the exit code.
-    let of_pod =
-        text(&status["reason"]).map(|reason| format!("{reason}: {}", text(&status["message"]).unwrap_or_default()));
-    let of_container = || match (text(&terminated["reason"]), code) {
-        (Some(reason), Some(code)) if reason != "Error" => Some(format!("exit code {code}, {reason}")),
-        (_, Some(code)) => Some(format!("exit code {code}")),
-        _ => None,
-    };
-    let of_job = || text(&end["message"]).or_else(|| text(&end["reason"]));
-    let reason = of_pod.or_else(of_container).or_else(of_job);
-    with_code(Outcome::failure(
-        reason.unwrap_or_else(|| "the Job has failed".to_owned()),
-    ))
+    // The pod says more than the Job, whose limit of retries is not the user's.
+    let reason = pod::disruption(pod).or(failed.map(|failed| failed.reason));
+    with_code(Outcome::failure(reason.unwrap_or_else(|| {
+        match end["reason"] == "BackoffLimitExceeded" {
+            true => "its pod was deleted or evicted".to_owned(),
+            false => pod::said(end),
+        }
+    })))
 }
 
 #[cfg(test)]
@@ -283,9 +333,12 @@ mod tests {
     fn a_failed_job_says_why() {
         let failed =
             json!({ "type": "Failed", "reason": "BackoffLimitExceeded", "message": "Job has reached the limit" });
-        let with = |state: Value| json!({ "status": { "containerStatuses": [{ "state": { "terminated": state } }] } });
+        let with = |state: Value| {
+            let status = json!({ "containerStatuses": [{ "name": "c", "state": { "terminated": state } }] });
+            json!({ "spec": { "containers": [{ "name": "c" }] }, "status": status })
+        };
         for (end, pod, reason, code) in [
-            (&failed, Value::Null, "Job has reached the limit", None),
+            (&failed, Value::Null, "its pod was deleted or evicted", None),
             (
                 &failed,
                 with(json!({ "exitCode": 3, "reason": "Error" })),

@@ -19,6 +19,7 @@ pub(crate) use container::usual_sockets;
 pub use guard::guarded_client;
 pub use http::HttpExecutor;
 pub use kubernetes::KubernetesExecutor;
+pub(crate) use kubernetes::Waits;
 pub(crate) use mail::certificates;
 pub use mail::{MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id};
 pub use sample::SampleExecutor;

@@ -76,9 +76,13 @@ impl Api {
         format!("/api/v1/namespaces/{}/pods", self.namespace)
     }
 
-    /// Creates a Job, and returns it as it is stored.
+    /// Creates a Job, and returns it as it is stored. By default, Kubernetes would drop a misspelt field.
     pub(super) async fn create(&self, job: &Value) -> Result<Value, Problem> {
-        self.call(Method::POST, self.jobs(), job.to_string()).await
+        let path = format!("{}?fieldValidation=Strict", self.jobs());
+        match self.call(Method::POST, path, job.to_string()).await {
+            Err(Problem::Missing) => Err(Problem::Refused(format!("there is no namespace {}", self.namespace))),
+            answer => answer,
+        }
     }
 
     /// Returns a Job.
@@ -107,6 +111,16 @@ impl Api {
                 .to_owned()
         };
         Ok(pods.into_iter().max_by_key(created))
+    }
+
+    /// Returns the newest event of an object, or null.
+    pub(super) async fn last_event(&self, object: &Value) -> Result<Value, Problem> {
+        let (namespace, uid) = (&self.namespace, object["metadata"]["uid"].as_str().unwrap_or_default());
+        let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid}");
+        let list = self.call(Method::GET, path, String::new()).await?;
+        let events = list["items"].as_array().into_iter().flatten();
+        let last = events.max_by_key(|event| event["lastTimestamp"].as_str());
+        Ok(last.cloned().unwrap_or_default())
     }
 
     /// Begins to read the log of a container.

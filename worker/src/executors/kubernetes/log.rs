@@ -1,6 +1,7 @@
 //! The output of a Job: the log of its pod's first container. It goes with the pod, so it is copied while it grows.
 
 use super::api::Api;
+use super::pod::{failed, main_container, state};
 use crate::executors::container::write_parts;
 use crate::executors::written::{STREAMS, Written};
 use crate::output::OutputWriter;
@@ -17,12 +18,10 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Log {
     written: Written,
-    /// What was last said about a pod that does not run yet.
-    said: String,
 }
 
 impl Log {
-    /// Writes the log of a Job as it grows, and before that what its pod waits for, until `end`. Returns what that returns.
+    /// Writes the log of a Job as it grows, until `end`. Returns what that returns.
     pub(super) async fn follow<T>(
         &mut self,
         api: &Api,
@@ -40,32 +39,33 @@ impl Log {
         write_parts(output, new, reading).await
     }
 
-    /// Writes what is new in the log of a pod that has ended.
+    /// Writes what is new in the log of a pod that has ended, and the log of another container that has failed.
     pub(super) async fn complete(&mut self, api: &Api, pod: &Value, output: &mut OutputWriter) {
         let (parts, new) = mpsc::channel(1);
-        let reading = async move { self.read(api, pod, false, &parts).await };
+        let reading = async move {
+            let main = main_container(pod);
+            self.read(api, (pod, main), false, &parts).await;
+            if let Some(other) = failed(pod).filter(|failed| failed.name != main) {
+                Self::default().read(api, (pod, other.name), false, &parts).await;
+            }
+        };
         write_parts(output, new, reading).await;
     }
 
     async fn read_on<T>(&mut self, api: &Api, job: &str, parts: &Sender<Vec<u8>>) -> T {
         loop {
-            if let Ok(pod) = api.pod(job).await {
-                match pod.filter(has_started) {
-                    Some(pod) => self.read(api, &pod, true, parts).await,
-                    None => self.say(waits_for(api, job).await, parts).await,
-                }
+            if let Ok(Some(pod)) = api.pod(job).await
+                && has_started(&pod)
+            {
+                self.read(api, (&pod, main_container(&pod)), true, parts).await;
             }
             sleep(LOOK_AGAIN).await;
         }
     }
 
-    async fn read(&mut self, api: &Api, pod: &Value, follow: bool, parts: &Sender<Vec<u8>>) {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let (name, container) = (
-            text(&pod["metadata"]["name"]),
-            text(&pod["spec"]["containers"][0]["name"]),
-        );
-        let Ok(mut log) = api.log(&name, &container, follow).await else {
+    async fn read(&mut self, api: &Api, (pod, container): (&Value, &str), follow: bool, parts: &Sender<Vec<u8>>) {
+        let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+        let Ok(mut log) = api.log(name, container, follow).await else {
             return;
         };
         let mut seen = [0; STREAMS];
@@ -79,44 +79,10 @@ impl Log {
             }
         }
     }
-
-    async fn say(&mut self, what: String, parts: &Sender<Vec<u8>>) {
-        if !what.is_empty()
-            && what != self.said
-            && let Ok(place) = parts.reserve().await
-        {
-            place.send(format!("sched: {what}\n").into_bytes());
-            self.said = what;
-        }
-    }
 }
 
 /// Whether the first container of a pod runs or has run.
 fn has_started(pod: &Value) -> bool {
-    let state = &pod["status"]["containerStatuses"][0]["state"];
+    let state = state(pod, main_container(pod));
     state["running"].is_object() || state["terminated"].is_object()
-}
-
-/// Says why a Job has not begun, if that is not just the usual.
-async fn waits_for(api: &Api, name: &str) -> String {
-    let Ok(job) = api.job(name).await else {
-        return String::new();
-    };
-    if job["spec"]["suspend"] == true {
-        return format!("the Job {name} is suspended, and waits until it is resumed");
-    }
-    let Ok(Some(pod)) = api.pod(name).await else {
-        return String::new();
-    };
-    let waiting = &pod["status"]["containerStatuses"][0]["state"]["waiting"];
-    let conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    let scheduled = conditions
-        .into_iter()
-        .find(|condition| condition["type"] == "PodScheduled");
-    let unscheduled = scheduled.filter(|condition| condition["status"] == "False");
-    let found = unscheduled.unwrap_or(waiting);
-    match (found["reason"].as_str(), found["message"].as_str()) {
-        (Some("ContainerCreating" | "PodInitializing"), _) | (None, _) => String::new(),
-        (Some(reason), message) => format!("the pod waits: {reason}: {}", message.unwrap_or_default()),
-    }
 }

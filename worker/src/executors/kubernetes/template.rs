@@ -1,5 +1,6 @@
 //! From the template of a task to the Job that Kubernetes gets.
 
+use super::pod::SCHEDULING_PATIENCE;
 use crate::executors::command::{identity, trace_variable};
 use crate::wire::Job;
 use serde_json::{Map, Value, json};
@@ -7,12 +8,11 @@ use std::time::Duration;
 
 /// Names of labels: the cluster's id, the run, and which try of it this is.
 const LABELS: [&str; 3] = ["sched.cluster", "sched.run", "sched.try"];
-/// Time for a pod to get a node and its images, in seconds. It is added to the time limit of the Job, which counts from its creation.
-const SCHEDULING_S: u64 = 3600;
 /// How long an ended Job is kept at least and by default, in seconds. If a request to create it arrived later, it would run again.
 const KEPT_S: (u64, u64) = (600, 3600);
 /// Fields of a Job that have no meaning with one pod that is never replaced, or belong to the Job that the template was copied from.
-const REMOVED: [&str; 5] = [
+const REMOVED: [&str; 6] = [
+    "podFailurePolicy",
     "backoffLimitPerIndex",
     "maxFailedIndexes",
     "selector",
@@ -94,9 +94,10 @@ pub(super) fn job(cluster: &str, job: &Job, template: &Value) -> Value {
     });
     spec.extend(fixed.as_object().cloned().unwrap_or_default());
     if let Some(limit) = limit_s {
+        // That of the Job counts from its creation.
         spec.insert(
             "activeDeadlineSeconds".to_owned(),
-            json!(limit.saturating_add(SCHEDULING_S)),
+            json!(limit.saturating_add(SCHEDULING_PATIENCE.as_secs())),
         );
     }
     let pod = part(&mut object, &["spec", "template", "spec"]);
@@ -178,7 +179,7 @@ mod tests {
             (part("ttlSecondsAfterFinished"), part("future")),
             (json!(600), json!({ "a": 1 }))
         );
-        assert_eq!(part("activeDeadlineSeconds"), json!(90 + SCHEDULING_S));
+        assert_eq!(part("activeDeadlineSeconds"), json!(90 + 3600));
         let pod = &spec["template"]["spec"];
         assert_eq!(
             (&pod["restartPolicy"], &pod["activeDeadlineSeconds"]),

@@ -1,0 +1,210 @@
+//! What the status of a pod says: why it does not start, and why it has failed.
+
+use super::api::Api;
+use serde_json::Value;
+use std::time::Duration;
+
+/// How long a pod may fail to start before its try fails. Kubernetes itself would go on for ever.
+const ERROR_PATIENCE: Duration = Duration::from_secs(5 * 60);
+/// How long a pod may wait for a node, or for its images.
+pub(super) const SCHEDULING_PATIENCE: Duration = Duration::from_secs(60 * 60);
+
+/// Why a Job has not started.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Wait {
+    /// Nothing is wrong so far: the pod is being created.
+    Usual,
+    /// A queue has suspended the Job.
+    Suspended,
+    /// No node has a place for the pod.
+    Unscheduled(String),
+    /// Kubernetes has tried, and failed.
+    Error(String),
+}
+
+impl Wait {
+    /// Returns why a Job has not started, or `None` if it has.
+    pub(super) async fn of(api: &Api, job: &Value, pod: Option<&Value>) -> Option<Self> {
+        if job["spec"]["suspend"] == true {
+            return Some(Self::Suspended);
+        }
+        match pod.map_or(Some(Self::Usual), Self::of_pod) {
+            // Refused pods and missing volumes show only in events.
+            Some(Self::Usual) => {
+                let event = api.last_event(pod.unwrap_or(job)).await.unwrap_or_default();
+                Some(match event["type"] == "Warning" {
+                    true => Self::Error(said(&event)),
+                    false => Self::Usual,
+                })
+            }
+            wait => wait,
+        }
+    }
+
+    fn of_pod(pod: &Value) -> Option<Self> {
+        let is_unscheduled = |condition: &&Value| condition["type"] == "PodScheduled" && condition["status"] == "False";
+        if let Some(condition) = items(&pod["status"]["conditions"]).find(is_unscheduled) {
+            return Some(Self::Unscheduled(said(condition)));
+        }
+        let states = || statuses(pod).map(|status| &status["state"]);
+        // Also beside containers that run: the Job ends only when all have ended.
+        let is_stuck = |waiting: &&Value| {
+            let reason = waiting["reason"].as_str();
+            // A sidecar that crashes beside containers that work does not keep them from it.
+            let is_sidecar = reason == Some("CrashLoopBackOff") && pod["status"]["phase"] == "Running";
+            !is_sidecar && !matches!(reason, None | Some("ContainerCreating" | "PodInitializing"))
+        };
+        if let Some(waiting) = states().map(|state| &state["waiting"]).find(is_stuck) {
+            return Some(Self::Error(said(waiting)));
+        }
+        let is_pending = pod["status"]["phase"] == "Pending" && !states().any(|state| state["running"].is_object());
+        is_pending.then_some(Self::Usual)
+    }
+
+    /// Returns how long it may last.
+    pub(super) fn patience(&self) -> Duration {
+        match self {
+            Self::Suspended => Duration::MAX,
+            Self::Usual | Self::Unscheduled(_) => SCHEDULING_PATIENCE,
+            Self::Error(_) => ERROR_PATIENCE,
+        }
+    }
+
+    /// Returns the reason, for people.
+    pub(super) fn reason(&self) -> &str {
+        match self {
+            Self::Usual => "it is being created",
+            Self::Suspended => "the Job is suspended",
+            Self::Unscheduled(reason) | Self::Error(reason) => reason,
+        }
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Returns the status of each container, init containers first. Kubernetes sorts the others by name, not as the template has them.
+fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
+    items(&pod["status"]["initContainerStatuses"]).chain(items(&pod["status"]["containerStatuses"]))
+}
+
+/// Returns reason and message of a condition, an event or a state.
+pub(super) fn said(object: &Value) -> String {
+    let parts = [&object["reason"], &object["message"]].into_iter();
+    parts.filter_map(Value::as_str).collect::<Vec<_>>().join(": ")
+}
+
+/// Returns the name of the container whose log is the output of the run.
+pub(super) fn main_container(pod: &Value) -> &str {
+    pod["spec"]["containers"][0]["name"].as_str().unwrap_or_default()
+}
+
+/// Returns the state of a container.
+pub(super) fn state<'a>(pod: &'a Value, container: &str) -> &'a Value {
+    let status = statuses(pod).find(|status| status["name"] == container);
+    status.map_or(&Value::Null, |status| &status["state"])
+}
+
+/// A container that has failed.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Failed<'a> {
+    pub(super) name: &'a str,
+    pub(super) code: i32,
+    /// For people. It names the container, unless that is the main one.
+    pub(super) reason: String,
+}
+
+/// Returns the first container of the template that has failed. Sidecars do not count: Kubernetes ends them.
+pub(super) fn failed(pod: &Value) -> Option<Failed<'_>> {
+    let init = items(&pod["spec"]["initContainers"]).filter(|container| container["restartPolicy"] != "Always");
+    let init = init.map(|container| ("init container", container));
+    let mut all = init.chain(items(&pod["spec"]["containers"]).map(|container| ("container", container)));
+    all.find_map(|(kind, container)| {
+        let name = container["name"].as_str()?;
+        let end = &state(pod, name)["terminated"];
+        let code = i32::try_from(end["exitCode"].as_i64()?)
+            .ok()
+            .filter(|code| *code != 0)?;
+        let mut reason = format!("exit code {code}");
+        if end["reason"].as_str().is_some_and(|reason| reason != "Error") {
+            reason = format!("{reason}, {}", said(end));
+        }
+        if name != main_container(pod) {
+            reason = format!("{kind} {name}: {reason}");
+        }
+        Some(Failed { name, code, reason })
+    })
+}
+
+/// Returns why Kubernetes has ended a pod, if it has: eviction, preemption, or a deadline.
+pub(super) fn disruption(pod: &Value) -> Option<String> {
+    let status = &pod["status"];
+    let is_disruption = |condition: &&Value| condition["type"] == "DisruptionTarget" && condition["status"] == "True";
+    let found = Some(status).filter(|status| status["reason"].is_string());
+    found
+        .or_else(|| items(&status["conditions"]).find(is_disruption))
+        .map(said)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// Returns a pod with the init container `i`, the sidecar `s`, and the containers `main` and `a`, in these states.
+    fn pod(phase: &str, [i, s, main, a]: [&Value; 4]) -> Value {
+        let status = |name: &str, state: &Value| json!({ "name": name, "state": state });
+        json!({
+            "spec": {
+                "initContainers": [{ "name": "s", "restartPolicy": "Always" }, { "name": "i" }],
+                "containers": [{ "name": "main" }, { "name": "a" }],
+            },
+            "status": {
+                "phase": phase,
+                "initContainerStatuses": [status("s", s), status("i", i)],
+                "containerStatuses": [status("a", a), status("main", main)],
+            },
+        })
+    }
+
+    fn ended(code: i32, reason: &str) -> Value {
+        json!({ "terminated": { "exitCode": code, "reason": reason } })
+    }
+
+    #[test]
+    fn a_pod_says_what_it_waits_for() {
+        let waiting = |reason: &str| json!({ "waiting": { "reason": reason, "message": "m" } });
+        let (usual, stuck) = (&waiting("PodInitializing"), &waiting("ErrImagePull"));
+        let (runs, done) = (&json!({ "running": {} }), &ended(0, "Completed"));
+        let error = Some(Wait::Error("ErrImagePull: m".to_owned()));
+        for (phase, states, expected) in [
+            ("Pending", [usual; 4], Some(Wait::Usual)),
+            ("Pending", [runs, runs, usual, usual], None),
+            ("Pending", [stuck, runs, usual, usual], error.clone()),
+            ("Pending", [done, runs, runs, stuck], error),
+            ("Running", [done, runs, runs, done], None),
+            ("Running", [done, &waiting("CrashLoopBackOff"), runs, runs], None),
+        ] {
+            assert_eq!(Wait::of_pod(&pod(phase, states)), expected, "{states:?}");
+        }
+    }
+
+    #[test]
+    fn the_container_that_has_failed_is_named() {
+        let (done, killed) = (&ended(0, "Completed"), &ended(143, "Error"));
+        let (error, memory) = (&ended(9, "Error"), &ended(137, "OOMKilled"));
+        for (states, expected) in [
+            ([done, killed, done, done], None),
+            (
+                [error, killed, &Value::Null, &Value::Null],
+                Some("init container i: exit code 9"),
+            ),
+            ([done, killed, done, error], Some("container a: exit code 9")),
+            ([done, killed, memory, error], Some("exit code 137, OOMKilled")),
+        ] {
+            let reason = failed(&pod("Failed", states)).map(|failed| failed.reason);
+            assert_eq!(reason.as_deref(), expected, "{states:?}");
+        }
+    }
+}
