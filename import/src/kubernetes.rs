@@ -5,6 +5,7 @@ mod container;
 use crate::Dialect;
 use crate::expression::Context;
 use crate::plan::{Draft, File, Job, with_unique_names};
+use sched_core::schedule::parse_duration;
 use sched_proto::action::{Action, KubernetesAction};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
@@ -111,7 +112,8 @@ fn job(file: &File, object: &Object, carrier: Carrier, context: &Context<'_>) ->
         return draft.without_task("is suspended there");
     }
     let overlap = match spec.concurrency_policy.as_deref() {
-        Some("Forbid") => "skip",
+        // The Job that was held back starts when the one before it ends.
+        Some("Forbid") => "queue-one",
         Some("Replace") => "replace",
         _ => "allow",
     };
@@ -139,7 +141,11 @@ fn job(file: &File, object: &Object, carrier: Carrier, context: &Context<'_>) ->
         now: anchor.unwrap_or(context.now),
         ..*context
     };
-    let expression = crate::expression(Dialect::Kubernetes, &spec.schedule, &context_there);
+    let expression = crate::expression(
+        Dialect::Kubernetes,
+        schedule(&spec.schedule, &mut draft),
+        &context_there,
+    );
     tries(&spec.job_template["spec"], &mut draft);
     let what = match carrier {
         Carrier::Job => "needs a worker that runs Jobs (--kubernetes)",
@@ -148,6 +154,14 @@ fn job(file: &File, object: &Object, carrier: Carrier, context: &Context<'_>) ->
     draft
         .differences
         .push(format!("{what}; delete the CronJob when its task is here, or both run"));
+    if carrier == Carrier::Job
+        && spec.job_template["spec"]["ttlSecondsAfterFinished"]
+            .as_u64()
+            .is_none_or(|kept| kept < 600)
+    {
+        let what = "ended Jobs stay for 10 to 60 minutes, and count against a quota of Jobs";
+        draft.differences.push(what.to_owned());
+    }
     let action = match carrier {
         Carrier::Job => Ok(of_template(&spec.job_template, metadata.namespace.as_deref())),
         Carrier::Container => container::action(&spec.job_template, &mut draft),
@@ -156,6 +170,19 @@ fn job(file: &File, object: &Object, carrier: Carrier, context: &Context<'_>) ->
         Ok(action) => draft.finish("kubernetes", expression, action, context),
         Err(why) => draft.without_task(why),
     }
+}
+
+/// Returns the schedule that a CronJob really has. The name of a Job has whole minutes, so there is at most one in each.
+fn schedule<'a>(given: &'a str, draft: &mut Draft) -> &'a str {
+    let every_ms = given
+        .strip_prefix("@every ")
+        .and_then(|every| parse_duration(every).ok());
+    if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
+        return given;
+    }
+    let what = "runs once a minute, as Kubernetes does with a shorter interval";
+    draft.differences.push(what.to_owned());
+    "@every 1m"
 }
 
 /// Carries over how often and how long a Job tries.
@@ -171,6 +198,10 @@ fn tries(job: &Value, draft: &mut Draft) {
             let what = "each try has a new pod here; there, the container starts again in the same one";
             draft.differences.push(what.to_owned());
         }
+    }
+    if job["podFailurePolicy"].is_object() {
+        let what = "podFailurePolicy is left out: every failure of the pod uses a try";
+        draft.differences.push(what.to_owned());
     }
     let limits = [job, pod].map(|of| of["activeDeadlineSeconds"].as_u64());
     if let Some(limit) = limits.into_iter().flatten().min() {
@@ -197,4 +228,22 @@ fn of_template(template: &Value, namespace: Option<&str>) -> Action {
     Action::Kubernetes(KubernetesAction {
         job: job.to_string().into(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interval_below_a_minute_becomes_a_minute() {
+        for (given, expected) in [
+            ("@every 20s", "@every 1m"),
+            ("@every 90s", "@every 90s"),
+            ("* * * * *", "* * * * *"),
+        ] {
+            let mut draft = Draft::default();
+            assert_eq!(schedule(given, &mut draft), expected);
+            assert_eq!(draft.differences.is_empty(), given == expected);
+        }
+    }
 }
