@@ -18,6 +18,7 @@ use crate::v1::{Failure, FailureKind};
 use http::StatusCode;
 use prost::Message as _;
 use sched_core::command::Reject;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 /// Returns the codes under which a kind of refusal travels over gRPC and HTTP, and whether the same call, under the same request key, may
@@ -110,10 +111,11 @@ pub fn reject(reject: &Reject) -> Failure {
     failure
 }
 
-/// Returns the status that carries a failure: its code, its message, and the failure itself in the details.
+/// Returns the status that carries a failure: its code, its message, and the failure itself in a trailer.
 pub fn status(failure: &Failure) -> Status {
-    let details = failure.encode_to_vec().into();
-    let mut status = Status::with_details(code(failure.kind()), failure.message.clone(), details);
+    let mut status = Status::new(code(failure.kind()), failure.message.clone());
+    let encoded = MetadataValue::from_bytes(&failure.encode_to_vec());
+    status.metadata_mut().insert_bin(metadata::FAILURE, encoded);
     if !failure.leader.is_empty() {
         metadata::set_leader(status.metadata_mut(), &failure.leader);
     }
@@ -127,7 +129,7 @@ pub fn reject_status(refusal: &Reject) -> Status {
 
 /// Returns the failure that a status carries; `None` when it comes from elsewhere (a proxy, the transport, another service).
 pub fn failure_of(status: &Status) -> Option<Failure> {
-    let failure = Failure::decode(status.details()).ok()?;
+    let failure = Failure::decode(status.metadata().get_bin(metadata::FAILURE)?.to_bytes().ok()?).ok()?;
     let kind = failure.kind();
     (kind != FailureKind::Unspecified && code(kind) == status.code()).then_some(failure)
 }

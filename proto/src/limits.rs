@@ -16,7 +16,7 @@ pub const CURSOR_BYTES_MAX: usize = 1024;
 pub const WAIT_MS_MAX: u64 = 30_000;
 /// Maximum number of bytes of output in one `LogsChunk`.
 pub const LOGS_CHUNK_BYTES_MAX: usize = 64 * 1024;
-/// Longest message of a refusal, in bytes. It travels in HTTP/2 headers twice (as text and in the details), and a peer drops
+/// Longest message of a refusal, in bytes. It travels in HTTP/2 headers twice (as text and in its trailer), and a peer drops
 /// the connection when its headers exceed 16 KiB.
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 2 * 1024;
 /// Default timeout of an HTTP action, in milliseconds.

@@ -93,7 +93,7 @@ def metadata_value(metadata: Optional[Sequence[Tuple[str, Any]]], key: str) -> A
 
 def failure_of(error: grpc.RpcError) -> Optional[pb.Failure]:
     """Returns the failure that an error carries; ``None`` when no node of the scheduler made it."""
-    details = metadata_value(error.trailing_metadata(), "grpc-status-details-bin")
+    details = metadata_value(error.trailing_metadata(), "sched-failure-bin")
     if not details:
         return None
     try:

@@ -38,7 +38,7 @@ def refusal(kind: int, message: str) -> Callable[[bytes, grpc.ServicerContext], 
 
     def answer(_: bytes, context: grpc.ServicerContext) -> None:
         failure = pb.Failure(kind=kind, message=message)  # type: ignore[arg-type]
-        context.set_trailing_metadata((("grpc-status-details-bin", failure.SerializeToString()),))
+        context.set_trailing_metadata((("sched-failure-bin", failure.SerializeToString()),))
         context.abort(grpc.StatusCode.UNAUTHENTICATED, message)
 
     return answer

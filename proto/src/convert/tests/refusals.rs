@@ -115,11 +115,17 @@ fn a_follower_names_the_leader_in_details_and_metadata() {
 #[test]
 fn foreign_details_are_not_taken_for_ours() {
     assert_eq!(failure_of(&tonic::Status::unavailable("no route")), None);
-    let garbage = tonic::Status::with_details(tonic::Code::Internal, "x", vec![255; 40].into());
+    let internal = |bytes: &[u8]| {
+        let mut status = tonic::Status::internal("x");
+        let value = tonic::metadata::MetadataValue::from_bytes(bytes);
+        status.metadata_mut().insert_bin(crate::metadata::FAILURE, value);
+        status
+    };
+    let garbage = internal(&[255; 40]);
     assert_eq!(failure_of(&garbage), None);
     // The kind must fit the code, or somebody between has changed one of them.
     let details = failure(FailureKind::NotFound, "x").encode_to_vec();
-    let mismatch = tonic::Status::with_details(tonic::Code::Internal, "x", details.into());
+    let mismatch = internal(&details);
     assert_eq!(failure_of(&mismatch), None);
 }
 
