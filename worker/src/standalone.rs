@@ -167,7 +167,7 @@ fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
 }
 
 /// The host's own name, as far as it makes a name.
-fn host() -> String {
+pub(crate) fn host() -> String {
     let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let plain: String = name
         .chars()

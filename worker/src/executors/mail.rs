@@ -313,7 +313,11 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
         (None, tls)
     };
     let connected = async {
-        let (to, name) = ((relay.host.as_str(), relay.port), ClientId::default());
+        // Strict relays refuse a client that greets as `localhost` or `[127.0.0.1]`.
+        let (to, name) = (
+            (relay.host.as_str(), relay.port),
+            ClientId::Domain(crate::standalone::host()),
+        );
         let mut connection = AsyncSmtpConnection::connect_tokio1(to, Some(timeout), &name, first, None).await?;
         if let Some(tls) = later {
             connection.starttls(tls, &name).await?;
