@@ -135,7 +135,7 @@ fn print(text: &str) -> Result<(), Failure> {
 
 fn main() -> ExitCode {
     daemon::main(NAME, Cli::command, || {
-        run(Cli::parse().command).map_err(|Failure(code, text)| (code, text))
+        run(daemon::arguments::<Cli>().command).map_err(|Failure(code, text)| (code, text))
     })
 }
 

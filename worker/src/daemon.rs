@@ -2,7 +2,7 @@
 
 use crate::config::LogFormat;
 use crate::signals::Signals;
-use clap::Command;
+use clap::{Command, Parser};
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -62,6 +62,21 @@ pub fn main(
     result.unwrap_or_else(|(code, text)| {
         complain(program, text);
         ExitCode::from(code)
+    })
+}
+
+/// Parses the command line, and ends the process if it is wrong. An empty variable counts as unset, because that is how compose files pass on a
+/// missing one.
+pub fn arguments<T: Parser>() -> T {
+    let matches = without_empty_variables(T::command()).get_matches();
+    T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+}
+
+fn without_empty_variables(command: Command) -> Command {
+    let command = command.mut_subcommands(without_empty_variables);
+    command.mut_args(|argument| match argument.get_env().and_then(std::env::var_os) {
+        Some(value) if value.is_empty() => argument.env(None),
+        _ => argument,
     })
 }
 

@@ -37,7 +37,7 @@ enum Form {
 }
 
 fn main() -> ExitCode {
-    daemon::main(NAME, Cli::command, || run(Cli::parse()))
+    daemon::main(NAME, Cli::command, || run(daemon::arguments()))
 }
 
 fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
