@@ -75,8 +75,16 @@ impl WebNames {
             host = Some(named);
         }
         if is_foreign(&request.headers, host.as_ref()) && !is_visit(request) {
-            let text = "the request comes from a page of another site";
-            return Err((StatusCode::FORBIDDEN, text.to_owned()));
+            let origin = request.headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
+            let (origin, host) = (
+                origin.unwrap_or("missing"),
+                host.as_ref().map_or("missing", Authority::as_str),
+            );
+            let text = format!(
+                "the request comes from a page of another site: Origin is {origin:.200}, Host is {host:.200}; a reverse proxy must keep Host \
+                 with its port"
+            );
+            return Err((StatusCode::FORBIDDEN, text));
         }
         if !request.uri.path().starts_with(GRPC_PATHS) {
             return Ok(());
