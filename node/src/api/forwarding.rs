@@ -52,15 +52,13 @@ fn class(call: Call) -> (Place, Length) {
     use Call::*;
     match call {
         Status | Nodes | Check | Metrics => (Place::Here, Length::Short),
-        GetTask | ListTasks | Explain | ShowSpool | GetConfig | GetCalendar | ListCalendars => {
-            (Place::Here, Length::Short)
-        }
+        GetTask | ListTasks | ShowSpool | GetConfig | GetCalendar | ListCalendars => (Place::Here, Length::Short),
         Minutes | Timeline | ListGroups => (Place::Here, Length::Short),
         ListTokens | ListNamespaces | ListSecrets | GetTrust => (Place::Here, Length::Short),
         Wait | Audit | Watch | Backup => (Place::Here, Length::Long),
 
         // Only the leader knows the progress of runs, and which workers are connected.
-        GetRun | ListRuns | Workers => (Place::Leader, Length::Short),
+        GetRun | ListRuns | Explain | Workers => (Place::Leader, Length::Short),
         Logs => (Place::Leader, Length::Long),
         SubmitStream => (Place::Leader, Length::Stream),
         // Only for a worker that cannot reach the leader. Any node answers the others, with a redirect.

@@ -34,6 +34,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
+/// Live runs of a task whose progress is part of its explanation.
+const EXPLAINED_RUNS_MAX: usize = 10;
+
 /// Waits until this node has applied everything acknowledged before the call, unless the caller takes the tables as they are.
 pub(super) async fn barrier(shared: &Shared) -> Result<(), Status> {
     if is_unconfirmed() {
@@ -161,24 +164,30 @@ pub(super) async fn explain(shared: &Shared, caller: &Caller, call: ExplainReque
     barrier(shared).await?;
     let view = shared.replica.view();
     let access = caller.on(&view, Call::Explain)?;
-    let lines = match call.subject {
+    let (mut lines, runs) = match call.subject {
         Some(explain_request::Subject::Task(task)) => {
             let task = from_wire::task_ref(Some(task)).map_err(|e| errors::rejected(&e))?;
             let id = resolve(&view, &access, &task)?;
             let ahead = ahead(shared, id).await?;
-            explain::task(&view, id, &ahead)
-                .or_stop()
-                .ok_or_else(|| errors::not_found(format!("task {id}")))?
+            let lines = explain::task(&view, id, &ahead).or_stop();
+            let lines = lines.ok_or_else(|| errors::not_found(format!("task {id}")))?;
+            let live = task_and_status(&view, id)?.1.live;
+            let shown = live.iter().take(EXPLAINED_RUNS_MAX);
+            (lines, shown.map(|number| RunId::new(id, *number)).collect())
         }
         Some(explain_request::Subject::Run(run)) => {
             let id = from_wire::run_id(Some(run)).map_err(|e| errors::rejected(&e))?;
             find_run(&view, &access, id)?;
-            explain::run(&view, id)
-                .or_stop()
-                .ok_or_else(|| errors::not_found(format!("run {id}")))?
+            let lines = explain::run(&view, id).or_stop();
+            (lines.ok_or_else(|| errors::not_found(format!("run {id}")))?, vec![id])
         }
         None => return Err(errors::invalid("subject", "is absent; expected a task or a run")),
     };
+    let term = shared.terms.current();
+    lines.extend(runs.into_iter().filter_map(|id| {
+        let message = progress(term.as_deref(), &state::run(&view, id).or_stop()?)?.message;
+        (!message.is_empty()).then(|| format!("The worker of run {id} reports: {message}"))
+    }));
     Ok(ExplainReply { lines })
 }
 
