@@ -64,6 +64,42 @@ tests:
           - exp_labels: { job: sched, instance: a, severity: warning }
             exp_annotations: { summary: "Node a of sched does not answer", runbook: docs/runbook.md#schednodedown }
 
+  - name: critical alerts stay when the last node dies, under any name of the job
+    interval: 1m
+    input_series:
+      - { series: 'up{job="cron", instance="a"}', values: "1x4 0x1600" }
+      - { series: 'up{job="database", instance="b"}', values: "0x1604" }
+      - { series: 'sched_leader{job="cron", instance="a"}', values: "1x4 stale" }
+      - { series: 'sched_task_last_success_timestamp_seconds{job="cron", instance="a", namespace="shop", task="backup"}', values: "0x4 stale" }
+      - { series: 'sched_task_success_expected_seconds{job="cron", instance="a", namespace="shop", task="backup"}', values: "60x4 stale" }
+    alert_rule_test:
+      - eval_time: 26h
+        alertname: SchedNoLeader
+        exp_alerts:
+          - exp_labels: { job: cron, severity: critical }
+            exp_annotations: { summary: "cron has no leader: no task starts", runbook: docs/runbook.md#schednoleader }
+      - eval_time: 30m
+        alertname: SchedNodeDown
+        exp_alerts:
+          - exp_labels: { job: cron, instance: a, severity: warning }
+            exp_annotations: { summary: "Node a of cron does not answer", runbook: docs/runbook.md#schednodedown }
+      - eval_time: 30m
+        alertname: SchedTaskOverdue
+        exp_alerts:
+          - exp_labels: { job: cron, namespace: shop, task: backup, severity: critical }
+            exp_annotations:
+              summary: "Task backup in namespace shop last succeeded 30m 0s ago"
+              runbook: docs/runbook.md#schedtaskoverdue
+
+  - name: a task that was deleted is not overdue
+    interval: 1m
+    input_series:
+      - { series: 'sched_leader{job="sched", instance="a"}', values: "1x40" }
+      - { series: 'sched_task_last_success_timestamp_seconds{job="sched", instance="a", namespace="shop", task="backup"}', values: "0x4 stale" }
+      - { series: 'sched_task_success_expected_seconds{job="sched", instance="a", namespace="shop", task="backup"}', values: "60x4 stale" }
+    alert_rule_test:
+      - { eval_time: 30m, alertname: SchedTaskOverdue }
+
   - name: a task has not succeeded in time, as the newest node says
     interval: 1m
     input_series:

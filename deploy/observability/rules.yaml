@@ -1,6 +1,6 @@
 # Alerts and recorded series for Prometheus. docs/runbook.md has a page for each alert.
 #
-# All expressions group by `job`, so one Prometheus can watch several clusters: give each a scrape job of its own whose name contains `sched`.
+# All expressions group by `job`, so one Prometheus can watch several clusters: give each a scrape job of its own, with any name.
 groups:
   - name: sched
     rules:
@@ -10,8 +10,15 @@ groups:
       - record: job:sched_runs_ready:max
         expr: max by (job) (sched_runs{state="ready"})
 
+      # The clusters. One whose nodes do not answer stays while it has targets, and for a day without any.
+      - record: job:sched_known:group
+        expr: >-
+          group by (job) (last_over_time(sched_leader[1d]))
+          or (group by (job) (up) and on (job) last_over_time(job:sched_known:group[1d]))
+
+      # Also when no node answers.
       - alert: SchedNoLeader
-        expr: max by (job) (sched_leader) == 0
+        expr: (max by (job) (sched_leader) or 0 * group by (job) (job:sched_known:group)) == 0
         for: 30s
         labels:
           severity: critical
@@ -20,7 +27,7 @@ groups:
           runbook: docs/runbook.md#schednoleader
 
       - alert: SchedNodeDown
-        expr: up{job=~".*sched.*"} == 0
+        expr: up == 0 and on (job) job:sched_known:group
         for: 2m
         labels:
           severity: warning
@@ -28,10 +35,16 @@ groups:
           summary: "Node {{ $labels.instance }} of {{ $labels.job }} does not answer"
           runbook: docs/runbook.md#schednodedown
 
+      # While no node answers, the last known values count.
       - alert: SchedTaskOverdue
         expr: >-
           time() - max by (job, namespace, task) (sched_task_last_success_timestamp_seconds)
           > max by (job, namespace, task) (sched_task_success_expected_seconds)
+          or (
+            time() - max by (job, namespace, task) (last_over_time(sched_task_last_success_timestamp_seconds[1d]))
+            > max by (job, namespace, task) (last_over_time(sched_task_success_expected_seconds[1d]))
+            unless on (job) sched_leader
+          )
         labels:
           severity: critical
         annotations:

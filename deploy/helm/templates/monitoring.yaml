@@ -15,6 +15,8 @@ spec:
     - port: client
       path: /metrics
       scheme: https
+      # Otherwise the namespace of Kubernetes replaces that of a task.
+      honorLabels: true
       interval: {{ .Values.serviceMonitor.interval }}
       authorization:
         credentials:
