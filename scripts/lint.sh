@@ -28,7 +28,7 @@ advisories() {
 
 scripts_parse() {
     local file
-    for file in scripts/*.sh deploy/*.sh tests/*.sh tests/systemd/*.sh findings/*.sh .ci/run; do bash -n "$file" || return 1; done
+    for file in scripts/*.sh deploy/*.sh tests/*.sh tests/*/*.sh deploy/*/*.sh findings/*.sh .ci/run; do bash -n "$file" || return 1; done
 }
 
 documentation() { RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --no-deps; }

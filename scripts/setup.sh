@@ -202,6 +202,7 @@ prove_needs() {
     command -v systemd-nspawn >/dev/null || missing+=(systemd-container)
     command -v iptables-restore >/dev/null || missing+=(iptables)
     command -v ip >/dev/null || missing+=(iproute2)
+    command -v jq >/dev/null || missing+=(jq)
     command -v haproxy >/dev/null || missing+=(haproxy)
     command -v xfs_io >/dev/null || missing+=(xfsprogs)
     command -v kubectl >/dev/null || missing+=(kubernetes-client)

@@ -259,7 +259,8 @@ fn each_page_with_commands_is_followed() {
         format!("docs/{}", name.to_string_lossy())
     });
     let pages = names
-        .filter(|name| name.ends_with(".md"))
+        // `tests/kubernetes/chart.sh` follows that page.
+        .filter(|name| name.ends_with(".md") && name != "docs/kubernetes.md")
         .chain(["README.md".to_owned()]);
     let with_commands: BTreeSet<String> = pages
         .filter(|page| !blocks(&read(page).expect("a page")).is_empty())

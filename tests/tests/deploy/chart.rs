@@ -1,4 +1,4 @@
-//! The Helm chart: the same objects as the manifests, and valid with every option.
+//! The Helm chart: the source of the manifests, and valid with every option.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::manifests::{KUBERNETES_RELEASES, environment, objects, schema_validator, understands, validate};
+use crate::manifests::{KUBERNETES_RELEASES, environment, schema_validator, understands, validate};
 use crate::support::{cannot_run, run, text_at, tool};
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
@@ -21,13 +21,14 @@ image: {repository: registry.example.org/sched, pullSecrets: [{name: registry}]}
 nodes:
   replicas: 5
   settings: {smtp_relay: "mail.example.org:587", otlp_endpoint: "http://collector:4318", log_format: json}
+  envFrom: [{secretRef: {name: bucket}}]
   storage: {className: fast}
   nodeSelector: {disk: ssd}
   tolerations: [{key: dedicated, operator: Exists}]
   affinity: {nodeAffinity: {}}
   priorityClassName: high
   annotations: {example.org/team: ops}
-key: {secret: own-key, create: false}
+keySecret: own-key
 service: {type: LoadBalancer, annotations: {example.org/internal: "yes"}}
 workers:
   enabled: true
@@ -42,42 +43,19 @@ dashboard: {enabled: true}
 "#;
 
 #[tokio::test]
-async fn chart_contains_everything_that_the_manifests_have() -> Result<()> {
+async fn the_manifests_are_generated_from_the_chart() -> Result<()> {
     if tool("helm").await.is_none() {
         return cannot_run(ADVICE);
     }
-    let chart = rendered("workers: {enabled: true}").await?;
-    let mut lacking = Vec::new();
-    for (name, object) in objects().await? {
-        // Helm creates the namespace. Autoscaling is an option. Workers for Jobs have rights of their own, and are not in the chart.
-        let is_elsewhere = name.ends_with("/sched-jobs") || name.ends_with("/sched-job-worker");
-        if is_elsewhere || name == "Namespace/sched" || name.starts_with("HorizontalPodAutoscaler/") {
-            continue;
-        }
-        compare(chart.get(&name).unwrap_or(&Value::Null), &object, &name, &mut lacking);
+    let (manifests, new) = (binaries::repository().join("deploy/kubernetes"), tempfile::tempdir()?);
+    let mut generate = Command::new(manifests.join("generate.sh"));
+    generate.arg(new.path());
+    run(generate, COMMAND_LIMIT).await?;
+    for file in ["nodes.yaml", "workers/deployment.yaml", "workers/autoscaling/autoscaler.yaml"] {
+        let is_current = std::fs::read(manifests.join(file))? == std::fs::read(new.path().join(file))?;
+        assert!(is_current, "{file} is out of date: run deploy/kubernetes/generate.sh");
     }
-    assert!(lacking.is_empty(), "the chart lacks {lacking:#?}");
     Ok(())
-}
-
-/// Collects the places at which the chart lacks a value of the manifests, or has another one.
-fn compare(chart: &Value, manifest: &Value, place: &str, lacking: &mut Vec<String>) {
-    match (chart, manifest) {
-        (Value::Object(chart), Value::Object(manifest)) => {
-            // The image is that of the chart's version.
-            for (key, value) in manifest.iter().filter(|(key, _)| *key != "image") {
-                let own = chart.get(key).unwrap_or(&Value::Null);
-                compare(own, value, &format!("{place}/{key}"), lacking);
-            }
-        }
-        (Value::Array(chart), Value::Array(manifest)) if chart.len() >= manifest.len() => {
-            for (index, (own, value)) in chart.iter().zip(manifest).enumerate() {
-                compare(own, value, &format!("{place}/{index}"), lacking);
-            }
-        }
-        _ if chart != manifest => lacking.push(format!("{place}: {manifest}, not {chart}")),
-        _ => {}
-    }
 }
 
 #[tokio::test]

@@ -50,76 +50,8 @@ async fn kubernetes_accepts_the_manifests() -> Result<()> {
 }
 
 #[tokio::test]
-async fn manifest_names_and_ports_match() -> Result<()> {
-    let objects = objects().await?;
-    let set = &objects["StatefulSet/sched"];
-    let peers = &objects["Service/sched-peers"];
-    let labels = at(set, "/spec/template/metadata/labels")?;
-
-    // All selectors must match the labels of the pods.
-    for (object, pointer) in [
-        ("StatefulSet/sched", "/spec/selector/matchLabels"),
-        ("Service/sched-peers", "/spec/selector"),
-        ("Service/sched", "/spec/selector"),
-        ("PodDisruptionBudget/sched", "/spec/selector/matchLabels"),
-        ("NetworkPolicy/sched", "/spec/podSelector/matchLabels"),
-    ] {
-        let selector = map_at(&objects[object], pointer)?;
-        for (key, value) in selector {
-            assert_eq!(
-                labels.get(key),
-                Some(value),
-                "{object} selects by a label that the pods do not carry"
-            );
-        }
-    }
-    assert_eq!(text_at(set, "/spec/serviceName")?, text_at(peers, "/metadata/name")?);
-    assert_eq!(text_at(peers, "/spec/clusterIP")?, "None");
-    assert_eq!(at(peers, "/spec/publishNotReadyAddresses")?, true);
-    assert_eq!(text_at(set, "/spec/podManagementPolicy")?, "Parallel");
-    // The disruption budget leaves a quorum.
-    let replicas = number_at(set, "/spec/replicas")?;
-    let unavailable = at(&objects["PodDisruptionBudget/sched"], "/spec/maxUnavailable")?.as_u64();
-    assert!(unavailable.is_some_and(|out| (replicas - out) * 2 > replicas));
-
-    let ports = container_ports(set)?;
-    let environment = environment(set)?;
-    assert!(environment["SCHED_LISTEN"].ends_with(&format!(":{}", ports["client"])));
-    assert!(environment["SCHED_PEER_LISTEN"].ends_with(&format!(":{}", ports["peer"])));
-    let members: Vec<_> = (0..replicas)
-        .map(|n| format!("sched-{n}.sched-peers:{}", ports["peer"]))
-        .collect();
-    assert_eq!(environment["SCHED_INITIAL_CLUSTER"], members.join(","));
-    assert_eq!(
-        environment["SCHED_PEER_ADVERTISE"],
-        format!("$(POD_NAME).sched-peers:{}", ports["peer"])
-    );
-    assert_eq!(
-        environment["SCHED_ADVERTISE"],
-        format!("$(POD_NAME).sched-peers:{}", ports["client"])
-    );
-    for service in ["Service/sched-peers", "Service/sched"] {
-        for port in list_at(&objects[service], "/spec/ports")? {
-            let target = text_at(port, "/targetPort")?;
-            assert_eq!(
-                port.get("port"),
-                ports.get(target).map(|n| Value::from(*n)).as_ref(),
-                "{service}, {target}"
-            );
-        }
-    }
-    // The data folder is on the volume.
-    assert!(environment["SCHED_DATA_DIR"].starts_with("/var/lib/sched/"));
-    assert_eq!(
-        text_at(set, "/spec/template/spec/containers/0/volumeMounts/0/mountPath")?,
-        "/var/lib/sched"
-    );
-    Ok(())
-}
-
-#[tokio::test]
 async fn node_accepts_every_setting() -> Result<()> {
-    let mut environments = vec![("statefulset.yaml", environment(&objects().await?["StatefulSet/sched"])?)];
+    let mut environments = vec![("nodes.yaml", environment(&objects().await?["StatefulSet/sched"])?)];
     for service in compose_services()?.values() {
         let variables = map_at(service, "/environment")?.iter();
         let texts = variables.map(|(name, value)| (name.clone(), value.as_str().unwrap_or_default().to_owned()));
@@ -163,15 +95,10 @@ async fn worker_accepts_every_setting() -> Result<()> {
 }
 
 #[tokio::test]
-async fn workers_join_the_nodes_and_have_time_to_drain() -> Result<()> {
+async fn workers_are_no_nodes_and_have_time_to_drain() -> Result<()> {
     let objects = objects().await?;
     let (set, workers) = (&objects["StatefulSet/sched"], &objects["Deployment/sched-worker"]);
     let variables = environment(workers)?;
-    let client = container_ports(set)?["client"];
-    let nodes: Vec<_> = (0..number_at(set, "/spec/replicas")?)
-        .map(|n| format!("sched-{n}.sched-peers:{client}"))
-        .collect();
-    assert_eq!(variables["SCHED_JOIN"], nodes.join(","));
     let labels = at(workers, "/spec/template/metadata/labels")?;
     for (key, value) in map_at(workers, "/spec/selector/matchLabels")? {
         assert_eq!(labels.get(key), Some(value));
@@ -238,41 +165,6 @@ async fn image_compose_file_and_manifests_match() -> Result<()> {
 }
 
 #[tokio::test]
-async fn only_the_init_container_can_use_the_api_of_kubernetes() -> Result<()> {
-    let objects = objects().await?;
-    let set = &objects["StatefulSet/sched"];
-    let pod = "/spec/template/spec";
-    let mounts = |container: &str| {
-        let mounts = list_at(set, &format!("{pod}/{container}/0/volumeMounts"))?;
-        let pair = |mount: &Value| -> Result<(String, String)> {
-            let path = text_at(mount, "/mountPath")?;
-            Ok((text_at(mount, "/name")?.to_owned(), path.to_owned()))
-        };
-        mounts.iter().map(pair).collect::<Result<BTreeMap<_, _>>>()
-    };
-    let (first, node) = (mounts("initContainers")?, mounts("containers")?);
-    assert!(first.contains_key("api") && !node.contains_key("api"));
-    for (name, object) in &objects {
-        if let Some(automatic) = object.pointer(&format!("{pod}/automountServiceAccountToken")) {
-            assert_eq!(automatic, false, "{name}");
-        }
-    }
-    // The first container writes the key where the node reads it, unless the node has stored it.
-    let script = text_at(set, &format!("{pod}/initContainers/0/command/2"))?;
-    let variables = environment(set)?;
-    let (file, data) = (&variables["SCHED_CLUSTER_KEY_FILE"], &variables["SCHED_DATA_DIR"]);
-    assert!(script.contains(&format!("> {file}")) && script.contains(&format!("{data}/keys/cluster.key")));
-    assert!(first["key"] == node["key"] && file.starts_with(&node["key"]));
-    // It may read only this Secret.
-    let secret = text_at(&objects["Role/sched-key"], "/rules/1/resourceNames/0")?;
-    assert!(script.contains(&format!("schednode key --kubernetes-secret {secret} ")));
-    let account = text_at(set, &format!("{pod}/serviceAccountName"))?;
-    assert_eq!(text_at(&objects["RoleBinding/sched-key"], "/subjects/0/name")?, account);
-    assert!(objects.contains_key(&format!("ServiceAccount/{account}")));
-    Ok(())
-}
-
-#[tokio::test]
 async fn only_workers_that_run_nothing_else_may_create_jobs() -> Result<()> {
     let objects = objects().await?;
     let workers = job_workers()?;
@@ -324,14 +216,13 @@ pub(crate) async fn understands(
     program: &str,
     show: &[&str],
 ) -> Result<()> {
-    if let Some(pod) = variables.insert("POD_NAME".into(), "sched-0".into()) {
-        assert_eq!(pod, "", "Kubernetes sets the pod's name");
-        variables
-            .values_mut()
-            .for_each(|value| *value = value.replace("$(POD_NAME)", "sched-0"));
+    // Kubernetes sets these.
+    variables.retain(|name, _| !name.starts_with("POD_"));
+    for value in variables.values_mut() {
+        *value = value.replace("$(POD_NAME)", "sched-0").replace("$(POD_NAMESPACE)", "sched");
     }
     let config = effective(&variables, program, show).await?;
-    for (name, value) in variables.iter().filter(|(name, _)| *name != "POD_NAME") {
+    for (name, value) in &variables {
         let setting = name.trim_start_matches("SCHED_").to_lowercase();
         let found = config
             .get(&setting)
@@ -358,7 +249,7 @@ fn as_given(setting: &Value) -> String {
 }
 
 /// Returns the `NAME=VALUE` lines.
-pub(crate) fn assignments<'a>(lines: impl Iterator<Item = &'a str>) -> impl Iterator<Item = (String, String)> {
+fn assignments<'a>(lines: impl Iterator<Item = &'a str>) -> impl Iterator<Item = (String, String)> {
     let pairs = lines
         .filter(|line| !line.starts_with('#'))
         .filter_map(|line| line.split_once('='));
@@ -382,7 +273,7 @@ async fn rendered() -> Result<String> {
 }
 
 /// Returns the objects of all manifests by kind and name. Reads the files directly, so that no tool is needed.
-pub(crate) async fn objects() -> Result<BTreeMap<String, Value>> {
+async fn objects() -> Result<BTreeMap<String, Value>> {
     let mut objects = BTreeMap::new();
     for folder in KUSTOMIZATIONS {
         let kustomization: Value = serde_norway::from_str(&read(&format!("{folder}/kustomization.yaml"))?)?;
@@ -406,7 +297,7 @@ fn job_workers() -> Result<Value> {
 }
 
 /// Returns the named ports of the pod's container.
-pub(crate) fn container_ports(set: &Value) -> Result<BTreeMap<String, u64>> {
+fn container_ports(set: &Value) -> Result<BTreeMap<String, u64>> {
     let ports = list_at(set, "/spec/template/spec/containers/0/ports")?;
     ports
         .iter()

@@ -1,0 +1,155 @@
+# The life of a release with the default values, while a task is due every 100 ms. Part of run.sh.
+
+export AWS_ACCESS_KEY_ID=key AWS_SECRET_ACCESS_KEY=secret AWS_REGION=lab AWS_ENDPOINT=http://$HOST:9000
+mkdir -p s3/bucket
+helper "$top/.tools/kubernetes/conda/bin/rclone" serve s3 --addr $HOST:9000 --auth-key key,secret s3
+helper python3 "$top/tests/kubernetes/receiver.py" serve 8000 starts
+
+# Whether exactly this many pods exist, all ready and all voters: `settled COUNT [NAMESPACE RELEASE]`.
+settled() {
+    local namespace=${2:-sched} release=${3:-sched}
+    kubectl -n "$namespace" get pods -l app.kubernetes.io/name=sched -o json |
+        jq -e --argjson count "$1" '.items | length == $count and all(.metadata.deletionTimestamp == null and .status.containerStatuses[0].ready)' &&
+        kubectl -n "$namespace" exec "$release-0" -- schedcli -o json nodes |
+        jq -e --argjson count "$1" 'length == $count and all(.role != "LEARNER")'
+}
+
+# Runs a change that ends with this many nodes, and judges the starts meanwhile.
+undisturbed() {
+    local since count=$1; shift
+    since=$(date +%s.%N)
+    "$@"
+    within 180 settled "$count"
+    python3 "$top/tests/kubernetes/receiver.py" judge starts "$since"
+}
+
+pod_ids() { kubectl -n sched get pod sched-{0,1,2} -o jsonpath='{.items[*].metadata.uid}'; }
+leader() { sc -o json nodes | jq -r '.[] | select(.role == "LEADER") | .name'; }
+
+install_and_tick() {
+    printed Install
+    sc enqueue --name tick --every 100ms --overlap allow --missed all --keep-finished 10 --http "http://$HOST:8000/"
+    within 30 awk 'END { exit NR < 30 }' starts
+}
+
+commands_cannot_read_the_token() {
+    local token=/var/run/secrets/kubernetes.io/serviceaccount/token
+    kubectl -n sched exec sched-0 -- test -s $token
+    sc enqueue --wait -- sh -c "! head -c 1 $token"
+}
+
+evict_the_leader() {
+    local pod id
+    pod=$(leader)
+    id=$(kubectl -n sched get pod "$pod" -o jsonpath='{.metadata.uid}')
+    echo "{\"apiVersion\": \"policy/v1\", \"kind\": \"Eviction\", \"metadata\": {\"name\": \"$pod\"}}" |
+        kubectl create --raw "/api/v1/namespaces/sched/pods/$pod/eviction" -f -
+    within 90 eval "! kubectl -n sched get pods -o json | grep -q $id"
+}
+
+delete_each_pod() {
+    local number
+    for number in 0 1 2; do
+        kubectl -n sched delete pod sched-$number
+        within 120 settled 3
+    done
+}
+
+lose_a_volume() {
+    local before
+    before=$(sc -o json nodes | jq '.[] | select(.name == "sched-1") | .id')
+    printed 'A lost volume'
+    # As soon as the pod is ready.
+    sc -o json nodes | jq -e --argjson before "$before" 'length == 3 and all(.id != $before and .role != "LEARNER")'
+}
+
+scale() {
+    local before
+    before=$(pod_ids)
+    printed Scale "$1"
+    [ "$(pod_ids)" = "$before" ]
+}
+
+leader_goes() {
+    # The leader hands over to the first of the voters that are equally good, so the others must be out of the way.
+    while [[ $(leader) = sched-[012] ]]; do
+        local pod
+        pod=$(leader)
+        kubectl -n sched delete pod "$pod"
+        within 120 settled 5
+        [ $((++tries)) -lt 6 ] || break
+    done
+    echo "the leader is $(leader)"
+    scale "$1"
+}
+
+nodes_restart_without_the_api() {
+    local id
+    id=$(kubectl -n sched get pod sched-2 -o jsonpath='{.status.containerStatuses[0].containerID}')
+    "$lab" stop apiserver
+    trap '"$lab" start apiserver' EXIT
+    ctr tasks kill "${id#*//}"
+    within 60 eval "! ctr tasks list -q | grep -q ${id#*//}"
+    "$lab" start apiserver
+    within 120 kubectl -n sched get pods
+}
+
+large_numbers_stay_whole() {
+    echo 'nodes: {settings: {snapshot_entries: 1000000, web_names: [a.example, b.example]}}' >values.yaml
+    helm template sched deploy/helm --values values.yaml | kubectl apply --dry-run=server -o json -f - |
+        jq -e '[.. | objects | select(.name? | IN("SCHED_SNAPSHOT_ENTRIES", "SCHED_WEB_NAMES")) | .value] == ["1000000", "a.example,b.example"]'
+}
+
+# A pod that was down when it was removed still has its data.
+kept_volume_of_a_removed_node() {
+    printed Scale 1
+    within 120 settled 5
+    "$lab" stop scheduler
+    trap '"$lab" start scheduler' EXIT
+    kubectl -n sched delete pod sched-4
+    printed Scale 2
+    within 120 settled 3
+    "$lab" start scheduler
+    printed Scale 1
+}
+
+fewer_nodes_are_refused_while_a_pod_is_broken() {
+    "$lab" stop scheduler
+    trap '"$lab" start scheduler' EXIT
+    kubectl -n sched delete pod sched-1
+    prints 'sched-1 is not ready' printed Scale 2
+    "$lab" start scheduler
+    within 120 settled 5
+    printed Scale 2
+}
+
+restore() {
+    helm uninstall sched --namespace sched --wait
+    printed Restore
+    within 180 settled 3 restored cron
+    prints 'every 100ms' kubectl -n restored exec cron-0 -- schedcli get tick
+    local count
+    count=$(wc -l <starts)
+    within 60 awk -v count="$count" 'END { exit NR <= count }' starts
+}
+
+check install install_and_tick
+check token commands_cannot_read_the_token
+check other_namespace printed 'Applications and workers'
+kubectl delete namespace shop --now --ignore-not-found >/dev/null
+check numbers large_numbers_stay_whole
+check restart undisturbed 3 printed Restart
+check upgrade undisturbed 3 printed Upgrade
+check eviction undisturbed 3 evict_the_leader
+check deletion undisturbed 3 delete_each_pod
+check lost_volume undisturbed 3 lose_a_volume
+check helm_3_to_5 undisturbed 5 scale 1
+check helm_5_to_3 undisturbed 3 scale 2
+check kubectl_3_to_5 undisturbed 5 scale 3
+check leader_5_to_3 undisturbed 3 leader_goes 4
+check kept_volume undisturbed 5 kept_volume_of_a_removed_node
+check refusal undisturbed 3 fewer_nodes_are_refused_while_a_pod_is_broken
+check no_api undisturbed 3 nodes_restart_without_the_api
+check backup undisturbed 3 printed Backup
+check restore restore
+kubectl delete namespace sched restored --now --ignore-not-found >/dev/null

@@ -1,0 +1,106 @@
+# The kustomizations, and tasks that run Jobs. Part of run.sh.
+
+install_manifests() {
+    kubectl apply -k deploy/kubernetes
+    kubectl -n sched rollout status statefulset/sched --timeout 5m
+    sc -o json token create workers --role worker | jq -r .token >token
+    kubectl -n sched create secret generic sched-worker --from-file=token
+    kubectl apply -k deploy/kubernetes/jobs
+    kubectl apply --dry-run=server -k deploy/kubernetes/workers/autoscaling
+    kubectl -n sched rollout status deployment/sched-job-worker --timeout 5m
+}
+
+# Submits a Job: `job NAME SCRIPT [JQ FILTER ON THE POD'S SPEC [ARGUMENT…]]`.
+job() {
+    local manifest
+    manifest=$(jq -nc --arg script "$2" 'def container($name; $script): {name: $name, image: "busybox:1", command: ["sh", "-c", $script],
+        resources: {requests: {cpu: "10m"}}}; {spec: {template: {spec: ({containers: [container("main"; $script)]} | '"${3:-.}"')}}}')
+    sc enqueue --name "$1" --keep-failed 10 "${@:4}" --kubernetes "$manifest"
+}
+
+# Waits until the run of a task has ended with a state, and a reason that matches: `ends NAME STATE [PATTERN [SECONDS]]`.
+ends() {
+    within "${4:-90}" eval "sc -o json runs $1 | jq -e '.[0].state | IN(\"FINISHED\", \"FAILED\", \"LOST\", \"TERMINATED\")' >/dev/null"
+    sc -o json runs "$1" | jq -e --arg state "$2" --arg reason "${3:-}" '.[0] | debug | .state == $state and (.reason // "" | test($reason))'
+}
+
+# What keeps a pod from starting, and what Kubernetes says about it.
+declare -A STUCK=(
+    [image]='.containers[0].image = "missing:1" | .containers[0].imagePullPolicy = "Never"'
+    [account]='.serviceAccountName = "missing"'
+    [volume]='.volumes = [{name: "v", secret: {secretName: "missing"}}] | .containers[0].volumeMounts = [{name: "v", mountPath: "/v"}]'
+    [variable]='.containers[0].envFrom = [{secretRef: {name: "missing"}}]'
+    [policy]='.hostNetwork = true'
+    [second]='.containers += [container("a"; "true") | .image = "missing:1" | .imagePullPolicy = "Never"]'
+)
+declare -A REASON=([image]=ErrImageNeverPull [account]='serviceaccount .*missing.* not found' [volume]='FailedMount.*missing'
+    [variable]='secret .*missing.* not found' [policy]='violates PodSecurity' [second]=ErrImageNeverPull)
+
+stuck_jobs_say_why() {
+    local name
+    for name in "${!STUCK[@]}"; do job "$name" true "${STUCK[$name]}"; done
+    job unscheduled true '.nodeSelector = {disk: "none"}'
+    for name in "${!STUCK[@]}"; do
+        within 90 prints "the pod has not started: .*${REASON[$name]}" sc explain "$name"
+        sc -o json runs "$name" | jq -e --arg reason "${REASON[$name]}" '.[0].progress.message | test($reason)'
+    done
+    within 90 prints 'the pod has not started: Unschedulable' sc runs unscheduled
+}
+
+stuck_jobs_fail_and_are_deleted() {
+    local name
+    for name in "${!STUCK[@]}"; do ends "$name" FAILED "has not started within 5m: .*${REASON[$name]}" 400; done
+    kubectl -n sched-jobs get jobs -o json | jq -e '[.items[] | select(.status.conditions == null)] | length == 1'
+    kubectl label node lab disk=none
+    ends unscheduled FINISHED
+}
+
+results() {
+    job success 'echo "run $SCHED_RUN"'
+    job code 'echo broken; exit 3'
+    job init true '.initContainers = [container("i"; "echo migration failed; exit 9")]'
+    job other 'echo of main' '.containers += [container("a"; "echo of a; exit 4")]'
+    job sidecar 'echo done' '.initContainers = [container("s"; "trap \"exit 1\" TERM; sleep 999 & wait") | .restartPolicy = "Always"]'
+    job program true '.containers[0].command = ["missing"]'
+    job misspelt true '.containers[0].envs = []'
+    job late 'sleep 999' '.terminationGracePeriodSeconds = 1' --time-limit 10s
+    ends success FINISHED
+    prints 'run [0-9]+:1' sc logs success
+    ends code FAILED '^exit code 3$'
+    ends init FAILED '^init container i: exit code 9$'
+    prints 'migration failed' sc logs init
+    ends other FAILED '^container a: exit code 4$'
+    prints 'of main.of a' sc logs other
+    ends sidecar FINISHED
+    ends program FAILED 'StartError.*missing'
+    ends misspelt FAILED 'unknown field .*envs'
+    ends late FAILED 'time limit'
+}
+
+a_deleted_pod_is_not_replaced() {
+    job deleted 'echo started; sleep 999' '.terminationGracePeriodSeconds = 1'
+    within 90 prints started sc logs deleted
+    local run
+    run=$(sc -o json get deleted | jq -r .id)-1
+    kubectl -n sched-jobs delete pod -l "sched.run=$run"
+    ends deleted FAILED 'deleted or evicted|exit code 137'
+    [ -z "$(kubectl -n sched-jobs get pods -l "sched.run=$run" -o name)" ]
+}
+
+a_job_outlives_its_workers() {
+    job long 'echo first; until [ -e /tmp/end ]; do sleep 1; done; echo last' . --delivery at-most-once
+    within 90 prints first sc logs long
+    local pod
+    pod=$(kubectl -n sched-jobs get pods -l "sched.run=$(sc -o json get long | jq -r .id)-1" -o name)
+    kubectl -n sched delete pods -l app.kubernetes.io/name=sched-job-worker
+    kubectl -n sched-jobs exec "$pod" -- touch /tmp/end || true
+    ends long FINISHED
+    prints '^first.last$' sc logs long
+}
+
+check manifests install_manifests
+check stuck_jobs stuck_jobs_say_why
+check results results
+check deleted_pod a_deleted_pod_is_not_replaced
+check stuck_jobs_fail stuck_jobs_fail_and_are_deleted
+check lost_workers a_job_outlives_its_workers

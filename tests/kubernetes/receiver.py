@@ -1,0 +1,54 @@
+"""Receives the requests of a task that is due every 100 ms, and judges them.
+
+    receiver.py serve PORT FILE     appends a line for each request: its time, and the number of its run
+    receiver.py judge FILE SINCE    prints the longest pause since a time; fails if it is too long, or if a run is missing or doubled
+"""
+
+import http.server
+import sys
+import time
+
+PERIOD_S = 0.1
+PAUSE_S_MAX = 2.0
+
+
+def serve(port, path):
+    with open(path, "a", buffering=1) as file:
+
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_GET(self):
+                run = self.headers["Idempotency-Key"].split("-")[0]
+                file.write(f"{time.time()} {run.split(':')[1]}\n")
+                self.send_response(204)
+                self.end_headers()
+
+            def log_message(self, *_):
+                pass
+
+        http.server.ThreadingHTTPServer.request_queue_size = 1024
+        http.server.ThreadingHTTPServer(("", port), Handler).serve_forever()
+
+
+def judge(path, since):
+    # Runs that are under way may arrive in any order, so only those before the last seconds must be complete.
+    end = time.time()
+    with open(path) as file:
+        lines = [line.split() for line in file if line.endswith("\n")]
+    starts = sorted((float(at), int(number)) for at, number in lines)
+    times = [since] + [at for at, _ in starts if since < at < end] + [end]
+    pause = max(later - earlier for earlier, later in zip(times, times[1:]))
+    numbers = [number for _, number in starts]
+    settled = max(number for at, number in starts if at < end - PAUSE_S_MAX)
+    missing = sorted(set(range(1, settled)) - set(numbers))
+    doubled = len(numbers) - len(set(numbers))
+    # An occurrence without a run has no number, so later runs would be behind the clock.
+    behind = (starts[-1][0] - starts[0][0]) - (max(numbers) - 1) * PERIOD_S
+    print(f"longest pause {pause:.2f} s")
+    if pause > PAUSE_S_MAX or missing or doubled or behind > PAUSE_S_MAX:
+        sys.exit(f"missing runs: {missing}, doubled: {doubled}, behind by {behind:.1f} s")
+
+
+if sys.argv[1] == "serve":
+    serve(int(sys.argv[2]), sys.argv[3])
+else:
+    judge(sys.argv[2], float(sys.argv[3]))
