@@ -402,7 +402,12 @@ fn not_for_all(relay: &Relay, refused: &[(Address, smtp::Error)], others_have_it
 
 /// The outcome when the relay accepted no recipient, or did not answer.
 fn failed(relay: &Relay, error: &smtp::Error) -> Outcome {
-    not_taken(relay, &format!(": {}", chain(error)), &[error])
+    let mut what = format!(": {}", chain(error));
+    // `openssl req -x509` marks a self-signed certificate as that of an authority.
+    if what.contains("CaUsedAsEndEntity") {
+        what += "; its certificate is that of an authority: create it with `openssl req -x509 -addext basicConstraints=CA:FALSE …`";
+    }
+    not_taken(relay, &what, &[error])
 }
 
 fn not_taken(relay: &Relay, what: &str, errors: &[&smtp::Error]) -> Outcome {
