@@ -50,6 +50,7 @@ prove deploy alone --test deploy
 DEFAULT_LEASES=1 prove leases built test --test failover leases:: -- --nocapture --test-threads 4
 TARGET_DIR=target/prove prove systemd tests/systemd/run.sh
 TARGET_DIR=target/prove prove kubernetes tests/kubernetes/run.sh
+TARGET_DIR=target/prove prove neighbours tests/neighbours/run.sh
 # With a thousand runs. `make test` runs the other tests in a browser, `make bench` has a million tasks.
 prove browser alone --test browser actions_on_thousands_happen_once
 prove mixed scripts/mixed.sh

@@ -28,7 +28,7 @@ leader() { sc -o json nodes | jq -r '.[] | select(.role == "LEADER") | .name'; }
 
 install_and_tick() {
     printed Install
-    sc enqueue --name tick --every 100ms --overlap allow --missed all --keep-finished 10 --http "http://$HOST:8000/"
+    sc enqueue --name tick --every 100ms --overlap allow --missed all:1000 --keep-finished 10 --http "http://$HOST:8000/"
     within 30 awk 'END { exit NR < 30 }' starts
 }
 
@@ -70,26 +70,20 @@ scale() {
     [ "$(pod_ids)" = "$before" ]
 }
 
-leader_goes() {
-    # The leader hands over to the first of the voters that are equally good, so the others must be out of the way.
-    while [[ $(leader) = sched-[012] ]]; do
-        local pod
-        pod=$(leader)
-        kubectl -n sched delete pod "$pod"
-        within 120 settled 5
-        [ $((++tries)) -lt 6 ] || break
-    done
-    echo "the leader is $(leader)"
-    scale "$1"
+# Two of three pods stop at once, and one of them leads.
+down_to_one() {
+    [ "$(leader)" != sched-0 ] || sc cluster hand-over
+    helm upgrade sched deploy/helm --namespace sched --reuse-values --set nodes.replicas=1 --wait
 }
 
-nodes_restart_without_the_api() {
-    local id
-    id=$(kubectl -n sched get pod sched-2 -o jsonpath='{.status.containerStatuses[0].containerID}')
+a_node_restarts_without_the_api() {
+    local id address
+    read -r id address < <(kubectl -n sched get pod sched-2 -o jsonpath='{.status.containerStatuses[0].containerID} {.status.podIP}{"\n"}')
     "$lab" stop apiserver
     trap '"$lab" start apiserver' EXIT
     ctr tasks kill "${id#*//}"
     within 60 eval "! ctr tasks list -q | grep -q ${id#*//}"
+    within 60 "$lab" run curl -sf --noproxy '*' "http://$address:7400/readyz"
     "$lab" start apiserver
     within 120 kubectl -n sched get pods
 }
@@ -146,10 +140,12 @@ check lost_volume undisturbed 3 lose_a_volume
 check helm_3_to_5 undisturbed 5 scale 1
 check helm_5_to_3 undisturbed 3 scale 2
 check kubectl_3_to_5 undisturbed 5 scale 3
-check leader_5_to_3 undisturbed 3 leader_goes 4
+check conflict_5_to_3 undisturbed 3 scale 4
+check helm_3_to_1 undisturbed 1 down_to_one
+check helm_1_to_3 undisturbed 3 printed Scale 2
 check kept_volume undisturbed 5 kept_volume_of_a_removed_node
 check refusal undisturbed 3 fewer_nodes_are_refused_while_a_pod_is_broken
-check no_api undisturbed 3 nodes_restart_without_the_api
+check no_api undisturbed 3 a_node_restarts_without_the_api
 check backup undisturbed 3 printed Backup
 check restore restore
 kubectl delete namespace sched restored --now --ignore-not-found >/dev/null

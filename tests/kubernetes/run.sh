@@ -43,7 +43,8 @@ within() {
 
 # Whether the output of a command matches a regular expression: `prints PATTERN COMMAND…`.
 prints() {
-    local output
+    local - output
+    set +x
     output=$("${@:2}" 2>&1) || true
     [[ $output =~ $1 ]] || { echo "expected $1 in: $output"; return 1; }
 }

@@ -85,7 +85,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) ->
         "summary": route.summary,
         "parameters": parameters,
         "responses": {
-            (success(route)): answer(route, generator),
+            (success(route)): answer(route, generator, problem),
             "default": {
                 "description": "Why it failed",
                 "content": { (errors::PROBLEM_JSON): { "schema": problem } },
@@ -155,6 +155,7 @@ fn body(content: &Content, generator: &mut SchemaGenerator) -> Option<Value> {
         Content::Patch => json!({
             "type": "object",
             "description": "Changed fields of the TaskDocument; null removes a field",
+            "additionalProperties": true,
         }),
         Content::Tasks => {
             let task = task(generator);
@@ -162,7 +163,10 @@ fn body(content: &Content, generator: &mut SchemaGenerator) -> Option<Value> {
         }
         Content::Settings => json!({
             "type": "object",
-            "additionalProperties": { "type": ["string", "number", "boolean", "array", "null"] },
+            "additionalProperties": { "anyOf": [
+                { "type": ["string", "number", "boolean", "null"] },
+                { "type": "array", "items": { "type": "string" } },
+            ] },
         }),
         Content::Fields(fields) => {
             let mut properties = Map::new();
@@ -192,14 +196,14 @@ fn success(route: &Route) -> &'static str {
     }
 }
 
-fn answer(route: &Route, generator: &mut SchemaGenerator) -> Value {
+fn answer(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
     let (kind, schema) = match route.output {
         Output::Text(kind) => (kind, json!({ "type": "string" })),
         Output::One(schema) => {
             let one = schema(generator).to_value();
             let several = json!({
                 "type": "object",
-                "properties": { "results": { "type": "array" } },
+                "properties": { "results": { "type": "array", "items": { "anyOf": [one, problem] } } },
                 "required": ["results"],
             });
             match route.body {

@@ -51,7 +51,11 @@ async fn the_manifests_are_generated_from_the_chart() -> Result<()> {
     let mut generate = Command::new(manifests.join("generate.sh"));
     generate.arg(new.path());
     run(generate, COMMAND_LIMIT).await?;
-    for file in ["nodes.yaml", "workers/deployment.yaml", "workers/autoscaling/autoscaler.yaml"] {
+    for file in [
+        "nodes.yaml",
+        "workers/deployment.yaml",
+        "workers/autoscaling/autoscaler.yaml",
+    ] {
         let is_current = std::fs::read(manifests.join(file))? == std::fs::read(new.path().join(file))?;
         assert!(is_current, "{file} is out of date: run deploy/kubernetes/generate.sh");
     }

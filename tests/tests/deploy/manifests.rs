@@ -219,7 +219,9 @@ pub(crate) async fn understands(
     // Kubernetes sets these.
     variables.retain(|name, _| !name.starts_with("POD_"));
     for value in variables.values_mut() {
-        *value = value.replace("$(POD_NAME)", "sched-0").replace("$(POD_NAMESPACE)", "sched");
+        *value = value
+            .replace("$(POD_NAME)", "sched-0")
+            .replace("$(POD_NAMESPACE)", "sched");
     }
     let config = effective(&variables, program, show).await?;
     for (name, value) in &variables {

@@ -1,0 +1,109 @@
+"""A call of every route of the HTTP API, on a new node, through clients that are generated from its description.
+
+    calls.py python URL       makes them with the package `generated`, from openapi-python-client
+    calls.py typescript URL   prints a program that makes them with openapi-fetch
+"""
+
+import importlib
+import json
+import os
+import pathlib
+import re
+import sys
+import typing
+
+TASK = {"schedule": {"every": "1h"}, "action": {"sample": "ok"}}
+PATH = {"task": "a", "run": "1:1", "calendar": "c", "namespace": "n", "secret": "s", "node": "7", "worker": "node1", "token": 999}
+# Method, path, body, query, and whether the node accepts it. A single node refuses changes of its members.
+OK, REFUSED = True, False
+CALLS = [
+    ("post", "/tasks", {**TASK, "name": "a"}, {}, OK),
+    ("post", "/tasks", [TASK, {**TASK, "name": "a"}], {}, OK),
+    ("put", "/tasks/{task}", TASK, {}, OK),
+    ("patch", "/tasks/{task}", {"description": "changed"}, {}, OK),
+    ("post", "/tasks/{task}/run", {}, {}, OK),
+    ("get", "/runs/{run}", None, {"wait": "30s"}, OK),
+    *[("get", f"/runs/{{run}}/{part}", None, {}, OK) for part in ("explain", "output")],
+    *[("get", f"/tasks/{{task}}{part}", None, {}, OK) for part in ("", "/explain", "/ledger", "/next", "/runs")],
+    ("post", "/runs/{run}/resolve", {"as": "failed"}, {}, REFUSED),
+    ("post", "/runs/{run}/cancel", None, {}, REFUSED),
+    ("post", "/runs/{run}/retry", None, {}, REFUSED),
+    ("post", "/runs/cancel", None, {"task": "a"}, OK),
+    ("post", "/runs/retry", None, {"task": "a"}, OK),
+    ("post", "/tasks/{task}/backfill", {"from": "2020-01-01T00:00:00Z", "to": "2020-01-01T02:00:00Z"}, {}, OK),
+    ("post", "/tasks/{task}/move", {"in": "2h"}, {}, OK),
+    ("post", "/tasks/{task}/pause", {"note": "why"}, {}, OK),
+    ("post", "/tasks/{task}/resume", None, {}, OK),
+    ("put", "/calendars/{calendar}", {"days": ["2030-01-01"], "tz": "UTC"}, {}, OK),
+    ("get", "/calendars/{calendar}", None, {}, OK),
+    ("put", "/namespaces/{namespace}", {"tasks_max": 5}, {}, OK),
+    ("put", "/secrets/{secret}", {"value": "open sesame"}, {}, OK),
+    ("post", "/tokens", {"name": "t", "role": "viewer"}, {}, OK),
+    ("patch", "/config", {"tries": 2}, {}, OK),
+    ("post", "/workers/{worker}/drain", {}, {}, OK),
+    ("post", "/workers/{worker}/undrain", None, {}, OK),
+    ("post", "/scheduler/shutdown", {}, {}, OK),
+    ("post", "/tasks", TASK, {}, OK),
+    *[
+        ("get", f"/{name}", None, {}, OK)
+        for name in "audit calendars check config groups minutes namespaces nodes openapi.json runs secrets spool status tasks tokens "
+        "trust upcoming workers".split()
+    ],
+    ("delete", "/spool", None, {}, OK),
+    ("post", "/scheduler/start", None, {}, OK),
+    ("post", "/scheduler/reset-clock", None, {}, REFUSED),
+    ("post", "/nodes/hand-over", {"from": "7"}, {}, OK),
+    ("post", "/nodes/{node}/replace", {"new": "8"}, {}, REFUSED),
+    *[("post", f"/nodes/{{node}}/{verb}", None, {}, REFUSED) for verb in ("promote", "demote")],
+    ("delete", "/nodes/{node}", None, {}, REFUSED),
+    ("delete", "/tokens/{token}", None, {}, REFUSED),
+    # The generated clients read an answer to its end, and a stream has none.
+    ("get", "/watch", None, {"task": "missing"}, REFUSED),
+    *[("delete", path, None, {}, OK) for path in ("/tasks/{task}/history", "/tasks/{task}", "/calendars/{calendar}", "/secrets/{secret}")],
+    ("delete", "/namespaces/{namespace}", None, {}, OK),
+    ("post", "/trust/rotate", {}, {}, OK),
+]
+
+description = json.loads((pathlib.Path(__file__).parents[2] / "docs/openapi.json").read_text())["paths"]
+uncalled = {(method, path) for path in description for method in description[path]} - {call[:2] for call in CALLS}
+assert not uncalled, f"routes without a call: {uncalled}"
+
+
+def in_path(path):
+    return {name: PATH[name] for name in re.findall(r"{(\w+)}", path)}
+
+
+def model(annotation, body):
+    """Returns the body as the class that the generated function expects."""
+    if isinstance(body, list):
+        return [model(annotation, item) for item in body]
+    return next(kind for kind in (annotation, *typing.get_args(annotation)) if hasattr(kind, "from_dict")).from_dict(body)
+
+
+def python(url):
+    client = importlib.import_module("generated").AuthenticatedClient(url, os.environ["SCHED_TOKEN"], verify_ssl="cluster.crt")
+    wrong = []
+    for method, path, body, query, is_ok in CALLS:
+        function = importlib.import_module(f"generated.api.default.{description[path][method]['operationId']}").sync_detailed
+        arguments = {**in_path(path), **query}
+        if body is not None:
+            arguments["body"] = model(typing.get_type_hints(function)["body"], body)
+        answer = function(client=client, **arguments)
+        is_problem = type(answer.parsed).__name__ == "Problem"
+        if (answer.status_code < 300) != is_ok or is_problem == is_ok or answer.parsed is None:
+            wrong.append(f"{method} {path}: {answer.status_code} {answer.content[:300]}")
+    sys.exit("\n".join(wrong) or None)
+
+
+def typescript(url):
+    print('import createClient from "openapi-fetch";\nimport type { paths } from "./api.js";')
+    headers = {"authorization": f"Bearer {os.environ['SCHED_TOKEN']}"}
+    print(f"const client = createClient<paths>({json.dumps({'baseUrl': url, 'headers': headers})});")
+    for method, path, body, query, is_ok in CALLS:
+        options = {"params": {name: part for name, part in (("path", in_path(path)), ("query", query)) if part}, "parseAs": "text"}
+        options.update({} if body is None else {"body": body})
+        call = f'await client.{method.upper()}("{path}", {json.dumps(options)})'
+        print(f'if (({call}).response.ok !== {json.dumps(is_ok)}) throw new Error("{method} {path}");')
+
+
+{"python": python, "typescript": typescript}[sys.argv[1]](sys.argv[2])

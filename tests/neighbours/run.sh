@@ -1,0 +1,170 @@
+#!/usr/bin/env bash
+# Tests a cluster with the real programs around it. Their configurations are those of docs/ and deploy/. Installs them in .tools/neighbours,
+# which needs micromamba, apt and npm.
+#
+#   tests/neighbours/run.sh [TEST…]    nginx, caddy, grpcurl, python, typescript, alerts; the default is all
+#   TARGET_DIR=…                       folder of the programs (default: target/debug)
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+
+top=$PWD tools=$(realpath -m .tools/neighbours)
+BIN=$(realpath "${TARGET_DIR:-target/debug}")
+TIMEOUT_S=90
+PATH=$PATH:$tools/conda/bin:$tools/debian/usr/bin:$tools/python/bin:$tools/node_modules/.bin
+
+install_tools() {
+    [ ! -e "$tools/ready" ] || return 0
+    rm -rf "$tools"
+    micromamba create -q -y -p "$tools/conda" -c conda-forge nginx caddy=2 grpcurl=1
+    # Unpacked, not installed: the packages would start services.
+    (cd "$tools" && apt-get -qq download prometheus prometheus-alertmanager 2>/dev/null && for deb in *.deb; do dpkg -x "$deb" debian; done)
+    python3 -m venv "$tools/python"
+    "$tools/python/bin/pip" install --quiet --disable-pip-version-check openapi-python-client==0.29.1
+    npm install --prefix "$tools" --no-audit --no-fund --silent openapi-typescript@7.13.0 openapi-fetch@0.14 typescript@5
+    touch "$tools/ready"
+}
+
+# Starts a program until the end of the test.
+helper() {
+    "$@" >>"$work/${1##*/}.log" 2>&1 </dev/null &
+    pid+=($!)
+}
+
+# Starts a cluster with this many nodes, and writes its certificate and a token.
+cluster() {
+    local n
+    plan_nodes "$1"
+    for n in $(seq "$1"); do start_node "$n"; done
+    eventually "the cluster forms" all_reachable "$1"
+    curl -sS "http://${client[1]}/trust" >cluster.crt
+    token=$(schedcli token create test --role admin --program)
+}
+
+# Prints a file or a page with the addresses and folders of this test.
+localized() {
+    sed -E "s|node1(.example.net)?:7400|${client[1]}|g; s|node2(.example.net)?:7400|${client[2]:-}|g; s|node3(.example.net)?:7400|${client[3]:-}|g
+        s|/etc/sched/|$work/|g; s|listen 443|listen 127.0.0.1:${port:-}|; s|example.org:443|example.org:${port:-}|" "$top/$1"
+}
+
+# Prints the block of a language in docs/dashboard.md.
+configuration() { localized docs/dashboard.md | sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/p" | grep -v '^```'; }
+
+before_proxy() {
+    port=$(free_port)
+    export SCHED_WEB_URL=https://example.org:$port/sched SCHED_WEB_NAMES=example.org
+    cluster 3
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=example.org -addext subjectAltName=DNS:example.org \
+        -keyout example.key -out example.crt 2>/dev/null
+}
+
+proxied() {
+    curl -sS --fail-with-body --cacert example.crt --resolve "example.org:$port:127.0.0.1" --cookie cookies --cookie-jar cookies "${@:2}" \
+        "$SCHED_WEB_URL$1"
+}
+
+# Logs in as a browser does, reads a page and a stream, and goes on after the loss of a node.
+behind_proxy() {
+    eventually "the proxy answers" proxied /readyz
+    proxied /login -H "Origin: https://example.org:$port" --data-urlencode "token=$(schedcli ui --print --name ann | grep -oE 'sched_[A-Za-z0-9_-]+')"
+    [ "$(proxied /ui/tasks -o /dev/null -w '%{http_code}')" = 200 ] || die "no page after the login"
+    proxied /v1/watch --no-buffer -H "Authorization: Bearer $token" >events 2>&1 &
+    eventually "an event passes the proxy" eval 'schedcli enqueue --name watched --sample ok; grep watched events'
+    kill -KILL "${pid[1]}"
+    for _ in 1 2 3; do proxied /livez >/dev/null; done
+}
+
+test_nginx() {
+    before_proxy
+    local kind
+    {
+        echo "user $(id -un) $(id -gn); daemon off; master_process off; pid $work/nginx.pid; events {} http { access_log off;"
+        for kind in client_body proxy fastcgi uwsgi scgi; do echo "${kind}_temp_path $work/$kind;"; done
+        configuration nginx
+        echo '}'
+    } >nginx.conf
+    helper nginx -e stderr -c "$work/nginx.conf"
+    behind_proxy
+}
+
+test_caddy() {
+    before_proxy
+    { printf '{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\ngrace_period 1s\n}\n'; configuration caddy; } >Caddyfile
+    XDG_DATA_HOME=$work helper caddy run --config Caddyfile
+    behind_proxy
+}
+
+test_grpcurl() {
+    cluster 1
+    local command
+    command=$(localized docs/http.md | grep -A1 '^grpcurl')
+    ln -s "$top/proto" proto
+    [[ $(SCHED_TOKEN=$token bash -c "$command" 2>&1) =~ Code:\ NotFound ]] || die "an unknown task is not NotFound"
+    [[ $(SCHED_TOKEN=x bash -c "$command" 2>&1) =~ Code:\ Unauthenticated ]] || die "a wrong token is not Unauthenticated"
+    schedcli enqueue --name first --sample ok
+    SCHED_TOKEN=$token bash -c "${command/: 42/: 1}" | grep '"first"'
+}
+
+test_python() {
+    cluster 1
+    openapi-python-client generate --path "$top/docs/openapi.json" --meta none --output-path generated --fail-on-warning
+    SCHED_TOKEN=$token PYTHONPATH=. "$tools/python/bin/python" "$top/tests/neighbours/calls.py" python "https://${client[1]}/v1"
+}
+
+test_typescript() {
+    cluster 1
+    ln -s "$tools/node_modules" node_modules
+    openapi-typescript "$top/docs/openapi.json" --default-non-nullable false --output api.d.ts
+    SCHED_TOKEN=$token python3 "$top/tests/neighbours/calls.py" typescript "https://${client[1]}/v1" >calls.mts
+    tsc --strict --skipLibCheck --module nodenext --target es2022 calls.mts
+    NODE_EXTRA_CA_CERTS=cluster.crt node calls.mjs
+}
+
+firing() { curl -sS "http://$manager/api/v2/alerts?filter=job%3Dcron" | jq -e --arg name "$1" 'any(.labels.alertname == $name)'; }
+
+# The critical alerts reach Alertmanager when all nodes die at once, and the job has another name.
+test_alerts() {
+    cluster 3
+    manager=127.0.0.1:$(free_port)
+    schedcli enqueue --name backup --label monitor=1s --every 1h --sample ok
+    echo "$token" >sched.token
+    cp cluster.crt sched.crt
+    cp "$top/deploy/observability/rules.yaml" .
+    {
+        localized deploy/observability/prometheus.yaml | sed 's/job_name: sched/job_name: cron/'
+        echo "global: {scrape_interval: 1s, evaluation_interval: 1s}"
+        echo "alerting: {alertmanagers: [{static_configs: [{targets: ['$manager']}]}]}"
+    } >prometheus.yaml
+    echo '{route: {receiver: none}, receivers: [{name: none}]}' >alertmanager.yaml
+    # Debian's build reads its templates from a fixed path.
+    helper unshare --map-root-user --mount sh -c 'mount --bind "$0" /usr/share && exec "$@"' "$tools/debian/usr/share" \
+        prometheus-alertmanager --config.file alertmanager.yaml --storage.path alerts --web.listen-address "$manager" --cluster.listen-address=
+    helper prometheus --config.file prometheus.yaml --storage.tsdb.path series --web.listen-address 127.0.0.1:0
+    eventually "the task is overdue" firing SchedTaskOverdue
+    if firing SchedNoLeader; then die "an alert for a cluster with a leader"; fi
+    kill -KILL "${pid[@]:1:3}"
+    eventually "the cluster is missed" firing SchedNoLeader
+    firing SchedTaskOverdue
+}
+
+# One test, in a folder of its own. Not in a function, whose variables would be gone before the trap runs.
+if [ "${1:-}" = --run ]; then
+    work=$(mktemp -d "${TMPDIR:-/tmp}/sched-neighbours.XXXXXX")
+    . scripts/nodes.sh
+    trap 'status=$?; stop_nodes; [ $status = 0 ] || show_logs; rm -rf "$work"; exit $status' EXIT
+    cd "$work"
+    "test_$2"
+    exit
+fi
+
+for program in micromamba apt-get npm jq; do
+    command -v $program >/dev/null || { echo "NOT RUN: $program is missing"; [ "${CI:-}" != true ]; exit; }
+done
+install_tools
+[ $# -gt 0 ] || set -- nginx caddy grpcurl python typescript alerts
+failed=0
+for name in "$@"; do
+    start=$SECONDS
+    if output=$("$top/tests/neighbours/run.sh" --run "$name" 2>&1); then echo "ok      $name, $((SECONDS - start)) s"
+    else printf 'FAILED  %s, %d s\n%s\n' "$name" $((SECONDS - start)) "$output"; failed=1; fi
+done
+exit $failed
