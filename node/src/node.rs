@@ -29,6 +29,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+/// Time for the worker to leave before leadership is handed over. One whose runs take longer says goodbye to the next leader.
+const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for calls in progress to finish.
@@ -325,7 +327,13 @@ impl Node {
         let shared = self.services.shared.clone();
         shared.stopping.cancel();
         let patience = Duration::from_millis(shared.config.drain_ms);
-        let worker = self.worker.map(|worker| tokio::spawn(worker.stop(patience)));
+        let mut worker = self.worker.map(|worker| tokio::spawn(worker.stop(patience)));
+        // A goodbye during a hand-over would be lost, and the runs that were assigned meanwhile would wait for the lease.
+        if let Some(leaving) = &mut worker
+            && timeout(GOODBYE_TIMEOUT, leaving).await.is_ok()
+        {
+            worker = None;
+        }
         let leading = shared.replica.roles().borrow().leading;
         let voters = shared.replica.members().iter().filter(|member| member.voter).count();
         if leading && voters > 1 {
