@@ -49,6 +49,53 @@ fn flags_override_the_environment_which_overrides_the_file() {
 }
 
 #[test]
+fn an_empty_variable_counts_as_unset() {
+    let dir = tempfile::tempdir().unwrap();
+    let shown = |variables: &[&str]| {
+        let mut command = schednode(dir.path());
+        command
+            .args(["config", "--json"])
+            .envs(variables.iter().map(|name| (name, "")));
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        output.stdout
+    };
+    let empty = [
+        "SCHED_SLOTS",
+        "SCHED_LISTEN",
+        "SCHED_JOIN",
+        "SCHED_CONFIG",
+        "SCHED_LOG_FORMAT",
+    ];
+    assert_eq!(shown(&empty), shown(&[]));
+}
+
+#[test]
+fn a_stateful_set_needs_the_name_and_the_address_of_a_pod() {
+    let dir = tempfile::tempdir().unwrap();
+    for (arguments, expected) in [
+        ("--name s-1 --peer-advertise s-1.ns.svc:7500", ""),
+        ("--name other-1 --peer-advertise other-1:7500", "needs the pod's name"),
+        (
+            "--name s-1 --peer-advertise 10.0.0.1:7500",
+            "begins with the pod's name",
+        ),
+        ("--name s-1 --peer-advertise s-1:7500 --join 127.0.0.1:1", "excludes"),
+    ] {
+        let mut command = schednode(dir.path());
+        command
+            .args(["config", "--stateful-set", "s"])
+            .args(arguments.split(' '));
+        let output = command.output().unwrap();
+        let said = text(&output.stderr);
+        assert!(
+            output.status.success() == expected.is_empty() && said.contains(expected),
+            "{arguments}: {said}"
+        );
+    }
+}
+
+#[test]
 fn the_printed_configuration_is_a_valid_settings_file() {
     let dir = tempfile::tempdir().unwrap();
     let first = schednode(dir.path())
