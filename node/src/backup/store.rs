@@ -130,7 +130,7 @@ fn bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), String> {
 /// Copies a backup from `BUCKET/FILE`, or the newest one from `BUCKET/FOLDER`. Blocks while it writes.
 ///
 /// # Errors
-/// The store refuses, the folder has no backups or those of several clusters, or the copy cannot be written.
+/// The store refuses the request, the folder has no backup or backups of several clusters, or the copy cannot be written.
 pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), String> {
     let (store, mut path) = bucket(place)?;
     if !place.ends_with(ENDING) {
