@@ -19,7 +19,8 @@ use tonic::{Code, Response, Status};
 /// How long and how often a [`Client`](crate::Client) tries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// How long a call may take, all its attempts together. Longer than an election by default.
+    /// How long a call may take, all its attempts together. Longer than an election by default. No attempt starts in its last tenth,
+    /// unless a whole [`attempt_timeout`](Self::attempt_timeout) is left.
     pub deadline: Duration,
     /// How long one node may take to answer before the next is asked. A node that is stopped, but whose kernel still takes
     /// connections, costs this much.
@@ -88,6 +89,8 @@ impl Caller {
             last_refusal: None,
         };
         let mut deadline = record.started + call.deadline;
+        // An attempt that the deadline cuts short gets no answer, and would turn "not sent" into "outcome unknown".
+        let attempt_min = call.attempt_timeout.min(call.deadline / 10);
         for round in 0_u32.. {
             let mut queue: VecDeque<Arc<Target>> = self.targets.in_order().into();
             let mut asked: Vec<Arc<Target>> = Vec::with_capacity(queue.len());
@@ -99,7 +102,7 @@ impl Caller {
                     continue;
                 }
                 asked.push(target.clone());
-                if Instant::now() >= deadline {
+                if Instant::now() + attempt_min >= deadline {
                     return Err(record.give_up(call));
                 }
                 let began = Instant::now();
@@ -128,7 +131,7 @@ impl Caller {
             }
             let wake = Instant::now() + pause.max(self.backoff(round));
             // Retrying is useless for servers that are not nodes.
-            if foreign + untrusted.len() == asked.len() || wake >= deadline {
+            if foreign + untrusted.len() == asked.len() || wake + attempt_min >= deadline {
                 return Err(record.give_up(call));
             }
             tokio::time::sleep_until(wake).await;

@@ -235,6 +235,23 @@ async fn when_nothing_left_the_error_does_not_say_that_the_outcome_is_unknown() 
 }
 
 #[tokio::test]
+async fn no_attempt_starts_just_before_the_deadline() {
+    let cluster = FakeCluster::start(2).await;
+    cluster.elect(Some(1));
+    cluster.fault(0, [Fault::Hang]);
+    let options = Options {
+        attempt_timeout: options().deadline.mul_f64(0.91),
+        ..options()
+    };
+    let builder = Client::builder()
+        .endpoints(cluster.endpoints())
+        .credentials(credentials());
+    let client = builder.options(options).build().expect("addresses");
+    client.submit(sample()).await.expect_err("no time for the second node");
+    assert!(cluster.state().carried_out.is_empty());
+}
+
+#[tokio::test]
 async fn a_server_of_another_kind_is_named_at_once() {
     let cluster = FakeCluster::start(1).await;
     cluster.fault(0, [Fault::Foreign(tonic::Code::Unimplemented)]);

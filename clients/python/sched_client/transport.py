@@ -128,6 +128,8 @@ class Transport:
         """Makes a call until it is answered or its time is up. ``poll`` is how long a node is asked to wait before it answers."""
         began = time.monotonic()
         until = began + self.deadline
+        # An attempt that the deadline cuts short gets no answer, and would turn "not sent" into "outcome unknown".
+        attempt_min = min(ATTEMPT_TIMEOUT, self.deadline / 10)
         said: Dict[str, str] = {}
         maybe_done = False
         patience: Optional[pb.Failure] = None
@@ -143,7 +145,7 @@ class Transport:
                     continue
                 asked.append(address)
                 now = time.monotonic()
-                if now >= until:
+                if now + attempt_min >= until:
                     break
                 limit = min(until - now, ATTEMPT_TIMEOUT)
                 try:
@@ -185,7 +187,7 @@ class Transport:
                 raise strangers[0]
             pause = max(pause, min(BACKOFF[0] * 2**attempt, BACKOFF[1]) * random.uniform(0.5, 1.0))
             attempt += 1
-            if time.monotonic() + pause >= until:
+            if time.monotonic() + pause + attempt_min >= until:
                 patient = (pb.FAILURE_KIND_OVERLOADED, pb.FAILURE_KIND_WORKER_UNREACHABLE)
                 if patience is not None and patience.kind in patient and not (changes and maybe_done):
                     raise refusal(patience)
