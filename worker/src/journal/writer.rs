@@ -91,10 +91,14 @@ impl Writer {
         match self {
             Writer::Thread { queue, .. } => {
                 let mut state = queue.lock();
+                // The first order starts the thread's timer, and the first urgent one ends it.
+                let is_news = state.orders.is_empty() || (order.is_urgent() && !state.urgent);
                 state.urgent |= order.is_urgent();
                 state.orders.push(order);
                 drop(state);
-                queue.wake.notify_one();
+                if is_news {
+                    queue.wake.notify_one();
+                }
             }
             Writer::Inline(scribe) => {
                 let mut scribe = scribe.lock().unwrap_or_else(PoisonError::into_inner);
