@@ -21,7 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Slots of each worker. With the default of 64, workers wait for the log more than they run.
+/// Slots of each worker for `sample` tasks. With the default of 64, workers wait for the log more than they run.
 pub(super) const SLOTS: &str = "1000";
 /// Accepted tasks that have not ended: enough to keep every step busy.
 const UNDER_WAY: u64 = 2_000;
@@ -44,7 +44,8 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let rate = Figure::new("rate", samples.ops_per_second, " runs/s").at_least(10_000.0);
     // `xargs` is measured before and after the tasks, because the speed of a machine varies.
     let before = xargs().await?;
-    let processes = on_new_cluster(settings, || tasks::command(vec![TRUE.to_owned()]), UNDER_WAY).await?;
+    let process = || tasks::command(vec![TRUE.to_owned()]);
+    let processes = on_new_cluster(settings, Plan::nodes(3), process, UNDER_WAY).await?;
     let alone = f64::midpoint(before, xargs().await?);
     let share = processes.ops_per_second / alone;
     let process_figures = vec![
@@ -53,25 +54,30 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
         Figure::new("rate of `xargs`", alone, "/s"),
     ];
     Ok(vec![
-        row("`sample`", samples, vec![rate]),
-        row(&format!("a process, `{TRUE}`"), processes, process_figures),
+        row(&format!("`sample`, {SLOTS} slots a worker"), samples, vec![rate]),
+        row(
+            &format!("a process, `{TRUE}`, default settings"),
+            processes,
+            process_figures,
+        ),
     ])
 }
 
 fn row(what: &str, report: Report, mut figures: Vec<Figure>) -> Row {
     figures.push(Figure::new("enqueue to end p50", report.latency.p50_ms, " ms"));
     figures.push(Figure::new("p99", report.latency.p99_ms, " ms"));
-    let setting = format!("{what}, 2,000 under way, {SLOTS} slots a worker");
+    let setting = format!("{what}, 2,000 under way");
     Row::of("full cycle", &setting, report, figures)
 }
 
 /// Measures the full cycle of `sample` tasks on a new cluster, with `under_way` tasks at a time.
 pub(super) async fn of_samples(settings: &Settings, under_way: u64) -> Result<Report> {
-    on_new_cluster(settings, || tasks::sample(0, PAYLOAD), under_way).await
+    let plan = Plan::nodes(3).with("--slots").with(SLOTS);
+    on_new_cluster(settings, plan, || tasks::sample(0, PAYLOAD), under_way).await
 }
 
-async fn on_new_cluster(settings: &Settings, make: Make, under_way: u64) -> Result<Report> {
-    let cluster = Cluster::new(Plan::nodes(3).with("--slots").with(SLOTS)).await?;
+async fn on_new_cluster(settings: &Settings, plan: Plan, make: Make, under_way: u64) -> Result<Report> {
+    let cluster = Cluster::new(plan).await?;
     let report = cycle(&cluster, make, under_way, settings.duration).await?;
     eprintln!("{report}");
     Ok(report)
