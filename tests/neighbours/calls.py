@@ -18,7 +18,7 @@ PATH = {"task": "a", "run": "1:1", "calendar": "c", "namespace": "n", "secret": 
 OK, REFUSED = True, False
 CALLS = [
     ("post", "/tasks", {**TASK, "name": "a"}, {}, OK),
-    ("post", "/tasks", [TASK, {**TASK, "name": "a"}], {}, OK),
+    ("post", "/batch", [TASK, {**TASK, "name": "a"}], {}, OK),
     ("put", "/tasks/{task}", TASK, {}, OK),
     ("patch", "/tasks/{task}", {"description": "changed"}, {}, OK),
     ("post", "/tasks/{task}/run", {}, {}, OK),
@@ -104,6 +104,9 @@ def typescript(url):
         options.update({} if body is None else {"body": body})
         call = f'await client.{method.upper()}("{path}", {json.dumps(options)})'
         print(f'if (({call}).response.ok !== {json.dumps(is_ok)}) throw new Error("{method} {path}");')
+        if path == "/batch":
+            print(f'const id: number | undefined = (await client.POST("/tasks", {json.dumps({"body": TASK})})).data?.id;')
+            print('if (!id) throw new Error("no id");')
 
 
 {"python": python, "typescript": typescript}[sys.argv[1]](sys.argv[2])

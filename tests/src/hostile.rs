@@ -52,7 +52,7 @@ pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
         120,
     );
     let values = |count| format!(r#"{{"a": {}}}"#, list(r#"{"a": 1}"#, count));
-    let (submit, configure) = (("POST", "/v1/tasks"), ("PATCH", "/v1/config"));
+    let (submit, configure) = (("POST", "/v1/batch"), ("PATCH", "/v1/config"));
     for (token, target, kind, body, expected) in [
         (&submitter, submit, JSON, expressions, 200),
         (&submitter, submit, JSON, many, 200),

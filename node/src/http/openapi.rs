@@ -98,7 +98,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) ->
             _ => true,
         };
         let mut content = json!({ "schema": schema });
-        if matches!(route.body, Content::Task | Content::Tasks) {
+        if matches!(route.body, Content::Task) {
             content["example"] = json!({ "action": { "sample": "ok" } });
         }
         operation["requestBody"] = json!({
@@ -157,10 +157,7 @@ fn body(content: &Content, generator: &mut SchemaGenerator) -> Option<Value> {
             "description": "Changed fields of the TaskDocument; null removes a field",
             "additionalProperties": true,
         }),
-        Content::Tasks => {
-            let task = task(generator);
-            json!({ "anyOf": [task, { "type": "array", "items": task, "minItems": 1, "maxItems": 1000 }] })
-        }
+        Content::Tasks => json!({ "type": "array", "items": task(generator), "minItems": 1, "maxItems": 1000 }),
         Content::Settings => json!({
             "type": "object",
             "additionalProperties": { "anyOf": [
@@ -199,18 +196,12 @@ fn success(route: &Route) -> &'static str {
 fn answer(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
     let (kind, schema) = match route.output {
         Output::Text(kind) => (kind, json!({ "type": "string" })),
-        Output::One(schema) => {
-            let one = schema(generator).to_value();
-            let several = json!({
-                "type": "object",
-                "properties": { "results": { "type": "array", "items": { "anyOf": [one, problem] } } },
-                "required": ["results"],
-            });
-            match route.body {
-                Content::Tasks => ("application/json", json!({ "anyOf": [one, several] })),
-                _ => ("application/json", one),
-            }
+        Output::One(schema) if matches!(route.body, Content::Tasks) => {
+            let results = json!({ "type": "array", "items": { "anyOf": [schema(generator), problem] } });
+            let batch = json!({ "type": "object", "properties": { "results": results }, "required": ["results"] });
+            ("application/json", batch)
         }
+        Output::One(schema) => ("application/json", schema(generator).to_value()),
         Output::Page(name, schema) => {
             let items = schema(generator).to_value();
             let page = json!({

@@ -69,7 +69,7 @@ pub(super) enum Content {
     Fields(Vec<Parameter>),
     /// One task document.
     Task,
-    /// One task document, or a list of them.
+    /// A list of task documents.
     Tasks,
     /// A merge patch of a task document.
     Patch,
@@ -220,7 +220,6 @@ impl Api {
             path,
             values: Values::default(),
             documents: Vec::new(),
-            is_list: false,
             json: Value::Null,
             key: key.unwrap_or(Key::Given(String::new())),
             condition,
@@ -430,8 +429,6 @@ pub(super) struct Input {
     /// Parameters of the query, and fields of the body.
     pub(super) values: Values,
     pub(super) documents: Vec<Document>,
-    /// The documents were sent as a list, even if there is one.
-    pub(super) is_list: bool,
     /// The body of a patch.
     pub(super) json: Value,
     /// Only for changes.
@@ -460,10 +457,7 @@ impl Input {
                 };
                 return Values::of_fields(&fields, known);
             }
-            Content::Task | Content::Tasks => {
-                self.documents = documents(&self.parts, bytes)?;
-                self.is_list = self.documents.len() != 1 || bytes.trim_ascii_start().starts_with(b"[");
-            }
+            Content::Task | Content::Tasks => self.documents = documents(&self.parts, bytes)?,
             Content::Patch | Content::Settings => {
                 self.json = json(&self.parts, bytes)?;
                 if !self.json.is_object() {

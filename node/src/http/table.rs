@@ -22,7 +22,7 @@ use std::sync::LazyLock;
 /// Calls without a route, each with the reason.
 #[cfg(test)]
 const WITHOUT_ROUTE: [(Call, &str); 10] = [
-    (Call::SubmitStream, "POST /v1/tasks takes a thousand tasks at once"),
+    (Call::SubmitStream, "POST /v1/batch takes a thousand tasks at once"),
     (
         Call::Login,
         "`schedcli login` keeps the personal token where it is safe",
@@ -129,8 +129,12 @@ fn of_tasks() -> Vec<Route> {
                 CURSOR,
             ])
             .pages("tasks"),
-        route!(POST "/tasks" [Submit, SubmitMany] tasks::submit => Handle,
-            "Accepts a task, or a list of up to 1000, each on its own")
+        route!(POST "/tasks" [Submit] tasks::submit => Handle, "Accepts a task")
+            .query(&[NAMESPACE])
+            .body(Content::Task),
+        // Not below `/tasks`, where any word can be the name of a task.
+        route!(POST "/batch" [SubmitMany] tasks::submit_batch => Handle,
+            "Accepts a list of up to 1000 tasks, each on its own")
         .query(&[NAMESPACE])
         .body(Content::Tasks),
         route!(GET "/tasks/{task}" [GetTask, Wait] tasks::get => TaskDetails, "Reads a task, by id or name")

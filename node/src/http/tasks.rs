@@ -51,9 +51,20 @@ fn with_context<I, T, F: Fn(I, &Context<'_>) -> T>(
     }
 }
 
+/// Checks the only document of a request.
+async fn read_task(input: &mut Input) -> Result<Task, Problem> {
+    let Ok([document]) = <[Document; 1]>::try_from(std::mem::take(&mut input.documents)) else {
+        return Err(Reject::invalid("body", "has several tasks; expected one, or POST /v1/batch").into());
+    };
+    let read = with_context(input, input.namespace(), |document: Document, context| {
+        document.task(context)
+    });
+    Ok(input.compute(move || read(document)).await??)
+}
+
 /// Checks the documents of a request. A mistake in one refuses all of them.
 async fn read_tasks(input: &mut Input) -> Result<Vec<Task>, Problem> {
-    let (documents, is_list) = (std::mem::take(&mut input.documents), input.is_list);
+    let documents = std::mem::take(&mut input.documents);
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!(
             "has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}",
@@ -73,7 +84,7 @@ async fn read_tasks(input: &mut Input) -> Result<Vec<Task>, Problem> {
         .await?;
     let numbered = |(index, task): (usize, Result<Task, Reject>)| {
         task.map_err(|reject| match reject {
-            Reject::Invalid { field, problem } if is_list => Reject::invalid(format!("[{index}].{field}"), problem),
+            Reject::Invalid { field, problem } => Reject::invalid(format!("[{index}].{field}"), problem),
             reject => reject,
         })
     };
@@ -98,12 +109,14 @@ fn created<T: Serialize>(location: String, value: &T) -> Response {
 }
 
 pub(super) async fn submit(mut input: Input) -> Answer {
+    let task = read_task(&mut input).await?;
+    let reply = input.scheduler().submit(submission(&task, &input.key)).await?;
+    let handle = Handle::from(reply.into_inner());
+    Ok(created(format!("tasks/{}", handle.id), &handle))
+}
+
+pub(super) async fn submit_batch(mut input: Input) -> Answer {
     let tasks = read_tasks(&mut input).await?;
-    if let ([task], false) = (tasks.as_slice(), input.is_list) {
-        let reply = input.scheduler().submit(submission(task, &input.key)).await?;
-        let handle = Handle::from(reply.into_inner());
-        return Ok(created(format!("tasks/{}", handle.id), &handle));
-    }
     let numbered = tasks.iter().enumerate();
     let items = numbered
         .map(|(index, task)| submission(task, &input.key.step(index)))
@@ -221,10 +234,7 @@ impl Asked {
 }
 
 pub(super) async fn put(mut input: Input) -> Answer {
-    let mut tasks = read_tasks(&mut input).await?;
-    let (Some(mut task), true) = (tasks.pop(), tasks.is_empty()) else {
-        return Err(Reject::invalid("body", "has several tasks; expected one, or POST /v1/tasks").into());
-    };
+    let mut task = read_task(&mut input).await?;
     let reference = match input.task() {
         TaskRef::Id(id) => TaskRef::Id(id),
         TaskRef::Name { name, .. } => {

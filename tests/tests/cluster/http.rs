@@ -60,6 +60,7 @@ fn bad_input_gets_a_problem_document_and_changes_nothing() {
         for (method, path, headers, body, status, field, part) in [
             ("POST", "/v1/tasks", "", "{", 400, "body", "not JSON"),
             ("POST", "/v1/tasks", "", "[]", 422, "body", "holds no task"),
+            ("POST", "/v1/tasks", "", "[{}, {}]", 422, "body", "/v1/batch"),
             ("POST", "/v1/tasks", "", "7", 422, "body", "a task"),
             (
                 "POST",
@@ -81,7 +82,7 @@ fn bad_input_gets_a_problem_document_and_changes_nothing() {
             ),
             (
                 "POST",
-                "/v1/tasks",
+                "/v1/batch",
                 "",
                 r#"[{"action":{"sample":"ok"}},{"name":"x"}]"#,
                 422,
@@ -280,8 +281,8 @@ fn a_repeated_request_is_carried_out_once() {
         let again = node.http(("POST", "/v1/tasks"), &[&key], &task).await?;
         ensure!(again.body == first.body, "{again:?}");
         let list = format!("[{task}, {task}]");
-        let both = node.http(("POST", "/v1/tasks"), &["idempotency-key: b"], &list).await?;
-        let again = node.http(("POST", "/v1/tasks"), &["idempotency-key: b"], &list).await?;
+        let both = node.http(("POST", "/v1/batch"), &["idempotency-key: b"], &list).await?;
+        let again = node.http(("POST", "/v1/batch"), &["idempotency-key: b"], &list).await?;
         ensure!(again.body == both.body, "{again:?}");
         let tasks = node.http(("GET", "/v1/tasks"), &[], "").await?.json()?;
         ensure!(tasks["tasks"].as_array().map(Vec::len) == Some(4), "{tasks}");
@@ -390,7 +391,7 @@ fn lists_are_read_page_by_page() {
         let node = &cluster.nodes[0];
         let task = |number: usize| json!({ "name": format!("t{number}"), "action": { "sample": "fail" } });
         let list = Value::from((0..7).map(task).collect::<Vec<_>>());
-        let results = node.http(("POST", "/v1/tasks"), &[], &list.to_string()).await?.json()?;
+        let results = node.http(("POST", "/v1/batch"), &[], &list.to_string()).await?.json()?;
         ensure!(results["results"].as_array().map(Vec::len) == Some(7), "{results}");
         for number in 0..7 {
             node.http(("GET", &format!("/v1/tasks/t{number}?wait=30s")), &[], "")

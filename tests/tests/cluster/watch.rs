@@ -73,7 +73,7 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
             .map(|_| serde_json::json!({ "action": { "sample": "ok" } }))
             .collect();
         let body = Value::from(tasks).to_string();
-        cluster.nodes[0].http(("POST", "/v1/tasks"), &[], &body).await?.json()?;
+        cluster.nodes[0].http(("POST", "/v1/batch"), &[], &body).await?.json()?;
         let (mut ids, mut ended) = (BTreeSet::new(), BTreeSet::new());
         for turn in 0.. {
             let (mut seen, mut problem) = (0, None);
