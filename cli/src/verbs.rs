@@ -43,7 +43,7 @@ use sched_core::text::nearest;
 use sched_core::trace::TraceContext;
 use sched_core::{Timestamp, validate};
 use sched_document::Context;
-use sched_trust::{Credentials, is_loopback};
+use sched_trust::{Credentials, Untrusted, is_loopback};
 use std::ffi::OsString;
 use std::future::Future;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -146,19 +146,24 @@ async fn with_cluster(global: Global, verb: Verb) -> Result<(), CliError> {
         credentials,
         global,
     };
+    let is_other_cluster = |error: &ClientError| {
+        matches!(
+            error,
+            ClientError::Untrusted {
+                reason: Untrusted::Cluster { .. },
+                ..
+            }
+        )
+    };
     match carry_out_there(&cluster, verb, options.deadline).await {
         Err(CliError::Client(error)) if matches!(*error, ClientError::Refused(_)) => {
             Err(similar(&cluster, *error).await)
         }
         // Only a context has addresses. It takes precedence over the cluster key of this user or of a data folder.
-        Err(CliError::Client(error))
-            if matches!(*error, ClientError::Untrusted { .. }) && !cluster.credentials.endpoints().is_empty() =>
-        {
+        Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
             Err(CliError::Advised(error, ELSEWHERE))
         }
-        Err(CliError::Client(error))
-            if matches!(*error, ClientError::Untrusted { .. }) && cluster.credentials.is_key() =>
-        {
+        Err(CliError::Client(error)) if is_other_cluster(&error) && cluster.credentials.is_key() => {
             Err(CliError::Advised(error, NOT_LOGGED_IN))
         }
         done => done,

@@ -305,6 +305,10 @@ pub(crate) fn what_happened(status: &Status) -> String {
         source = error.source();
     }
     match (deepest, status.code()) {
+        // nginx without HTTP/2, and Caddy for an unknown name, end the handshake before they show a certificate.
+        (Some(root), _) if root.starts_with("received fatal alert") => {
+            format!("{root}; check the address, or make the proxy pass TCP through instead of ending TLS")
+        }
         (Some(root), _) => root,
         (None, Code::Unimplemented) => {
             "answers, but is not the client port of a node (its --listen address)".to_owned()

@@ -32,7 +32,13 @@ pub enum Trusted {
 /// Why a client does not trust a server.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Untrusted {
-    /// The server belongs to another cluster, or to none.
+    /// The server's certificate does not have the name of nodes.
+    #[error(
+        "the server is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP through \
+         instead of ending TLS"
+    )]
+    NotANode,
+    /// The server belongs to another cluster.
     #[error(
         "the server does not belong to cluster {expected}: its certificate has the fingerprint {found}; check the address and the token, or \
          if the cluster has a new key, ask its admin for the new fingerprint and set SCHED_TRUST"
@@ -104,6 +110,9 @@ pub(crate) fn verify_chain(
     above: &[CertificateDer<'_>],
     cluster: Fingerprint,
 ) -> Result<(), Untrusted> {
+    let parsed = ParsedCertificate::try_from(node)?;
+    let name = ServerName::try_from(CLUSTER_NAME).map_err(|e| Untrusted::Invalid(e.to_string()))?;
+    verify_server_name(&parsed, &name).map_err(|_| Untrusted::NotANode)?;
     let Some(anchor) = above.iter().find(|der| Fingerprint::of(der) == cluster) else {
         let found = Fingerprint::of(above.last().unwrap_or(node));
         return Err(Untrusted::Cluster {
@@ -113,10 +122,13 @@ pub(crate) fn verify_chain(
     };
     let mut anchors = RootCertStore::empty();
     anchors.add(anchor.clone().into_owned())?;
-    let node = ParsedCertificate::try_from(node)?;
-    verify_server_cert_signed_by_trust_anchor(&node, &anchors, above, CHECKED_AT, algorithms().all)?;
-    let name = ServerName::try_from(CLUSTER_NAME).map_err(|e| Untrusted::Invalid(e.to_string()))?;
-    Ok(verify_server_name(&node, &name)?)
+    Ok(verify_server_cert_signed_by_trust_anchor(
+        &parsed,
+        &anchors,
+        above,
+        CHECKED_AT,
+        algorithms().all,
+    )?)
 }
 
 impl ServerCertVerifier for Trusted {

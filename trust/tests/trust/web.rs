@@ -73,7 +73,7 @@ async fn a_generated_certificate_is_renewed_in_time() {
         .await
         .unwrap_err();
     assert!(
-        matches!(Untrusted::find(&error), Some(Untrusted::Invalid(_))),
+        matches!(Untrusted::find(&error), Some(Untrusted::NotANode)),
         "{error}"
     );
 }
