@@ -1,7 +1,7 @@
 """Dials nodes with TLS. Only a server that has proved to belong to the token's cluster ever receives the token.
 
 Every node has the name ``sched.internal`` in its certificate, whatever its address is. The cluster's own certificate comes from the node,
-without TLS, and is recognized by the fingerprint in the token. gRPC then accepts only nodes that this certificate vouches for.
+over a connection that is not verified, and is recognized by the fingerprint in the token. gRPC then accepts only nodes that this certificate vouches for.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from .keys import AccessToken, fingerprint_of, pem_blocks
 CLUSTER_NAME = "sched.internal"
 #: Maximum size of the certificates that a node sends.
 _TRUST_BYTES_MAX = 256 * 1024
+#: OpenSSL's words for an answer in another protocol.
+_NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 _OPTIONS = [
     # Also the name that the server's certificate must have.
     ("grpc.default_authority", CLUSTER_NAME),
@@ -59,9 +61,11 @@ def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> byte
     try:
         text = _get_trust(address, timeout).decode(errors="replace")
         certificates = [content for tag, content in pem_blocks(text) if tag == "CERTIFICATE"]
-    except OSError:
-        # Before the next line, because a closed connection is both.
-        raise
+    except OSError as error:
+        # Before the next clause, because a closed connection is both.
+        if getattr(error, "reason", None) not in _NOT_TLS:
+            raise
+        certificates = []
     except (http.client.HTTPException, ValueError):
         certificates = []
     if not certificates:
@@ -76,10 +80,22 @@ def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> byte
 
 
 def _get_trust(address: str, timeout: float) -> bytes:
-    """Reads ``/trust`` without TLS. The answer is public, and a forged one is noticed."""
+    """Reads ``/trust``. The answer is public, and a forged one is noticed. TLS only tells a proxy that routes by name where to go."""
     connection = http.client.HTTPConnection(address, timeout=timeout)
     try:
         connection.connect()
+        # The Python of macOS has no TLS 1.3, which nodes require.
+        if ssl.HAS_TLSv1_3:
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+            tls.set_alpn_protocols(["http/1.1"])
+            connection.sock = tls.wrap_socket(connection.sock, server_hostname=CLUSTER_NAME)
+            # Only for the advice: gRPC verifies the name.
+            if CLUSTER_NAME.encode() not in (connection.sock.getpeercert(binary_form=True) or b""):
+                raise Untrusted(
+                    f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP "
+                    "through instead of ending TLS"
+                )
         # `timeout` limits each read, so a server could send one byte after the other without end.
         watchdog = threading.Timer(2 * timeout, connection.sock.shutdown, [socket.SHUT_RDWR])
         watchdog.start()

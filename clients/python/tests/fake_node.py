@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import ssl
 import threading
 from concurrent import futures
 from pathlib import Path
@@ -45,7 +46,7 @@ def refusal(kind: int, message: str) -> Callable[[bytes, grpc.ServicerContext], 
 
 
 class FakeNode(grpc.GenericRpcHandler):
-    """Serves gRPC with TLS and ``/trust`` without, on one port."""
+    """Serves gRPC and ``/trust`` on one port."""
 
     def __init__(self, name: str = "node.pem", trust: str = "") -> None:
         key, chain, self.cluster = certificates(name)
@@ -53,8 +54,10 @@ class FakeNode(grpc.GenericRpcHandler):
         self.answers: Dict[str, Callable[[bytes, grpc.ServicerContext], Any]] = {}
         self.calls: List[Tuple[str, str]] = []
         """Method and authorization of each call."""
-        self.plain = b""
-        """Everything that arrived without TLS."""
+        self.http = b""
+        """Everything that arrived as HTTP/1.1."""
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._tls.load_cert_chain(KEYS / name)
         self._server = grpc.server(futures.ThreadPoolExecutor(4))
         self._server.add_generic_rpc_handlers([self])
         self._behind = self._server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, chain)]))
@@ -90,9 +93,12 @@ class FakeNode(grpc.GenericRpcHandler):
 
     def _serve(self, client: socket.socket) -> None:
         with client:
-            if client.recv(1, socket.MSG_PEEK) != TLS_HANDSHAKE:
-                self.plain += client.recv(65536)
-                client.sendall(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n" + self._trust)
+            hello = client.recv(65536, socket.MSG_PEEK)
+            is_tls = hello.startswith(TLS_HANDSHAKE)
+            if not is_tls or b"http/1.1" in hello:
+                with self._tls.wrap_socket(client, server_side=True) if is_tls else client as stream:
+                    self.http += stream.recv(65536)
+                    stream.sendall(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n" + self._trust)
                 return
             with socket.socket() as server:
                 # Fails once the node is stopped.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import socket
+import ssl
 import threading
 from pathlib import Path
 
@@ -19,15 +20,17 @@ from sched_client._proto import worker_pb2
 STATUS = pb.StatusReply(term=7).SerializeToString()
 
 
-def test_every_call_has_the_token(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_tls_1_3", [False, ssl.HAS_TLSv1_3])
+def test_every_call_has_the_token(monkeypatch: pytest.MonkeyPatch, has_tls_1_3: bool) -> None:
+    monkeypatch.setattr(ssl, "HAS_TLSv1_3", has_tls_1_3)
     # gRPC would obey it, even for 127.0.0.1.
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     with FakeNode() as node, Client(node.address, token=token(7)) as client:
         node.answers["Status"] = lambda *_: STATUS
         assert client.get_status().term == client.get_status().term == 7
         assert node.calls == 2 * [("Status", f"Bearer {token(7)}")]
-        assert node.plain.startswith(b"GET /trust HTTP/1.1\r\n") and node.plain.count(b"GET") == 1
-        assert b"sched_" not in node.plain
+        assert node.http.startswith(b"GET /trust HTTP/1.1\r\n") and node.http.count(b"GET") == 1
+        assert b"sched_" not in node.http
 
 
 def test_a_company_certifies_the_cluster() -> None:
@@ -52,7 +55,7 @@ def test_another_cluster_gets_no_token() -> None:
                 client.get_status()
             text = str(refused.value)
             assert f"cluster {CLUSTER}" in text and f"fingerprint {node.cluster}" in text and "SCHED_TRUST" in text
-        assert node.calls == [] and b"sched_" not in node.plain
+        assert node.calls == [] and b"sched_" not in node.http
 
 
 def test_an_impostor_with_the_public_certificate_gets_no_token() -> None:
@@ -60,7 +63,7 @@ def test_an_impostor_with_the_public_certificate_gets_no_token() -> None:
         with pytest.raises(errors.Unreachable) as nobody:
             client.get_status()
         assert not nobody.value.outcome_unknown and "CERTIFICATE_VERIFY_FAILED" in nobody.value.said[node.address]
-        assert node.calls == [] and b"sched_" not in node.plain
+        assert node.calls == [] and b"sched_" not in node.http
 
 
 def test_other_nodes_are_called_if_one_is_a_stranger() -> None:

@@ -17,6 +17,7 @@ pub(super) fn router(shared: Arc<Shared>) -> Router {
     Router::new()
         .route("/livez", get(live))
         .route("/readyz", get(ready))
+        .route("/trust", get(certificates))
         .route("/metrics", get(page))
         .with_state(shared)
 }
@@ -44,6 +45,10 @@ async fn ready(State(shared): State<Arc<Shared>>) -> Response {
         Ok(text) => text.into_response(),
         Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
     }
+}
+
+async fn certificates(State(shared): State<Arc<Shared>>) -> String {
+    shared.keys.issuer().certificates()
 }
 
 /// Returns the answers to clients without TLS.
