@@ -22,16 +22,17 @@ die() { echo "package: $*" >&2; exit 1; }
 work=$(mktemp -d "$OUT/.work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
-# Puts the programs, man pages and completions where cargo-deb expects the results of a build.
+# Puts the programs, man pages, completions and the schema where cargo-deb expects the results of a build.
 prepare() {
     local program
-    mkdir -p "$work/release/share"
+    mkdir -p "$work/release/share/sched"
     for program in "${PROGRAMS[@]}"; do
         [ -x "$TARGET_DIR/$program" ] || die "$TARGET_DIR/$program is missing: run 'make package'"
         # Without debug information the package is much smaller, and backtraces still name functions.
         strip --strip-debug -o "$work/release/$program" "$TARGET_DIR/$program"
     done
     for program in schednode schedworker schedcli; do "$work/release/$program" write-manual "$work/release/share"; done
+    "$work/release/schedcli" schema >"$work/release/share/sched/tasks.schema.json"
     find "$work/release/share/man" -type f -exec gzip -9n {} +
 }
 

@@ -211,6 +211,9 @@ pub(crate) enum Verb {
     Top(dashboard::Top),
     /// Let a language model read tasks, runs and the state of the cluster, over standard input and output
     Mcp(Mcp),
+    /// Print the JSON Schema of task files, for editors
+    #[command(after_help = "Example:\n  schedcli schema > tasks.schema.json")]
+    Schema,
     /// Print a completion script for a shell
     Completions(Completions),
 }

@@ -80,6 +80,7 @@ pub(crate) fn carry_out(args: Cli) -> Result<(), CliError> {
         }
         Verb::Import(import) if !import.apply && !import.prune => import::show(&global, &import),
         Verb::Completions(completions) => self::completions(completions.shell),
+        Verb::Schema => output::write(format!("{:#}\n", sched_document::file_schema()).as_bytes()),
         Verb::Context(args) => contexts::context(&global, &args.verb),
         verb => {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -259,7 +260,7 @@ async fn carry_out_there(cluster: &Cluster, verb: Verb, deadline: Duration) -> R
         Verb::Top(args) => top::top(cluster, &args).await,
         Verb::Mcp(args) => mcp::mcp(cluster, &args).await,
         // They need no cluster, or another one.
-        Verb::Completions(_) | Verb::Context(_) | Verb::Login(_) => Ok(()),
+        Verb::Completions(_) | Verb::Context(_) | Verb::Login(_) | Verb::Schema => Ok(()),
     }
 }
 

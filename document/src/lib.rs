@@ -29,6 +29,7 @@ pub use field::{ACTIONS, Field, Form, SCHEDULES, field, fields};
 pub use instant::instant;
 pub use next::{ClockChange, Explained, next_occurrences};
 pub use read::{Unreadable, may_repeat, parse, read};
+pub use schema::file_schema;
 pub use task::{Context, Task, size};
 
 #[cfg(test)]

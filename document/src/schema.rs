@@ -1,6 +1,6 @@
 //! The JSON schema of a task document, from the table of fields.
 
-use crate::document::Document;
+use crate::document::{Document, TASKS};
 use crate::field::{Field, Form, fields};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
@@ -18,6 +18,26 @@ impl JsonSchema for Document {
         schema.insert("required".to_owned(), json!(["action"]));
         schema.into()
     }
+}
+
+/// Returns the JSON Schema (draft 7) of a task file, for editors. It checks names and types, but not the texts of schedules or durations.
+pub fn file_schema() -> Value {
+    let task = json!({ "$ref": "#/definitions/task" });
+    let list = json!({ "type": "array", "items": task });
+    // With `anyOf`, editors would report a misspelt field as a file of the wrong form.
+    json!({
+        "$schema": "http://json-schema.org/draft-07/schema#",
+        "title": "Tasks of sched",
+        "definitions": { "task": Document::json_schema(&mut SchemaGenerator::default()) },
+        "type": ["object", "array", "null"],
+        "items": task,
+        "if": { "type": "object" },
+        "then": {
+            "if": { "required": [TASKS] },
+            "then": { "properties": { TASKS: list }, "additionalProperties": false },
+            "else": task,
+        },
+    })
 }
 
 /// Returns the schema of the fields whose names begin with a prefix.
@@ -42,6 +62,9 @@ fn part(prefix: &str) -> Map<String, Value> {
     }
     if prefix == "action." {
         with_secrets(&mut properties);
+    }
+    if let Some(calendars) = properties.get("calendars").cloned() {
+        properties.insert("calendar".to_owned(), calendars);
     }
     let mut schema = Map::new();
     schema.insert("type".to_owned(), "object".into());

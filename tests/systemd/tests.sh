@@ -139,7 +139,7 @@ test_readme() {
         reset
         timeout $((2 * LIMIT_S)) sh -ex install.sh >/run/last 2>&1 || die "round $round: $(tail /run/last)"
     done
-    for file in man/man1/schednode-run.1.gz bash-completion/completions/schedcli.bash sched/observability/rules.yaml; do
+    for file in man/man1/schednode-run.1.gz bash-completion/completions/schedcli.bash sched/{observability/rules.yaml,tasks.schema.json}; do
         [ -e "/usr/share/$file" ] || die "$file is not installed"
     done
 }

@@ -81,6 +81,12 @@ async fn completion_scripts_know_the_verbs() {
     }
 }
 
+#[tokio::test]
+async fn the_schema_needs_no_cluster() {
+    let schema: serde_json::Value = serde_json::from_str(&run_alone(&["schema"]).await.done()).expect("JSON");
+    assert_eq!(schema["definitions"]["task"]["required"][0], "action");
+}
+
 /// The parts of a file of [`data_has_the_shape_it_had`], each under its command line.
 fn parts(file: &str) -> Vec<(String, String)> {
     let text = kept(file);
