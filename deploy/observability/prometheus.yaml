@@ -5,6 +5,8 @@
 scrape_configs:
   - job_name: sched
     scheme: https
+    # Otherwise a label `namespace` of the targets replaces that of a task.
+    honor_labels: true
     authorization:
       credentials_file: sched.token
     tls_config:
