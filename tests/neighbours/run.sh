@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Tests a cluster with the real programs around it. Their configurations are those of docs/ and deploy/. Installs them in .tools/neighbours,
-# which needs micromamba, apt and npm.
+# which needs micromamba, apt, npm and HAProxy.
 #
-#   tests/neighbours/run.sh [TEST…]    nginx, caddy, grpcurl, python, typescript, alerts; the default is all
+#   tests/neighbours/run.sh [TEST…]    names of the functions `test_…` below; the default is all
 #   TARGET_DIR=…                       folder of the programs (default: target/debug)
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -13,15 +13,16 @@ TIMEOUT_S=90
 PATH=$PATH:$tools/conda/bin:$tools/debian/usr/bin:$tools/python/bin:$tools/node_modules/.bin
 
 install_tools() {
-    [ ! -e "$tools/ready" ] || return 0
+    [ "$(cat "$tools/ready" 2>/dev/null)" != "$(declare -f install_tools)" ] || return 0
     rm -rf "$tools"
-    micromamba create -q -y -p "$tools/conda" -c conda-forge nginx caddy=2 grpcurl=1
+    micromamba create -q -y -p "$tools/conda" -c conda-forge nginx caddy=2 traefik=3 grpcurl=1 mailpit=1
     # Unpacked, not installed: the packages would start services.
     (cd "$tools" && apt-get -qq download prometheus prometheus-alertmanager 2>/dev/null && for deb in *.deb; do dpkg -x "$deb" debian; done)
     python3 -m venv "$tools/python"
     "$tools/python/bin/pip" install --quiet --disable-pip-version-check openapi-python-client==0.29.1
-    npm install --prefix "$tools" --no-audit --no-fund --silent openapi-typescript@7.13.0 openapi-fetch@0.14 typescript@5
-    touch "$tools/ready"
+    npm install --prefix "$tools" --no-audit --no-fund --silent openapi-typescript@7.13.0 openapi-fetch@0.14 typescript@5 \
+        yaml-language-server@1
+    declare -f install_tools >"$tools/ready"
 }
 
 # Starts a program until the end of the test.
@@ -43,11 +44,12 @@ cluster() {
 # Prints a file or a page with the addresses and folders of this test.
 localized() {
     sed -E "s|node1(.example.net)?:7400|${client[1]}|g; s|node2(.example.net)?:7400|${client[2]:-}|g; s|node3(.example.net)?:7400|${client[3]:-}|g
-        s|/etc/sched/|$work/|g; s|listen 443|listen 127.0.0.1:${port:-}|; s|example.org:443|example.org:${port:-}|" "$top/$1"
+        s|/etc/sched/|$work/|g; s|listen 443|listen 127.0.0.1:${port:-}|; s|example.org:443|example.org:${port:-}|
+        s|bind :[0-9]+|bind 127.0.0.1:${port:-}|" "$top/$1"
 }
 
-# Prints the block of a language in docs/dashboard.md.
-configuration() { localized docs/dashboard.md | sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/p" | grep -v '^```'; }
+# Prints the first block of a language in a page of docs/: `configuration PAGE LANGUAGE`.
+configuration() { localized "docs/$1.md" | awk -v start="\`\`\`$2" 'is_inside && /^```/ { is_over = 1 } is_inside && !is_over; $0 == start { is_inside = 1 }'; }
 
 before_proxy() {
     port=$(free_port)
@@ -71,6 +73,8 @@ behind_proxy() {
     eventually "an event passes the proxy" eval 'schedcli enqueue --name watched --sample ok; grep watched events'
     kill -KILL "${pid[1]}"
     for _ in 1 2 3; do proxied /livez >/dev/null; done
+    schedcli --endpoint "127.0.0.1:$port" status >advice 2>&1 || true
+    grep 'pass TCP through instead of ending TLS$' advice || die "schedcli does not name the proxy: $(cat advice)"
 }
 
 test_nginx() {
@@ -79,7 +83,7 @@ test_nginx() {
     {
         echo "user $(id -un) $(id -gn); daemon off; master_process off; pid $work/nginx.pid; events {} http { access_log off;"
         for kind in client_body proxy fastcgi uwsgi scgi; do echo "${kind}_temp_path $work/$kind;"; done
-        configuration nginx
+        configuration dashboard nginx
         echo '}'
     } >nginx.conf
     helper nginx -e stderr -c "$work/nginx.conf"
@@ -88,9 +92,94 @@ test_nginx() {
 
 test_caddy() {
     before_proxy
-    { printf '{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\ngrace_period 1s\n}\n'; configuration caddy; } >Caddyfile
+    { printf '{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\ngrace_period 1s\n}\n'; configuration dashboard caddy; } >Caddyfile
     XDG_DATA_HOME=$work helper caddy run --config Caddyfile
     behind_proxy
+}
+
+test_haproxy() {
+    before_proxy
+    cat example.{crt,key} >example.pem
+    configuration dashboard haproxy >haproxy.cfg
+    helper haproxy -db -f haproxy.cfg
+    behind_proxy
+    [[ $(SCHED_TOKEN=$token python_client "Client('127.0.0.1:$port').get_status()" 2>&1) =~ Untrusted.*pass\ TCP ]] || die "Python does not name the proxy"
+}
+
+start_traefik() {
+    configuration "$1" yaml >routes.yaml
+    helper traefik --entrypoints.web.address="127.0.0.1:$port" --providers.file.filename=routes.yaml --global.checknewversion=false
+}
+
+test_traefik() {
+    before_proxy
+    start_traefik dashboard
+    behind_proxy
+}
+
+python_client() { "$tools/python/bin/python" -c "from sched_client import Client; $1"; }
+
+# A worker, schedcli and the Python client know only the balancer, and go on after the loss of a node.
+behind_balancer() {
+    export SCHED_ENDPOINT=127.0.0.1:$port SCHED_TOKEN=$token
+    eventually "the balancer answers" schedcli status
+    helper "$BIN/schedworker" --join "$SCHED_ENDPOINT" --data-dir worker --name outer --labels place=outer
+    timeout $TIMEOUT_S "$BIN/schedcli" enqueue --require place=outer --sample ok --wait
+    kill -KILL "${pid[1]}"
+    timeout $TIMEOUT_S "$BIN/schedcli" enqueue --require place=outer --sample ok --wait
+    python_client 'assert Client().get_status().finished == 2'
+}
+
+test_haproxy_balancer() {
+    port=$(free_port)
+    cluster 3
+    configuration operations haproxy >haproxy.cfg
+    helper haproxy -db -f haproxy.cfg
+    behind_balancer
+}
+
+test_traefik_balancer() {
+    port=$(free_port)
+    cluster 3
+    start_traefik operations
+    behind_balancer
+}
+
+# Sends a mail through a relay whose certificate was made with these options of openssl.
+mail_with_certificate() {
+    local relay=127.0.0.1:$(free_port)
+    inbox=127.0.0.1:$(free_port)
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=relay -addext subjectAltName=IP:127.0.0.1 "$@" \
+        -keyout relay.key -out relay.crt 2>/dev/null
+    helper mailpit --smtp "$relay" --listen "$inbox" --smtp-tls-cert relay.crt --smtp-tls-key relay.key --smtp-require-starttls \
+        --smtp-disable-rdns --disable-version-check
+    SCHED_SMTP_RELAY=$relay SCHED_SMTP_CA=$work/relay.crt SCHED_SMTP_FROM=sched@example.org cluster 1
+    eventually "the relay is ready" curl -sf "http://$inbox/readyz"
+    timeout $TIMEOUT_S "$BIN/schedcli" enqueue --name letter --mail-to ann@example.org --subject Hello --wait >sent 2>&1 || true
+}
+
+test_mail() {
+    mail_with_certificate -addext basicConstraints=CA:FALSE
+    curl -sS "http://$inbox/api/v1/message/latest/raw" | grep "^Received: from $(hostname) " || die "no greeting with this machine's name: $(cat sent)"
+}
+
+test_mail_authority() {
+    mail_with_certificate
+    grep -e '-addext basicConstraints=CA:FALSE' sent || die "no advice: $(cat sent)"
+}
+
+test_editor() {
+    cluster 1
+    schedcli schema >schema.json
+    schedcli enqueue -f "$top/examples/tasks.yaml"
+    schedcli export --all >exported.yaml
+    configuration tasks yaml >one.yaml
+    printf '%s\n' 'tasks: [{action: {sample: ok}}]' --- '{schedule: {every: 1h, calendar: c}, action: {sample: ok}}' --- >several.yaml
+    echo '{action: {sampel: ok}}' >a.yaml
+    echo '[{action: {sample: ok}, policy: {retries: 3}}]' >b.yaml
+    echo 'tasks: [{action: {sample: ok}, shedule: {}}]' >c.yaml
+    timeout $TIMEOUT_S python3 "$top/tests/neighbours/editor.py" schema.json "$top/examples/tasks.yaml" ./*.yaml >complaints
+    printf '%s.yaml: Property %s is not allowed.\n' a sampel b retries c shedule | diff - complaints
 }
 
 test_grpcurl() {
@@ -121,16 +210,18 @@ test_typescript() {
 
 firing() { curl -sS "http://$manager/api/v2/alerts?filter=job%3Dcron" | jq -e --arg name "$1" 'any(.labels.alertname == $name)'; }
 
-# The critical alerts reach Alertmanager when all nodes die at once, and the job has another name.
+# The critical alerts reach Alertmanager when all nodes die at once, and the job has another name. The targets have the label
+# `namespace`, as with the Prometheus Operator, and a task of the same name in another namespace is not overdue.
 test_alerts() {
     cluster 3
     manager=127.0.0.1:$(free_port)
     schedcli enqueue --name backup --label monitor=1s --every 1h --sample ok
+    schedcli enqueue --name backup --namespace wiki --label monitor=1h --every 1s --sample ok
     echo "$token" >sched.token
     cp cluster.crt sched.crt
     cp "$top/deploy/observability/rules.yaml" .
     {
-        localized deploy/observability/prometheus.yaml | sed 's/job_name: sched/job_name: cron/'
+        localized deploy/observability/prometheus.yaml | sed 's/job_name: sched/job_name: cron/; /- targets:/a\        labels: {namespace: ops}'
         echo "global: {scrape_interval: 1s, evaluation_interval: 1s}"
         echo "alerting: {alertmanagers: [{static_configs: [{targets: ['$manager']}]}]}"
     } >prometheus.yaml
@@ -156,11 +247,12 @@ if [ "${1:-}" = --run ]; then
     exit
 fi
 
-for program in micromamba apt-get npm jq; do
+for program in micromamba apt-get npm jq haproxy; do
     command -v $program >/dev/null || { echo "NOT RUN: $program is missing"; [ "${CI:-}" != true ]; exit; }
 done
 install_tools
-[ $# -gt 0 ] || set -- nginx caddy grpcurl python typescript alerts
+"$tools/python/bin/pip" install --quiet --disable-pip-version-check ./clients/python
+[ $# -gt 0 ] || set -- $(compgen -A function test_ | sed 's/^test_//')
 failed=0
 for name in "$@"; do
     start=$SECONDS
