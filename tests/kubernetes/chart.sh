@@ -8,7 +8,7 @@ helper python3 "$top/tests/kubernetes/receiver.py" serve 8000 starts
 # Whether exactly this many pods exist, all ready and all voters: `settled COUNT [NAMESPACE RELEASE]`.
 settled() {
     local namespace=${2:-sched} release=${3:-sched}
-    kubectl -n "$namespace" get pods -l app.kubernetes.io/name=sched -o json |
+    kubectl -n "$namespace" get pods -l "app.kubernetes.io/name=sched,app.kubernetes.io/instance=$release" -o json |
         jq -e --argjson count "$1" '.items | length == $count and all(.metadata.deletionTimestamp == null and .status.containerStatuses[0].ready)' &&
         kubectl -n "$namespace" exec "$release-0" -- schedcli -o json nodes |
         jq -e --argjson count "$1" 'length == $count and all(.role != "LEARNER")'
@@ -117,14 +117,37 @@ fewer_nodes_are_refused_while_a_pod_is_broken() {
     printed Scale 2
 }
 
+back_up_with_the_key() {
+    local number
+    for number in 0 1 2; do kubectl -n sched exec sched-$number -- sh -c 'echo open sesame now >/var/lib/sched/passphrase'; done
+    sc enqueue --wait --queue sched.node --payload '{"backup": "s3://bucket/with-key", "passphrase_file": "/var/lib/sched/passphrase"}'
+}
+
 restore() {
     helm uninstall sched --namespace sched --wait
+    prints 'data-sched-1 is of an earlier cluster' \
+        helm install sched deploy/helm --namespace sched --set nodes.replicas=1,nodes.restoreFrom=s3://bucket/sched
     printed Restore
     within 180 settled 3 restored cron
     prints 'every 100ms' kubectl -n restored exec cron-0 -- schedcli get tick
     local count
     count=$(wc -l <starts)
     within 60 awk -v count="$count" 'END { exit NR <= count }' starts
+}
+
+restore_with_the_key() {
+    kubectl -n restored create secret generic locked --from-env-file <(cat bucket.env; echo passphrase=open sesame now)
+    helm install keyed deploy/helm --namespace restored --set 'nodes.envFrom[0].secretRef.name=locked' \
+        --set nodes.replicas=1,nodes.restoreFrom=s3://bucket/with-key --wait
+    helm upgrade keyed deploy/helm --namespace restored --reuse-values --set nodes.replicas=3,nodes.restoreFrom= --wait
+    within 180 settled 3 restored keyed
+    prints 'every 100ms' kubectl -n restored exec keyed-0 -- schedcli get tick
+}
+
+own_key() {
+    kubectl -n restored create secret generic mine --from-file cluster.key
+    helm install own deploy/helm --namespace restored --set nodes.replicas=1,keySecret=mine --wait
+    [ "$(kubectl -n restored exec own-0 -- schedcli -o json trust show)" = "$(kubectl -n restored exec cron-0 -- schedcli -o json trust show)" ]
 }
 
 check install install_and_tick
@@ -147,5 +170,8 @@ check kept_volume undisturbed 5 kept_volume_of_a_removed_node
 check refusal undisturbed 3 fewer_nodes_are_refused_while_a_pod_is_broken
 check no_api undisturbed 3 a_node_restarts_without_the_api
 check backup undisturbed 3 printed Backup
+check backup_with_key back_up_with_the_key
 check restore restore
+check restore_with_key restore_with_the_key
+check own_key own_key
 kubectl delete namespace sched restored --now --ignore-not-found >/dev/null

@@ -45,12 +45,16 @@ stuck_jobs_say_why() {
         sc -o json runs "$name" | jq -e --arg reason "${REASON[$name]}" '.[0].progress.message | test($reason)'
     done
     within 90 prints 'the pod has not started: Unschedulable' sc runs unscheduled
+    local address token
+    address=$(kubectl -n sched get pod sched-0 -o jsonpath='{.status.podIP}') token=$(sc token create dashboard --role viewer --program)
+    prints 'the pod has not started: Unschedulable' "$lab" run curl -sk --noproxy '*' -H "Authorization: Bearer $token" \
+        "https://$address:7400/ui/runs/$(sc -o json get unscheduled | jq -r .id):1"
 }
 
 stuck_jobs_fail_and_are_deleted() {
     local name
     for name in "${!STUCK[@]}"; do ends "$name" FAILED "has not started within 5m: .*${REASON[$name]}" 400; done
-    kubectl -n sched-jobs get jobs -o json | jq -e '[.items[] | select(.status.conditions == null)] | length == 1'
+    kubectl -n sched-jobs get jobs -o json | jq -e '[.items[] | select(.status.conditions == null and (.spec.template.spec.containers[0].command[2] == "true"))] | length == 1'
     kubectl label node lab disk=none
     ends unscheduled FINISHED
 }
@@ -98,9 +102,49 @@ a_job_outlives_its_workers() {
     prints '^first.last$' sc logs long
 }
 
+# CronJobs by name: changes of the specification, the script of the pod, and which of its events are compared.
+declare -A CRON_JOBS=(
+    [allow]='.|say start; sleep 75 & wait; say end|0:3'
+    [forbid]='.concurrencyPolicy = "Forbid"|say start; sleep 75 & wait; say end|0:3'
+    [replace]='.concurrencyPolicy = "Replace"|say start; sleep 75 & wait; say end|0:4'
+    [every]='.schedule = "@every 20s"|say start|1:3'
+    [retry]='.jobTemplate.spec.backoffLimit = 1|say start; exit 1|0:5'
+    [deadline]='.jobTemplate.spec.activeDeadlineSeconds = 20|say start; sleep 75 & wait; say end|0:4'
+)
+
+# Gives the same manifests to the controller of Kubernetes and to the import. Their pods report events to the receiver.
+start_cron_jobs() {
+    local name change script say
+    for name in "${!CRON_JOBS[@]}"; do
+        IFS='|' read -r change script _ <<<"${CRON_JOBS[$name]}"
+        say="side=\${SCHED_RUN:+imported}; say() { wget -qO- http://$HOST:8001/$name/\${side:-original}/\$1; }; trap 'say stopped; exit 1' TERM"
+        jq -n --arg name "cron-$name" --arg script "$say; $script" '{apiVersion: "batch/v1", kind: "CronJob", metadata: {name: $name,
+            namespace: "sched-jobs"}, spec: ({schedule: "* * * * *", jobTemplate: {spec: {backoffLimit: 0, template: {spec: {restartPolicy: "Never",
+            containers: [{name: "main", image: "busybox:1", command: ["sh", "-c", $script]}]}}}}} | '"$change"')}'
+    done | jq -s '{apiVersion: "v1", kind: "List", items: .}' >cron-jobs.json
+    # Both must begin within one minute.
+    within 60 eval '[ "$(date +%-S)" -lt 45 ]'
+    kubectl create -f cron-jobs.json
+    kubectl -n sched exec -i sched-0 -- schedcli import kubernetes - --apply <cron-jobs.json
+}
+
+imported_cron_jobs_behave_like_the_originals() {
+    local name
+    for name in "${!CRON_JOBS[@]}"; do
+        within 240 eval 'sleep 3; python3 "$top/tests/kubernetes/receiver.py" compare events "$name" "${CRON_JOBS[$name]##*|}"'
+    done
+    kubectl delete -f cron-jobs.json
+    for name in "${!CRON_JOBS[@]}"; do sc dequeue --namespace sched-jobs "cron-$name"; done
+}
+
+helper python3 "$top/tests/kubernetes/receiver.py" serve 8001 events
+
 check manifests install_manifests
 check stuck_jobs stuck_jobs_say_why
 check results results
 check deleted_pod a_deleted_pod_is_not_replaced
+check cron_jobs_start start_cron_jobs
+check cron_jobs imported_cron_jobs_behave_like_the_originals
 check stuck_jobs_fail stuck_jobs_fail_and_are_deleted
 check lost_workers a_job_outlives_its_workers
+kubectl delete namespace sched sched-jobs --now --ignore-not-found >/dev/null

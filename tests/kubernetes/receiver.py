@@ -1,7 +1,9 @@
-"""Receives the requests of a task that is due every 100 ms, and judges them.
+"""Receives the requests of tasks and pods, and judges them.
 
-    receiver.py serve PORT FILE     appends a line for each request: its time, and the number of its run
-    receiver.py judge FILE SINCE    prints the longest pause since a time; fails if it is too long, or if a run is missing or doubled
+    receiver.py serve PORT FILE           appends a line for each request: its time, and the number of its run or else its path
+    receiver.py judge FILE SINCE          for a task that is due every 100 ms: prints the longest pause since a time; fails if it is too
+                                          long, or if a run is missing or doubled
+    receiver.py compare FILE NAME FROM:TO fails unless these events of a CronJob and of its import are the same, at the same intervals
 """
 
 import http.server
@@ -10,6 +12,8 @@ import time
 
 PERIOD_S = 0.1
 PAUSE_S_MAX = 2.0
+# Time for pods to start. Another policy would move an event by 40 s or more.
+DRIFT_S_MAX = 15
 
 
 def serve(port, path):
@@ -17,8 +21,8 @@ def serve(port, path):
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_GET(self):
-                run = self.headers["Idempotency-Key"].split("-")[0]
-                file.write(f"{time.time()} {run.split(':')[1]}\n")
+                key = self.headers["Idempotency-Key"]
+                file.write(f"{time.time()} {key.split('-')[0].split(':')[1] if key else self.path}\n")
                 self.send_response(204)
                 self.end_headers()
 
@@ -48,7 +52,23 @@ def judge(path, since):
         sys.exit(f"missing runs: {missing}, doubled: {doubled}, behind by {behind:.1f} s")
 
 
+def compare(path, name, start, end):
+    with open(path) as file:
+        lines = [line.split() for line in file if line.endswith("\n")]
+
+    def events(side):
+        found = [(what.rpartition("/")[2], float(at)) for at, what in lines if what.startswith(f"/{name}/{side}/")][start:end]
+        return sorted((what, round(at - found[0][1])) for what, at in found)
+
+    original, imported = events("original"), events("imported")
+    is_complete = len(original) == len(imported) == end - start
+    if not is_complete or any(one[0] != other[0] or abs(one[1] - other[1]) > DRIFT_S_MAX for one, other in zip(original, imported)):
+        sys.exit(f"{name}: original {original}, imported {imported}")
+
+
 if sys.argv[1] == "serve":
     serve(int(sys.argv[2]), sys.argv[3])
+elif sys.argv[1] == "compare":
+    compare(sys.argv[2], sys.argv[3], *map(int, sys.argv[4].split(":")))
 else:
     judge(sys.argv[2], float(sys.argv[3]))
