@@ -91,6 +91,20 @@ a_deleted_pod_is_not_replaced() {
     [ -z "$(kubectl -n sched-jobs get pods -l "sched.run=$run" -o name)" ]
 }
 
+an_evicted_try_is_repeated_and_a_cancelled_job_is_deleted() {
+    job evicted 'echo started; sleep 999' '.terminationGracePeriodSeconds = 1' --tries 2 --retry-delay 1s
+    within 90 prints started sc logs evicted
+    local id pod
+    id=$(sc -o json get evicted | jq -r .id)
+    pod=$(kubectl -n sched-jobs get pods -l "sched.run=$id-1" -o jsonpath='{.items[0].metadata.name}')
+    echo "{\"apiVersion\": \"policy/v1\", \"kind\": \"Eviction\", \"metadata\": {\"name\": \"$pod\"}}" |
+        kubectl create --raw "/api/v1/namespaces/sched-jobs/pods/$pod/eviction" -f -
+    within 90 eval "kubectl -n sched-jobs get pods -l sched.run=$id-1 --no-headers | grep -v $pod | grep Running"
+    sc cancel "$id:1"
+    ends evicted TERMINATED
+    within 90 prints 'No resources found' kubectl -n sched-jobs get pods -l "sched.run=$id-1"
+}
+
 a_job_outlives_its_workers() {
     job long 'echo first; until [ -e /tmp/end ]; do sleep 1; done; echo last' . --delivery at-most-once
     within 90 prints first sc logs long
@@ -143,6 +157,7 @@ check manifests install_manifests
 check stuck_jobs stuck_jobs_say_why
 check results results
 check deleted_pod a_deleted_pod_is_not_replaced
+check evicted_pod an_evicted_try_is_repeated_and_a_cancelled_job_is_deleted
 check cron_jobs_start start_cron_jobs
 check cron_jobs imported_cron_jobs_behave_like_the_originals
 check stuck_jobs_fail stuck_jobs_fail_and_are_deleted

@@ -1,4 +1,5 @@
-//! A small API server of Kubernetes, with what a Job needs: Jobs, their pods and logs, and the faults of a real one.
+//! A stand-in for the API server of Kubernetes, to inject faults: lost answers, evictions for lack of memory, Jobs that vanish.
+//! `tests/kubernetes` has the real one.
 //!
 //! The program of a container is a word and its argument: `exit CODE`, or `hold`, which runs until the test ends it.
 

@@ -37,7 +37,7 @@ async fn run(cluster: &Cluster, task: u64, what: &str, fits: impl Fn(&Value) -> 
 }
 
 #[test]
-fn a_run_ends_as_its_job_does() {
+fn a_job_that_its_node_evicts_is_tried_again() {
     scenario(one_node(), Duration::from_secs(180), async |cluster| {
         let kubernetes = Kubernetes::start().await?;
         let refused = cluster
@@ -53,15 +53,6 @@ fn a_run_ends_as_its_job_does() {
         cluster.cli(&["wait", &task.to_string()]).await?.done()?;
         let log = cluster.cli(&["logs", &task.to_string()]).await?.done()?;
         ensure!(log == format!("runs {task}:1\ndone\n"), "{log:?}");
-
-        let task = cluster.enqueue(&["--kubernetes", &template(&["exit", "3"])]).await?;
-        let failed = run(cluster, task, "has failed", |run| run["state"] == "FAILED").await?;
-        ensure!(
-            failed["reason"]
-                .as_str()
-                .is_some_and(|reason| reason.contains("exit code 3")),
-            "{failed}"
-        );
 
         // A node evicts the pod. The next try is a new Job.
         let tries = [
@@ -79,14 +70,6 @@ fn a_run_ends_as_its_job_does() {
         kubernetes.end(&second, 0)?;
         let done = run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
         ensure!(done["attempts"] == 2, "{done}");
-
-        let task = cluster.enqueue(&["--kubernetes", &template(&["hold"])]).await?;
-        let pod = kubernetes.running().await?;
-        let jobs = kubernetes.jobs().len();
-        cluster.cli(&["cancel", &format!("{task}:1")]).await?.done()?;
-        run(cluster, task, "is cancelled", |run| run["state"] == "TERMINATED").await?;
-        ensure!(kubernetes.jobs().len() == jobs - 1, "the Job is deleted");
-        ensure!(kubernetes.end(&pod, 0).is_err(), "the pod runs no more");
         Ok(())
     });
 }
