@@ -23,6 +23,10 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+/// Time for which the end of a command waits for others while the machine starts commands as fast as it can. They then share a sync, a report
+/// and a log entry. The attempt file keeps the result if the worker dies meanwhile.
+const ENDS_GATHERED_FOR: Duration = Duration::from_millis(20);
+
 /// See the module.
 pub(crate) struct Machine {
     journal: Journal,
@@ -133,6 +137,12 @@ impl Drop for Machine {
 impl Host for Machine {
     fn obey(&mut self, order: Order) {
         match order {
+            Order::Write(record @ Record::Ended { token, .. })
+                if self.supervision.as_ref().is_some_and(Supervision::is_saturated)
+                    && self.runner.outside.file(token).is_some() =>
+            {
+                self.journal.write_within(record, ENDS_GATHERED_FOR);
+            }
             Order::Write(record) => {
                 if let Record::Recorded { token } = record {
                     self.forget(token);

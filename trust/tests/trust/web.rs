@@ -72,10 +72,7 @@ async fn a_generated_certificate_is_renewed_in_time() {
         .connect(address, Trusted::Cluster(cluster.key.fingerprint()))
         .await
         .unwrap_err();
-    assert!(
-        matches!(Untrusted::find(&error), Some(Untrusted::NotANode)),
-        "{error}"
-    );
+    assert!(matches!(Untrusted::find(&error), Some(Untrusted::NotANode)), "{error}");
 }
 
 fn write(path: &Path, text: &str) {

@@ -142,7 +142,14 @@ impl Journal {
 
     /// Hands a record to the thread that writes.
     pub(crate) fn write(&self, record: Record) {
-        self.writer.give(Order::Write(record));
+        let order = Order::Write(record);
+        let patience = order.patience();
+        self.writer.give(order, patience);
+    }
+
+    /// Like [`write`](Self::write), but the record waits for the next sync, or for `patience`.
+    pub(crate) fn write_within(&self, record: Record, patience: Duration) {
+        self.writer.give(Order::Write(record), patience);
     }
 
     /// A session was opened under the newest number. The next opening gets another one.
@@ -156,7 +163,7 @@ impl Journal {
 
     /// Begins the journal of a new worker in place of this one.
     pub(crate) fn renew(&self) {
-        self.writer.give(Order::Renew);
+        self.writer.give(Order::Renew, Duration::ZERO);
     }
 
     /// Waits for the next event. Cancel-safe.

@@ -5,7 +5,7 @@ use sched_engine::{Event, Record};
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// How long records without a waiting caller may wait for others to share a sync with.
@@ -18,12 +18,12 @@ pub(super) enum Order {
 }
 
 impl Order {
-    /// Whether a caller waits for it.
-    fn is_urgent(&self) -> bool {
+    /// Returns how long it may wait for others to share a sync with.
+    pub(super) fn patience(&self) -> Duration {
         match self {
             // The next Hello needs the opening.
-            Order::Write(record) => record.mark().is_some() || matches!(record, Record::Opening { .. }),
-            Order::Renew => true,
+            Order::Write(record) if record.mark().is_none() && !matches!(record, Record::Opening { .. }) => LINGER,
+            Order::Write(_) | Order::Renew => Duration::ZERO,
         }
     }
 }
@@ -32,7 +32,8 @@ impl Order {
 struct State {
     /// Bounded by what the worker may hold: each attempt has at most a few records here.
     orders: Vec<Order>,
-    urgent: bool,
+    /// When the orders are carried out, if there are any.
+    due: Option<Instant>,
     closed: bool,
 }
 
@@ -87,16 +88,16 @@ impl Writer {
         })
     }
 
-    pub(super) fn give(&self, order: Order) {
+    /// Has an order carried out after `patience` at the latest.
+    pub(super) fn give(&self, order: Order, patience: Duration) {
         match self {
             Writer::Thread { queue, .. } => {
                 let mut state = queue.lock();
-                // The first order starts the thread's timer, and the first urgent one ends it.
-                let is_news = state.orders.is_empty() || (order.is_urgent() && !state.urgent);
-                state.urgent |= order.is_urgent();
                 state.orders.push(order);
-                drop(state);
-                if is_news {
+                let due = Instant::now() + patience;
+                if state.due.is_none_or(|known| due < known) {
+                    state.due = Some(due);
+                    drop(state);
                     queue.wake.notify_one();
                 }
             }
@@ -136,23 +137,22 @@ impl Drop for Writer {
 fn next(queue: &Queue) -> Option<Vec<Order>> {
     let mut state = queue.lock();
     loop {
-        if state.urgent || state.closed {
-            state.urgent = false;
-            if state.orders.is_empty() && state.closed {
-                return None;
+        let left = state.due.map(|due| due.saturating_duration_since(Instant::now()));
+        state = match left {
+            None if state.closed => return None,
+            None => queue.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
+            Some(left) if left.is_zero() || state.closed => {
+                state.due = None;
+                return Some(std::mem::take(&mut state.orders));
             }
-            return Some(std::mem::take(&mut state.orders));
-        }
-        if state.orders.is_empty() {
-            state = queue.wake.wait(state).unwrap_or_else(PoisonError::into_inner);
-            continue;
-        }
-        let (woken, timeout) = queue
-            .wake
-            .wait_timeout(state, LINGER)
-            .unwrap_or_else(PoisonError::into_inner);
-        state = woken;
-        state.urgent |= timeout.timed_out();
+            Some(left) => {
+                queue
+                    .wake
+                    .wait_timeout(state, left)
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .0
+            }
+        };
     }
 }
 

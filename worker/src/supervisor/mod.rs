@@ -130,6 +130,11 @@ impl Supervision {
         }
     }
 
+    /// Whether another command would have to wait for its [`leave`](Self::leave).
+    pub(super) fn is_saturated(&self) -> bool {
+        self.0.births.available_permits() == 0
+    }
+
     /// Tells every supervisor of runs that need contact that there is a newer lease.
     pub fn extend(&self, lease: Lease) {
         self.0.lease.send_if_modified(|known| {

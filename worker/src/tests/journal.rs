@@ -57,6 +57,18 @@ fn write(journal: &mut Journal, records: impl IntoIterator<Item = Record>) {
     }
 }
 
+#[tokio::test]
+async fn a_patient_record_shares_the_next_sync_or_gets_its_own_in_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut journal, _) = Journal::open(dir.path(), JournalOptions::default(), Timestamp::EPOCH).unwrap();
+    journal.write_within(started(1), Duration::from_secs(3600));
+    journal.write(started(2));
+    assert!(matches!(journal.next().await, Event::Written(marks, _) if marks.len() == 2));
+    journal.write_within(ended(1, 0), Duration::from_secs(3600));
+    journal.write_within(ended(2, 0), Duration::from_millis(1));
+    assert!(matches!(journal.next().await, Event::Written(marks, _) if marks.len() == 2));
+}
+
 #[test]
 fn what_was_written_is_there_after_a_restart_and_the_chain_goes_on() {
     let dir = tempfile::tempdir().unwrap();
