@@ -81,7 +81,7 @@ fn assign_one<V: View>(ctx: &mut Ctx<'_, V>, item: AssignItem, session: &Session
     }
     let (token, holder) = (ctx.new_token(), item.session);
     let mut new = old.clone();
-    let lease_ms = status.lease_ms(ctx.now());
+    let lease_ms = status.lease_ms();
     new.state = if lease::needs_grant(status.policy.delivery == Some(Delivery::AtMostOnce), lease_ms) {
         RunState::Assigned { token, session: holder }
     } else {

@@ -28,11 +28,10 @@ impl TaskStatus {
 
 impl TaskStatus {
     /// Returns the lease of an attempt that is assigned now, in milliseconds.
-    pub fn lease_ms(&self, now: Timestamp) -> u64 {
-        let period = match (self.kind, self.next) {
-            (ScheduleKind::Periodic, NextRun::At(next)) => {
-                u64::try_from(next.millis_since(self.last_scheduled.unwrap_or(now))).ok()
-            }
+    pub fn lease_ms(&self) -> u64 {
+        // Before the first occurrence the period is unknown: a daily task may be run by hand a second before it.
+        let period = match (self.kind, self.last_scheduled, self.next) {
+            (ScheduleKind::Periodic, Some(last), NextRun::At(next)) => u64::try_from(next.millis_since(last)).ok(),
             _ => None,
         };
         self.policy.lease_ms.unwrap_or(match self.policy.site {
