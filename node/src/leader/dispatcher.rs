@@ -48,6 +48,7 @@ enum Round {
 async fn round(shared: &Shared, term: &Term, heads: &mut Heads) -> Round {
     let free = term.registry.free().min(ROUND_ITEMS_MAX);
     if free == 0 {
+        heads.note_change();
         return Round::Idle;
     }
     let ready = heads
@@ -57,8 +58,14 @@ async fn round(shared: &Shared, term: &Term, heads: &mut Heads) -> Round {
         .or_stop();
     let items = term.registry.place(&ready);
     if items.is_empty() {
-        return Round::Idle;
+        if heads.is_search_over() {
+            return Round::Idle;
+        }
+        // Other tasks share this thread.
+        tokio::task::yield_now().await;
+        return Round::Again;
     }
+    heads.note_change();
     let result = super::propose_one(shared, Command::Assign { items: items.clone() }).await;
     if settle(shared, term, &items, result).await {
         Round::Again
@@ -132,11 +139,23 @@ struct Heads {
     anywhere: Head,
     /// The other parts, while they are not empty.
     parts: BTreeMap<u64, Head>,
-    /// The part to start the next round with, if there are more parts than one round reads.
+    /// The part to start the next round with, if there are more parts than one round reads. Otherwise 0.
     begin: u64,
+    /// Whether parts before `begin` may have runs for a free slot.
+    are_earlier_parts_open: bool,
 }
 
 impl Heads {
+    /// Notes that runs were assigned or slots will be freed, so that the parts that were already read must be read again.
+    fn note_change(&mut self) {
+        self.are_earlier_parts_open |= self.begin != 0;
+    }
+
+    /// After a round that has placed nothing: whether all parts were read without a result.
+    fn is_search_over(&mut self) -> bool {
+        self.begin == 0 && !std::mem::take(&mut self.are_earlier_parts_open)
+    }
+
     /// Returns the first ready runs of each part that fits a free slot, by priority and due time.
     fn ready(
         &mut self,
@@ -144,6 +163,7 @@ impl Heads {
         limit: usize,
         fits: impl Fn(Option<&str>, &Placement, &str) -> bool,
     ) -> Result<Vec<Candidate>, Fault> {
+        let begin = std::mem::take(&mut self.begin);
         let meta = state::meta(view)?;
         if meta.shutdown.is_some() || meta.ready == 0 {
             return Ok(Vec::new());
@@ -160,7 +180,7 @@ impl Heads {
         if usize::try_from(meta.ready).is_ok_and(|ready| found.len() == ready) {
             return Ok(found.into_iter().map(|(_, candidate)| candidate).collect());
         }
-        self.demanding(view, limit.min(PART_RUNS_MAX), fits, &mut found)?;
+        self.demanding(view, begin, limit.min(PART_RUNS_MAX), fits, &mut found)?;
         // Merge the parts, which are each sorted by the same key.
         found.sort_by(|(a, _), (b, _)| a.cmp(b));
         // Do not truncate to the number of free slots: the first runs may all be for a worker that has none.
@@ -171,11 +191,12 @@ impl Heads {
     fn demanding(
         &mut self,
         view: &impl View,
+        begin: u64,
         limit: usize,
         fits: impl Fn(Option<&str>, &Placement, &str) -> bool,
         found: &mut Vec<(Vec<u8>, Candidate)>,
     ) -> Result<(), Fault> {
-        let mut class = self.begin.max(1);
+        let mut class = begin.max(1);
         for _ in 0..PARTS_MAX {
             let (from, _) = Key::ready_of(class);
             let first = view.scan(Table::Ready, &from, &END, 1)?;
@@ -184,7 +205,6 @@ impl Heads {
                 .and_then(|(key, _)| decode_ready(key))
                 .map(|(part, ..)| part)
             else {
-                self.begin = 0;
                 return Ok(());
             };
             let runs = self.parts.entry(part).or_default().read(view, part, limit, limit)?;
@@ -208,7 +228,6 @@ impl Heads {
                 found.push((key, candidate));
             }
             let Some(next) = part.checked_add(1) else {
-                self.begin = 0;
                 return Ok(());
             };
             class = next;
