@@ -43,8 +43,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
         };
         scans = kept;
         let round = round.or_stop();
+        let pause = if scans.are_complete() { PERIOD } else { STEP };
         if round.is_empty() {
-            tokio::time::sleep(if scans.are_complete() { PERIOD } else { STEP }).await;
+            tokio::time::sleep(pause).await;
             continue;
         }
         // Replies expire all the time, so their deletion alone is no reason for another round now.
@@ -59,8 +60,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 tracing::debug!(count, "retention");
                 tokio::time::sleep(PACE).await;
             }
-            // Nothing was deleted, although something had expired: try again later.
-            Ok(_) => tokio::time::sleep(PERIOD).await,
+            Ok(_) => tokio::time::sleep(pause).await,
             Err(e) => {
                 tracing::info!(error = %e, "retention postponed");
                 tokio::time::sleep(PERIOD).await;
@@ -112,7 +112,8 @@ impl Scans {
         }
         for key in page(view, Key::ended_tasks_until(now), &mut self.tasks, ROUND_ITEMS_MAX)? {
             let task = decode_label_task(&key).ok_or_else(damaged)?;
-            let status = state::status(view, task)?;
+            // A task dequeued during a run stays until the run ends.
+            let status = state::status(view, task)?.filter(|status| !status.is_busy());
             if let Some((ended_at, state)) = status.and_then(|status| Some((status.ended_at?, status.state)))
                 && is_expired(view, task, ended_at, now, state != TaskState::Failed)?
             {
@@ -144,8 +145,7 @@ fn add_excess(view: &impl View, now: Timestamp, round: &mut Round) -> Result<(),
     // A task dequeued during a run stays until the run ends. A newer one is deleted in its place.
     for (key, _) in view.scan(Table::Ended, &from, &to, READ_MAX)? {
         let task = decode_label_task(&key).ok_or_else(damaged)?;
-        let busy =
-            state::status(view, task)?.is_none_or(|status| !status.live.is_empty() || !status.deferred.is_empty());
+        let busy = state::status(view, task)?.is_none_or(|status| status.is_busy());
         if found == excess {
             break;
         }

@@ -2,7 +2,8 @@
 
 use crate::LIMIT;
 use anyhow::{Result, ensure};
-use sched_tests::{Cluster, Plan, eventually, scenario};
+use sched_proto::v1;
+use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ async fn submit(cluster: &Cluster, tasks: impl Iterator<Item = Value>) -> Result
 
 /// Waits until a field of the status has a value.
 async fn counts(cluster: &Cluster, field: &str, expected: u64) -> Result<()> {
-    eventually(field, Duration::from_secs(60), async || {
+    eventually(field, Duration::from_secs(45), async || {
         let status = cluster.json(&["status"]).await?;
         ensure!(status[field] == expected, "{status}");
         Ok(())
@@ -38,5 +39,34 @@ fn runs_without_a_worker_delay_no_other_run() {
         let long = |_| json!({ "namespace": "b", "action": { "sample": "ok,3600000" } });
         submit(cluster, (0..200).map(long)).await?;
         counts(cluster, "running", 200).await
+    });
+}
+
+#[test]
+fn retention_goes_on_while_replies_expire() {
+    scenario(Plan::nodes(1), 2 * LIMIT, async |cluster| {
+        for batch in 1..=4 {
+            submit(cluster, (0..1000).map(|_| json!({ "action": { "sample": "ok" } }))).await?;
+            counts(cluster, "finished", batch * 1000).await?;
+        }
+        // One reply expires every 100 ms.
+        let items = (50..950).map(|n| {
+            let key = v1::request_key::Key::Client(v1::ClientKey {
+                expires_at_unix_ms: tasks::now_ms() + n * 100,
+                nonce_high: 1,
+                nonce_low: n.unsigned_abs(),
+            });
+            let later = tasks::at(tasks::now_ms() + 3_600_000);
+            v1::SubmitRequest {
+                request: Some(v1::RequestKey { key: Some(key) }),
+                ..tasks::submit(tasks::task(later, tasks::sample(0, 0)))
+            }
+        });
+        let request = v1::SubmitManyRequest { items: items.collect() };
+        cluster.nodes[0].api().submit_many(request).await?;
+        counts(cluster, "waiting", 900).await?;
+        let enqueue = ["enqueue", "--sample", "ok", "--keep-for", "10s", "--wait"];
+        cluster.cli(&enqueue).await?.done()?;
+        counts(cluster, "finished", 4000).await
     });
 }
