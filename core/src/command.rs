@@ -406,6 +406,11 @@ pub enum Command {
         /// Why the attempt failed, if it did.
         problem: Option<String>,
     },
+    /// Begins, continues or ends a [`Burst`](crate::tables::Burst).
+    Burst {
+        /// Whether more is due than the round of this entry has fired.
+        has_more: bool,
+    },
 }
 
 /// The reply to an accepted command.

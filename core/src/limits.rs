@@ -60,6 +60,8 @@ pub const OPENINGS_MAX: usize = 64;
 pub const LOSSES_MAX: u32 = 5;
 /// Age up to which an occurrence that came due without a leader is late, not missed.
 pub const LATE_NOT_MISSED_MS: i64 = 15_000;
+/// Longest wait within a burst that does not count as lateness. Beyond it the cluster is overloaded, and the missed-run policies reduce the load.
+pub const BURST_WAIT_MS_MAX: i64 = 15 * 60 * 1000;
 /// Attempts stored in full in a run's record; older ones are only counted.
 pub const ATTEMPTS_KEPT_MAX: usize = 8;
 /// Blocked runs that one change admits to a group: normally one, more only when tasks state different limits for the group.

@@ -289,6 +289,25 @@ pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now
     item
 }
 
+/// Returns the time as of which [`plan_fire`] decides about a due task. It is before `now` if the task has waited long for its turn in a
+/// burst that began at `firing_since`, because that wait makes no occurrence missed. The task's own deadlines still count.
+pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestamp) -> Timestamp {
+    let Some(cursor) = due_cursor(status, now) else {
+        return now;
+    };
+    let waited_ms = now.millis_since(cursor).unsigned_abs();
+    let is_too_late = status
+        .policy
+        .run
+        .finish_within_ms
+        .is_some_and(|within| waited_ms > within)
+        || status.bounds.expires.is_some_and(|expires| expires < now);
+    if is_too_late {
+        return now;
+    }
+    cursor.plus_millis(LATE_NOT_MISSED_MS - 1).max(firing_since).min(now)
+}
+
 /// Returns the task's cursor if it is due.
 fn due_cursor(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
     match status.next {

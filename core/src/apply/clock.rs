@@ -17,6 +17,7 @@ pub(super) fn reset<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, to: Timestam
         .into());
     }
     ctx.meta.now = to;
+    ctx.meta.burst = None;
     // Records of future minutes would count as the past.
     let begins = minute_of(to);
     let (first, end) = Key::minutes(begins, Timestamp::MAX);

@@ -7,7 +7,7 @@ use crate::command::{FireItem, Reply};
 use crate::ids::RunId;
 use crate::limits;
 use crate::run::Occurrence;
-use crate::tables::{Meta, View};
+use crate::tables::{Burst, Meta, View};
 use crate::task::{NextRun, Overlap, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
@@ -38,6 +38,13 @@ pub(super) fn fire<V: View>(ctx: &mut Ctx<'_, V>, leader_since: Timestamp, items
         missed: ctx.meta.missed.saturating_sub(missed_before),
         closed,
     })
+}
+
+pub(super) fn burst<V: View>(ctx: &mut Ctx<'_, V>, has_more: bool) -> Reply {
+    let last = ctx.now();
+    let since = ctx.meta.firing_since(last);
+    ctx.meta.burst = has_more.then_some(Burst { since, last });
+    Reply::Done
 }
 
 /// Whether the item still matches the task: same generation, cursor and calendars, no future occurrence, and an advancing cursor.
@@ -100,8 +107,8 @@ fn fire_task<V: View>(
     let busy_before = !status.live.is_empty();
     for at in &item.runs {
         status.last_scheduled = Some(*at);
-        let outage = *at < leader_since && ctx.now().millis_since(*at) < limits::LATE_NOT_MISSED_MS;
-        let late = ctx.now().millis_since(*at) >= limits::LATE_NOT_MISSED_MS;
+        let late = ctx.meta.firing_since(ctx.now()).millis_since(*at) >= limits::LATE_NOT_MISSED_MS;
+        let outage = *at < leader_since && !late;
         let occurrence = if late && status.kind == ScheduleKind::Periodic {
             Occurrence::CatchUp
         } else {

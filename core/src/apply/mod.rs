@@ -132,6 +132,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
         Command::Start => switch::start(ctx),
         Command::Drain { items } => spool::release(ctx, items),
         Command::Fire { leader_since, items } => fire::fire(ctx, *leader_since, items),
+        Command::Burst { has_more } => Ok(fire::burst(ctx, *has_more)),
         Command::Due { runs } => due::due(ctx, runs),
         Command::Assign { items } => assign::assign(ctx, items),
         Command::Grant {

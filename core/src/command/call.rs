@@ -200,6 +200,7 @@ impl Command {
             | Command::SearchedAgain { .. }
             | Command::SetZoneData { .. }
             | Command::Beat
+            | Command::Burst { .. }
             | Command::NoticesDone { .. }
             | Command::Alarms { .. }
             | Command::Restored { .. }

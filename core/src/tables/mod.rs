@@ -24,7 +24,7 @@ use crate::access::AuditHead;
 use crate::codec::{Kind, encode};
 use crate::command::Fault;
 use crate::hash::Fnv;
-use crate::limits::{COMPARE_ENTRIES, COMPARE_POINTS};
+use crate::limits::{BURST_WAIT_MS_MAX, COMPARE_ENTRIES, COMPARE_POINTS, LATE_NOT_MISSED_MS};
 use crate::minute::Minute;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -233,6 +233,8 @@ pub struct Meta {
     /// Time of the backup from which the cluster was restored. Set until the scheduler is started: before, the cluster sends no messages,
     /// because the one from which the backup is may still live.
     pub restored_from: Option<Timestamp>,
+    /// Set while more is due than one round fires.
+    pub burst: Option<Burst>,
     /// Hash of all changes of the tables since the beginning of the cluster.
     pub history: u64,
     /// Newest points at which replicas compare their [`history`](Self::history), the oldest first. Unused ones have index 0.
@@ -246,6 +248,26 @@ pub struct ComparePoint {
     pub index: u64,
     /// [`Meta::history`] at that index.
     pub hash: u64,
+}
+
+/// A time in which leaders have fired one round after the other, because more was due. An occurrence that waits for its turn is not missed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Burst {
+    /// Its first round.
+    pub since: Timestamp,
+    /// Its newest round.
+    pub last: Timestamp,
+}
+
+impl Meta {
+    /// Returns the time up to which occurrences have waited for a leader: the start of the current burst, or else `now`. A break of
+    /// [`LATE_NOT_MISSED_MS`] ends a burst; a quicker change of the leader does not. It is at most [`BURST_WAIT_MS_MAX`] ago.
+    pub fn firing_since(&self, now: Timestamp) -> Timestamp {
+        let is_unbroken = |burst: &Burst| now.millis_since(burst.last).abs() < LATE_NOT_MISSED_MS;
+        self.burst.filter(is_unbroken).map_or(now, |burst| {
+            burst.since.max(now.plus_millis(-BURST_WAIT_MS_MAX)).min(now)
+        })
+    }
 }
 
 /// A reset of the state's time by an operator.

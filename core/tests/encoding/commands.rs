@@ -237,6 +237,7 @@ pub(super) fn commands() -> Vec<Command> {
             generation: 8,
             problem: Some("p".into()),
         },
+        Command::Burst { has_more: true },
     ]
     .into_iter()
     .chain(changes().into_iter().map(|change| Command::Access(Box::new(change))))

@@ -25,7 +25,7 @@ use sched_core::notice::{Alarm, Event, Notice};
 use sched_core::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunResult, RunState, Verdict};
 use sched_core::schedule::{DstPolicy, Schedule};
 use sched_core::session::{Disposition, Drained, JournalPosition, Session};
-use sched_core::tables::{ClockReset, GroupCapacity, Meta};
+use sched_core::tables::{Burst, ClockReset, GroupCapacity, Meta};
 use sched_core::task::{
     Bounds, Delivery, EncodedAction, Ending, Jitter, Mark, NextRun, NotifyOn, NotifyTo, OnClosed, Pause, Policy,
     PolicySpec, Recent, ScheduleKind, Site, Strip, Task, TaskRef, TaskSpec, TaskState, TaskStatus,
@@ -428,6 +428,10 @@ fn encodings_match_the_golden_files() {
             level: 1,
             next_level: Some((2, t(5))),
             restored_from: Some(t(6)),
+            burst: Some(Burst {
+                since: t(7),
+                last: t(8),
+            }),
             history: 7,
             audit: [AuditHead::default(), AUDIT],
             failing: 8,

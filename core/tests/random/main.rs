@@ -295,7 +295,10 @@ impl World {
         match self.rng.below(47) {
             40..=42 => self.calendar(),
             43 => self.searched_again(),
-            46 => Command::Beat,
+            46 if self.rng.below(2) == 0 => Command::Beat,
+            46 => Command::Burst {
+                has_more: self.rng.below(4) > 0,
+            },
             0..=5 => {
                 let spec = self.spec();
                 Command::Submit {

@@ -16,7 +16,7 @@ use sched_core::calendar::Calendars;
 use sched_core::command::{Command, Fault, FireItem, Item, MissedRange, Reply};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::{LATE_NOT_MISSED_MS, ROUND_ITEMS_MAX};
-use sched_core::plan::{Candidate, next_run, paused_range, plan_fire, plan_fire_alone, run_time_anew};
+use sched_core::plan::{Candidate, decision_time, next_run, paused_range, plan_fire, plan_fire_alone, run_time_anew};
 use sched_core::schedule::{DECISION_STEPS_MAX, Occurrences, Recurrence};
 use sched_core::tables::{Key, Table, View, Waiting, decode_waiting};
 use sched_core::task::{NextRun, Overlap, ScheduleKind, TaskRef, TaskStatus};
@@ -87,6 +87,10 @@ struct Round {
     stuck: bool,
     /// More entries are due than fit into the round.
     full: bool,
+    /// A task was decided as of an earlier time, so its next occurrence may be due already.
+    behind: bool,
+    /// The state has a burst, which this round continues or ends.
+    in_burst: bool,
     /// Due time of the last entry read.
     last: Option<Timestamp>,
     /// Next due time after now.
@@ -103,6 +107,12 @@ struct Round {
 impl Round {
     fn is_empty(&self) -> bool {
         self.fires.is_empty() && self.dues.is_empty() && self.others.is_empty()
+    }
+
+    /// Returns the command that records whether more is due.
+    fn burst(&self) -> Option<Command> {
+        let has_more = self.full || self.behind;
+        (has_more || self.in_burst).then_some(Command::Burst { has_more })
     }
 
     fn len(&self) -> usize {
@@ -178,7 +188,7 @@ enum Settled {
 
 /// Proposes a round. Runs that fit into free slots are assigned in the same log entry.
 async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
-    let mut items = Vec::with_capacity(3 + round.others.len());
+    let mut items = Vec::with_capacity(4 + round.others.len());
     let mut placed = Vec::new();
     if !round.fires.is_empty() {
         let fire = Command::Fire {
@@ -199,8 +209,10 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
         }));
     }
     items.extend(round.others.iter().cloned().map(Item::internal));
+    let commands = items.len();
+    items.extend(round.burst().map(Item::internal));
     let (mut done, mut not_done) = (0, 0);
-    let mut results = shared.replica.propose_internal(items).await.into_iter();
+    let mut results = shared.replica.propose_internal(items).await.into_iter().take(commands);
     if !round.fires.is_empty() {
         let refused = fired(&shared.counters, term.number, round.fires.len(), results.next());
         done += round.fires.len() - refused;
@@ -289,12 +301,14 @@ impl Planner {
         let shut_down = held || meta.shutdown.is_some();
         let mut round = Round {
             backlog: meta.ready > 0,
+            in_burst: meta.burst.is_some(),
             shut_down,
             ..Round::default()
         };
         if round.shut_down {
             return Ok(round);
         }
+        let firing_since = meta.firing_since(now);
         let (mut low, high) = (from_instant(head), Key::waiting_until(now).1);
         loop {
             let page = view.scan(Table::Waiting, &low, &high, PAGE)?;
@@ -308,7 +322,7 @@ impl Planner {
                 round.last = Some(due);
                 match what {
                     Waiting::Run(run) => round.dues.push(run),
-                    Waiting::Task(task) => self.plan_task(view, task, now, &mut round)?,
+                    Waiting::Task(task) => self.plan_task(view, task, firing_since, now, &mut round)?,
                 }
             }
             match page.last() {
@@ -327,7 +341,14 @@ impl Planner {
         Ok(round)
     }
 
-    fn plan_task(&mut self, view: &impl View, id: TaskId, now: Timestamp, round: &mut Round) -> Result<(), Fault> {
+    fn plan_task(
+        &mut self,
+        view: &impl View,
+        id: TaskId,
+        firing_since: Timestamp,
+        now: Timestamp,
+        round: &mut Round,
+    ) -> Result<(), Fault> {
         let Some(status) = state::status(view, id)? else {
             return Err(Fault::Inconsistent(format!("waiting task {id} has no record")));
         };
@@ -345,6 +366,8 @@ impl Planner {
         if let NextRun::GaveUp { searched_until, .. } = status.next {
             return self.search_again(view, id, &status, searched_until, now, round);
         }
+        let as_of = decision_time(&status, firing_since, now);
+        round.behind |= as_of < now;
         let calendars = self
             .calendars
             .of(view, &*self.zones, &status.namespace, &status.bounds.calendars)?;
@@ -352,12 +375,12 @@ impl Planner {
             tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
             // Later occurrences are found once the search works again.
             let NextRun::At(cursor) = status.next else { return None };
-            plan_fire_alone(id, &status, &calendars, later(cursor, now), now)
+            plan_fire_alone(id, &status, &calendars, later(cursor, now), as_of)
         };
         let item = match self.recurrence(view, id, &status)? {
             Ok(recurrence) => {
                 let mut due = Occurrences::new(&recurrence, &calendars);
-                let item = guarded(|| plan_fire(id, &status, &mut due, now));
+                let item = guarded(|| plan_fire(id, &status, &mut due, as_of));
                 round.steps += u64::from(due.steps_taken());
                 item.unwrap_or_else(|| alone(&"the search failed"))
             }
@@ -372,7 +395,7 @@ impl Planner {
             tracing::warn!(task = %id, "search for the next run gave up, will retry later");
             round.gave_up += 1;
         }
-        round.first_runs.extend(startable(&status, &item, now));
+        round.first_runs.extend(startable(&status, &item, firing_since));
         round.fires.push(item);
         Ok(())
     }
@@ -463,13 +486,14 @@ pub(super) fn later(searched_until: Timestamp, now: Timestamp) -> NextRun {
 }
 
 /// Returns the runs that a fire will create and that can be assigned in the same log entry. `apply` rejects wrong guesses.
-fn startable(status: &TaskStatus, item: &FireItem, now: Timestamp) -> impl Iterator<Item = Candidate> {
+fn startable(status: &TaskStatus, item: &FireItem, firing_since: Timestamp) -> impl Iterator<Item = Candidate> {
     let idle = status.live.is_empty() && status.deferred.is_empty();
     // The dispatcher handles runs that need group capacity or certain workers, and runs that catch up on missed occurrences.
     let policy = &status.policy.run;
     let plain = policy.group.is_none() && policy.placement.is_any() && status.queue.is_none();
-    let missed =
-        |at: &&Timestamp| status.kind == ScheduleKind::Periodic && now.millis_since(**at) >= LATE_NOT_MISSED_MS;
+    let missed = |at: &&Timestamp| {
+        status.kind == ScheduleKind::Periodic && firing_since.millis_since(**at) >= LATE_NOT_MISSED_MS
+    };
     let caught_up = item.runs.iter().filter(missed).count();
     let count = match (status.policy.overlap, idle) {
         _ if !plain => 0,

@@ -83,6 +83,80 @@ fn every(ms: u64) -> Schedule {
     }
 }
 
+/// Fires four rounds of hourly tasks that are due at once, at these times, and returns how many are missed. Each round has a new leader.
+fn missed_in_burst(rounds: [i64; 4]) -> u64 {
+    const HOUR_MS: i64 = 3_600_000;
+    let mut cluster = Cluster::new();
+    for _ in 0..4 * ROUND_ITEMS_MAX {
+        let policy = Policy {
+            missed: Missed::Skip,
+            ..Policy::default()
+        };
+        cluster.submit_with(0, every(HOUR_MS.unsigned_abs()), HOUR_MS, policy, Bounds::default());
+    }
+    for now in rounds.map(|seconds| HOUR_MS + 1000 * seconds) {
+        let round = cluster.plan(&mut planner(), 0, now);
+        let (leader_since, items) = (at(now), round.fires.clone());
+        let Reply::Fired { runs, refused: 0, .. } = cluster.apply(now, Command::Fire { leader_since, items }) else {
+            panic!("not fired at {now}");
+        };
+        for run in runs {
+            let run = state::run(&cluster.tables, run).unwrap().unwrap();
+            assert_eq!(run.occurrence, sched_core::run::Occurrence::Scheduled);
+        }
+        cluster.apply(now, round.burst().unwrap());
+    }
+    state::meta(&cluster.tables).unwrap().missed
+}
+
+#[test]
+fn a_wait_within_a_burst_misses_nothing_but_an_outage_does() {
+    let round = ROUND_ITEMS_MAX as u64;
+    for (rounds, missed) in [
+        ([0, 14, 28, 42], 0),
+        ([14, 28, 42, 56], 0),
+        ([0, 14, 29, 30], 2 * round),
+        ([15, 16, 17, 18], 4 * round),
+    ] {
+        assert_eq!(missed_in_burst(rounds), missed, "rounds at {rounds:?} s");
+    }
+}
+
+/// Fires a task that is due every 10 s, after it has waited in a burst until `now`. Returns how many occurrences are missed.
+fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
+    let mut cluster = Cluster::new();
+    let mut policy = Policy {
+        missed: Missed::Skip,
+        ..Policy::default()
+    };
+    policy.run.finish_within_ms = finish_within_ms;
+    cluster.submit_with(0, every(10_000), 10_000, policy, Bounds::default());
+    for time in (10_000..=now).step_by(10_000) {
+        cluster.apply(time, Command::Burst { has_more: true });
+    }
+    loop {
+        let round = cluster.plan(&mut planner(), 0, now);
+        let Some(burst) = round.burst() else {
+            assert!(round.fires.is_empty(), "the burst has ended too early");
+            return state::meta(&cluster.tables).unwrap().missed;
+        };
+        let (leader_since, items) = (at(0), round.fires);
+        cluster.apply(now, Command::Fire { leader_since, items });
+        cluster.apply(now, burst);
+    }
+}
+
+#[test]
+fn a_frequent_task_catches_up_after_a_burst_within_limits() {
+    assert_eq!(missed_after_burst(60_000, None), 0);
+    assert_eq!(missed_after_burst(60_000, Some(20_000)), 4, "too late to finish");
+    assert_eq!(
+        missed_after_burst(960_000, None),
+        4,
+        "more than 15 minutes and 15 s late"
+    );
+}
+
 #[test]
 fn due_tasks_are_fired_and_the_next_one_sets_the_timer() {
     let mut cluster = Cluster::new();
