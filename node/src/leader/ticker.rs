@@ -220,7 +220,12 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
     }
     if !placed.is_empty() {
         let assigned = results.next().unwrap_or(Err(ProposeError::Stopped));
+        let is_whole = matches!(&assigned, Ok(Reply::Assigned(tokens)) if tokens.iter().all(Option::is_some));
         super::dispatcher::settle(shared, term, &placed, assigned).await;
+        if !is_whole {
+            // The dispatcher may have found all slots reserved.
+            term.dispatch.notify_one();
+        }
     }
     for result in results {
         match result {
