@@ -16,6 +16,7 @@ from fake_node import CLUSTER, FakeNode, refusal, token
 from sched_client import Client, Worker, errors
 from sched_client._proto import scheduler_pb2 as pb
 from sched_client._proto import worker_pb2
+from sched_client.transport import ATTEMPT_TIMEOUT
 
 STATUS = pb.StatusReply(term=7).SerializeToString()
 
@@ -137,6 +138,15 @@ def test_a_worker_sends_the_token(monkeypatch: pytest.MonkeyPatch, caplog: pytes
         worker.stop()
         assert node.calls[0] == ("Connect", f"Bearer {token(7)}")
 
+
+
+def test_no_attempt_starts_just_before_the_deadline() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent, FakeNode() as node:
+        node.answers["Status"] = lambda *_: STATUS
+        endpoints = [f"127.0.0.1:{silent.getsockname()[1]}", node.address]
+        with Client(endpoints, token=token(7), deadline=1.1 * ATTEMPT_TIMEOUT) as client, pytest.raises(errors.Unreachable) as error:
+            client.get_status()
+        assert node.address not in error.value.said
 
 
 def test_a_leader_that_did_not_answer_is_not_dialled_again() -> None:
