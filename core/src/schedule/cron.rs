@@ -136,7 +136,7 @@ impl Fields {
             both: weekday.starts_with('+'),
             years: read_years(year)?,
         };
-        let days = Days::new(|kind| rule.days_of(kind), Vec::new()).in_years(rule.years);
+        let days = rule.days();
         if days.is_never() {
             return Err(ScheduleError::Impossible {
                 form: "cron",
@@ -497,30 +497,38 @@ pub(super) struct DayRule {
 }
 
 impl DayRule {
-    /// Returns the selected days of a year. As in every cron, if both day fields are restricted, a day needs to match only one of them,
-    /// unless a `+` says otherwise.
-    fn days_of(&self, kind: YearKind) -> DaySet {
-        let starts = civil::month_starts(kind.leap);
-        let both = self.both || self.month_days.wildcard || self.weekdays.wildcard;
-        let mut days = DaySet::default();
-        for month in (1..=12usize).filter(|month| self.months & (1 << month) != 0) {
-            let (first, length) = (
-                i64::from(starts[month - 1]),
-                i64::from(starts[month] - starts[month - 1]),
-            );
-            for day in 1..=length {
-                let weekday_of = |day: i64| kind.weekday(first + day - 1);
-                let by_day = self.month_days.selects(day, length, weekday_of);
-                let by_weekday = self.weekdays.selects(day, length, weekday_of(day));
-                if if both {
-                    by_day && by_weekday
-                } else {
-                    by_day || by_weekday
-                } {
-                    days.insert(first + day - 1);
-                }
+    /// Returns the selected days of all years. Those of a month depend only on its length and its first weekday.
+    fn days(&self) -> Days {
+        let by_shape = [28, 29, 30, 31].map(|length| [0, 1, 2, 3, 4, 5, 6].map(|first| self.of_month(length, first)));
+        let of_year = |kind: YearKind| {
+            let starts = civil::month_starts(kind.leap);
+            let mut days = DaySet::default();
+            for month in (1..=12usize).filter(|month| self.months & (1 << month) != 0) {
+                let (first, end) = (i64::from(starts[month - 1]), i64::from(starts[month]));
+                let of_length = by_shape[(end - first - 28) as usize];
+                days.insert_month(first, of_length[usize::from(kind.weekday(first))]);
             }
-        }
-        days
+            days
+        };
+        Days::new(of_year, Vec::new()).in_years(self.years)
+    }
+
+    /// Returns the selected days of a month; bit 0 is the first. As in every cron, if both day fields are restricted, a day needs to match
+    /// only one of them, unless a `+` says otherwise.
+    fn of_month(&self, length: i64, first_weekday: i64) -> u32 {
+        let both = self.both || self.month_days.wildcard || self.weekdays.wildcard;
+        let weekday_of = |day: i64| (first_weekday + day - 1).rem_euclid(7) as u8;
+        let is_selected = |day: &i64| {
+            let by_day = self.month_days.selects(*day, length, weekday_of);
+            let by_weekday = self.weekdays.selects(*day, length, weekday_of(*day));
+            if both {
+                by_day && by_weekday
+            } else {
+                by_day || by_weekday
+            }
+        };
+        (1..=length)
+            .filter(is_selected)
+            .fold(0, |days, day| days | 1 << (day - 1))
     }
 }

@@ -21,6 +21,15 @@ impl DaySet {
         }
     }
 
+    /// Adds the days of a month that begins on day `first`; bit 0 is that day.
+    pub(super) fn insert_month(&mut self, first: i64, days: u32) {
+        let (word, shifted) = (first as usize / 64, u128::from(days) << (first % 64));
+        self.0[word] |= shifted as u64;
+        if let Some(next) = self.0.get_mut(word + 1) {
+            *next |= (shifted >> 64) as u64;
+        }
+    }
+
     /// Returns the intersection.
     pub(super) fn and(self, other: Self) -> Self {
         Self(std::array::from_fn(|i| self.0[i] & other.0[i]))
