@@ -1,8 +1,8 @@
 //! Decides what the leader proposes next, as pure functions of the state. `apply` validates every proposal again.
 
-mod assign;
+mod demands;
 
-pub use assign::{Candidate, Room, plan_assign};
+pub use demands::Demands;
 
 use crate::calendar::{Calendars, Interval};
 use crate::command::{ClosedRange, FireItem, MissedRange, Reject};

@@ -134,18 +134,18 @@ impl Machine {
         counters.applied_batches.add(1);
         self.members = done.members;
         self.publish_removed();
-        // Publish the position before the proposers get their answers.
+        // Publish the position and the effects before the proposers get their answers.
         self.board.applied.send_replace(AppliedTo {
             index: done.last.index(),
             term: term_of(&done.last),
         });
+        // Without receivers, the effects are not needed.
+        let _ = self.board.effects.send(done.effects.into());
         for (responder, replies) in batch.responders.into_iter().zip(done.replies) {
             if let Some(responder) = responder {
                 responder.send(replies);
             }
         }
-        // Without receivers, the effects are not needed.
-        let _ = self.board.effects.send(done.effects.into());
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use super::ctx::{Ctx, Stop};
 use super::runs::end_attempt;
 use super::session::reporter;
-use crate::command::{Effect, Fault, Reject, Reply};
+use crate::command::{Fault, Reject, Reply};
 use crate::ids::{RunId, SessionId, Token};
 use crate::limits;
 use crate::run::{Attempt, AttemptEnd, LedgerFact, Run, RunResult, RunState, Verdict, cut};
@@ -40,7 +40,6 @@ pub(super) fn complete<V: View>(ctx: &mut Ctx<'_, V>, report: &Report, result: &
     }
     let mut new = old.clone();
     record(&mut new, result);
-    ctx.effect(Effect::WakeDispatcher);
     match &result.verdict {
         Verdict::Success => {
             end_attempt(&mut new, token, AttemptEnd::Success);

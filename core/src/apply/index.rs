@@ -7,7 +7,7 @@ use crate::codec::Kind;
 use crate::command::{Effect, Fault};
 use crate::ids::{RunId, TaskId};
 use crate::run::{Run, RunState};
-use crate::tables::{Key, TaskList, TaskOutcome, View, Waiting};
+use crate::tables::{Key, ReadyPlace, TaskList, TaskOutcome, View, Waiting};
 use crate::task::{NextRun, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
@@ -49,7 +49,12 @@ pub(crate) fn times_in_lists(status: &TaskStatus) -> [Option<Timestamp>; TaskLis
 pub(crate) fn index_of_run(run: &Run) -> [Option<Key<'_>>; 3] {
     let (policy, at) = (&run.policy, run.scheduled_at);
     let list = match run.state {
-        RunState::Ready => Some(Key::Ready(run.class(), policy.priority, at, run.id)),
+        RunState::Ready => Some(Key::Ready(ReadyPlace {
+            class: run.class(),
+            priority: policy.priority,
+            due: at,
+            run: run.id,
+        })),
         RunState::Blocked => {
             let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
             Some(Key::Blocked(&run.namespace, group, policy.priority, at, run.id))
@@ -197,9 +202,17 @@ impl<V: View> Ctx<'_, V> {
             self.put_key(key);
             match key {
                 Key::Waiting(due, _) => self.effect(Effect::WakeTicker(*due)),
-                Key::Ready(..) => self.effect(Effect::WakeDispatcher),
+                Key::Ready(place) => self.effect(Effect::RunReady(*place)),
                 _ => {}
             }
+        }
+        let holder = |run: Option<&Run>| run?.state.holder();
+        if let Some((token, session)) = holder(old).filter(|_| holder(old) != holder(new)) {
+            self.effect(Effect::AttemptEnded {
+                run: id,
+                token,
+                session,
+            });
         }
         match new {
             Some(run) => self.put(&Key::Run(id), Kind::Run, run),

@@ -63,7 +63,6 @@ pub(super) fn open<V: View>(
         let disposition = dispose(ctx.find_run(*run)?.as_ref(), *token, id, journal);
         dispositions.push((*run, *token, disposition));
     }
-    ctx.effect(Effect::WakeDispatcher);
     Ok(Reply::Session {
         id,
         bound,

@@ -54,7 +54,6 @@ pub(super) fn undrain<V: View>(ctx: &mut Ctx<'_, V>, worker: &str) -> Result<Rep
         worker: worker.to_owned(),
         drained: false,
     });
-    ctx.effect(Effect::WakeDispatcher);
     Ok(Reply::Done)
 }
 

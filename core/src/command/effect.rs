@@ -3,6 +3,7 @@
 use super::{Reject, Reply};
 use crate::ids::{RunId, SessionId, TaskId, Token};
 use crate::run::RunState;
+use crate::tables::ReadyPlace;
 use crate::time::Timestamp;
 
 /// A hint for one of the leader's duties. If it is lost, the duty's next round finds the work again.
@@ -10,7 +11,9 @@ use crate::time::Timestamp;
 pub enum Effect {
     /// A task or run is due at this time.
     WakeTicker(Timestamp),
-    /// A run became ready, or a slot became free.
+    /// A run became ready.
+    RunReady(ReadyPlace),
+    /// All ready runs may start again.
     WakeDispatcher,
     /// The spool has operations to release.
     WakeDrain,
@@ -21,6 +24,15 @@ pub enum Effect {
         /// Attempt.
         token: Token,
         /// Session that holds it.
+        session: SessionId,
+    },
+    /// A session no longer holds the attempt.
+    AttemptEnded {
+        /// Run.
+        run: RunId,
+        /// Attempt.
+        token: Token,
+        /// Session that held it.
         session: SessionId,
     },
     /// The worker must kill the attempt.

@@ -1,12 +1,6 @@
 use super::*;
-use crate::access::AllowList;
-use crate::ids::Token;
-use crate::ids::{RunId, SessionId};
 use crate::schedule::Zones;
-use crate::task::Placement;
 use crate::task::{Bounds, Ending, Jitter, Policy, Recent, ScheduleKind, TaskState};
-use std::collections::BTreeMap;
-use std::sync::Arc;
 
 pub(super) struct NoZones;
 impl Zones for NoZones {
@@ -243,100 +237,6 @@ fn first_run_times() {
 }
 
 #[test]
-fn runs_go_to_the_least_loaded_workers() {
-    let session = |n| SessionId(Token { index: n, position: 0 });
-    let run = |n| RunId {
-        task: TaskId(n),
-        number: 1,
-    };
-    let room = |n, free, busy| Room {
-        session: session(n),
-        free,
-        busy,
-        worker: "w".into(),
-        labels: Arc::default(),
-        queues: Arc::default(),
-        namespaces: Arc::default(),
-    };
-    let rooms = [room(1, 2, 5), room(2, 3, 0), room(3, 0, 0), room(4, 1, 1)];
-    let ready: Vec<Candidate> = (1..=9).map(|n| Candidate::anywhere(run(n))).collect();
-    let items = plan_assign(&ready, &rooms);
-    let to: Vec<u64> = items.iter().map(|item| item.session.0.index).collect();
-    assert_eq!(to, [2, 2, 4, 2, 1, 1], "room for six");
-    assert_eq!(
-        items.iter().map(|item| item.run.task.0).collect::<Vec<_>>(),
-        [1, 2, 3, 4, 5, 6],
-        "in their order"
-    );
-    assert!(plan_assign(&ready, &[]).is_empty());
-}
-
-#[test]
-fn runs_follow_their_placement_labels() {
-    let labels = |text: &str| -> BTreeMap<String, String> {
-        let pair = |pair: &str| {
-            pair.split_once('=')
-                .map(|(label, value)| (label.to_owned(), value.to_owned()))
-        };
-        text.split_whitespace().filter_map(pair).collect()
-    };
-    let room = |n, busy, worker: &str, has: &str| Room {
-        session: SessionId(Token { index: n, position: 0 }),
-        free: 2,
-        busy,
-        worker: worker.into(),
-        labels: Arc::new(labels(has)),
-        queues: Arc::default(),
-        namespaces: Arc::default(),
-    };
-    let rooms = [
-        room(1, 0, "a", "zone=x"),
-        room(2, 5, "b", "zone=y gpu=yes"),
-        room(3, 9, "c", "zone=x gpu=yes"),
-    ];
-    // require, prefer, avoid -> session, if any.
-    let rows = [
-        ("", "", "", Some(1)),
-        ("gpu=yes", "", "", Some(2)),
-        ("gpu=yes", "zone=x", "", Some(3)),
-        ("gpu=no", "", "", None),
-        ("", "", "a", Some(2)),
-        // The avoided worker is better than waiting.
-        ("zone=x gpu=yes", "", "c", Some(3)),
-        ("", "zone=x", "a", Some(3)),
-    ];
-    for (require, prefer, avoid, expected) in rows {
-        let candidate = Candidate {
-            run: RunId::new(TaskId(1), 1),
-            placement: Placement {
-                require: labels(require),
-                prefer: labels(prefer),
-            },
-            avoid: (!avoid.is_empty()).then(|| avoid.to_owned()),
-            queue: None,
-            namespace: "default".into(),
-        };
-        let items = plan_assign(&[candidate], &rooms);
-        let to = items.first().map(|item| item.session.0.index);
-        assert_eq!(to, expected, "require {require:?}, prefer {prefer:?}, avoid {avoid:?}");
-    }
-    // A run that no worker can take does not block the next, and a used slot is not assigned again.
-    let gpu = |n| Candidate {
-        placement: Placement {
-            require: labels("gpu=yes zone=y"),
-            prefer: BTreeMap::new(),
-        },
-        ..Candidate::anywhere(RunId::new(TaskId(n), 1))
-    };
-    let ready = [gpu(1), gpu(2), gpu(3), Candidate::anywhere(RunId::new(TaskId(4), 1))];
-    let placed: Vec<(u64, u64)> = plan_assign(&ready, &rooms)
-        .iter()
-        .map(|item| (item.run.task.0, item.session.0.index))
-        .collect();
-    assert_eq!(placed, [(1, 2), (2, 2), (4, 1)]);
-}
-
-#[test]
 fn bounds_limit_a_schedule() {
     let bounds = Bounds {
         not_before: Some(t(95)),
@@ -478,74 +378,4 @@ fn backfill_covers_its_range() {
         let refused = plan(from, to, now).expect_err("refused").to_string();
         assert!(refused.contains(problem), "{refused}");
     }
-}
-
-#[test]
-fn runs_of_a_queue_go_only_to_its_workers() {
-    let room = |n, queues: &[&str]| Room {
-        session: SessionId(Token { index: n, position: 0 }),
-        free: 1,
-        busy: 0,
-        worker: format!("w{n}").into(),
-        labels: Arc::default(),
-        queues: Arc::new(queues.iter().map(|queue| (*queue).to_owned()).collect()),
-        namespaces: Arc::default(),
-    };
-    let of = |n, queue: Option<&str>| Candidate {
-        queue: queue.map(str::to_owned),
-        ..Candidate::anywhere(RunId::new(TaskId(n), 1))
-    };
-    let rooms = [room(1, &["a", "b"]), room(2, &[]), room(3, &["b"])];
-    let placed = |ready: &[Candidate]| -> Vec<(u64, u64)> {
-        let items = plan_assign(ready, &rooms);
-        items
-            .iter()
-            .map(|item| (item.run.task.0, item.session.0.index))
-            .collect()
-    };
-    // No worker serves c, which must not block other runs.
-    let mixed = [
-        of(1, Some("c")),
-        of(2, Some("b")),
-        of(3, None),
-        of(4, Some("b")),
-        of(5, Some("a")),
-        of(6, None),
-    ];
-    assert_eq!(placed(&mixed), [(2, 1), (3, 2), (4, 3)]);
-    assert_eq!(placed(&[of(1, None), of(2, None)]), [(1, 2)], "the quick way too");
-}
-
-#[test]
-fn runs_go_only_to_workers_with_access_to_their_namespace() {
-    let room = |n, namespaces: AllowList| Room {
-        session: SessionId(Token { index: n, position: 0 }),
-        free: 1,
-        busy: 0,
-        worker: format!("w{n}").into(),
-        labels: Arc::default(),
-        queues: Arc::default(),
-        namespaces: Arc::new(namespaces),
-    };
-    let of = |n, namespace: &'static str| Candidate {
-        namespace: namespace.into(),
-        ..Candidate::anywhere(RunId::new(TaskId(n), 1))
-    };
-    let rooms = [room(1, AllowList::of(["shop"])), room(2, AllowList::ANY)];
-    let placed = |ready: &[Candidate]| -> Vec<(u64, u64)> {
-        let items = plan_assign(ready, &rooms);
-        items
-            .iter()
-            .map(|item| (item.run.task.0, item.session.0.index))
-            .collect()
-    };
-    assert_eq!(
-        placed(&[of(1, "office"), of(2, "office"), of(3, "shop")]),
-        [(1, 2), (3, 1)]
-    );
-    assert_eq!(
-        placed(&[of(1, "default"), of(2, "default")]),
-        [(1, 2)],
-        "the quick way too"
-    );
 }

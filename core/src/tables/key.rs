@@ -14,6 +14,19 @@ pub enum Waiting {
     Run(RunId),
 }
 
+/// The place of a run in the ready list, which is ordered by these fields.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadyPlace {
+    /// See [`crate::run::Run::class`].
+    pub class: u64,
+    /// The highest comes first.
+    pub priority: i8,
+    /// Due time.
+    pub due: Timestamp,
+    /// Run.
+    pub run: RunId,
+}
+
 /// The index of ended runs that a run belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
@@ -64,8 +77,8 @@ pub enum Key<'a> {
     Spool(u64),
     /// An entry of the waiting queue, by due time.
     Waiting(Timestamp, Waiting),
-    /// A ready run, by class (see [`crate::run::Run::class`]), then by priority (highest first), due time and id.
-    Ready(u64, i8, Timestamp, RunId),
+    /// A ready run.
+    Ready(ReadyPlace),
     /// A run assigned to a session.
     Running(SessionId, RunId),
     /// A lost run.
@@ -289,9 +302,9 @@ impl Key<'_> {
                     }
                 }
             }
-            Key::Ready(class, priority, due, id) => {
-                out.extend_from_slice(&class.to_be_bytes());
-                order(&mut out, priority, due, id);
+            Key::Ready(place) => {
+                out.extend_from_slice(&place.class.to_be_bytes());
+                order(&mut out, place.priority, place.due, place.run);
             }
             Key::Running(holder, id) => {
                 out.push(TAG_RUNNING);
@@ -717,13 +730,17 @@ pub fn decode_waiting(key: &[u8]) -> Option<(Timestamp, Waiting)> {
     Some((due, what))
 }
 
-/// Decodes a key of the ready list into class, priority, due time and run.
-pub fn decode_ready(key: &[u8]) -> Option<(u64, i8, Timestamp, RunId)> {
+/// Decodes a key of the ready list.
+pub fn decode_ready(key: &[u8]) -> Option<ReadyPlace> {
     if key.len() != 33 {
         return None;
     }
-    let priority = (127 - i16::from(key[8])) as i8;
-    Some((u64_at(key, 0)?, priority, time_at(key, 9)?, run_at(key, 17)?))
+    Some(ReadyPlace {
+        class: u64_at(key, 0)?,
+        priority: (127 - i16::from(key[8])) as i8,
+        due: time_at(key, 9)?,
+        run: run_at(key, 17)?,
+    })
 }
 
 /// Decodes a key of the finished or failed index into end time and run.

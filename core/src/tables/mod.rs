@@ -10,8 +10,8 @@ mod staged;
 
 pub use inline_key::InlineKey;
 pub use key::{
-    Key, TaskList, TaskOutcome, Waiting, decode_calendar, decode_due, decode_ended, decode_group, decode_label,
-    decode_label_task, decode_listed, decode_minute, decode_ready, decode_run, decode_task, decode_u64,
+    Key, ReadyPlace, TaskList, TaskOutcome, Waiting, decode_calendar, decode_due, decode_ended, decode_group,
+    decode_label, decode_label_task, decode_listed, decode_minute, decode_ready, decode_run, decode_task, decode_u64,
 };
 pub use key::{
     decode_access_token, decode_namespace, decode_notice, decode_secret, decode_session, decode_source_status,

@@ -14,7 +14,7 @@ use sched_core::command::{AssignItem, Resolution};
 use sched_core::config::{Config, settings};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::tables::{
-    Key, MemTables, Meta, Staged, Table, View, decode_ready, decode_run, decode_source_status, decode_task,
+    Key, MemTables, Meta, ReadyPlace, Staged, Table, View, decode_ready, decode_run, decode_source_status, decode_task,
 };
 use sched_core::task::{Task, TaskStatus};
 use sched_core::{Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp, Token};
@@ -558,7 +558,9 @@ impl Machine {
     fn ready(&self, out: &mut String) {
         let ready = self.tables.scan(Table::Ready, &[], &[0xff; 34], 1000);
         for (key, _) in ready.expect("readable") {
-            let (_, priority, at, run) = decode_ready(&key).expect("ready key");
+            let ReadyPlace {
+                priority, due: at, run, ..
+            } = decode_ready(&key).expect("ready key");
             let _ = writeln!(out, "  {run} priority={priority} at={}", at.as_millis());
         }
     }

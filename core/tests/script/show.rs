@@ -78,6 +78,7 @@ pub(super) fn show_reply(reply: &Reply) -> String {
 pub(super) fn show_effect(effect: &Effect) -> Option<String> {
     Some(match effect {
         Effect::WakeTicker(at) => format!("tick {}", at.as_millis()),
+        Effect::RunReady(place) => format!("ready {}", place.run),
         Effect::WakeDispatcher => "dispatch".into(),
         Effect::Heartbeat { run, ended: false } => format!("heartbeat of {run} starts"),
         Effect::Heartbeat { run, ended: true } => format!("heartbeat of {run} ends"),
@@ -90,7 +91,11 @@ pub(super) fn show_effect(effect: &Effect) -> Option<String> {
         Effect::WorkerDrained { worker, drained: false } => format!("{worker} undrained"),
         Effect::AccessChanged => "access changed".into(),
         Effect::SessionEnded { session } => format!("session {session} ended"),
-        Effect::RunChanged { .. } | Effect::TaskChanged { .. } | Effect::RunClosed { .. } | Effect::Applied { .. } => {
+        Effect::AttemptEnded { .. }
+        | Effect::RunChanged { .. }
+        | Effect::TaskChanged { .. }
+        | Effect::RunClosed { .. }
+        | Effect::Applied { .. } => {
             return None;
         }
     })

@@ -14,7 +14,9 @@ use sched_core::codec::Kind;
 use sched_core::command::Call;
 use sched_core::explain::demands;
 use sched_core::schedule::roughly;
-use sched_core::tables::{Key, Meta, Table, View, Waiting, decode_label_task, decode_ready, decode_waiting};
+use sched_core::tables::{
+    Key, Meta, ReadyPlace, Table, View, Waiting, decode_label_task, decode_ready, decode_waiting,
+};
 use sched_core::task::NextRun;
 use sched_core::{Fault, Timestamp};
 use sched_proto::metadata::is_forwarded;
@@ -360,10 +362,10 @@ fn runs(
         findings.note("scheduler", text, "start it with `schedcli start`");
     } else {
         for (key, _) in view.scan(Table::Ready, &[], &END, FINDINGS_PER_AREA_MAX)? {
-            let Some((_, _, scheduled_at, id)) = decode_ready(&key) else {
+            let Some(ReadyPlace { due, run: id, .. }) = decode_ready(&key) else {
                 continue;
             };
-            let late = now.millis_since(scheduled_at);
+            let late = now.millis_since(due);
             let run = state::run(view, id)?.filter(|run| access.sees(&run.namespace));
             let (true, Some(run)) = (late > READY_MS_MAX, run) else {
                 continue;

@@ -14,8 +14,9 @@ use sched_core::command::{Command, Fault};
 use sched_core::explain::demands;
 use sched_core::limits::{ALARMS_MAX, ROUND_ITEMS_MAX};
 use sched_core::notice::Alarm;
+use sched_core::plan::Demands;
 use sched_core::schedule::roughly;
-use sched_core::tables::{Key, Table, View, decode_ready};
+use sched_core::tables::{Key, ReadyPlace, Table, View, decode_ready};
 use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
 use std::collections::{BTreeMap, BTreeSet};
@@ -283,15 +284,19 @@ fn waiting(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Probl
     for _ in 0..PARTS_MAX {
         let (from, _) = Key::ready_of(class);
         let first = view.scan(Table::Ready, &from, &END, 1)?;
-        let Some((part, _, due, id)) = first.first().and_then(|(key, _)| decode_ready(key)) else {
+        let Some(ReadyPlace {
+            class: part,
+            due,
+            run: id,
+            ..
+        }) = first.first().and_then(|(key, _)| decode_ready(key))
+        else {
             break;
         };
         let waited = now.millis_since(due);
         if waited > WAITING_MS_MAX
             && let Some(run) = state::run(view, id)?
-            && !term
-                .registry
-                .could_take(run.queue.as_deref(), &run.policy.placement, &run.namespace)
+            && !term.registry.could_take(&Demands::of(&run))
         {
             let text = format!(
                 "run {id} has waited for {} for a worker{}, and none is connected",

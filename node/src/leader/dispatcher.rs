@@ -1,334 +1,193 @@
-//! The dispatcher assigns ready runs to workers with free slots.
+//! The dispatcher records the reports of workers, and assigns ready runs to free slots.
+//!
+//! A round does both in one log entry: the results, then the next runs for their slots. While a round is in flight, the next one fills up.
+//! So a backlog costs one entry for many runs, and a single run waits for nothing.
+//!
+//! Effects tell the dispatcher which runs have become ready, and which attempts have begun and ended. So it reads only the parts of the
+//! ready list in which something has changed ([`ready`]).
 
+mod ready;
+
+use super::registry::Slots;
+use super::reports::{self, Report};
 use super::{RETRY, Term};
 use crate::shared::{OrStop, Shared};
-use crate::state::{self, END};
-use sched_core::access::DEFAULT_NAMESPACE;
-use sched_core::command::{AssignItem, Command, Fault, Reply};
-use sched_core::ids::RunId;
-use sched_core::limits::ROUND_ITEMS_MAX;
-use sched_core::plan::Candidate;
-use sched_core::tables::{Key, Table, View, decode_ready};
-use sched_core::task::Placement;
+use crate::state;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use ready::{Planned, ReadyList};
+use sched_core::Effect;
+use sched_core::command::{Command, Item, Reply};
 use sched_raft::ProposeError;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
-/// How long the remembered heads of the ready list are trusted. The list has parts, one for each set of demands on workers. Each part is
-/// read from its head, because before it are only deleted entries that the database has not compacted yet. A run with a higher priority may
-/// be added before the head; it is found within this time.
-const HEAD_TRUSTED: Duration = Duration::from_millis(100);
-/// Parts of the ready list read per round. The next round continues after the last one.
-const PARTS_MAX: usize = 256;
+/// Reports per round. This is a small part of a log entry, so that several rounds share one sync and none waits long.
+const REPORTS_MAX: usize = 256;
+/// Rounds in flight. All but the first need half of [`REPORTS_MAX`] reports.
+const IN_FLIGHT_MAX: usize = 4;
+/// Interval at which the whole ready list is searched. Effects make that unnecessary; it limits the harm of a missing one.
+const SEARCH_EVERY: Duration = Duration::from_secs(10);
 
-/// Runs read per round from one part with demands.
-const PART_RUNS_MAX: usize = 64;
+type Effects = Receiver<Arc<[Effect]>>;
 
-/// Assigns ready runs until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
-    let mut heads = Heads::default();
+/// Records reports and assigns runs until the term ends.
+pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effects, mut queue: mpsc::Receiver<Report>) {
+    let (mut list, mut reports) = (ReadyList::default(), Vec::new());
+    let mut in_flight = FuturesUnordered::new();
+    let mut searches = interval(SEARCH_EVERY);
+    searches.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut may_begin = true;
     loop {
-        match round(&shared, &term, &mut heads).await {
-            Round::Idle => term.dispatch.notified().await,
-            Round::Again => {}
-            Round::Failed => tokio::time::sleep(RETRY).await,
+        let (mut received, mut ended) = (None, None);
+        let room = REPORTS_MAX.saturating_sub(reports.len());
+        tokio::select! {
+            batch = effects.recv() => received = Some(match batch {
+                Ok(batch) => Ok(batch),
+                Err(RecvError::Lagged(missed)) => Err(TryRecvError::Lagged(missed)),
+                // The replica has stopped, and this duty will be stopped soon.
+                Err(RecvError::Closed) => std::future::pending().await,
+            }),
+            // The term holds the sender, so the queue stays open until this duty is stopped.
+            _ = queue.recv_many(&mut reports, room), if room > 0 => {}
+            Some(round) = in_flight.next() => ended = Some(round),
+            () = term.registry.slots_changed.notified() => {}
+            _ = searches.tick() => list.search(),
+            // Other tasks share this thread.
+            () = tokio::task::yield_now(), if may_begin && list.has_more() => {}
+        }
+        // A round that has just ended must not hold back the next one.
+        let finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
+        let ended: Vec<Round> = ended.into_iter().chain(finished).collect();
+        let mut slots = term.registry.slots();
+        follow(&shared, &mut slots, &mut list, received, &mut effects);
+        // After the effects, which were sent before the answers.
+        slots.end_reservations();
+        for round in ended {
+            for planned in round.planned {
+                slots.release(planned.item.session, planned.item.run, None);
+                list.put_back(&planned);
+            }
+            reports.extend(round.reports);
+        }
+        let may = |rounds, reports| rounds == 0 || (rounds < IN_FLIGHT_MAX && reports >= REPORTS_MAX / 2);
+        if may(in_flight.len(), reports.len()) {
+            let round = plan(&shared, &mut slots, &mut list, &mut reports);
+            if !round.reports.is_empty() || !round.planned.is_empty() {
+                in_flight.push(propose(&shared, &term, round));
+            }
+        }
+        may_begin = in_flight.is_empty();
+        slots.set_backlog(list.has_changes());
+    }
+}
+
+/// Brings slots and ready list up to date with all effects so far. `first` was received already.
+fn follow(
+    shared: &Shared,
+    slots: &mut Slots<'_>,
+    list: &mut ReadyList,
+    mut first: Option<Result<Arc<[Effect]>, TryRecvError>>,
+    effects: &mut Effects,
+) {
+    loop {
+        match first.take().unwrap_or_else(|| effects.try_recv()) {
+            Ok(batch) => batch.iter().for_each(|effect| follow_one(slots, list, effect)),
+            Err(TryRecvError::Lagged(_)) => {
+                slots.reload(&shared.replica.view()).or_stop();
+                *list = ReadyList::default();
+                list.search();
+            }
+            Err(TryRecvError::Empty | TryRecvError::Closed) => return,
         }
     }
 }
 
-enum Round {
-    /// No run is ready, or no slot is free.
-    Idle,
-    Again,
-    Failed,
-}
-
-async fn round(shared: &Shared, term: &Term, heads: &mut Heads) -> Round {
-    let free = term.registry.free().min(ROUND_ITEMS_MAX);
-    if free == 0 {
-        heads.note_change();
-        return Round::Idle;
-    }
-    let ready = heads
-        .ready(&shared.replica.view(), free, |queue, placement, namespace| {
-            term.registry.fits(queue, placement, namespace)
-        })
-        .or_stop();
-    let items = term.registry.place(&ready);
-    if items.is_empty() {
-        if heads.is_search_over() {
-            return Round::Idle;
+fn follow_one(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &Effect) {
+    match effect {
+        Effect::RunReady(place) => list.add(*place),
+        Effect::WakeDispatcher => list.search(),
+        Effect::StartAttempt { run, token, session } => {
+            slots.hold(*session, *run, Some(*token));
+            list.assigned(*run);
         }
-        // Other tasks share this thread.
-        tokio::task::yield_now().await;
-        return Round::Again;
-    }
-    heads.note_change();
-    let result = super::propose_one(shared, Command::Assign { items: items.clone() }).await;
-    if settle(shared, term, &items, result).await {
-        Round::Again
-    } else {
-        Round::Failed
+        Effect::AttemptEnded { run, token, session } => slots.release(*session, *run, Some(*token)),
+        Effect::WorkerDrained { worker, drained } => slots.set_drained(worker, *drained),
+        _ => {}
     }
 }
 
-/// Frees the slots of runs that were not assigned. Returns false if nothing was assigned, for a temporary reason.
-pub(super) async fn settle(
+/// The contents of one proposal, or what is left of them after it.
+struct Round {
+    reports: Vec<Report>,
+    planned: Vec<Planned>,
+}
+
+fn plan(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, waiting: &mut Vec<Report>) -> Round {
+    let reports: Vec<Report> = waiting.drain(..waiting.len().min(REPORTS_MAX)).collect();
+    // The worker has freed these slots already, and the reports precede the assignments in the entry.
+    for report in reports.iter().filter(|report| report.kind.ends_attempt()) {
+        slots.release(report.session, report.run, Some(report.token));
+    }
+    list.note_freed(slots);
+    let mut planned = Vec::new();
+    if list.has_changes() {
+        let view = shared.replica.shared_view();
+        if state::meta(&view).or_stop().shutdown.is_some() {
+            // The start begins a search.
+            *list = ReadyList::default();
+        }
+        planned = list.plan(&view, slots).or_stop();
+    }
+    Round { reports, planned }
+}
+
+/// Proposes a round, and answers its reports. Returns the reports to repeat, and the runs that were not assigned.
+async fn propose(shared: &Shared, term: &Term, Round { reports, planned }: Round) -> Round {
+    let mut items: Vec<Item> = reports.iter().map(|report| report.item.clone()).collect();
+    if !planned.is_empty() {
+        let assignments = planned.iter().map(|planned| planned.item).collect();
+        items.push(Item::internal(Command::Assign { items: assignments }));
+    }
+    let mut results = shared.replica.propose_internal(items).await;
+    let assigned = results.split_off(reports.len().min(results.len())).pop();
+    let reports = reports::answer_all(shared, term, reports, results);
+    let count = planned.len();
+    let planned = refused(shared, term, planned, assigned).await;
+    // A worker whose token has just expired gets nothing. Its stream ends soon.
+    if !reports.is_empty() || (count > 0 && planned.len() == count) {
+        sleep(RETRY).await;
+    }
+    Round { reports, planned }
+}
+
+/// Returns the items of an `Assign` that were not assigned, or not certainly. Effects tell of those that were.
+pub(super) async fn refused<T>(
     shared: &Shared,
     term: &Term,
-    items: &[AssignItem],
-    result: Result<Reply, ProposeError>,
-) -> bool {
+    mut items: Vec<T>,
+    result: Option<Result<Reply, ProposeError>>,
+) -> Vec<T> {
     match result {
-        Ok(Reply::Assigned(tokens)) => {
-            // A worker whose token has just expired gets nothing. Its stream ends soon.
-            let is_any_assigned = tokens.iter().any(Option::is_some);
-            for (n, item) in items.iter().enumerate() {
-                if tokens.get(n).copied().flatten().is_some() {
-                    shared.counters.assigned.add(1);
-                } else {
-                    shared.counters.refused.add(1);
-                    term.registry.release(item.session, item.run);
-                }
-            }
-            is_any_assigned
+        Some(Ok(Reply::Assigned(tokens))) => {
+            let mut tokens = tokens.into_iter();
+            items.retain(|_| tokens.next().flatten().is_none());
+            shared.counters.refused.add(items.len() as u64);
         }
-        Err(ProposeError::Unknown { reason }) => {
-            tracing::warn!(
-                reason,
-                term = term.number,
-                "outcome of assignment unknown, reading the tables"
-            );
-            find_out(shared, term, items).await;
-            false
-        }
-        other => {
-            if let Err(e) = other {
-                tracing::info!(error = %e, term = term.number, "runs not assigned");
-            }
-            items
-                .iter()
-                .for_each(|item| term.registry.release(item.session, item.run));
-            false
-        }
-    }
-}
-
-/// Reads the tables to resolve an assignment with unknown outcome. Its slots stay reserved until then.
-async fn find_out(shared: &Shared, term: &Term, items: &[AssignItem]) {
-    while let Err(e) = shared.replica.read_barrier().await {
-        tracing::info!(error = %e, term = term.number, "read barrier failed, retrying");
-        tokio::time::sleep(RETRY).await;
-    }
-    let view = shared.replica.view();
-    for item in items {
-        let run = state::run(&view, item.run).or_stop();
-        let holder = run.and_then(|run| run.state.holder());
-        if holder.is_none_or(|(_, session)| session != item.session) {
-            term.registry.release(item.session, item.run);
-        }
-    }
-}
-
-/// Known heads of the parts of the ready list.
-#[derive(Default)]
-struct Heads {
-    /// Runs that any worker can take.
-    anywhere: Head,
-    /// The other parts, while they are not empty.
-    parts: BTreeMap<u64, Head>,
-    /// The part to start the next round with, if there are more parts than one round reads. Otherwise 0.
-    begin: u64,
-    /// Whether parts before `begin` may have runs for a free slot.
-    are_earlier_parts_open: bool,
-}
-
-impl Heads {
-    /// Notes that runs were assigned or slots will be freed, so that the parts that were already read must be read again.
-    fn note_change(&mut self) {
-        self.are_earlier_parts_open |= self.begin != 0;
-    }
-
-    /// After a round that has placed nothing: whether all parts were read without a result.
-    fn is_search_over(&mut self) -> bool {
-        self.begin == 0 && !std::mem::take(&mut self.are_earlier_parts_open)
-    }
-
-    /// Returns the first ready runs of each part that fits a free slot, by priority and due time.
-    fn ready(
-        &mut self,
-        view: &impl View,
-        limit: usize,
-        fits: impl Fn(Option<&str>, &Placement, &str) -> bool,
-    ) -> Result<Vec<Candidate>, Fault> {
-        let begin = std::mem::take(&mut self.begin);
-        let meta = state::meta(view)?;
-        if meta.shutdown.is_some() || meta.ready == 0 {
-            return Ok(Vec::new());
-        }
-        let expected = usize::try_from(meta.ready).unwrap_or(usize::MAX).min(limit);
-        // All workers with free slots may be serving queues.
-        let plain = if fits(None, &Placement::default(), DEFAULT_NAMESPACE) {
-            self.anywhere.read(view, 0, expected, limit)?
-        } else {
-            Vec::new()
-        };
-        let anywhere = plain.into_iter().map(|(key, run)| (key, Candidate::anywhere(run)));
-        let mut found: Vec<(Vec<u8>, Candidate)> = anywhere.collect();
-        if usize::try_from(meta.ready).is_ok_and(|ready| found.len() == ready) {
-            return Ok(found.into_iter().map(|(_, candidate)| candidate).collect());
-        }
-        self.demanding(view, begin, limit.min(PART_RUNS_MAX), fits, &mut found)?;
-        // Merge the parts, which are each sorted by the same key.
-        found.sort_by(|(a, _), (b, _)| a.cmp(b));
-        // Do not truncate to the number of free slots: the first runs may all be for a worker that has none.
-        Ok(found.into_iter().map(|(_, candidate)| candidate).collect())
-    }
-
-    /// Adds the first runs of the parts with demands. Runs that no worker can take stay in their parts and block no others.
-    fn demanding(
-        &mut self,
-        view: &impl View,
-        begin: u64,
-        limit: usize,
-        fits: impl Fn(Option<&str>, &Placement, &str) -> bool,
-        found: &mut Vec<(Vec<u8>, Candidate)>,
-    ) -> Result<(), Fault> {
-        let mut class = begin.max(1);
-        for _ in 0..PARTS_MAX {
-            let (from, _) = Key::ready_of(class);
-            let first = view.scan(Table::Ready, &from, &END, 1)?;
-            let Some(part) = first
-                .first()
-                .and_then(|(key, _)| decode_ready(key))
-                .map(|(part, ..)| part)
-            else {
-                return Ok(());
-            };
-            let runs = self.parts.entry(part).or_default().read(view, part, limit, limit)?;
-            if runs.is_empty() {
-                self.parts.remove(&part);
-            }
-            for (key, id) in runs {
-                let Some(run) = state::run(view, id)? else { continue };
-                // All runs of a part have the same demands.
-                if !fits(run.queue.as_deref(), &run.policy.placement, &run.namespace) {
-                    break;
-                }
-                let avoid = run.avoids().map(str::to_owned);
-                let candidate = Candidate {
-                    run: id,
-                    placement: run.policy.placement,
-                    avoid,
-                    queue: run.queue,
-                    namespace: run.namespace.into(),
-                };
-                found.push((key, candidate));
-            }
-            let Some(next) = part.checked_add(1) else {
-                return Ok(());
-            };
-            class = next;
-        }
-        self.begin = class;
-        // Bound the kept heads: some belong to parts that are empty by now.
-        while self.parts.len() > 2 * PARTS_MAX {
-            self.parts.pop_first();
-        }
-        Ok(())
-    }
-}
-
-/// Known head of one part of the ready list.
-#[derive(Default)]
-struct Head {
-    key: Vec<u8>,
-    read_whole: Option<Instant>,
-}
-
-impl Head {
-    /// Returns the first runs of a part with their sort keys. `expected` is their number unless other parts hold some of them.
-    fn read(
-        &mut self,
-        view: &impl View,
-        class: u64,
-        expected: usize,
-        limit: usize,
-    ) -> Result<Vec<(Vec<u8>, RunId)>, Fault> {
-        let trusted = self.read_whole.is_some_and(|at| at.elapsed() < HEAD_TRUSTED);
-        if trusted {
-            let found = self.take_from_head(view, class, limit)?;
-            // If there are fewer, some may be before the head.
-            if found.len() == expected {
-                return Ok(found);
+        Some(Err(ProposeError::Unknown { reason })) => {
+            tracing::warn!(reason, term = term.number, "outcome of assignment unknown");
+            // The slots stay reserved until the tables are up to date.
+            while let Err(e) = shared.replica.read_barrier().await {
+                tracing::info!(error = %e, term = term.number, "read barrier failed, retrying");
+                sleep(RETRY).await;
             }
         }
-        self.key.clear();
-        self.read_whole = Some(Instant::now());
-        self.take_from_head(view, class, limit)
+        Some(Err(e)) => tracing::info!(error = %e, term = term.number, "runs not assigned"),
+        Some(Ok(_)) | None => {}
     }
-
-    fn take_from_head(&mut self, view: &impl View, class: u64, limit: usize) -> Result<Vec<(Vec<u8>, RunId)>, Fault> {
-        let (from, to) = Key::ready_of(class);
-        let pairs = view.scan(Table::Ready, self.key.as_slice().max(&from), &to, limit)?;
-        if let Some((first, _)) = pairs.first() {
-            self.key.clone_from(first);
-        }
-        let order = |key: &[u8]| Some((key.get(8..)?.to_vec(), decode_ready(key)?.3));
-        let runs: Option<Vec<_>> = pairs.iter().map(|(key, _)| order(key)).collect();
-        runs.ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use sched_core::Timestamp;
-    use sched_core::codec::{Kind, encode};
-    use sched_core::ids::TaskId;
-    use sched_core::tables::{Change, MemTables, Meta};
-
-    fn tables(keys: &[(i8, i64, u64)]) -> MemTables {
-        let put = |key: Key<'_>, value| Change::Put {
-            table: key.table(),
-            key: key.encode(),
-            value,
-        };
-        let mut tables = MemTables::new();
-        let ready = keys.iter().map(|(priority, due, task)| {
-            let run = RunId::new(TaskId(*task), 1);
-            put(Key::Ready(0, *priority, Timestamp::from_millis(*due), run), Vec::new())
-        });
-        tables.write(ready.collect());
-        let meta = Meta {
-            ready: keys.len() as u64,
-            ..Meta::default()
-        };
-        tables.write(vec![put(Key::Meta, encode(Kind::Meta, &meta))]);
-        tables
-    }
-
-    fn tasks(runs: &[Candidate]) -> Vec<u64> {
-        runs.iter().map(|candidate| candidate.run.task.0).collect()
-    }
-
-    #[test]
-    fn ready_runs_before_the_head_are_found() {
-        let mut head = Heads::default();
-        let found = head
-            .ready(&tables(&[(0, 5, 1), (0, 6, 2), (0, 7, 3)]), 2, |_, _, _| true)
-            .unwrap();
-        assert_eq!(tasks(&found), [1, 2]);
-        let found = head.ready(&tables(&[(0, 6, 2), (0, 7, 3)]), 8, |_, _, _| true).unwrap();
-        assert_eq!(tasks(&found), [2, 3]);
-        let found = head.ready(&tables(&[(9, 9, 4), (0, 7, 3)]), 8, |_, _, _| true).unwrap();
-        assert_eq!(
-            tasks(&found),
-            [4, 3],
-            "a run with a higher priority was added before the head"
-        );
-        assert!(head.ready(&tables(&[]), 8, |_, _, _| true).unwrap().is_empty());
-    }
+    items
 }

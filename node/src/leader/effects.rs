@@ -28,7 +28,6 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
             Err(RecvError::Lagged(missed)) => {
                 tracing::debug!(missed, term = term.number, "effects missed, rescanning all duties");
                 term.ticker.poke(Timestamp::MIN);
-                term.dispatch.notify_one();
                 term.drain.notify_one();
                 term.notify.notify_one();
                 repeat_all(&shared, &term).or_stop();
@@ -45,9 +44,9 @@ fn forward(shared: &Shared, term: &Term, batch: &[Effect]) -> Result<(), Fault> 
     for effect in batch {
         match effect {
             Effect::WakeTicker(at) => term.ticker.poke(*at),
-            Effect::WakeDispatcher => term.dispatch.notify_one(),
             Effect::WakeDrain => term.drain.notify_one(),
             Effect::StartAttempt { run, token, session } => {
+                shared.counters.assigned.add(1);
                 let view = view.get_or_insert_with(|| shared.replica.shared_view());
                 let assigned = Assigned {
                     run: *run,
@@ -75,11 +74,14 @@ fn forward(shared: &Shared, term: &Term, batch: &[Effect]) -> Result<(), Fault> 
                 // Cancelled.
                 _ => {}
             },
-            Effect::WorkerDrained { worker, drained } => term.registry.set_drained(worker, *drained),
             Effect::SessionEnded { session } => term.registry.remove(*session, "the session was closed"),
             Effect::WakeNotifier => term.notify.notify_one(),
-            // Handled by watchers, `events`, `heartbeats` and `traces`.
+            // Handled by watchers, `dispatcher`, `events`, `heartbeats` and `traces`.
             Effect::AccessChanged
+            | Effect::RunReady(_)
+            | Effect::WakeDispatcher
+            | Effect::AttemptEnded { .. }
+            | Effect::WorkerDrained { .. }
             | Effect::RunChanged { .. }
             | Effect::TaskChanged { .. }
             | Effect::Heartbeat { .. }
@@ -118,7 +120,6 @@ pub(super) fn send_in_parts(link: &Link, message: ToWorker) {
 /// Sends all connected workers their runs again. This is safe because a worker starts each token only once.
 fn repeat_all(shared: &Shared, term: &Term) -> Result<(), Fault> {
     let view = shared.replica.view();
-    term.registry.reload_drained(&view)?;
     for (session, link) in term.registry.linked() {
         let message = held_message(shared, term, &view, session, |_, _| false)?;
         send_in_parts(&link, message);

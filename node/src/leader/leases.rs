@@ -57,7 +57,6 @@ pub(super) async fn expire_sessions(shared: Arc<Shared>, term: Arc<Term>) {
                     None => registry.opened_again(session, stays.bound),
                 },
             }
-            term.dispatch.notify_one();
         }
     }
 }

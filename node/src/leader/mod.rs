@@ -60,7 +60,6 @@ pub(crate) struct Term {
     pub(crate) began: Instant,
     pub(crate) registry: Registry,
     ticker: ticker::Wake,
-    dispatch: Notify,
     drain: Notify,
     notify: Notify,
     reports: reports::Queue,
@@ -195,8 +194,7 @@ struct Duties {
 impl Duties {
     fn start(shared: Arc<Shared>, number: u64) -> Self {
         // Subscribe to effects before reading the tables, so that none is missed.
-        let effects = shared.replica.effects();
-        let (signals, closed) = (shared.replica.effects(), shared.replica.effects());
+        let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.effects());
         let (reports, queue) = reports::queue();
         let term = Arc::new(Term {
             number,
@@ -204,7 +202,6 @@ impl Duties {
             began: Instant::now(),
             registry: Registry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
             ticker: ticker::Wake::default(),
-            dispatch: Notify::new(),
             drain: Notify::new(),
             notify: Notify::new(),
             reports,
@@ -226,9 +223,8 @@ impl Duties {
         tasks.spawn(heartbeats::run(shared.clone(), term.clone(), signals));
         tasks.spawn(traces::run(shared.clone(), term.clone(), closed));
         tasks.spawn(ticker::run(shared.clone(), term.clone()));
-        tasks.spawn(dispatcher::run(shared.clone(), term.clone()));
+        tasks.spawn(dispatcher::run(shared.clone(), term.clone(), dispatch, queue));
         tasks.spawn(drain::run(shared.clone(), term.clone()));
-        tasks.spawn(reports::run(shared.clone(), term.clone(), queue));
         tasks.spawn(leases::confirm_heartbeats(shared.clone(), term.clone()));
         tasks.spawn(leases::expire_sessions(shared.clone(), term.clone()));
         tasks.spawn(janitor::run(shared.clone()));

@@ -1,22 +1,24 @@
 //! The session registry: connected workers, their free slots and their leases.
 //!
-//! Each term rebuilds it from the tables. The lock is held for a few map operations, never across an await.
+//! Each term rebuilds it from the tables. The lock is held for some reads of the tables at most, never across an await.
+
+mod slots;
+
+pub(super) use slots::Slots;
 
 use super::link::Link;
 use crate::clock::Clock;
 use crate::state;
 use sched_core::Fault;
 use sched_core::access::AllowList;
-use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, SessionId, Token};
 use sched_core::lease;
-use sched_core::plan::{Candidate, Room, plan_assign};
-use sched_core::session::{Silence, serves};
+use sched_core::plan::Demands;
+use sched_core::session::Silence;
 use sched_core::tables::View;
-use sched_core::task::Placement;
 use sched_proto::v1::Progress;
 use sched_proto::worker::{HeartbeatAck, Redirect, Refused, ToWorker};
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -69,22 +71,40 @@ pub(crate) struct Opened {
 }
 
 struct Entry {
-    worker: Arc<str>,
+    worker: String,
     journal: u128,
-    labels: Arc<BTreeMap<String, String>>,
-    queues: Arc<BTreeSet<String>>,
-    namespaces: Arc<AllowList>,
+    labels: BTreeMap<String, String>,
+    queues: BTreeSet<String>,
+    namespaces: AllowList,
     /// Log position of the latest opening. An expiry command names it.
     bound: Token,
     slots: u32,
-    /// Runs that it holds, and runs being assigned to it.
-    held: HashSet<RunId>,
+    /// Runs that have a slot, with their attempts. Those without one are being assigned.
+    held: HashMap<RunId, Option<Token>>,
+    /// Slots of [`Reservation`]s.
+    reserved: u32,
     /// Latest progress of those runs' attempts.
     progress: HashMap<RunId, (Token, Progress)>,
     /// Takes no new runs.
     draining: bool,
+    /// An operator has drained it.
+    is_drained: bool,
     lease: Lease,
     link: Option<Arc<Link>>,
+}
+
+/// A slot for a run whose id is not known yet. Drop it when its proposal is answered; from then on, the attempt has the slot.
+pub(crate) struct Reservation<'a> {
+    registry: &'a Registry,
+    pub(crate) session: SessionId,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        // The dispatcher frees the slot once it has seen the effects of the proposal.
+        self.registry.lock().ended_reservations.push(self.session);
+        self.registry.slots_changed.notify_one();
+    }
 }
 
 /// The leader's count of a worker's silence.
@@ -149,6 +169,9 @@ struct State {
     drained: BTreeSet<String>,
     // Ordered, so that plans are deterministic.
     sessions: BTreeMap<SessionId, Entry>,
+    by_name: BTreeMap<String, BTreeSet<SessionId>>,
+    index: slots::Index,
+    ended_reservations: Vec<SessionId>,
     beats: BTreeMap<SessionId, Beat>,
     /// When the quorum was last known to exist, in time since boot.
     quorum_at: Duration,
@@ -162,6 +185,8 @@ pub(crate) struct Registry {
     state: Mutex<State>,
     /// Notified when a heartbeat waits for confirmation.
     pub(crate) beat: Notify,
+    /// Notified when a slot was freed outside of the dispatcher.
+    pub(super) slots_changed: Notify,
 }
 
 impl Registry {
@@ -170,35 +195,30 @@ impl Registry {
         let now = clock.boot();
         let mut state = State {
             quorum_at: now,
+            drained: names_of_drained(view)?,
             ..State::default()
         };
         for (id, session) in state::sessions(view)? {
-            let (held, lease) = match session.silence {
-                None => (state::held_by(view, id)?.into_iter().collect(), Lease::full(now)),
-                // As after `expired`.
-                Some(silence) => (HashSet::new(), Lease::continued(now, silence)),
-            };
-            let entry = Entry {
-                worker: session.worker.into(),
+            let lease = session
+                .silence
+                .map_or(Lease::full(now), |silence| Lease::continued(now, silence));
+            let opened = Opened {
+                worker: session.worker,
                 journal: session.journal,
-                labels: Arc::new(session.labels),
-                queues: Arc::new(session.queues),
-                namespaces: Arc::new(session.namespaces),
-                bound: session.bound,
+                labels: session.labels,
                 slots: session.slots,
-                held,
-                progress: HashMap::new(),
+                queues: session.queues,
+                namespaces: session.namespaces,
                 draining: session.closing,
-                lease,
-                link: None,
+                bound: session.bound,
             };
-            state.sessions.insert(id, entry);
+            state.insert(id, opened, lease);
         }
-        state.drained = names_of_drained(view)?;
         Ok(Self {
             clock,
             state: Mutex::new(state),
             beat: Notify::new(),
+            slots_changed: Notify::new(),
         })
     }
 
@@ -211,97 +231,57 @@ impl Registry {
     }
 
     /// Binds a connection to a newly opened session and ends the session's older connection. Returns false if the term is over.
-    pub(crate) fn link(&self, id: SessionId, opened: Opened, link: &Arc<Link>) -> bool {
+    ///
+    /// The view is taken under the lock, so that it is not older than any effect that the slots have seen.
+    pub(crate) fn link<V: View>(
+        &self,
+        id: SessionId,
+        opened: Opened,
+        link: &Arc<Link>,
+        view: impl FnOnce() -> V,
+    ) -> Result<bool, Fault> {
         let mut state = self.lock();
         if let Some(leader) = &state.closed {
             link.send_last(redirect(leader.clone()));
-            return false;
+            return Ok(false);
         }
         // The opening was just committed.
         let now = self.clock.boot();
         state.has_quorum(now);
-        let known = state.sessions.remove(&id);
-        let (held, progress, old) =
-            known.map_or_else(Default::default, |entry| (entry.held, entry.progress, entry.link));
-        let entry = Entry {
-            worker: opened.worker.into(),
-            journal: opened.journal,
-            labels: Arc::new(opened.labels),
-            queues: Arc::new(opened.queues),
-            namespaces: Arc::new(opened.namespaces),
-            bound: opened.bound,
-            slots: opened.slots,
-            held,
-            progress,
-            draining: opened.draining,
-            lease: Lease::full(now),
-            link: Some(link.clone()),
+        let known = state.remove(id);
+        state.insert(id, opened, Lease::full(now));
+        let bind = |entry: &mut Entry| {
+            if let Some((known, old)) = known {
+                (entry.held, entry.reserved, entry.progress) = (known.held, known.reserved, known.progress);
+                old.inspect(|old| old.end());
+            }
+            entry.link = Some(link.clone());
+            entry.load_held(&view(), id)
         };
-        state.sessions.insert(id, entry);
-        if let Some(old) = old {
-            old.end();
-        }
-        true
+        state.change(id, bind).transpose()?;
+        self.slots_changed.notify_one();
+        Ok(true)
     }
 
     /// Whether a different worker with this name is connected. A disconnected one does not count: it may be the same worker with a new
     /// journal.
     pub(crate) fn is_name_taken(&self, worker: &str, journal: u128) -> bool {
         let state = self.lock();
-        let mut linked = state.sessions.values().filter(|entry| entry.link.is_some());
-        linked.any(|entry| &*entry.worker == worker && entry.journal != journal)
-    }
-
-    /// Adds runs that a session holds according to the tables.
-    pub(crate) fn holds(&self, id: SessionId, runs: impl IntoIterator<Item = RunId>) {
-        if let Some(entry) = self.lock().sessions.get_mut(&id) {
-            entry.held.extend(runs);
-        }
+        state
+            .named(worker)
+            .any(|entry| entry.link.is_some() && entry.journal != journal)
     }
 
     /// Removes a connection from its session, unless a newer one has replaced it.
     pub(crate) fn unlink(&self, id: SessionId, link: &Arc<Link>) {
-        if let Some(entry) = self.lock().sessions.get_mut(&id)
-            && entry.is_linked_by(link)
-        {
-            entry.link = None;
-        }
+        self.lock()
+            .change(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
     }
 
     /// Stops assigning runs to a session whose worker says goodbye, unless a newer connection has replaced this one.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
-        if let Some(entry) = self.lock().sessions.get_mut(&id)
-            && entry.is_linked_by(link)
-        {
-            entry.draining = true;
-        }
-    }
-
-    /// Frees the slots of a worker that has left. If it returns, its connection adds the runs that it still holds.
-    pub(crate) fn left(&self, id: SessionId, link: &Arc<Link>) {
-        if let Some(entry) = self.lock().sessions.get_mut(&id)
-            && entry.is_linked_by(link)
-        {
-            entry.held.clear();
-            entry.progress.clear();
-        }
-    }
-
-    /// Marks a worker as drained or not.
-    pub(super) fn set_drained(&self, worker: &str, drained: bool) {
-        let mut state = self.lock();
-        if drained {
-            state.drained.insert(worker.to_owned());
-        } else {
-            state.drained.remove(worker);
-        }
-    }
-
-    /// Reloads the drained workers from the tables.
-    pub(super) fn reload_drained(&self, view: &impl View) -> Result<(), Fault> {
-        let drained = names_of_drained(view)?;
-        self.lock().drained = drained;
-        Ok(())
+        self.lock()
+            .change(id, |entry| entry.draining |= entry.is_linked_by(link));
     }
 
     /// Returns the connection state and lease start of a session.
@@ -341,8 +321,8 @@ impl Registry {
 
     /// Removes a closed session and tells its worker.
     pub(crate) fn remove(&self, id: SessionId, reason: &str) {
-        let removed = self.lock().sessions.remove(&id);
-        if let Some(link) = removed.and_then(|entry| entry.link) {
+        let removed = self.lock().remove(id);
+        if let Some((_, Some(link))) = removed {
             link.send_last(open_again(reason));
         }
     }
@@ -355,9 +335,10 @@ impl Registry {
                 link.send_last(redirect(leader.clone()));
             }
         }
-        state.sessions.clear();
-        state.beats.clear();
-        state.closed = Some(leader);
+        *state = State {
+            closed: Some(leader),
+            ..State::default()
+        };
     }
 
     pub(crate) fn link_of(&self, id: SessionId) -> Option<Arc<Link>> {
@@ -366,12 +347,7 @@ impl Registry {
 
     /// Returns a worker's connection, to read output from it.
     pub(crate) fn link_of_worker(&self, worker: &str) -> Option<Arc<Link>> {
-        let state = self.lock();
-        state
-            .sessions
-            .values()
-            .filter(|entry| &*entry.worker == worker)
-            .find_map(|entry| entry.link.clone())
+        self.lock().named(worker).find_map(|entry| entry.link.clone())
     }
 
     pub(crate) fn linked(&self) -> Vec<(SessionId, Arc<Link>)> {
@@ -396,73 +372,32 @@ impl Registry {
         })
     }
 
-    /// Returns the number of free slots of workers that are not drained.
-    pub(crate) fn free(&self) -> usize {
-        let state = self.lock();
-        let free: u64 = state.undrained().map(|entry| u64::from(entry.free())).sum();
-        usize::try_from(free).unwrap_or(usize::MAX)
-    }
-
-    /// Whether a worker with a free slot can take a run of this queue (`None`: of no queue) with this placement and namespace.
-    pub(crate) fn fits(&self, queue: Option<&str>, placement: &Placement, namespace: &str) -> bool {
-        let state = self.lock();
-        let mut workers = state.undrained().filter(|entry| entry.free() > 0);
-        workers.any(|entry| {
-            serves(&entry.queues, queue) && placement.allows(&entry.labels) && entry.namespaces.allows(namespace)
-        })
-    }
-
     /// Whether any connected worker could take such a run, if it had a free slot.
-    pub(crate) fn could_take(&self, queue: Option<&str>, placement: &Placement, namespace: &str) -> bool {
-        let state = self.lock();
-        let mut workers = state.undrained().filter(|entry| entry.link.is_some());
-        workers.any(|entry| {
-            serves(&entry.queues, queue) && placement.allows(&entry.labels) && entry.namespaces.allows(namespace)
+    pub(crate) fn could_take(&self, demands: &Demands) -> bool {
+        let could = |entry: &Entry| entry.link.is_some() && !entry.is_drained && entry.fits(demands);
+        self.lock().sessions.values().any(could)
+    }
+
+    /// Locks the slots.
+    pub(super) fn slots(&self) -> Slots<'_> {
+        Slots(self.lock())
+    }
+
+    /// Reserves a slot for a run that is about to be submitted, if one is free and no ready run waits for it.
+    pub(crate) fn reserve(&self, demands: &Demands) -> Option<Reservation<'_>> {
+        let mut slots = self.slots();
+        let session = slots.choose_for_new_run(demands)?;
+        slots.0.change(session, |entry| entry.reserved += 1);
+        Some(Reservation {
+            registry: self,
+            session,
         })
-    }
-
-    /// Places runs in order and reserves a slot for each. The caller proposes the result, and calls [`Registry::release`] for each run that
-    /// is rejected.
-    pub(crate) fn place(&self, runs: &[Candidate]) -> Vec<AssignItem> {
-        if runs.is_empty() {
-            return Vec::new();
-        }
-        let mut state = self.lock();
-        let workers: Vec<Room> = state
-            .sessions
-            .iter()
-            .filter(|(_, entry)| !state.drained.contains(&*entry.worker))
-            .map(|(id, entry)| Room {
-                session: *id,
-                free: entry.free(),
-                busy: entry.busy(),
-                worker: entry.worker.clone(),
-                labels: entry.labels.clone(),
-                queues: entry.queues.clone(),
-                namespaces: entry.namespaces.clone(),
-            })
-            .collect();
-        let items = plan_assign(runs, &workers);
-        for item in &items {
-            if let Some(entry) = state.sessions.get_mut(&item.session) {
-                entry.held.insert(item.run);
-            }
-        }
-        items
-    }
-
-    /// Frees the slot of a run that the session does not hold.
-    pub(crate) fn release(&self, id: SessionId, run: RunId) {
-        if let Some(entry) = self.lock().sessions.get_mut(&id) {
-            entry.held.remove(&run);
-            entry.progress.remove(&run);
-        }
     }
 
     /// Stores an attempt's progress. Only runs that the session holds are accepted, which bounds memory.
     pub(crate) fn note_progress(&self, id: SessionId, run: RunId, token: Token, progress: Progress) {
         if let Some(entry) = self.lock().sessions.get_mut(&id)
-            && entry.held.contains(&run)
+            && entry.held.contains_key(&run)
         {
             entry.progress.insert(run, (token, progress));
         }
@@ -526,22 +461,22 @@ impl Registry {
     pub(super) fn expired(&self, now: Duration) -> Vec<Expiry> {
         let mut state = self.lock();
         state.has_quorum(now);
-        let sessions = state.sessions.iter_mut();
-        let over = sessions.filter(|(_, entry)| entry.lease.due <= entry.lease.silence(now));
-        over.map(|(id, entry)| {
-            entry.draining = true;
-            // Its runs are taken back one by one. If the worker returns, its connection adds those that are left.
-            entry.held.clear();
-            entry.progress.clear();
-            Expiry {
-                session: *id,
-                bound: entry.bound,
-                worker: entry.worker.to_string(),
-                silence: entry.lease.silence(now),
-                is_first: !std::mem::replace(&mut entry.lease.expired, true),
-            }
-        })
-        .collect()
+        let is_over = |(id, entry): (&SessionId, &Entry)| (entry.lease.due <= entry.lease.silence(now)).then_some(*id);
+        let over: Vec<SessionId> = state.sessions.iter().filter_map(is_over).collect();
+        let expire = |session| {
+            state.change(session, |entry| {
+                entry.draining = true;
+                entry.progress.clear();
+                Expiry {
+                    session,
+                    bound: entry.bound,
+                    worker: entry.worker.clone(),
+                    silence: entry.lease.silence(now),
+                    is_first: !std::mem::replace(&mut entry.lease.expired, true),
+                }
+            })
+        };
+        over.into_iter().filter_map(expire).collect()
     }
 }
 
@@ -570,11 +505,46 @@ impl State {
         }
     }
 
-    /// Returns the sessions of workers that are not drained.
-    fn undrained(&self) -> impl Iterator<Item = &Entry> {
-        self.sessions
-            .values()
-            .filter(|entry| !self.drained.contains(&*entry.worker))
+    /// Adds a session without a connection.
+    fn insert(&mut self, id: SessionId, opened: Opened, lease: Lease) {
+        self.by_name.entry(opened.worker.clone()).or_default().insert(id);
+        let entry = Entry {
+            is_drained: self.drained.contains(&opened.worker),
+            worker: opened.worker,
+            journal: opened.journal,
+            labels: opened.labels,
+            queues: opened.queues,
+            namespaces: opened.namespaces,
+            bound: opened.bound,
+            slots: opened.slots,
+            held: HashMap::new(),
+            reserved: 0,
+            progress: HashMap::new(),
+            draining: opened.draining,
+            lease,
+            link: None,
+        };
+        self.sessions.insert(id, entry);
+    }
+
+    /// Removes a session, and returns it with its connection.
+    fn remove(&mut self, id: SessionId) -> Option<(Entry, Option<Arc<Link>>)> {
+        let link = self.change(id, |entry| entry.link.take())?;
+        let entry = self.sessions.remove(&id)?;
+        let ids = self.by_name.get_mut(&entry.worker)?;
+        ids.remove(&id);
+        if ids.is_empty() {
+            self.by_name.remove(&entry.worker);
+        }
+        Some((entry, link))
+    }
+
+    fn named(&self, worker: &str) -> impl Iterator<Item = &Entry> {
+        self.by_name
+            .get(worker)
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.sessions.get(id))
     }
 }
 
@@ -584,7 +554,9 @@ impl Entry {
     }
 
     fn busy(&self) -> u32 {
-        u32::try_from(self.held.len()).unwrap_or(u32::MAX)
+        u32::try_from(self.held.len())
+            .unwrap_or(u32::MAX)
+            .saturating_add(self.reserved)
     }
 
     /// Returns the free slots; 0 if the worker is disconnected or leaving.

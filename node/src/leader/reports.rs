@@ -1,11 +1,9 @@
-//! Worker reports. They are proposed in batches, through the internal queue that clients cannot fill, and answered after commit.
+//! Worker reports. The dispatcher proposes them, through the internal queue that clients cannot fill. They are answered after commit.
 
+use super::Term;
 use super::link::Link;
 use super::sessions::refuse_journal;
-use super::{RETRY, Term};
 use crate::shared::Shared;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use sched_core::command::{Item, Reject, Reply};
 use sched_core::ids::{RunId, SessionId, Token};
 use sched_proto::convert::worker::attempt_to_wire;
@@ -17,10 +15,6 @@ use tokio::sync::mpsc;
 
 /// Maximum number of queued reports. Further ones are dropped; workers repeat each report until it is answered.
 const QUEUE_MAX: usize = 64 * 1024;
-/// Reports per proposal. This is a small part of a log entry, so that several proposals share one sync and none waits long.
-const BATCH_MAX: usize = 256;
-/// Maximum number of proposals in flight.
-const IN_FLIGHT_MAX: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum Kind {
@@ -30,6 +24,12 @@ pub(super) enum Kind {
     Refused,
     /// The attempt waits for permission to start.
     GrantWanted,
+}
+
+impl Kind {
+    pub(super) fn ends_attempt(self) -> bool {
+        self != Kind::GrantWanted
+    }
 }
 
 /// A report, and the connection for its answer.
@@ -78,43 +78,27 @@ impl Queue {
     }
 }
 
-/// Proposes reports until the term ends.
-pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut queue: mpsc::Receiver<Report>) {
-    let mut in_flight = FuturesUnordered::new();
-    loop {
-        let mut batch = Vec::with_capacity(BATCH_MAX);
-        tokio::select! {
-            // The term holds the sender, so the queue stays open until this duty is stopped.
-            _ = queue.recv_many(&mut batch, BATCH_MAX), if in_flight.len() < IN_FLIGHT_MAX => {
-                in_flight.push(record(&shared, &term, batch));
-            }
-            Some(()) = in_flight.next() => {}
+/// Answers proposed reports, with one message to each worker. Returns those that must be proposed again.
+pub(super) fn answer_all(
+    shared: &Shared,
+    term: &Term,
+    reports: Vec<Report>,
+    results: Vec<Result<Reply, ProposeError>>,
+) -> Vec<Report> {
+    let mut again = Vec::new();
+    let mut answers: BTreeMap<SessionId, (Arc<Link>, ToWorker)> = BTreeMap::new();
+    for (report, result) in reports.into_iter().zip(results) {
+        match result {
+            Err(e) if is_retryable(&e) => again.push(report),
+            // Another node leads. The worker finds it and reports there.
+            Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => close(term, &report),
+            result => answer(shared, term, &report, result, &mut answers),
         }
     }
-}
-
-async fn record(shared: &Shared, term: &Term, mut batch: Vec<Report>) {
-    while !batch.is_empty() {
-        let items = batch.iter().map(|report| report.item.clone()).collect();
-        let results = shared.replica.propose_internal(items).await;
-        let mut again = Vec::new();
-        let mut answers: BTreeMap<SessionId, (Arc<Link>, ToWorker)> = BTreeMap::new();
-        for (report, result) in batch.into_iter().zip(results) {
-            match result {
-                Err(e) if is_retryable(&e) => again.push(report),
-                // Another node leads. The worker finds it and reports there.
-                Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => close(term, &report),
-                result => answer(shared, term, &report, result, &mut answers),
-            }
-        }
-        for (link, message) in answers.into_values() {
-            link.send(message);
-        }
-        batch = again;
-        if !batch.is_empty() {
-            tokio::time::sleep(RETRY).await;
-        }
+    for (link, message) in answers.into_values() {
+        link.send(message);
     }
+    again
 }
 
 /// Repeating a proposal is safe, because `apply` checks the report's token.
@@ -155,8 +139,6 @@ fn answer(
         }
         (kind, Ok(reply)) => {
             message.recorded.push(attempt_to_wire(run, token));
-            term.registry.release(report.session, run);
-            term.dispatch.notify_one();
             match kind {
                 Kind::Refused => shared.counters.nacked.add(1),
                 _ => shared.counters.completed.add(1),

@@ -264,16 +264,14 @@ async fn open(
         draining,
         bound,
     };
-    if !term.registry.link(id, opened, link) {
+    if !term.registry.link(id, opened, link, || shared.replica.view()).or_stop() {
         return Err(ToWorker::default());
     }
     // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
     let view = shared.replica.view();
-    term.registry.holds(id, state::held_by(&view, id).or_stop());
     let known: HashSet<(RunId, Token)> = dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
     let held = held_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
     send_in_parts(link, held);
-    term.dispatch.notify_one();
     tracing::info!(session = %id, worker, slots, held = known.len(), term = term.number, "worker connected");
     Ok(Connected {
         caller: caller.clone(),
@@ -430,7 +428,6 @@ impl Connected {
         let (session, bound) = (self.session, self.bound);
         let kept = kept.iter().take(HELD_TOKENS_MAX);
         let kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.attempt(Some(kept))?.0)).collect();
-        term.registry.left(session, &self.link);
         let close = item(&self.caller, Command::SessionClose { session, bound, kept });
         loop {
             match propose_item(shared, close.clone()).await {

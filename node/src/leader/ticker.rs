@@ -13,10 +13,10 @@ use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, END};
 use crate::zones::SystemZones;
 use sched_core::calendar::Calendars;
-use sched_core::command::{Command, Fault, FireItem, Item, MissedRange, Reply};
+use sched_core::command::{AssignItem, Command, Fault, FireItem, Item, MissedRange, Reply};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::{LATE_NOT_MISSED_MS, ROUND_ITEMS_MAX};
-use sched_core::plan::{Candidate, decision_time, next_run, paused_range, plan_fire, plan_fire_alone, run_time_anew};
+use sched_core::plan::{Demands, decision_time, next_run, paused_range, plan_fire, plan_fire_alone, run_time_anew};
 use sched_core::schedule::{DECISION_STEPS_MAX, Occurrences, Recurrence};
 use sched_core::tables::{Key, Table, View, Waiting, decode_waiting};
 use sched_core::task::{NextRun, Overlap, ScheduleKind, TaskRef, TaskStatus};
@@ -79,7 +79,7 @@ impl Wake {
 struct Round {
     fires: Vec<FireItem>,
     /// Runs that the fires create and that can start immediately.
-    first_runs: Vec<Candidate>,
+    first_runs: Vec<(RunId, Demands)>,
     dues: Vec<RunId>,
     /// Ends of pauses, and repeated searches.
     others: Vec<Command>,
@@ -95,8 +95,6 @@ struct Round {
     last: Option<Timestamp>,
     /// Next due time after now.
     next: Option<Timestamp>,
-    /// Other runs are ready already and must be assigned first.
-    backlog: bool,
     /// The scheduler is shut down, or clock differences forbid firing.
     shut_down: bool,
     gave_up: u64,
@@ -196,9 +194,7 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
             items: round.fires.clone(),
         };
         items.push(Item::internal(fire));
-        if !round.backlog {
-            placed = term.registry.place(&round.first_runs);
-        }
+        placed = place(term, &round.first_runs);
         if !placed.is_empty() {
             items.push(Item::internal(Command::Assign { items: placed.clone() }));
         }
@@ -219,12 +215,9 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
         not_done += refused;
     }
     if !placed.is_empty() {
-        let assigned = results.next().unwrap_or(Err(ProposeError::Stopped));
-        let is_whole = matches!(&assigned, Ok(Reply::Assigned(tokens)) if tokens.iter().all(Option::is_some));
-        super::dispatcher::settle(shared, term, &placed, assigned).await;
-        if !is_whole {
-            // The dispatcher may have found all slots reserved.
-            term.dispatch.notify_one();
+        for item in super::dispatcher::refused(shared, term, placed, results.next()).await {
+            term.registry.slots().release(item.session, item.run, None);
+            term.registry.slots_changed.notify_one();
         }
     }
     for result in results {
@@ -243,6 +236,17 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
         (0, _) => Settled::Nothing,
         _ => Settled::Some,
     }
+}
+
+/// Reserves slots for the runs that fit free ones.
+fn place(term: &Term, runs: &[(RunId, Demands)]) -> Vec<AssignItem> {
+    let mut slots = term.registry.slots();
+    let place = |(run, demands): &(RunId, Demands)| {
+        let (run, session) = (*run, slots.choose_for_new_run(demands)?);
+        slots.hold(session, run, None);
+        Some(AssignItem { run, session })
+    };
+    runs.iter().take(ROUND_ITEMS_MAX).filter_map(place).collect()
 }
 
 /// Counts what a fire of `due` items has recorded. Returns how many of them had no effect; they are planned again.
@@ -305,7 +309,6 @@ impl Planner {
         }
         let shut_down = held || meta.shutdown.is_some();
         let mut round = Round {
-            backlog: meta.ready > 0,
             in_burst: meta.burst.is_some(),
             shut_down,
             ..Round::default()
@@ -382,14 +385,18 @@ impl Planner {
             let NextRun::At(cursor) = status.next else { return None };
             plan_fire_alone(id, &status, &calendars, later(cursor, now), as_of)
         };
-        let item = match self.recurrence(view, id, &status)? {
-            Ok(recurrence) => {
-                let mut due = Occurrences::new(&recurrence, &calendars);
-                let item = guarded(|| plan_fire(id, &status, &mut due, as_of));
-                round.steps += u64::from(due.steps_taken());
-                item.unwrap_or_else(|| alone(&"the search failed"))
+        let item = if status.kind != ScheduleKind::Periodic {
+            plan_fire_alone(id, &status, &calendars, NextRun::Never, as_of)
+        } else {
+            match self.recurrence(view, id, &status)? {
+                Ok(recurrence) => {
+                    let mut due = Occurrences::new(&recurrence, &calendars);
+                    let item = guarded(|| plan_fire(id, &status, &mut due, as_of));
+                    round.steps += u64::from(due.steps_taken());
+                    item.unwrap_or_else(|| alone(&"the search failed"))
+                }
+                Err(reject) => alone(&reject),
             }
-            Err(reject) => alone(&reject),
         };
         let Some(item) = item else {
             tracing::error!(task = %id, state = status.state.as_str(), "due task cannot be fired");
@@ -491,26 +498,23 @@ pub(super) fn later(searched_until: Timestamp, now: Timestamp) -> NextRun {
 }
 
 /// Returns the runs that a fire will create and that can be assigned in the same log entry. `apply` rejects wrong guesses.
-fn startable(status: &TaskStatus, item: &FireItem, firing_since: Timestamp) -> impl Iterator<Item = Candidate> {
+fn startable(status: &TaskStatus, item: &FireItem, firing_since: Timestamp) -> impl Iterator<Item = (RunId, Demands)> {
     let idle = status.live.is_empty() && status.deferred.is_empty();
-    // The dispatcher handles runs that need group capacity or certain workers, and runs that catch up on missed occurrences.
+    // The dispatcher handles runs that need group capacity, and runs that catch up on missed occurrences.
     let policy = &status.policy.run;
-    let plain = policy.group.is_none() && policy.placement.is_any() && status.queue.is_none();
     let missed = |at: &&Timestamp| {
         status.kind == ScheduleKind::Periodic && firing_since.millis_since(**at) >= LATE_NOT_MISSED_MS
     };
     let caught_up = item.runs.iter().filter(missed).count();
     let count = match (status.policy.overlap, idle) {
-        _ if !plain => 0,
+        _ if policy.group.is_some() => 0,
         (Overlap::Allow, _) if caught_up == 0 => item.runs.len(),
         (_, true) if status.caught_up_at.is_none() || caught_up == 0 => item.runs.len().min(1),
         _ => 0,
     };
     let (task, created) = (item.task, status.runs_created);
-    (1..=count as u64).map(move |n| Candidate {
-        namespace: status.namespace.clone().into(),
-        ..Candidate::anywhere(RunId::new(task, created + n))
-    })
+    let demands = || Demands::of_new_run(&status.namespace, status.queue.as_deref(), &policy.placement);
+    (1..=count as u64).map(move |n| (RunId::new(task, created + n), demands()))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use sched_core::codec::Kind;
 use sched_core::command::Fault;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::{LedgerFact, LedgerLine, Run, RunState};
-use sched_core::tables::{Key, Meta, Pair, Table, View, decode_ready, decode_task, decode_waiting};
+use sched_core::tables::{Key, Meta, Pair, ReadyPlace, Table, View, decode_ready, decode_task, decode_waiting};
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
 use sched_sim::{Environment, Host};
 use std::collections::BTreeMap;
@@ -74,7 +74,7 @@ fn waiting(env: &Environment, view: &impl View) -> Result<Option<String>, Fault>
         return Ok(Some(format!("{what:?} is due since {due}")));
     }
     for (key, _) in view.scan(Table::Ready, &[], &END, RECORDS_MAX)? {
-        if let Some((.., due, id)) = decode_ready(&key)
+        if let Some(ReadyPlace { due, run: id, .. }) = decode_ready(&key)
             && due < late
         {
             return Ok(Some(format!("{id} is ready since {due}")));

@@ -4,17 +4,30 @@ fn rid(task: u64, number: u64) -> RunId {
     RunId::new(TaskId(task), number)
 }
 
+fn place(class: u64, priority: i8, due: Timestamp, run: RunId) -> ReadyPlace {
+    ReadyPlace {
+        class,
+        priority,
+        due,
+        run,
+    }
+}
+
+fn ready(class: u64, priority: i8, due: Timestamp, run: RunId) -> Key<'static> {
+    Key::Ready(place(class, priority, due, run))
+}
+
 #[test]
 fn keys_sort_in_field_order() {
     let t = Timestamp::from_millis;
     let ready = [
-        Key::Ready(0, 100, t(5), rid(9, 1)),
-        Key::Ready(0, 0, t(-5), rid(9, 1)),
-        Key::Ready(0, 0, t(3), rid(1, 1)),
-        Key::Ready(0, 0, t(3), rid(1, 2)),
-        Key::Ready(0, 0, t(4), rid(1, 1)),
-        Key::Ready(0, -100, t(0), rid(1, 1)),
-        Key::Ready(1, 100, t(0), rid(1, 1)),
+        ready(0, 100, t(5), rid(9, 1)),
+        ready(0, 0, t(-5), rid(9, 1)),
+        ready(0, 0, t(3), rid(1, 1)),
+        ready(0, 0, t(3), rid(1, 2)),
+        ready(0, 0, t(4), rid(1, 1)),
+        ready(0, -100, t(0), rid(1, 1)),
+        ready(1, 100, t(0), rid(1, 1)),
     ];
     let bytes: Vec<_> = ready.iter().map(Key::encode).collect();
     assert!(bytes.is_sorted(), "{bytes:?}");
@@ -33,8 +46,8 @@ fn keys_sort_in_field_order() {
 #[test]
 fn keys_round_trip() {
     let t = Timestamp::from_millis(-77);
-    let key = Key::Ready(7, -100, t, rid(3, 4)).encode();
-    assert_eq!(decode_ready(&key), Some((7, -100, t, rid(3, 4))));
+    let key = ready(7, -100, t, rid(3, 4)).encode();
+    assert_eq!(decode_ready(&key), Some(place(7, -100, t, rid(3, 4))));
     let (from, to) = Key::ready_of(7);
     assert!(from <= key && key < to);
     let key = Key::Blocked("n", "g", 0, t, rid(3, 4)).encode();

@@ -1,13 +1,27 @@
 use super::*;
 use sched_core::ids::TaskId;
 use sched_core::tables::MemTables;
+use sched_core::task::Placement;
 
 fn run(n: u64) -> RunId {
     RunId::new(TaskId(n), 1)
 }
 
-fn anywhere(n: u64) -> Candidate {
-    Candidate::anywhere(run(n))
+/// Connects a worker that holds nothing according to the tables.
+fn connect(registry: &Registry, index: u64, opened: Opened, link: &Arc<Link>) -> bool {
+    registry.link(session(index), opened, link, MemTables::new).unwrap()
+}
+
+/// Plans a run with these demands, and returns the index of its session.
+fn place(registry: &Registry, n: u64, demands: &Demands) -> Option<u64> {
+    let mut slots = registry.slots();
+    let chosen = slots.choose(demands)?;
+    slots.hold(chosen, run(n), None);
+    Some(chosen.0.index)
+}
+
+fn anywhere() -> Demands {
+    Demands::of_new_run("default", None, &Placement::default())
 }
 
 fn opened(worker: &str, slots: u32) -> Opened {
@@ -40,15 +54,14 @@ fn first_expiry(registry: &Registry, from: Duration) -> (u64, Expiry) {
 #[test]
 fn runs_go_to_connected_workers_with_free_slots() {
     let registry = registry();
-    assert!(registry.place(&[anywhere(1)]).is_empty());
+    assert_eq!(place(&registry, 1, &anywhere()), None);
     let (a, _rx_a) = Link::new();
     let (b, _rx_b) = Link::new();
-    assert!(registry.link(session(1), opened("a", 1), &a) && registry.link(session(2), opened("b", 2), &b));
-    let placed = registry.place(&[1, 2, 3, 4].map(anywhere));
-    assert_eq!(placed.len(), 3, "one run per slot");
-    assert_eq!(registry.free(), 0);
-    registry.release(placed[0].session, placed[0].run);
-    assert_eq!(registry.free(), 1);
+    assert!(connect(&registry, 1, opened("a", 1), &a) && connect(&registry, 2, opened("b", 2), &b));
+    let placed = [1, 2, 3, 4].map(|n| place(&registry, n, &anywhere()));
+    assert_eq!(placed, [Some(1), Some(2), Some(2), None], "the least loaded one first");
+    registry.slots().release(session(2), run(2), None);
+    assert_eq!(registry.slots().choose(&anywhere()), Some(session(2)));
     assert!(registry.is_name_taken("a", 1) && !registry.is_name_taken("a", u128::from(b'a')));
     registry.unlink(session(1), &a);
     assert!(
@@ -60,28 +73,106 @@ fn runs_go_to_connected_workers_with_free_slots() {
     registry.drain(session(2), &a);
     assert!(!registry.contact(session(2)).unwrap().leaving, "nor has its goodbye");
     registry.drain(session(2), &b);
-    assert_eq!(registry.free(), 0);
+    assert_eq!(registry.slots().choose(&anywhere()), None);
 }
 
 #[test]
-fn a_worker_that_returns_during_its_expiry_gets_the_freed_slots() {
-    let registry = registry();
-    let (link, _rx) = Link::new();
-    registry.link(session(1), opened("a", 3), &link);
-    registry.holds(session(1), [run(1), run(2)]);
-    assert_eq!(first_expiry(&registry, registry.clock.boot()).0, 11);
-    // Run 1 was taken back by then.
-    let (newer, _rx_newer) = Link::new();
-    registry.link(session(1), opened("a", 3), &newer);
-    registry.holds(session(1), [run(2)]);
-    assert_eq!(registry.free(), 2);
+fn runs_follow_their_demands() {
+    let labels = |text: &str| -> BTreeMap<String, String> {
+        let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
+        pairs
+            .map(|(label, value)| (label.to_owned(), value.to_owned()))
+            .collect()
+    };
+    let (registry, (link, _rx)) = (registry(), Link::new());
+    for (index, worker, has, queue, namespaces) in [
+        (1, "a", "zone=x", None, AllowList::of(["default"])),
+        (2, "b", "zone=y gpu=yes", None, AllowList::ANY),
+        (3, "c", "zone=x gpu=yes", None, AllowList::ANY),
+        (4, "d", "", Some("images"), AllowList::ANY),
+    ] {
+        let (labels, queues) = (labels(has), queue.into_iter().map(str::to_owned).collect());
+        connect(
+            &registry,
+            index,
+            Opened {
+                labels,
+                queues,
+                namespaces,
+                ..opened(worker, 1)
+            },
+            &link,
+        );
+    }
+    // Namespace, queue, required labels, preferred labels, worker to avoid.
+    for (row, expected) in [
+        (["default", "", "", "", ""], Some(1)),
+        (["default", "", "gpu=yes", "", ""], Some(2)),
+        (["default", "", "gpu=yes", "zone=x", ""], Some(3)),
+        (["default", "", "gpu=no", "", ""], None),
+        (["default", "", "", "", "a"], Some(2)),
+        // The avoided worker is better than waiting.
+        (["default", "", "zone=x gpu=yes", "", "c"], Some(3)),
+        (["default", "", "", "zone=x", "a"], Some(3)),
+        (["default", "images", "", "", ""], Some(4)),
+        (["default", "mails", "", "", ""], None),
+        (["shop", "", "", "", ""], Some(2)),
+    ] {
+        let [namespace, queue, require, prefer, avoid] = row;
+        let named = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let demands = Demands {
+            namespace: namespace.to_owned(),
+            queue: named(queue),
+            placement: Placement {
+                require: labels(require),
+                prefer: labels(prefer),
+            },
+            avoid: named(avoid),
+        };
+        assert_eq!(registry.slots().choose(&demands), expected.map(session), "{row:?}");
+    }
+}
+
+#[test]
+fn only_its_own_end_frees_the_slot_of_an_attempt() {
+    let (registry, (link, _rx)) = (registry(), Link::new());
+    connect(&registry, 1, opened("a", 1), &link);
+    let token = |index| Some(Token { index, position: 0 });
+    let mut slots = registry.slots();
+    slots.hold(session(1), run(1), token(6));
+    for (ended, is_free) in [(token(5), false), (None, false), (token(6), true)] {
+        slots.release(session(1), run(1), ended);
+        assert_eq!(slots.choose(&anywhere()).is_some(), is_free, "{ended:?}");
+    }
+}
+
+#[test]
+fn a_new_run_gets_no_slot_that_a_ready_run_may_wait_for() {
+    let (registry, (link, _rx)) = (registry(), Link::new());
+    connect(&registry, 1, opened("a", 1), &link);
+    assert!(
+        registry.reserve(&anywhere()).is_none(),
+        "the dispatcher has not seen the slot"
+    );
+    registry.slots().take_freed();
+    registry.slots().set_backlog(true);
+    assert!(registry.reserve(&anywhere()).is_none());
+    registry.slots().set_backlog(false);
+    drop(registry.reserve(&anywhere()).unwrap());
+    assert_eq!(
+        registry.slots().choose(&anywhere()),
+        None,
+        "its attempt may be on the way"
+    );
+    registry.slots().end_reservations();
+    assert_eq!(registry.slots().take_freed(), [session(1)].into());
 }
 
 #[test]
 fn leases_expire_without_a_confirmed_heartbeat() {
     let registry = registry();
     let (link, mut rx) = Link::new();
-    registry.link(session(1), opened("a", 1), &link);
+    connect(&registry, 1, opened("a", 1), &link);
     let now = registry.clock.boot();
     let left = registry.until_expiry(now);
     registry.heartbeat(session(1), &link, 7);
@@ -106,7 +197,7 @@ fn leases_expire_without_a_confirmed_heartbeat() {
 fn time_without_a_quorum_is_no_silence() {
     let registry = registry();
     let (link, mut rx) = Link::new();
-    registry.link(session(1), opened("a", 1), &link);
+    connect(&registry, 1, opened("a", 1), &link);
     let outage = Duration::from_secs(120);
     let back = registry.clock.boot() + outage;
     let (after, first) = first_expiry(&registry, back);
@@ -131,12 +222,12 @@ fn time_without_a_quorum_is_no_silence() {
 async fn end_of_term_redirects_workers_and_rejects_new_links() {
     let registry = registry();
     let (link, mut rx) = Link::new();
-    registry.link(session(1), opened("a", 1), &link);
+    connect(&registry, 1, opened("a", 1), &link);
     registry.close("n2:7400".into());
     assert_eq!(rx.try_recv().unwrap().unwrap().redirect.unwrap().leader, "n2:7400");
     link.gone().await;
     let (late, mut rx) = Link::new();
-    assert!(!registry.link(session(2), opened("b", 1), &late));
+    assert!(!connect(&registry, 2, opened("b", 1), &late));
     assert!(rx.try_recv().unwrap().unwrap().redirect.is_some());
 }
 
@@ -144,17 +235,17 @@ async fn end_of_term_redirects_workers_and_rejects_new_links() {
 fn progress_belongs_to_one_attempt() {
     let registry = registry();
     let (link, _rx) = Link::new();
-    registry.link(session(1), opened("a", 2), &link);
+    connect(&registry, 1, opened("a", 2), &link);
     let token = |index| Token { index, position: 0 };
     let said = |message: &str| Progress {
         message: message.into(),
         ..Progress::default()
     };
     registry.note_progress(session(1), run(1), token(5), said("not held"));
-    registry.holds(session(1), [run(1)]);
+    registry.slots().hold(session(1), run(1), None);
     assert_eq!(registry.progress(run(1), token(5), session(1)), None);
     registry.note_progress(session(1), run(1), token(5), said("half"));
-    registry.link(session(1), opened("a", 2), &link);
+    connect(&registry, 1, opened("a", 2), &link);
     assert_eq!(
         registry.progress(run(1), token(5), session(1)),
         Some(said("half")),
@@ -165,6 +256,6 @@ fn progress_belongs_to_one_attempt() {
         None,
         "a different attempt"
     );
-    registry.release(session(1), run(1));
+    registry.slots().release(session(1), run(1), None);
     assert_eq!(registry.progress(run(1), token(5), session(1)), None);
 }

@@ -182,7 +182,7 @@ fn due_tasks_are_fired_and_the_next_one_sets_the_timer() {
     assert_eq!(
         fired,
         Reply::Fired {
-            runs: round.first_runs.into_iter().map(|first| first.run).collect(),
+            runs: round.first_runs.into_iter().map(|(run, _)| run).collect(),
             refused: 0,
             missed: 0,
             closed: 0
@@ -221,7 +221,6 @@ fn a_round_is_bounded_and_the_next_one_continues() {
     );
     let round = cluster.plan(&mut planner, last.as_millis(), 10_000);
     assert!(!round.full && round.len() == 10);
-    assert!(round.backlog, "the first round's runs are ready and must go first");
 }
 
 #[test]

@@ -1,0 +1,231 @@
+//! The dispatcher's index of the ready list.
+//!
+//! The list has a *part* for each class of demands and each priority. The index knows where each part begins, so no read passes over deleted
+//! entries. A part is read only if it got a run, or if a worker that fits it got a free slot. So parts without a worker cost nothing.
+
+use crate::leader::registry::Slots;
+use crate::state::{self, END};
+use sched_core::Timestamp;
+use sched_core::command::{AssignItem, Fault};
+use sched_core::ids::{RunId, TaskId};
+use sched_core::limits::ROUND_ITEMS_MAX;
+use sched_core::plan::Demands;
+use sched_core::tables::{Key, ReadyPlace, Table, View, decode_ready};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
+
+/// Entries per read of a part.
+const PAGE: usize = 32;
+/// Reads after which a round ends. The next one continues.
+const ROUND_READS_MAX: usize = 256;
+
+/// Class and priority.
+type PartId = (u64, i8);
+/// Order of the runs within a part.
+type Order = (Timestamp, RunId);
+
+/// After all runs.
+const LAST: Order = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
+
+/// A part that may have runs.
+struct Part {
+    /// All ready runs before this are being assigned.
+    head: Order,
+    /// Absent until a run of the part is read.
+    demands: Option<Demands>,
+}
+
+/// A run with a reserved slot.
+pub(super) struct Planned {
+    pub(super) item: AssignItem,
+    place: ReadyPlace,
+}
+
+/// See the module docs.
+#[derive(Default)]
+pub(super) struct ReadyList {
+    parts: BTreeMap<PartId, Part>,
+    /// Parts with known demands, by queue.
+    by_queue: BTreeMap<String, BTreeSet<PartId>>,
+    /// Parts whose first run may fit a free slot.
+    changed: BTreeSet<PartId>,
+    /// Runs in proposals that are in flight.
+    assigning: HashSet<RunId>,
+    /// Key at which the search for parts continues.
+    search: Option<Vec<u8>>,
+    /// The last round ended at a limit.
+    is_cut: bool,
+}
+
+fn place((class, priority): PartId, (due, run): Order) -> ReadyPlace {
+    ReadyPlace {
+        class,
+        priority,
+        due,
+        run,
+    }
+}
+
+fn decode(key: &[u8]) -> Result<ReadyPlace, Fault> {
+    decode_ready(key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))
+}
+
+impl ReadyList {
+    /// Notes a run that has become ready.
+    pub(super) fn add(&mut self, place: ReadyPlace) {
+        let (id, head) = ((place.class, place.priority), (place.due, place.run));
+        let part = self.parts.entry(id).or_insert(Part { head, demands: None });
+        part.head = part.head.min(head);
+        self.changed.insert(id);
+    }
+
+    /// Notes that the assignment of a run is applied.
+    pub(super) fn assigned(&mut self, run: RunId) {
+        self.assigning.remove(&run);
+    }
+
+    /// Takes back a run that was not assigned. It may still be ready.
+    pub(super) fn put_back(&mut self, planned: &Planned) {
+        self.assigning.remove(&planned.item.run);
+        // Two classes can have the same number, so the demands may have been those of another run.
+        self.forget_demands((planned.place.class, planned.place.priority));
+        self.add(planned.place);
+    }
+
+    /// Begins a search for all parts, which replaces effects that are missing.
+    pub(super) fn search(&mut self) {
+        self.search = Some(Vec::new());
+    }
+
+    /// Marks the parts that fit a worker whose slots were freed.
+    pub(super) fn note_freed(&mut self, slots: &mut Slots<'_>) {
+        for session in slots.take_freed() {
+            let served = slots.queues_of(session).filter_map(|queue| self.by_queue.get(queue));
+            for id in served.flatten() {
+                let demands = self.parts.get(id).and_then(|part| part.demands.as_ref());
+                if demands.is_some_and(|demands| slots.fits(session, demands)) {
+                    self.changed.insert(*id);
+                }
+            }
+        }
+    }
+
+    /// Whether a round has anything to look at.
+    pub(super) fn has_changes(&self) -> bool {
+        !self.changed.is_empty() || self.search.is_some()
+    }
+
+    /// Whether another round is needed even if nothing else happens.
+    pub(super) fn has_more(&self) -> bool {
+        self.is_cut || self.search.is_some()
+    }
+
+    /// Reserves slots for the first runs of the changed parts, by priority and due time.
+    pub(super) fn plan(&mut self, view: &impl View, slots: &mut Slots<'_>) -> Result<Vec<Planned>, Fault> {
+        let mut planned = Vec::new();
+        // Parts that the search has not found yet may have higher priorities. It takes one round unless there are hundreds.
+        self.continue_search(view)?;
+        let rank = |id: PartId, head: Order| (id.1, Reverse(head), id.0);
+        let changed = std::mem::take(&mut self.changed).into_iter();
+        let mut firsts: BinaryHeap<_> = changed
+            .filter_map(|id| Some(rank(id, self.parts.get(&id)?.head)))
+            .collect();
+        let (mut pages, mut reads) = (BTreeMap::<PartId, VecDeque<Order>>::new(), 0);
+        while planned.len() < ROUND_ITEMS_MAX
+            && reads < ROUND_READS_MAX
+            && let Some((priority, _, class)) = firsts.pop()
+        {
+            let id = (class, priority);
+            let Some(part) = self.parts.get_mut(&id) else { continue };
+            let session = part.demands.as_ref().map(|demands| slots.choose(demands));
+            let page = pages.entry(id).or_default();
+            match (session, page.front()) {
+                // A freed slot marks the part again.
+                (Some(None), _) => continue,
+                (Some(Some(session)), Some(&(due, run))) if run != LAST.1 => {
+                    page.pop_front();
+                    part.head = page
+                        .front()
+                        .copied()
+                        .unwrap_or((due, RunId::new(run.task, run.number + 1)));
+                    if self.assigning.insert(run) {
+                        slots.hold(session, run, None);
+                        let (item, place) = (AssignItem { run, session }, place(id, (due, run)));
+                        planned.push(Planned { item, place });
+                    }
+                }
+                _ => {
+                    reads += 1;
+                    *page = self.read(view, id)?;
+                }
+            }
+            match self.parts.get(&id).map(|part| part.head) {
+                Some(head) if head != LAST => firsts.push(rank(id, head)),
+                _ => self.remove(id),
+            }
+        }
+        self.is_cut = !firsts.is_empty();
+        self.changed
+            .extend(firsts.iter().map(|(priority, _, class)| (*class, *priority)));
+        Ok(planned)
+    }
+
+    /// Returns the first runs of a part, followed by [`LAST`] if it has no others. Updates its head and its demands.
+    fn read(&mut self, view: &impl View, id: PartId) -> Result<VecDeque<Order>, Fault> {
+        let mut page = VecDeque::with_capacity(PAGE);
+        let Some(part) = self.parts.get_mut(&id) else {
+            return Ok(page);
+        };
+        let [from, to] = [part.head, LAST].map(|order| Key::Ready(place(id, order)).encode());
+        for (key, _) in view.scan(Table::Ready, &from, &to, PAGE)? {
+            let ReadyPlace { due, run, .. } = decode(&key)?;
+            page.push_back((due, run));
+        }
+        part.head = page.front().copied().unwrap_or(LAST);
+        if page.len() < PAGE {
+            page.push_back(LAST);
+        }
+        if part.demands.is_none() && part.head != LAST {
+            let first = part.head.1;
+            let run = state::run(view, first)?;
+            let run = run.ok_or_else(|| Fault::Inconsistent(format!("ready run {first} has no record")))?;
+            let queue = run.queue.clone().unwrap_or_default();
+            self.by_queue.entry(queue).or_default().insert(id);
+            part.demands = Some(Demands::of(&run));
+        }
+        Ok(page)
+    }
+
+    fn continue_search(&mut self, view: &impl View) -> Result<(), Fault> {
+        for _ in 0..ROUND_READS_MAX {
+            let Some(from) = self.search.take() else { break };
+            if let Some((key, _)) = view.scan(Table::Ready, &from, &END, 1)?.first() {
+                let first = decode(key)?;
+                self.add(first);
+                self.search = Some(Key::Ready(place((first.class, first.priority), LAST)).encode());
+            }
+        }
+        Ok(())
+    }
+
+    fn forget_demands(&mut self, id: PartId) {
+        let Some(demands) = self.parts.get_mut(&id).and_then(|part| part.demands.take()) else {
+            return;
+        };
+        let queue = demands.queue.unwrap_or_default();
+        if let Some(parts) = self.by_queue.get_mut(&queue) {
+            parts.remove(&id);
+            if parts.is_empty() {
+                self.by_queue.remove(&queue);
+            }
+        }
+    }
+
+    fn remove(&mut self, id: PartId) {
+        self.forget_demands(id);
+        self.parts.remove(&id);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,173 @@
+use super::*;
+use crate::leader::link::Link;
+use crate::leader::registry::{Opened, Registry};
+use sched_core::Effect;
+use sched_core::access::AllowList;
+use sched_core::command::{Command, Item};
+use sched_core::ids::{SessionId, Token};
+use sched_core::schedule::Schedule;
+use sched_core::tables::{MemTables, Pair};
+use sched_core::task::{EncodedAction, NextRun, Policy, TaskSpec};
+use std::cell::Cell;
+use std::sync::Arc;
+
+/// Tables, workers and the index, without a log.
+struct Leader {
+    tables: MemTables,
+    registry: Registry,
+    list: ReadyList,
+    index: u64,
+    reads: Cell<usize>,
+}
+
+struct Counting<'a>(&'a MemTables, &'a Cell<usize>);
+
+impl View for Counting<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+        self.1.set(self.1.get() + 1);
+        self.0.get(table, key)
+    }
+
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+        self.1.set(self.1.get() + 1);
+        self.0.scan(table, from, to, limit)
+    }
+
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+        self.1.set(self.1.get() + 1);
+        self.0.scan_back(table, from, to, limit)
+    }
+}
+
+const WORKER: SessionId = SessionId(Token { index: 1, position: 0 });
+
+impl Leader {
+    /// Returns a leader with one worker, which serves the queues `a` and `b`.
+    fn new(slots: u32) -> Self {
+        let registry = Registry::load(&MemTables::new(), Arc::default()).unwrap();
+        let opened = Opened {
+            worker: "w".into(),
+            journal: 1,
+            labels: BTreeMap::new(),
+            slots,
+            queues: ["a", "b"].map(str::to_owned).into(),
+            namespaces: AllowList::ANY,
+            draining: false,
+            bound: WORKER.0,
+        };
+        registry.link(WORKER, opened, &Link::new().0, MemTables::new).unwrap();
+        Self {
+            tables: MemTables::new(),
+            registry,
+            list: ReadyList::default(),
+            index: 0,
+            reads: Cell::new(0),
+        }
+    }
+
+    /// Submits a task for now. Ids count from 1.
+    fn submit_with(&mut self, queue: &str, policy: Policy) {
+        self.index += 1;
+        let now = Timestamp::from_millis(self.index as i64);
+        let action = EncodedAction {
+            queue: Some(queue.to_owned()),
+            ..EncodedAction::default()
+        };
+        let submit = Command::Submit {
+            spec: Box::new(TaskSpec::new(Schedule::Now, action)),
+            policy: Box::new(policy),
+            first: NextRun::At(now),
+        };
+        let outcome = self
+            .tables
+            .apply(self.index, now, vec![Item::internal(submit)])
+            .unwrap()
+            .remove(0);
+        for effect in outcome.effects {
+            if let Effect::RunReady(place) = effect {
+                self.list.add(place);
+            }
+        }
+    }
+
+    fn submit(&mut self, queue: &str, priority: i8) {
+        let mut policy = Policy::default();
+        policy.run.priority = priority;
+        self.submit_with(queue, policy);
+    }
+
+    /// Plans rounds until no other is needed. Nothing is applied, as if all of them were in flight.
+    fn plan(&mut self) -> Vec<Planned> {
+        let (mut slots, mut planned) = (self.registry.slots(), Vec::new());
+        loop {
+            self.list.note_freed(&mut slots);
+            planned.extend(
+                self.list
+                    .plan(&Counting(&self.tables, &self.reads), &mut slots)
+                    .unwrap(),
+            );
+            if !self.list.has_more() {
+                return planned;
+            }
+        }
+    }
+
+    fn tasks(&mut self) -> Vec<u64> {
+        self.plan().iter().map(|planned| planned.item.run.task.0).collect()
+    }
+
+    fn free(&self, task: u64) {
+        self.registry.slots().release(WORKER, RunId::new(TaskId(task), 1), None);
+    }
+}
+
+#[test]
+fn priority_and_due_time_hold_across_parts() {
+    let mut leader = Leader::new(4);
+    for (queue, priority) in [("a", 0), ("b", 0), ("c", 9), ("a", -1), ("a", 0), ("b", 5)] {
+        leader.submit(queue, priority);
+    }
+    assert_eq!(leader.tasks(), [6, 1, 2, 5]);
+    leader.submit("b", 0);
+    assert_eq!(leader.tasks(), [0; 0], "no slot is free");
+    leader.free(6);
+    assert_eq!(leader.tasks(), [7]);
+    leader.free(7);
+    assert_eq!(leader.tasks(), [4]);
+}
+
+#[test]
+fn a_refused_run_is_planned_again_and_one_in_flight_is_not() {
+    let mut leader = Leader::new(9);
+    (0..3).for_each(|_| leader.submit("a", 0));
+    let planned = leader.plan();
+    leader.list.search();
+    assert_eq!(leader.tasks(), [0; 0]);
+    leader.list.put_back(&planned[1]);
+    assert_eq!(leader.tasks(), [2]);
+}
+
+#[test]
+fn a_new_leader_finds_more_parts_and_runs_than_a_round_takes() {
+    let runs = 2 * ROUND_ITEMS_MAX + 1;
+    let mut leader = Leader::new(10_000);
+    (0..runs).for_each(|_| leader.submit("a", 0));
+    (0..3 * ROUND_READS_MAX).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
+    leader.list = ReadyList::default();
+    leader.list.search();
+    assert_eq!(leader.tasks(), Vec::from_iter(1..=runs as u64));
+}
+
+#[test]
+fn a_freed_slot_costs_one_read_beside_any_number_of_unserved_queues() {
+    let mut leader = Leader::new(1);
+    (0..1000).for_each(|_| leader.submit("a", 0));
+    (0..1000).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
+    assert_eq!(leader.tasks(), [1]);
+    leader.reads.set(0);
+    for task in 1..1000 {
+        leader.free(task);
+        assert_eq!(leader.tasks(), [task + 1]);
+    }
+    assert_eq!(leader.reads.get(), 999);
+}

@@ -1,0 +1,188 @@
+//! The slots of workers: which runs have them, and which worker gets the next run.
+//!
+//! A run has its slot from the plan of its assignment until its end is reported or applied. Workers with free slots are indexed by queue and
+//! load, so a choice does not depend on the number of workers, unless it needs certain labels.
+
+use super::{Entry, State, names_of_drained};
+use crate::state;
+use sched_core::Fault;
+use sched_core::ids::{RunId, SessionId, Token};
+use sched_core::plan::Demands;
+use sched_core::session::serves;
+use sched_core::tables::View;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::MutexGuard;
+
+/// Order in which workers get runs: the least loaded one first.
+type Rank = (u32, SessionId);
+
+/// Workers with free slots.
+#[derive(Default)]
+pub(super) struct Index {
+    /// By queue. The empty name stands for runs without one.
+    by_queue: BTreeMap<String, BTreeSet<Rank>>,
+    /// Those that got a free slot since the dispatcher's last round.
+    freed: BTreeSet<SessionId>,
+    /// The dispatcher knows runs that may fit free slots.
+    has_backlog: bool,
+}
+
+impl Entry {
+    fn queue_names(&self) -> impl Iterator<Item = &str> {
+        let unnamed = serves(&self.queues, None).then_some("");
+        self.queues.iter().map(String::as_str).chain(unnamed)
+    }
+
+    pub(super) fn fits(&self, demands: &Demands) -> bool {
+        demands.allow(&self.queues, &self.labels, &self.namespaces)
+    }
+
+    fn rank(&self, id: SessionId) -> Option<Rank> {
+        (self.free() > 0 && !self.is_drained).then_some((self.busy(), id))
+    }
+
+    /// Replaces the attempts with those that the tables list. Planned ones stay.
+    pub(super) fn load_held(&mut self, view: &impl View, id: SessionId) -> Result<(), Fault> {
+        self.held.retain(|_, token| token.is_none());
+        for run in state::held_by(view, id)? {
+            let holder = state::run(view, run)?.and_then(|run| run.state.holder());
+            self.held.extend(holder.map(|(token, _)| (run, Some(token))));
+        }
+        self.progress.retain(|run, _| self.held.contains_key(run));
+        Ok(())
+    }
+}
+
+impl State {
+    /// Changes a session, and updates the index. `change` must leave its queues alone.
+    pub(super) fn change<T>(&mut self, id: SessionId, change: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+        let entry = self.sessions.get_mut(&id)?;
+        let before = entry.rank(id);
+        let result = change(entry);
+        let after = entry.rank(id);
+        if before == after {
+            return Some(result);
+        }
+        for queue in entry.queue_names() {
+            let ranks = match self.index.by_queue.get_mut(queue) {
+                Some(ranks) => ranks,
+                None => self.index.by_queue.entry(queue.to_owned()).or_default(),
+            };
+            if let Some(rank) = before {
+                ranks.remove(&rank);
+            }
+            ranks.extend(after);
+            if ranks.is_empty() {
+                self.index.by_queue.remove(queue);
+            }
+        }
+        if before.is_none() {
+            self.index.freed.insert(id);
+        }
+        Some(result)
+    }
+}
+
+/// The locked slots of all workers.
+pub(in crate::leader) struct Slots<'a>(pub(super) MutexGuard<'a, State>);
+
+impl Slots<'_> {
+    /// Returns the best worker with a free slot: the one with most of the preferred labels, then one that need not be avoided, then the
+    /// least loaded one.
+    pub(in crate::leader) fn choose(&self, demands: &Demands) -> Option<SessionId> {
+        let mut best = None;
+        for &(_, id) in self
+            .0
+            .index
+            .by_queue
+            .get(demands.queue.as_deref().unwrap_or_default())?
+        {
+            let Some(entry) = self.0.sessions.get(&id).filter(|entry| entry.fits(demands)) else {
+                continue;
+            };
+            let distance = demands.distance(&entry.worker, &entry.labels);
+            if distance == (0, false) {
+                return Some(id);
+            }
+            if best.is_none_or(|(nearest, _)| distance < nearest) {
+                best = Some((distance, id));
+            }
+        }
+        best.map(|(_, id)| id)
+    }
+
+    /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots.
+    pub(in crate::leader) fn choose_for_new_run(&self, demands: &Demands) -> Option<SessionId> {
+        let index = &self.0.index;
+        (!index.has_backlog && index.freed.is_empty()).then(|| self.choose(demands))?
+    }
+
+    /// Whether a worker may take runs with these demands.
+    pub(in crate::leader) fn fits(&self, id: SessionId, demands: &Demands) -> bool {
+        self.0.sessions.get(&id).is_some_and(|entry| entry.fits(demands))
+    }
+
+    /// Returns the queues of a worker, with the empty name for runs without one.
+    pub(in crate::leader) fn queues_of(&self, id: SessionId) -> impl Iterator<Item = &str> {
+        self.0.sessions.get(&id).into_iter().flat_map(Entry::queue_names)
+    }
+
+    /// Gives a slot to an attempt, or without a token to a run whose assignment is planned.
+    pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, token: Option<Token>) {
+        self.0.change(id, |entry| entry.held.insert(run, token));
+    }
+
+    /// Frees the slot of this attempt or plan. A later attempt of the same run keeps its own.
+    pub(in crate::leader) fn release(&mut self, id: SessionId, run: RunId, token: Option<Token>) {
+        self.0.change(id, |entry| {
+            if entry.held.get(&run) == Some(&token) {
+                entry.held.remove(&run);
+                entry.progress.remove(&run);
+            }
+        });
+    }
+
+    /// Frees the slots of the [`Reservation`](super::Reservation)s that were dropped.
+    pub(in crate::leader) fn end_reservations(&mut self) {
+        for id in std::mem::take(&mut self.0.ended_reservations) {
+            self.0
+                .change(id, |entry| entry.reserved = entry.reserved.saturating_sub(1));
+        }
+    }
+
+    /// Returns the workers that had no free slot and got one since the last call.
+    pub(in crate::leader) fn take_freed(&mut self) -> BTreeSet<SessionId> {
+        std::mem::take(&mut self.0.index.freed)
+    }
+
+    /// Notes whether the dispatcher knows runs that may fit free slots.
+    pub(in crate::leader) fn set_backlog(&mut self, has_backlog: bool) {
+        self.0.index.has_backlog = has_backlog;
+    }
+
+    /// Marks a worker as drained or not.
+    pub(in crate::leader) fn set_drained(&mut self, worker: &str, drained: bool) {
+        if drained {
+            self.0.drained.insert(worker.to_owned());
+        } else {
+            self.0.drained.remove(worker);
+        }
+        for id in self.0.by_name.get(worker).cloned().unwrap_or_default() {
+            self.0.change(id, |entry| entry.is_drained = drained);
+        }
+    }
+
+    /// Reads from the tables what missed effects would have said.
+    pub(in crate::leader) fn reload(&mut self, view: &impl View) -> Result<(), Fault> {
+        self.0.drained = names_of_drained(view)?;
+        let is_drained = |(id, entry): (&SessionId, &Entry)| (*id, self.0.drained.contains(&entry.worker));
+        for (id, is_drained) in self.0.sessions.iter().map(is_drained).collect::<Vec<_>>() {
+            let reload = |entry: &mut Entry| {
+                entry.is_drained = is_drained;
+                entry.load_held(view, id)
+            };
+            self.0.change(id, reload).transpose()?;
+        }
+        Ok(())
+    }
+}
