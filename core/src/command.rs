@@ -411,6 +411,11 @@ pub enum Command {
         /// Whether more is due than the round of this entry has fired.
         has_more: bool,
     },
+    /// Assigns the run of the `Submit` just before it in the same entry, whose id the leader cannot know. The reply is that of `Assign`.
+    AssignSubmitted {
+        /// Session that gets the run.
+        session: SessionId,
+    },
 }
 
 /// The reply to an accepted command.

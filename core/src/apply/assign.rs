@@ -46,6 +46,15 @@ pub(super) fn assign<V: View>(ctx: &mut Ctx<'_, V>, items: &[AssignItem]) -> Res
     Ok(Reply::Assigned(tokens))
 }
 
+/// Assigns the run of the task that the command before has created. A repeated or rejected `Submit` creates none.
+pub(super) fn assign_submitted<V: View>(ctx: &mut Ctx<'_, V>, session: SessionId) -> Result<Reply, Stop> {
+    let Some(task) = ctx.submitted else {
+        return Ok(Reply::Assigned(vec![None]));
+    };
+    let run = RunId::new(task, 1);
+    assign(ctx, &[AssignItem { run, session }])
+}
+
 /// Whether a worker may get new runs: it is not drained, and its token is valid.
 fn may_get_runs<V: View>(ctx: &mut Ctx<'_, V>, session: &Session) -> Result<bool, Fault> {
     if super::worker::is_drained(ctx, &session.worker)? {

@@ -59,6 +59,8 @@ pub(super) struct Ctx<'a, V> {
     pub(super) trace: Option<TraceContext>,
     /// Access of the callers of this entry, as far as it was read.
     pub(super) callers: BTreeMap<Principal, Rc<Access>>,
+    /// Task that the command before the current one has created.
+    pub(super) submitted: Option<TaskId>,
     /// Lines for the audit log.
     pub(super) lines: Lines,
 }
@@ -96,6 +98,7 @@ impl<'a, V: View> Ctx<'a, V> {
             by: String::new(),
             trace: None,
             callers: BTreeMap::new(),
+            submitted: None,
             lines: Lines::default(),
         };
         ctx.close_minute()?;

@@ -40,7 +40,7 @@ mod upgrade;
 mod worker;
 
 use crate::command::{Command, Entry, Fault, Item, Outcome, Reject, Reply};
-use crate::ids::{RunId, SessionId, Token};
+use crate::ids::{RunId, SessionId, TaskId, Token};
 use crate::session::JournalPosition;
 use crate::tables::{Staged, View};
 use ctx::{Ctx, Stop};
@@ -76,7 +76,9 @@ pub fn apply_entry<V: View>(staged: &mut Staged<V>, at: Position, entry: &Entry)
     let mut ctx = Ctx::begin(staged, at, entry.now)?;
     let mut outcomes = Vec::with_capacity(entry.items.len());
     for item in &entry.items {
+        let last_task = ctx.meta.last_task;
         outcomes.push(apply_item(&mut ctx, item)?);
+        ctx.submitted = (ctx.meta.last_task > last_task).then_some(TaskId(ctx.meta.last_task));
     }
     ctx.finish();
     Ok(outcomes)
@@ -135,6 +137,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
         Command::Burst { has_more } => Ok(fire::burst(ctx, *has_more)),
         Command::Due { runs } => due::due(ctx, runs),
         Command::Assign { items } => assign::assign(ctx, items),
+        Command::AssignSubmitted { session } => assign::assign_submitted(ctx, *session),
         Command::Grant {
             run,
             token,

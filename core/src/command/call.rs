@@ -195,6 +195,7 @@ impl Command {
             | Command::Fire { .. }
             | Command::Due { .. }
             | Command::Assign { .. }
+            | Command::AssignSubmitted { .. }
             | Command::SessionExpire { .. }
             | Command::Retain { .. }
             | Command::SearchedAgain { .. }

@@ -14,7 +14,7 @@ use sched_core::access::NamespaceRules;
 use sched_core::command::{Call, Command, Item, Reject, Reply};
 use sched_core::config::Config;
 use sched_core::ids::RequestKey;
-use sched_core::plan::first_run;
+use sched_core::plan::{Demands, first_run};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::View;
 use sched_core::task::Policy;
@@ -35,9 +35,18 @@ const STREAM_BATCH_MAX: usize = 32;
 /// Maximum number of batches in progress per stream: as many commands as can be in flight. Beyond it, flow control slows the client down.
 const STREAM_BATCHES_MAX: usize = 16;
 
+/// When the run of a task for now is assigned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Assign {
+    /// In the entry that accepts the task, if a slot is free. Only for a single task.
+    Now,
+    /// By the dispatcher. Many tasks share its entry, and a stream that its client does not read must not keep slots.
+    Later,
+}
+
 /// Submits one task.
 pub(super) async fn one(shared: &Shared, caller: &Caller, request: SubmitRequest) -> Result<SubmitReply, Status> {
-    match batch(shared, caller, vec![request]).await.pop() {
+    match batch(shared, caller, vec![request], Assign::Now).await.pop() {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(failure)) => Err(convert::status(&failure)),
         None => Err(errors::internal("a submit without a result")),
@@ -54,7 +63,7 @@ pub(super) async fn many(
         let problem = format!("{} given, at most {SUBMIT_MANY_ITEMS_MAX}", request.items.len());
         return Err(errors::invalid("items", problem));
     }
-    let results = batch(shared, caller, request.items).await;
+    let results = batch(shared, caller, request.items, Assign::Later).await;
     Ok(SubmitManyReply {
         results: results.into_iter().map(result).collect(),
     })
@@ -106,7 +115,7 @@ async fn chunk_of(
             Err(status) => broken = Some(status),
         }
     }
-    let results = batch(shared, caller, items).await;
+    let results = batch(shared, caller, items, Assign::Later).await;
     let replies = numbers.into_iter().zip(results).map(|(seq, item)| {
         Ok(SubmitStreamReply {
             seq,
@@ -125,7 +134,12 @@ fn result(item: Result<SubmitReply, Failure>) -> SubmitResult {
 }
 
 /// Validates tasks, proposes the valid ones together, and returns one result per task, in order.
-async fn batch(shared: &Shared, caller: &Caller, requests: Vec<SubmitRequest>) -> Vec<Result<SubmitReply, Failure>> {
+async fn batch(
+    shared: &Shared,
+    caller: &Caller,
+    requests: Vec<SubmitRequest>,
+    assign: Assign,
+) -> Vec<Result<SubmitReply, Failure>> {
     let count = requests.len();
     if let Err(full) = disk_guard::check(shared) {
         return vec![Err(convert::reject(&full)); count];
@@ -171,6 +185,12 @@ async fn batch(shared: &Shared, caller: &Caller, requests: Vec<SubmitRequest>) -
             Err(reject) => Some(convert::reject(&reject)),
         });
     }
+    let term = shared.terms.current().filter(|_| assign == Assign::Now);
+    let reservation = term
+        .as_ref()
+        .and_then(|term| term.registry.reserve(&demands_now(items.first()?)?));
+    let sessions = reservation.iter().map(|reservation| reservation.session);
+    items.extend(sessions.map(|session| Item::internal(Command::AssignSubmitted { session })));
     let mut results = if items.is_empty() {
         Vec::new()
     } else {
@@ -181,6 +201,15 @@ async fn batch(shared: &Shared, caller: &Caller, requests: Vec<SubmitRequest>) -
         .into_iter()
         .map(|refused| refused.map_or_else(|| accepted(shared, results.next()), Err))
         .collect()
+}
+
+/// Returns the demands of a task whose run is ready as soon as it is accepted.
+fn demands_now(item: &Item) -> Option<Demands> {
+    let Command::Submit { spec, policy, .. } = &item.command else {
+        return None;
+    };
+    let is_ready = spec.schedule == Schedule::Now && policy.run.group.is_none();
+    is_ready.then(|| Demands::of_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
 }
 
 fn accepted(shared: &Shared, result: Option<Result<Reply, sched_raft::ProposeError>>) -> Result<SubmitReply, Failure> {
