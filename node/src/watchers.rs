@@ -32,6 +32,11 @@ impl Watchers {
         }
     }
 
+    /// Whether a task has a watcher on this node.
+    pub(crate) fn has(&self, task: TaskId) -> bool {
+        self.lock().contains_key(&task)
+    }
+
     /// Returns a receiver that is notified when rights or rules have changed.
     pub(crate) fn access_changes(&self) -> watch::Receiver<u64> {
         self.access.subscribe()

@@ -104,6 +104,21 @@ impl Replica {
         proposer::propose(&self.core, Lane::Internal, items).await
     }
 
+    /// Proposes the leader's own commands with the next entry, but within `delay`. They keep their place before later ones.
+    pub async fn propose_within(&self, delay: Duration, items: Vec<Item>) -> Vec<Result<Reply, ProposeError>> {
+        let mut answers = std::pin::pin!(proposer::propose(&self.core, Lane::Rider, items));
+        if let Ok(answers) = tokio::time::timeout(delay, &mut answers).await {
+            return answers;
+        }
+        self.flush();
+        answers.await
+    }
+
+    /// Ends the delay of all commands of [`propose_within`](Self::propose_within).
+    pub fn flush(&self) {
+        self.core.queue.flush();
+    }
+
     /// Waits until this node's tables hold everything that any node acknowledged before the call.
     ///
     /// The leader confirms its leadership with a quorum, in one round shared by all waiting reads; a follower asks the leader. The round

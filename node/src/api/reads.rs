@@ -271,6 +271,8 @@ pub(super) async fn wait(shared: &Shared, caller: &Caller, call: WaitRequest) ->
         Subject::Task(task) => task,
         Subject::Run(run) => run.task,
     });
+    // Its result may be waiting for an entry.
+    shared.replica.flush();
     let mut timer = pin!(sleep_until(until));
     let mut refused = pin!(revoked(shared, caller.principal, Call::Wait));
     loop {

@@ -1,7 +1,8 @@
 //! The dispatcher records the reports of workers, and assigns ready runs to free slots.
 //!
 //! A round does both in one log entry: the results, then the next runs for their slots. While a round is in flight, the next one fills up.
-//! So a backlog costs one entry for many runs, and a single run waits for nothing.
+//! So a backlog costs one entry for many runs, and a single run waits for nothing. While results are frequent, those that nothing waits for
+//! ride in the next entry of someone else.
 //!
 //! Effects tell the dispatcher which runs have become ready, and which attempts have begun and ended. So it reads only the parts of the
 //! ready list in which something has changed ([`ready`]).
@@ -9,27 +10,32 @@
 mod ready;
 
 use super::registry::Slots;
-use super::reports::{self, Report};
-use super::{RETRY, Term};
+use super::reports::{self, Kind, Report};
+use super::{PACE, RETRY, Term};
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use ready::{Planned, ReadyList};
-use sched_core::Effect;
 use sched_core::command::{Command, Item, Reply};
+use sched_core::tables::View;
+use sched_core::{Effect, Fault};
 use sched_raft::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 /// Reports per round. This is a small part of a log entry, so that several rounds share one sync and none waits long.
 const REPORTS_MAX: usize = 256;
 /// Rounds in flight. All but the first need half of [`REPORTS_MAX`] reports.
 const IN_FLIGHT_MAX: usize = 4;
+/// Rounds that ride in other entries, or wait for one. They do not count towards [`IN_FLIGHT_MAX`].
+const RIDING_MAX: usize = 256;
+/// Results count as frequent if the one before was less than this ago.
+const FREQUENT: Duration = Duration::from_millis(100);
 /// Interval at which the whole ready list is searched. Effects make that unnecessary; it limits the harm of a missing one.
 const SEARCH_EVERY: Duration = Duration::from_secs(10);
 
@@ -41,7 +47,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effec
     let mut in_flight = FuturesUnordered::new();
     let mut searches = interval(SEARCH_EVERY);
     searches.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut may_begin = true;
+    let mut pace = Pace::default();
     loop {
         let (mut received, mut ended) = (None, None);
         let room = REPORTS_MAX.saturating_sub(reports.len());
@@ -58,7 +64,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effec
             () = term.registry.slots_changed.notified() => {}
             _ = searches.tick() => list.search(),
             // Other tasks share this thread.
-            () = tokio::task::yield_now(), if may_begin && list.has_more() => {}
+            () = tokio::task::yield_now(), if pace.may_begin(0) && list.has_more() => {}
         }
         // A round that has just ended must not hold back the next one.
         let finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
@@ -68,22 +74,74 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effec
         // After the effects, which were sent before the answers.
         slots.end_reservations();
         for round in ended {
+            *pace.count(&round) -= 1;
             for planned in round.planned {
                 slots.release(planned.item.session, planned.item.run, None);
                 list.put_back(&planned);
             }
             reports.extend(round.reports);
         }
-        let may = |rounds, reports| rounds == 0 || (rounds < IN_FLIGHT_MAX && reports >= REPORTS_MAX / 2);
-        if may(in_flight.len(), reports.len()) {
-            let round = plan(&shared, &mut slots, &mut list, &mut reports);
+        if pace.may_begin(reports.len()) {
+            let mut round = plan(&shared, &mut slots, &mut list, &mut reports);
             if !round.reports.is_empty() || !round.planned.is_empty() {
+                round.rides = pace.is_frequent() && !is_awaited(&shared, &round).or_stop();
+                *pace.count(&round) += 1;
                 in_flight.push(propose(&shared, &term, round));
             }
         }
-        may_begin = in_flight.is_empty();
         slots.set_backlog(list.has_changes());
     }
+}
+
+/// The rounds in flight.
+#[derive(Default)]
+struct Pace {
+    proposed: usize,
+    riding: usize,
+    /// Start of the last round.
+    last: Option<Instant>,
+}
+
+impl Pace {
+    fn may_begin(&self, reports: usize) -> bool {
+        let is_worth_it = self.proposed == 0 || (self.proposed < IN_FLIGHT_MAX && reports >= REPORTS_MAX / 2);
+        is_worth_it && self.riding < RIDING_MAX
+    }
+
+    fn count(&mut self, round: &Round) -> &mut usize {
+        if round.rides {
+            &mut self.riding
+        } else {
+            &mut self.proposed
+        }
+    }
+
+    /// Notes a round, and returns whether the one before was recent.
+    fn is_frequent(&mut self) -> bool {
+        self.last
+            .replace(Instant::now())
+            .is_some_and(|last| last.elapsed() < FREQUENT)
+    }
+}
+
+/// Whether anything waits for a round: a run, a worker, a watcher on this node, or a dependent task.
+fn is_awaited(shared: &Shared, round: &Round) -> Result<bool, Fault> {
+    if !round.planned.is_empty() {
+        return Ok(true);
+    }
+    let view = shared.replica.shared_view();
+    for report in &round.reports {
+        let task = report.run.task;
+        if report.kind != Kind::Ended || shared.watchers.has(task) || holds_up_others(&view, report)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn holds_up_others(view: &impl View, report: &Report) -> Result<bool, Fault> {
+    let status = state::status(view, report.run.task)?;
+    Ok(status.is_some_and(|task| task.dependents > 0 || !task.deferred.is_empty() || task.policy.run.group.is_some()))
 }
 
 /// Brings slots and ready list up to date with all effects so far. `first` was received already.
@@ -125,6 +183,8 @@ fn follow_one(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &Effect) {
 struct Round {
     reports: Vec<Report>,
     planned: Vec<Planned>,
+    /// It waits for another entry.
+    rides: bool,
 }
 
 fn plan(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, waiting: &mut Vec<Report>) -> Round {
@@ -143,17 +203,33 @@ fn plan(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, waiting: &
         }
         planned = list.plan(&view, slots).or_stop();
     }
-    Round { reports, planned }
+    Round {
+        reports,
+        planned,
+        rides: false,
+    }
 }
 
 /// Proposes a round, and answers its reports. Returns the reports to repeat, and the runs that were not assigned.
-async fn propose(shared: &Shared, term: &Term, Round { reports, planned }: Round) -> Round {
+async fn propose(
+    shared: &Shared,
+    term: &Term,
+    Round {
+        reports,
+        planned,
+        rides,
+    }: Round,
+) -> Round {
     let mut items: Vec<Item> = reports.iter().map(|report| report.item.clone()).collect();
     if !planned.is_empty() {
         let assignments = planned.iter().map(|planned| planned.item).collect();
         items.push(Item::internal(Command::Assign { items: assignments }));
     }
-    let mut results = shared.replica.propose_internal(items).await;
+    let mut results = if rides {
+        shared.replica.propose_within(PACE, items).await
+    } else {
+        shared.replica.propose_internal(items).await
+    };
     let assigned = results.split_off(reports.len().min(results.len())).pop();
     let reports = reports::answer_all(shared, term, reports, results);
     let count = planned.len();
@@ -162,7 +238,11 @@ async fn propose(shared: &Shared, term: &Term, Round { reports, planned }: Round
     if !reports.is_empty() || (count > 0 && planned.len() == count) {
         sleep(RETRY).await;
     }
-    Round { reports, planned }
+    Round {
+        reports,
+        planned,
+        rides,
+    }
 }
 
 /// Returns the items of an `Assign` that were not assigned, or not certainly. Effects tell of those that were.

@@ -12,6 +12,9 @@ use std::time::Duration;
 /// Interval between two looks at the leases. While a worker is silent, each of them confirms the quorum.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
+/// Shortest time between two confirmations, so that the heartbeats of many workers share one.
+const CONFIRM_EVERY: Duration = Duration::from_millis(100);
+
 /// Confirms heartbeats. One quorum check, started after their receipt, serves all workers, so a deposed leader cannot extend a lease.
 pub(super) async fn confirm_heartbeats(shared: Arc<Shared>, term: Arc<Term>) {
     loop {
@@ -24,11 +27,9 @@ pub(super) async fn confirm_heartbeats(shared: Arc<Shared>, term: Arc<Term>) {
         match shared.replica.confirm_leadership().await {
             Ok(()) => term.registry.confirm(beats),
             // Unconfirmed heartbeats are not acknowledged. The workers send new ones.
-            Err(e) => {
-                tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed");
-                tokio::time::sleep(RETRY).await;
-            }
+            Err(e) => tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed"),
         }
+        tokio::time::sleep(CONFIRM_EVERY).await;
     }
 }
 

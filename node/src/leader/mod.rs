@@ -52,6 +52,10 @@ use tokio_util::task::AbortOnDropHandle;
 /// Delay before a duty repeats a failed proposal.
 const RETRY: Duration = Duration::from_millis(50);
 
+/// Shortest time between two rounds of the ticker, and the longest wait of a result for another entry. An entry costs the cluster as much as
+/// several runs, so under load they share one.
+const PACE: Duration = Duration::from_millis(20);
+
 /// One term of this node as leader.
 pub(crate) struct Term {
     pub(crate) number: u64,

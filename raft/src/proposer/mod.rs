@@ -3,7 +3,8 @@
 //!
 //! There is no batching delay. While fewer entries than allowed are in flight, everything that waits is proposed at once; otherwise the
 //! next group fills up. So a single command is not delayed, and groups grow with the load. Callers that are ready to run at the same time
-//! share an entry, because each entry costs all nodes much more than each command.
+//! share an entry, because each entry costs all nodes much more than each command. For the same reason, commands that nobody waits for
+//! can ride in the next entry ([`crate::Replica::propose_within`]).
 //!
 //! Clients share the proposer by fair queuing: see [`fair`]. That alone would change little, because one group takes in everything that a
 //! few hundred callers have waiting. So the number of client commands in flight is limited too, and with it the work ahead of a new
@@ -68,7 +69,7 @@ pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<Item>) -> Vec<An
     let deadline = tokio::time::Instant::now() + Duration::from_millis(core.options.propose_timeout_ms);
     let mut answers = Vec::with_capacity(items.len());
     let part_items_max = match lane {
-        Lane::Internal => ENTRY_COMMANDS_MAX,
+        Lane::Internal | Lane::Rider => ENTRY_COMMANDS_MAX,
         // Half of the in-flight limit, so that one call does not fill it.
         Lane::Client(_) => (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX),
     };

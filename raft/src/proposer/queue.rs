@@ -23,6 +23,8 @@ const SPARSE_ITEMS_MAX: usize = 64;
 pub(crate) enum Lane {
     /// The leader's duties.
     Internal,
+    /// The same, for commands that wait for the next entry instead of causing one.
+    Rider,
     /// A client.
     Client(Origin),
 }
@@ -90,14 +92,14 @@ impl Queue {
             return Err(ProposeError::Stopped);
         }
         let (queue, origin) = match lane {
-            Lane::Internal => (&mut lanes.internal, Origin::default()),
+            Lane::Internal | Lane::Rider => (&mut lanes.internal, Origin::default()),
             Lane::Client(origin) => (&mut lanes.clients, origin),
         };
         let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
         let full = items > self.items_max || bytes > self.bytes_max;
         // An origin may queue at most as much as remains free for others, so that there is always room for another one.
         let room = (self.items_max.saturating_sub(items)).min(self.bytes_max.saturating_sub(bytes) / COST_BYTES);
-        let greedy = lane != Lane::Internal && queue.proposals.waiting_of(origin) > room as u64;
+        let greedy = matches!(lane, Lane::Client(_)) && queue.proposals.waiting_of(origin) > room as u64;
         // An empty queue accepts anything; otherwise a proposal above the limit could never be proposed.
         if (full || greedy) && !queue.proposals.is_empty() {
             return Err(ProposeError::Overloaded {
@@ -108,15 +110,24 @@ impl Queue {
         (queue.items, queue.bytes) = (items, bytes);
         let ticket = queue.proposals.push(origin, proposal.cost(), proposal);
         drop(lanes);
-        self.wake.notify_one();
+        if lane != Lane::Rider {
+            self.wake.notify_one();
+        }
         Ok(ticket)
+    }
+
+    /// Proposes the commands that wait for an entry, if there are any.
+    pub(crate) fn flush(&self) {
+        if self.waiting() > 0 {
+            self.wake.notify_one();
+        }
     }
 
     /// Removes a proposal from the queue. Returns whether it was still there, and will thus never be proposed.
     pub(super) fn withdraw(&self, lane: Lane, ticket: Ticket) -> bool {
         let mut lanes = self.lock();
         let queue = match lane {
-            Lane::Internal => &mut lanes.internal,
+            Lane::Internal | Lane::Rider => &mut lanes.internal,
             Lane::Client(_) => &mut lanes.clients,
         };
         let Some(proposal) = queue.proposals.withdraw(ticket) else {
@@ -313,6 +324,24 @@ mod tests {
         let (reply, answer) = oneshot::channel();
         let items = vec![EncodedItem::new(&Item::internal(Command::Start)); items];
         queue.push(lane, Proposal { items, bytes, reply }).map(|_| answer)
+    }
+
+    #[test]
+    fn a_rider_causes_no_entry_and_precedes_the_client_that_does() {
+        use futures::FutureExt;
+        let queue = queue(usize::MAX);
+        let is_woken = || queue.wake.notified().now_or_never().is_some();
+        let rider = push(&queue, Lane::Rider, 2, 10).unwrap();
+        assert!(!is_woken());
+        queue.flush();
+        assert!(is_woken());
+        let client = push(&queue, CLIENT, 1, 10).unwrap();
+        assert!(is_woken());
+        let sizes: Vec<_> = queue.take().callers.iter().map(|(items, _)| *items).collect();
+        assert_eq!(sizes, [2, 1]);
+        queue.flush();
+        assert!(!is_woken(), "nothing waits");
+        drop((rider, client));
     }
 
     #[test]
