@@ -94,18 +94,25 @@ fn move_back<V: View>(staged: &mut Staged<V>, task: TaskId, next: NextRun) -> Re
     let (NextRun::At(old), NextRun::At(new)) = (next, status.next) else {
         return Ok(());
     };
+    let priority = status.policy.run.priority;
     if status.pause.is_some()
         || staged
-            .get(Table::Waiting, &Key::Waiting(new, Waiting::Task(task)).encode())?
+            .get(
+                Table::Waiting,
+                &Key::Waiting(priority, new, Waiting::Task(task)).encode(),
+            )?
             .is_none()
     {
         return Ok(());
     }
     status.next = next;
-    staged.delete(Table::Waiting, Key::Waiting(new, Waiting::Task(task)).encode());
+    staged.delete(
+        Table::Waiting,
+        Key::Waiting(priority, new, Waiting::Task(task)).encode(),
+    );
     staged.put(
         Table::Waiting,
-        Key::Waiting(old, Waiting::Task(task)).encode(),
+        Key::Waiting(priority, old, Waiting::Task(task)).encode(),
         Vec::new(),
     );
     staged.put(

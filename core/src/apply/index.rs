@@ -23,7 +23,7 @@ pub(crate) fn index_of_task(id: TaskId, status: &TaskStatus) -> Option<Key<'stat
                 (None, NextRun::GaveUp { retry_at, .. }) => retry_at,
                 (None, NextRun::Never) => return None,
             };
-            Some(Key::Waiting(due, Waiting::Task(id)))
+            Some(Key::Waiting(status.policy.run.priority, due, Waiting::Task(id)))
         }
     }
 }
@@ -75,7 +75,7 @@ pub(crate) fn index_of_run(run: &Run) -> [Option<Key<'_>>; 3] {
     [
         Some(Key::Unfinished(at, run.id)),
         list,
-        due_at(run).map(|due| Key::Waiting(due, Waiting::Run(run.id))),
+        due_at(run).map(|due| Key::Waiting(policy.priority, due, Waiting::Run(run.id))),
     ]
 }
 
@@ -106,8 +106,11 @@ impl<V: View> Ctx<'_, V> {
             }
             if let Some(key) = &after {
                 self.put_key(key);
-                if let Key::Waiting(due, _) = key {
-                    self.effect(Effect::WakeTicker(*due));
+                if let Key::Waiting(priority, due, _) = key {
+                    self.effect(Effect::Due {
+                        priority: *priority,
+                        at: *due,
+                    });
                 }
             }
         }
@@ -201,7 +204,10 @@ impl<V: View> Ctx<'_, V> {
         {
             self.put_key(key);
             match key {
-                Key::Waiting(due, _) => self.effect(Effect::WakeTicker(*due)),
+                Key::Waiting(priority, due, _) => self.effect(Effect::Due {
+                    priority: *priority,
+                    at: *due,
+                }),
                 Key::Ready(place) => self.effect(Effect::RunReady(*place)),
                 _ => {}
             }

@@ -24,9 +24,8 @@ pub(super) fn start<V: View>(ctx: &mut Ctx<'_, V>) -> Result<Reply, Stop> {
         return Err(Reject::wrong_state("the scheduler", "running", "nothing to start").into());
     }
     ctx.meta.restored_from = None;
-    let now = ctx.now();
     ctx.effect(Effect::WakeDrain);
-    ctx.effect(Effect::WakeTicker(now));
+    ctx.effect(Effect::WakeTicker);
     ctx.effect(Effect::WakeDispatcher);
     ctx.effect(Effect::WakeNotifier);
     Ok(Reply::Done)

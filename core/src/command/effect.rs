@@ -9,8 +9,15 @@ use crate::time::Timestamp;
 /// A hint for one of the leader's duties. If it is lost, the duty's next round finds the work again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// A task or run is due at this time.
-    WakeTicker(Timestamp),
+    /// The waiting queue has a new entry.
+    Due {
+        /// Its priority.
+        priority: i8,
+        /// Its due time.
+        at: Timestamp,
+    },
+    /// Due tasks may be fired again.
+    WakeTicker,
     /// A run became ready.
     RunReady(ReadyPlace),
     /// All ready runs may start again.

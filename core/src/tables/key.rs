@@ -1,7 +1,8 @@
 //! Keys of the tables. Only this module knows their bytes.
 
-use super::Table;
+use super::{Pair, Table, View};
 use crate::access::AuditLog;
+use crate::command::Fault;
 use crate::ids::{RequestKey, RunId, SessionId, TaskId, Token};
 use crate::time::Timestamp;
 
@@ -75,8 +76,8 @@ pub enum Key<'a> {
     Run(RunId),
     /// An operation in the spool.
     Spool(u64),
-    /// An entry of the waiting queue, by due time.
-    Waiting(Timestamp, Waiting),
+    /// An entry of the waiting queue, by priority (highest first) and due time. [`scan_waiting`] merges the priorities.
+    Waiting(i8, Timestamp, Waiting),
     /// A ready run.
     Ready(ReadyPlace),
     /// A run assigned to a session.
@@ -176,10 +177,14 @@ fn text(out: &mut Vec<u8>, s: &str) {
     out.push(0);
 }
 
+/// Returns a byte by which higher priorities sort first: -128..=127 becomes 255..=0.
+fn rank(priority: i8) -> u8 {
+    (127 - i16::from(priority)) as u8
+}
+
 /// Appends the sort order of the ready list.
 fn order(out: &mut Vec<u8>, priority: i8, due: Timestamp, id: RunId) {
-    // Higher priority sorts first: -128..=127 becomes 255..=0.
-    out.push((127 - i16::from(priority)) as u8);
+    out.push(rank(priority));
     out.extend_from_slice(&time(due));
     run(out, id);
 }
@@ -289,7 +294,8 @@ impl Key<'_> {
             Key::Task(id) | Key::Status(id) => out.extend_from_slice(&id.0.to_be_bytes()),
             Key::Run(id) => run(&mut out, id),
             Key::Spool(seq) => out.extend_from_slice(&seq.to_be_bytes()),
-            Key::Waiting(due, what) => {
+            Key::Waiting(priority, due, what) => {
+                out.push(rank(priority));
                 out.extend_from_slice(&time(due));
                 match what {
                     Waiting::Task(id) => {
@@ -445,7 +451,15 @@ impl Key<'_> {
         (Key::Minute(from).encode(), Key::Minute(to).encode())
     }
 
-    /// Returns the range of all entries due at or before `until`.
+    /// Returns the range of the entries of the waiting queue with one priority that are due at or after `from`.
+    pub fn waiting_from(priority: i8, from: Timestamp) -> (Vec<u8>, Vec<u8>) {
+        (
+            [&[rank(priority)][..], &time(from)].concat(),
+            vec![rank(priority), 0xff],
+        )
+    }
+
+    /// Returns the range for [`scan_waiting`] of all entries due at or before `until`.
     pub fn waiting_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         (Vec::new(), time(until.plus_millis(1)).to_vec())
     }
@@ -719,8 +733,36 @@ pub fn decode_run(key: &[u8]) -> Option<RunId> {
     run_at(key, key.len().checked_sub(16)?)
 }
 
-/// Decodes a key of the waiting queue.
+/// Scans the waiting queue by due time. Bounds and returned keys lack the priority.
+///
+/// # Errors
+/// When the table cannot be read.
+pub fn scan_waiting(view: &impl View, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+    let mut found: Vec<Pair> = Vec::new();
+    let mut next = Some(0);
+    while let Some(lowest) = next
+        && let Some((first, _)) = view.scan(Table::Waiting, &[lowest], &[0xff; 2], 1)?.pop()
+    {
+        let rank = first.first().copied().unwrap_or(lowest);
+        // Entries beyond the last one so far would be cut off.
+        let to = found.get(limit.wrapping_sub(1)).map_or(to, |(last, _)| last);
+        let part = view.scan(
+            Table::Waiting,
+            &[&[rank], from].concat(),
+            &[&[rank], to].concat(),
+            limit,
+        )?;
+        found.extend(part.into_iter().map(|(key, value)| (key[1..].to_vec(), value)));
+        found.sort();
+        found.truncate(limit);
+        next = rank.checked_add(1);
+    }
+    Ok(found)
+}
+
+/// Decodes a key of the waiting queue, with or without its priority.
 pub fn decode_waiting(key: &[u8]) -> Option<(Timestamp, Waiting)> {
+    let key = if matches!(key.len(), 18 | 26) { &key[1..] } else { key };
     let due = time_at(key, 0)?;
     let what = match (key.get(8)?, key.len()) {
         (&TAG_WAITING_TASK, 17) => Waiting::Task(TaskId(u64_at(key, 9)?)),

@@ -15,7 +15,7 @@ pub use key::{
 };
 pub use key::{
     decode_access_token, decode_namespace, decode_notice, decode_secret, decode_session, decode_source_status,
-    decode_waiting,
+    decode_waiting, scan_waiting,
 };
 pub use memory::MemTables;
 pub use staged::{Change, Changes, Staged};
@@ -61,7 +61,7 @@ tables! {
     Runs = "runs",
     /// Accepted operations that are not in the waiting queue yet, in order.
     Spool = "spool",
-    /// Tasks and delayed runs, by due time.
+    /// Tasks and delayed runs, by priority and due time.
     Waiting = "waiting",
     /// Due runs, by priority and due time.
     Ready = "ready",

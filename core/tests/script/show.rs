@@ -77,7 +77,8 @@ pub(super) fn show_reply(reply: &Reply) -> String {
 /// Change notices are omitted, because every change sends them.
 pub(super) fn show_effect(effect: &Effect) -> Option<String> {
     Some(match effect {
-        Effect::WakeTicker(at) => format!("tick {}", at.as_millis()),
+        Effect::Due { at, .. } => format!("tick {}", at.as_millis()),
+        Effect::WakeTicker => "tick".into(),
         Effect::RunReady(place) => format!("ready {}", place.run),
         Effect::WakeDispatcher => "dispatch".into(),
         Effect::Heartbeat { run, ended: false } => format!("heartbeat of {run} starts"),

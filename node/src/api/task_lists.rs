@@ -20,7 +20,7 @@ use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{
     Key, Pair, Table, TaskList, TaskOutcome, View, Waiting, decode_label_task, decode_listed, decode_task, decode_u64,
-    decode_waiting,
+    decode_waiting, scan_waiting,
 };
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
 use sched_proto::convert::to_wire::OfTask;
@@ -219,7 +219,10 @@ impl Walk {
         } else {
             from.max(next.as_slice())
         };
-        view.scan(table, begin, to, STEP)
+        match self.index {
+            Index::Due => scan_waiting(view, begin, to, STEP),
+            _ => view.scan(table, begin, to, STEP),
+        }
     }
 
     /// Returns the next names with the prefix, from one namespace after the other. The first name of each namespace is always included, because

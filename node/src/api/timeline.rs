@@ -21,7 +21,7 @@ use sched_core::plan::next_after_pause;
 use sched_core::run::{self, Run};
 use sched_core::schedule::{Next, Occurrences, Recurrence};
 use sched_core::tables::{
-    Key, Table, TaskOutcome, View, Waiting, decode_due, decode_ended, decode_run, decode_waiting,
+    Key, Table, TaskOutcome, View, Waiting, decode_due, decode_ended, decode_run, decode_waiting, scan_waiting,
 };
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus};
 use sched_proto::convert::from_wire;
@@ -197,7 +197,7 @@ impl Past {
         if first >= end {
             return Ok(self);
         }
-        let waiting = view.scan(Table::Waiting, &first, &end, TASKS_READ_MAX)?;
+        let waiting = scan_waiting(view, &first, &end, TASKS_READ_MAX)?;
         if waiting.len() == TASKS_READ_MAX {
             self.more = true;
             self.last = waiting.last().map(|(key, _)| key.clone());

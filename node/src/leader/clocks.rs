@@ -240,7 +240,7 @@ fn fine(shared: &Shared, term: &Term, ahead_ms: i64, first: bool) {
         if !first {
             tracing::warn!(term = term.number, "clocks agree again, firing tasks again");
         }
-        term.ticker.poke(sched_core::Timestamp::MIN);
+        term.ticker.poke_all();
     }
 }
 

@@ -6,11 +6,11 @@ use super::starts::Assigned;
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use prost::Message as _;
+use sched_core::Effect;
 use sched_core::command::Fault;
 use sched_core::ids::{RunId, SessionId, Token};
 use sched_core::run::RunState;
 use sched_core::tables::View;
-use sched_core::{Effect, Timestamp};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::ToWorker;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
             Ok(batch) => forward(&shared, &term, &batch).or_stop(),
             Err(RecvError::Lagged(missed)) => {
                 tracing::debug!(missed, term = term.number, "effects missed, rescanning all duties");
-                term.ticker.poke(Timestamp::MIN);
+                term.ticker.poke_all();
                 term.drain.notify_one();
                 term.notify.notify_one();
                 repeat_all(&shared, &term).or_stop();
@@ -43,7 +43,8 @@ fn forward(shared: &Shared, term: &Term, batch: &[Effect]) -> Result<(), Fault> 
     let mut view = None;
     for effect in batch {
         match effect {
-            Effect::WakeTicker(at) => term.ticker.poke(*at),
+            Effect::Due { priority, at } => term.ticker.poke(*priority, *at),
+            Effect::WakeTicker => term.ticker.poke_all(),
             Effect::WakeDrain => term.drain.notify_one(),
             Effect::StartAttempt { run, token, session } => {
                 shared.counters.assigned.add(1);

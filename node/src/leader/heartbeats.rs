@@ -11,7 +11,7 @@ use super::Term;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use sched_core::command::Fault;
-use sched_core::tables::{Key, Table, View};
+use sched_core::tables::{Key, Table, View, scan_waiting};
 use sched_core::text::chain;
 use sched_core::{Effect, Timestamp};
 use sched_worker::executors::guarded_client;
@@ -83,7 +83,7 @@ async fn obstacle(shared: &Shared, term: &Term) -> Option<String> {
 
 fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, Fault> {
     let (from, to) = Key::waiting_until(now.plus_millis(-OVERDUE_MS));
-    Ok(!view.scan(Table::Waiting, &from, &to, 1)?.is_empty())
+    Ok(!scan_waiting(view, &from, &to, 1)?.is_empty())
 }
 
 async fn of_runs(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[Effect]>>) {

@@ -13,7 +13,7 @@ use sched_core::command::{Command, Fault};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::{next_after_reset, next_anew};
 use sched_core::schedule::{Occurrences, Schedule};
-use sched_core::tables::{Key, Table, View, Waiting, decode_label_task, decode_task, decode_waiting};
+use sched_core::tables::{Key, Table, View, Waiting, decode_label_task, decode_task, decode_waiting, scan_waiting};
 use sched_core::task::{NextRun, OnClosed, ScheduleKind, Task, TaskRef, TaskStatus};
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,7 +130,7 @@ async fn end_delays(shared: &Arc<Shared>, term: &Term) {
 /// Finds delayed runs whose last attempt ended in the future; returns where to go on, if there is more.
 fn delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), Fault> {
     let now = state::meta(view)?.now;
-    let keys = view.scan(Table::Waiting, from, &END, PAGE)?;
+    let keys = scan_waiting(view, from, &END, PAGE)?;
     let mut runs = Vec::new();
     for (key, _) in &keys {
         if let Some((_, Waiting::Run(id))) = decode_waiting(key)

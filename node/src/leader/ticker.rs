@@ -1,16 +1,17 @@
 //! The ticker fires due tasks. It sleeps until the next due time, reads the due entries from the waiting queue, and proposes them in
 //! bounded rounds.
 //!
-//! It does not poll. It reads the waiting queue from a remembered position, the head, because below it are only deleted entries that the
-//! database has not compacted yet. When an entry is added below the head, an effect says so.
+//! It does not poll. The waiting queue has a part for each priority, and a round takes the highest first. Each part is read from a remembered
+//! position, its head, because below it are only deleted entries that the database has not compacted yet. When an entry is added below a head,
+//! an effect says so.
 
-use super::{RETRY, Term};
+use super::{PACE, RETRY, Term};
 use crate::calendars::Compiled;
 use crate::clock::Clock;
 use crate::counters::Counters;
 use crate::recurrences::{Recurrences, TRY_AGAIN_MS, compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
-use crate::state::{self, END};
+use crate::state;
 use crate::zones::SystemZones;
 use sched_core::calendar::Calendars;
 use sched_core::command::{AssignItem, Command, Fault, FireItem, Item, MissedRange, Reply};
@@ -22,55 +23,64 @@ use sched_core::tables::{Key, Table, View, Waiting, decode_waiting};
 use sched_core::task::{NextRun, Overlap, ScheduleKind, TaskRef, TaskStatus};
 use sched_core::{Reject, Timestamp};
 use sched_raft::ProposeError;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
 
-/// Due entries per read.
-const PAGE: usize = ROUND_ITEMS_MAX + 1;
+/// Entries in the first read of a part. Most rounds are small; further reads grow.
+const FIRST_PAGE: usize = 16;
 /// Search steps per round. When they are used up, the round is proposed before the search goes on.
 const ROUND_STEPS_MAX: u64 = 4 * DECISION_STEPS_MAX as u64;
 /// Longest sleep before the clock is read again. Timers stand still while a machine is suspended, but leader time goes on.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
+/// For each priority that may have entries, a time before which it has none.
+type Heads = BTreeMap<i8, Timestamp>;
+
 /// Wakes the ticker for a due time.
+#[derive(Default)]
 pub(super) struct Wake {
     notify: Notify,
-    /// Earliest due time since the ticker last read it.
-    earliest_ms: AtomicI64,
-    /// Time until which the ticker sleeps, or last slept.
-    target_ms: AtomicI64,
-}
-
-impl Default for Wake {
-    fn default() -> Self {
-        Self {
-            notify: Notify::new(),
-            earliest_ms: AtomicI64::new(i64::MAX),
-            target_ms: AtomicI64::new(i64::MAX),
-        }
-    }
+    heads: Mutex<Heads>,
 }
 
 impl Wake {
-    /// Notes an entry that is due at `at`. Wakes the ticker if it would sleep longer.
-    pub(super) fn poke(&self, at: Timestamp) {
-        // In this order, and in the opposite one in `begin_sleep`: either this call sees the new target, or the ticker sees this time.
-        self.earliest_ms.fetch_min(at.as_millis(), Ordering::SeqCst);
-        if at.as_millis() < self.target_ms.load(Ordering::SeqCst) {
+    fn heads(&self) -> MutexGuard<'_, Heads> {
+        self.heads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes an entry that is due at `at`. Wakes the ticker if it is the first of its part.
+    pub(super) fn poke(&self, priority: i8, at: Timestamp) {
+        let mut heads = self.heads();
+        if heads.get(&priority).is_none_or(|head| at < *head) {
+            heads.insert(priority, at);
             self.notify.notify_one();
         }
     }
 
-    fn take(&self) -> Timestamp {
-        Timestamp::from_millis(self.earliest_ms.swap(i64::MAX, Ordering::SeqCst))
+    /// Makes the ticker read all parts from their beginnings.
+    pub(super) fn poke_all(&self) {
+        self.poke_each((i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect());
+        self.notify.notify_one();
     }
 
-    /// Returns the earliest due time since the ticker last read it. Later calls of [`poke`](Self::poke) wake the ticker before `target`.
-    fn begin_sleep(&self, target: Timestamp) -> Timestamp {
-        self.target_ms.store(target.as_millis(), Ordering::SeqCst);
-        self.take()
+    /// Notes heads without waking the ticker.
+    fn poke_each(&self, noted: Heads) {
+        let mut heads = self.heads();
+        for (priority, at) in noted {
+            heads
+                .entry(priority)
+                .and_modify(|head| *head = at.min(*head))
+                .or_insert(at);
+        }
+    }
+
+    /// Removes the heads that are due. The ticker puts them back after its round.
+    fn take(&self, now: Timestamp) -> Heads {
+        self.heads().extract_if(.., |_, head| *head <= now).collect()
     }
 }
 
@@ -83,18 +93,14 @@ struct Round {
     dues: Vec<RunId>,
     /// Ends of pauses, and repeated searches.
     others: Vec<Command>,
-    /// A due entry has no possible command.
-    stuck: bool,
     /// More entries are due than fit into the round.
     full: bool,
     /// A task was decided as of an earlier time, so its next occurrence may be due already.
     behind: bool,
     /// The state has a burst, which this round continues or ends.
     in_burst: bool,
-    /// Due time of the last entry read.
-    last: Option<Timestamp>,
-    /// Next due time after now.
-    next: Option<Timestamp>,
+    /// The heads of the parts once the whole round has taken effect.
+    heads: Heads,
     /// The scheduler is shut down, or clock differences forbid firing.
     shut_down: bool,
     gave_up: u64,
@@ -121,52 +127,52 @@ impl Round {
 /// Runs the ticker until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let mut planner = Planner::new(shared.zones.clone());
-    let mut head = Timestamp::MIN;
+    let wake = &term.ticker;
+    wake.poke_all();
     loop {
-        // Read this before the view: a later wake-up is handled in the next round.
-        head = head.min(term.ticker.take());
-        let now = shared.clock.now();
+        sleep(&shared.clock, wake).await;
+        let (began, now) = (Instant::now(), shared.clock.now());
+        // Take these before the view: a later wake-up is handled in the next round.
+        let heads = wake.take(now);
         let view = shared.replica.view();
-        let (from, held) = (head, term.clock_apart.load(Ordering::Relaxed));
+        let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
         let planned = offload(move || (planner.plan(&view, from, now, held), planner)).await;
         let Ok((round, kept)) = planned else {
             // The panic is logged. Only the cache is lost.
             planner = Planner::new(shared.zones.clone());
+            wake.poke_each(heads);
             tokio::time::sleep(RETRY).await;
             continue;
         };
         planner = kept;
         let round = round.or_stop();
         shared.counters.gave_up.add(round.gave_up);
-        if !round.is_empty() {
-            match propose(&shared, &term, &round).await {
-                Settled::All if !round.stuck && !round.full => {
-                    // New entries wake the ticker; existing ones are in `next`.
-                    head = sleep(&shared.clock, &term.ticker, now, round.next).await;
-                }
-                Settled::All if !round.stuck => head = round.last.unwrap_or(head),
-                Settled::All | Settled::Some => {}
-                Settled::Nothing => tokio::time::sleep(RETRY).await,
-            }
+        if round.shut_down {
+            wake.poke_each(heads);
+            wake.notify.notified().await;
             continue;
         }
-        if !round.stuck && !round.shut_down {
-            head = now;
+        if round.is_empty() {
+            wake.poke_each(round.heads);
+            continue;
         }
-        let next = if round.shut_down { None } else { round.next };
-        head = sleep(&shared.clock, &term.ticker, head, next).await;
+        let settled = propose(&shared, &term, &round).await;
+        wake.poke_each(if settled == Settled::All { round.heads } else { heads });
+        match settled {
+            Settled::Nothing => tokio::time::sleep(RETRY).await,
+            Settled::All if !round.full && !round.behind => sleep_until(began + PACE).await,
+            Settled::All | Settled::Some => {}
+        }
     }
 }
 
-/// Sleeps until `next`, or until an earlier entry is due. Returns the new head.
-async fn sleep(clock: &Clock, wake: &Wake, mut head: Timestamp, next: Option<Timestamp>) -> Timestamp {
-    let target = next.unwrap_or(Timestamp::MAX);
+/// Sleeps until a head is due.
+async fn sleep(clock: &Clock, wake: &Wake) {
     loop {
-        let earliest = wake.begin_sleep(target);
-        head = head.min(earliest);
-        let wait = target.millis_since(clock.now());
-        if earliest < target || wait <= 0 {
-            return head;
+        let first = wake.heads().values().min().copied();
+        let wait = first.unwrap_or(Timestamp::MAX).millis_since(clock.now());
+        if wait <= 0 {
+            return;
         }
         let wait = Duration::from_millis(wait.unsigned_abs()).min(SLEEP_MAX);
         tokio::select! {
@@ -291,17 +297,8 @@ impl Planner {
     }
 }
 
-/// Returns the first key due at or after an instant.
-fn from_instant(at: Timestamp) -> Vec<u8> {
-    if at <= Timestamp::MIN {
-        Vec::new()
-    } else {
-        Key::waiting_until(at.plus_millis(-1)).1
-    }
-}
-
 impl Planner {
-    fn plan(&mut self, view: &impl View, head: Timestamp, now: Timestamp, held: bool) -> Result<Round, Fault> {
+    fn plan(&mut self, view: &impl View, heads: Heads, now: Timestamp, held: bool) -> Result<Round, Fault> {
         let meta = state::meta(view)?;
         if meta.zone_data != self.zone_data {
             (self.recurrences, self.calendars) = (Recurrences::default(), Compiled::default());
@@ -317,36 +314,45 @@ impl Planner {
             return Ok(round);
         }
         let firing_since = meta.firing_since(now);
-        let (mut low, high) = (from_instant(head), Key::waiting_until(now).1);
+        for (priority, head) in heads.into_iter().rev() {
+            let head = self.plan_part(view, Key::waiting_from(priority, head), (firing_since, now), &mut round)?;
+            round.heads.extend(head.map(|head| (priority, head)));
+        }
+        Ok(round)
+    }
+
+    /// Adds the due entries of a range to the round, as far as they fit. Returns the due time of the first other one.
+    fn plan_part(
+        &mut self,
+        view: &impl View,
+        (mut low, high): (Vec<u8>, Vec<u8>),
+        (firing_since, now): (Timestamp, Timestamp),
+        round: &mut Round,
+    ) -> Result<Option<Timestamp>, Fault> {
+        let mut limit = FIRST_PAGE;
         loop {
-            let page = view.scan(Table::Waiting, &low, &high, PAGE)?;
+            let page = view.scan(Table::Waiting, &low, &high, limit)?;
             for (key, _) in &page {
-                if round.len() >= ROUND_ITEMS_MAX || round.steps >= ROUND_STEPS_MAX {
-                    round.full = true;
-                    return Ok(round);
-                }
                 let (due, what) =
                     decode_waiting(key).ok_or_else(|| Fault::Inconsistent("key of the waiting queue".into()))?;
-                round.last = Some(due);
+                if due > now {
+                    return Ok(Some(due));
+                }
+                if round.len() >= ROUND_ITEMS_MAX || round.steps >= ROUND_STEPS_MAX {
+                    round.full = true;
+                    return Ok(Some(due));
+                }
                 match what {
                     Waiting::Run(run) => round.dues.push(run),
-                    Waiting::Task(task) => self.plan_task(view, task, firing_since, now, &mut round)?,
+                    Waiting::Task(task) => self.plan_task(view, task, firing_since, now, round)?,
                 }
             }
             match page.last() {
-                Some((last, _)) if page.len() == PAGE => {
-                    low = last.clone();
-                    low.push(0);
-                }
-                _ => break,
+                Some((last, _)) if page.len() == limit => low = [last.as_slice(), &[0]].concat(),
+                _ => return Ok(None),
             }
+            limit = (4 * limit).min(ROUND_ITEMS_MAX + 1 - round.len());
         }
-        let after = view.scan(Table::Waiting, &high, &END, 1)?;
-        round.next = after
-            .first()
-            .and_then(|(key, _)| decode_waiting(key))
-            .map(|(due, _)| due);
-        Ok(round)
     }
 
     fn plan_task(
@@ -400,7 +406,6 @@ impl Planner {
         };
         let Some(item) = item else {
             tracing::error!(task = %id, state = status.state.as_str(), "due task cannot be fired");
-            round.stuck = true;
             return Ok(());
         };
         if matches!(item.next, NextRun::GaveUp { .. }) {

@@ -9,7 +9,9 @@ use sched_core::codec::Kind;
 use sched_core::command::Fault;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::{LedgerFact, LedgerLine, Run, RunState};
-use sched_core::tables::{Key, Meta, Pair, ReadyPlace, Table, View, decode_ready, decode_task, decode_waiting};
+use sched_core::tables::{
+    Key, Meta, Pair, ReadyPlace, Table, View, decode_ready, decode_task, decode_waiting, scan_waiting,
+};
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
 use sched_sim::{Environment, Host};
 use std::collections::BTreeMap;
@@ -69,7 +71,7 @@ fn waiting(env: &Environment, view: &impl View) -> Result<Option<String>, Fault>
         return Ok(Some(format!("{} operations are in the spool", state.spooled())));
     }
     let late = Timestamp::from_millis(env.now_ms() - STEP_MS);
-    let due = view.scan(Table::Waiting, &[], &Key::waiting_until(late).1, 1)?;
+    let due = scan_waiting(view, &[], &Key::waiting_until(late).1, 1)?;
     if let Some((due, what)) = due.first().and_then(|(key, _)| decode_waiting(key)) {
         return Ok(Some(format!("{what:?} is due since {due}")));
     }

@@ -32,14 +32,15 @@ fn keys_sort_in_field_order() {
     let bytes: Vec<_> = ready.iter().map(Key::encode).collect();
     assert!(bytes.is_sorted(), "{bytes:?}");
     let waiting = [
-        Key::Waiting(t(-1), Waiting::Run(rid(1, 1))),
-        Key::Waiting(t(0), Waiting::Task(TaskId(7))),
-        Key::Waiting(t(0), Waiting::Run(rid(1, 1))),
-        Key::Waiting(t(1), Waiting::Task(TaskId(1))),
+        Key::Waiting(0, t(-1), Waiting::Run(rid(1, 1))),
+        Key::Waiting(0, t(0), Waiting::Task(TaskId(7))),
+        Key::Waiting(0, t(0), Waiting::Run(rid(1, 1))),
+        Key::Waiting(0, t(1), Waiting::Task(TaskId(1))),
     ];
     let bytes: Vec<_> = waiting.iter().map(Key::encode).collect();
     assert!(bytes.is_sorted());
     let (from, to) = Key::waiting_until(t(0));
+    let bytes: Vec<_> = bytes.iter().map(|key| key[1..].to_vec()).collect();
     assert_eq!(bytes.iter().filter(|k| **k >= from && **k < to).count(), 3);
 }
 
@@ -68,7 +69,7 @@ fn keys_round_trip() {
     assert!(Key::labels_after("n") < Key::Label("na", "app", "db", TaskId(4)).encode());
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
     assert_eq!(decode_label_task(&key), Some(TaskId(4)));
-    let key = Key::Waiting(t, Waiting::Run(rid(3, 4))).encode();
+    let key = Key::Waiting(0, t, Waiting::Run(rid(3, 4))).encode();
     assert_eq!(decode_waiting(&key), Some((t, Waiting::Run(rid(3, 4)))));
     let key = Key::Ended(TaskOutcome::Failed, Timestamp::EPOCH, rid(3, 4), t).encode();
     assert_eq!(decode_ended(&key), Some((t, rid(3, 4))));
@@ -108,4 +109,27 @@ fn keys_round_trip() {
             decode_minute(&junk),
         );
     }
+}
+
+#[test]
+fn a_scan_of_the_waiting_queue_merges_its_priorities() {
+    use crate::tables::{Change, MemTables};
+    let put = |(priority, at): (i8, i64)| {
+        let key = Key::Waiting(priority, Timestamp::from_millis(at), Waiting::Task(TaskId(1)));
+        let (table, key, value) = (key.table(), key.encode(), Vec::new());
+        Change::Put { table, key, value }
+    };
+    let mut tables = MemTables::new();
+    tables.write([(127, 5), (127, 2), (0, 4), (0, 3), (0, 9), (-128, 1)].map(put).into());
+    let (from, to) = Key::waiting_until(Timestamp::from_millis(5));
+    let due = |from: &[u8], limit| -> Vec<i64> {
+        let found = scan_waiting(&tables, from, &to, limit).unwrap();
+        found
+            .iter()
+            .map(|(key, _)| decode_waiting(key).unwrap().0.as_millis())
+            .collect()
+    };
+    assert_eq!(due(&from, 9), [1, 2, 3, 4, 5]);
+    assert_eq!(due(&from, 2), [1, 2]);
+    assert_eq!(due(&Key::waiting_until(Timestamp::from_millis(2)).1, 2), [3, 4]);
 }

@@ -4,6 +4,7 @@ use sched_core::calendar::{CalendarSpec, Interval};
 use sched_core::schedule::{DstPolicy, Schedule};
 use sched_core::tables::MemTables;
 use sched_core::task::{Bounds, EncodedAction, Missed, Policy, TaskSpec};
+use std::sync::atomic::AtomicI64;
 
 /// Tables that change by applying commands.
 struct Cluster {
@@ -64,7 +65,15 @@ impl Cluster {
     }
 
     fn plan(&self, planner: &mut Planner, head: i64, now: i64) -> Round {
-        planner.plan(&self.tables, at(head), at(now), false).unwrap()
+        planner
+            .plan(&self.tables, [(0, at(head))].into(), at(now), false)
+            .unwrap()
+    }
+}
+
+impl Round {
+    fn next(&self) -> Option<Timestamp> {
+        self.heads.values().min().copied()
     }
 }
 
@@ -165,13 +174,13 @@ fn due_tasks_are_fired_and_the_next_one_sets_the_timer() {
     cluster.submit(0, Schedule::At(at(5000)), 5000);
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 999);
-    assert!(round.is_empty() && round.next == Some(at(1000)));
+    assert!(round.is_empty() && round.next() == Some(at(1000)));
 
     let round = cluster.plan(&mut planner, 0, 1000);
     let tasks: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(tasks, [once, often]);
     assert_eq!(round.first_runs.len(), 2, "both can be assigned in the same log entry");
-    assert_eq!(round.next, Some(at(5000)));
+    assert_eq!(round.next(), Some(at(5000)));
     let fired = cluster.apply(
         1000,
         Command::Fire {
@@ -191,7 +200,7 @@ fn due_tasks_are_fired_and_the_next_one_sets_the_timer() {
 
     let round = cluster.plan(&mut planner, 1000, 1000);
     assert!(
-        round.is_empty() && round.next == Some(at(2000)),
+        round.is_empty() && round.next() == Some(at(2000)),
         "the periodic task is due again"
     );
     let round = cluster.plan(&mut planner, 1000, 2000);
@@ -211,7 +220,7 @@ fn a_round_is_bounded_and_the_next_one_continues() {
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 10_000);
     assert!(round.full && round.len() == ROUND_ITEMS_MAX);
-    let last = round.last.unwrap();
+    let last = round.next().unwrap();
     cluster.apply(
         10_000,
         Command::Fire {
@@ -235,11 +244,11 @@ fn a_pause_ends_at_its_time() {
     cluster.apply(0, pause);
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 3000);
-    assert!(round.is_empty() && round.next == Some(at(3500)));
+    assert!(round.is_empty() && round.next() == Some(at(3500)));
     let mut round = cluster.plan(&mut planner, 0, 3600);
     cluster.apply(3600, round.others.remove(0));
     assert_eq!(
-        cluster.plan(&mut planner, 3600, 3600).next,
+        cluster.plan(&mut planner, 3600, 3600).next(),
         Some(at(4000)),
         "missed occurrences are not made up for"
     );
@@ -267,7 +276,9 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
     let mut cluster = Cluster::new();
     cluster.submit(0, Schedule::At(at(1)), 1);
     let mut planner = planner();
-    let held = planner.plan(&cluster.tables, at(0), at(10), true).unwrap();
+    let held = planner
+        .plan(&cluster.tables, [(0, at(0))].into(), at(10), true)
+        .unwrap();
     assert!(held.shut_down && held.is_empty());
     cluster.apply(5, Command::Shutdown { message: "m".into() });
     let round = cluster.plan(&mut planner, 0, 10);
@@ -290,28 +301,38 @@ fn a_missing_time_zone_delays_the_search_but_not_the_run() {
 }
 
 #[test]
-fn the_earliest_wake_up_counts() {
+fn a_higher_priority_overtakes_a_burst() {
+    let mut cluster = Cluster::new();
+    let mut submit = |priority, due| {
+        let mut policy = Policy::default();
+        policy.run.priority = priority;
+        cluster.submit_with(0, Schedule::At(at(due)), due, policy, Bounds::default())
+    };
+    let burst: Vec<TaskId> = (0..2 * ROUND_ITEMS_MAX).map(|_| submit(-1, 1000)).collect();
+    let (plain, urgent) = (submit(0, 1200), submit(100, 1500));
+    submit(100, 9000);
     let wake = Wake::default();
-    assert_eq!(wake.take(), Timestamp::MAX);
-    wake.poke(at(5));
-    wake.poke(at(3));
-    wake.poke(at(4));
-    assert_eq!(wake.take(), at(3));
-    assert_eq!(wake.take(), Timestamp::MAX);
+    wake.poke_all();
+    let round = planner()
+        .plan(&cluster.tables, wake.take(at(1500)), at(1500), false)
+        .unwrap();
+    let fired: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
+    assert_eq!(fired[..3], [urgent, plain, burst[0]]);
+    assert_eq!(round.heads, [(-1, at(1000)), (100, at(9000))].into());
 }
 
 #[test]
-fn only_what_is_due_before_its_target_wakes_the_ticker() {
+fn only_the_first_entry_of_a_part_wakes_the_ticker() {
     let wake = Wake::default();
-    let is_woken = || wake.notify.notified().now_or_never().is_some();
-    wake.poke(at(7));
-    assert!(is_woken(), "it does not sleep yet");
-    assert_eq!(wake.begin_sleep(at(10)), at(7));
-    wake.poke(at(10));
-    assert!(!is_woken());
-    wake.poke(at(9));
-    assert!(is_woken());
-    assert_eq!(wake.begin_sleep(at(10)), at(9));
+    for (priority, due, is_woken) in [(0, 5, true), (0, 3, true), (0, 4, false), (1, 9, true)] {
+        wake.poke(priority, at(due));
+        assert_eq!(wake.notify.notified().now_or_never().is_some(), is_woken, "{due}");
+    }
+    assert_eq!(wake.take(at(8)), [(0, at(3))].into());
+    // An entry arrives during the round.
+    wake.poke(0, at(6));
+    wake.poke_each([(0, at(7))].into());
+    assert_eq!(wake.take(at(9)), [(0, at(6)), (1, at(9))].into());
 }
 
 #[tokio::test(start_paused = true)]
@@ -321,7 +342,8 @@ async fn what_came_due_while_the_machine_was_suspended_is_fired_soon() {
     let wall_ms = now_ms.clone();
     let clock = Clock::new(|| Duration::ZERO, move || at(wall_ms.load(Ordering::Relaxed)));
     let (wake, began) = (Wake::default(), tokio::time::Instant::now());
-    let mut sleeping = Box::pin(sleep(&clock, &wake, at(0), Some(at(HOUR_MS))));
+    wake.poke_each([(0, at(HOUR_MS))].into());
+    let mut sleeping = Box::pin(sleep(&clock, &wake));
     assert!(futures::poll!(&mut sleeping).is_pending());
     // The timers have stood still.
     now_ms.store(HOUR_MS, Ordering::Relaxed);
@@ -408,7 +430,7 @@ fn a_search_is_repeated_even_after_a_shutdown() {
     cluster.apply(7000, round.others.remove(0));
     let round = cluster.plan(&mut planner, 7000, 7000);
     assert!(
-        round.is_empty() && round.next == Some(at(91_000)),
+        round.is_empty() && round.next() == Some(at(91_000)),
         "found, and not searched again"
     );
     let status = state::status(&cluster.tables, id).unwrap().unwrap();
