@@ -4,7 +4,7 @@ mod access;
 
 pub use access::check_audit;
 
-use crate::apply::{decode_record, index_of_run, index_of_task, times_in_lists};
+use crate::apply::{decode_record, expiry_of_task, index_of_run, index_of_task, times_in_lists};
 use crate::calendar::{Calendar, SourceStatus, used_by};
 use crate::codec::Kind;
 use crate::command::{Fault, SpoolOp};
@@ -86,12 +86,13 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 19] = [
+const INVARIANTS: [Invariant; 20] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
     counters_count_records,
     tasks_list_their_unfinished_runs,
     tasks_list_their_lost_runs,
+    retention_reaches_every_ended_run,
     deferred_runs_wait_for_a_live_run,
     task_states_fit_their_runs,
     pauses_hold_due_runs,
@@ -116,7 +117,10 @@ fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
         }
     };
     for (id, status) in &state.statuses {
-        if let Some(key) = index_of_task(*id, status) {
+        for key in index_of_task(*id, status)
+            .into_iter()
+            .chain(expiry_of_task(*id, status))
+        {
             expect(key, format!("task {id}"));
         }
     }
@@ -138,10 +142,11 @@ fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
 /// Each index entry belongs to a record.
 fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Table, BTreeSet<Vec<u8>>> = BTreeMap::new();
-    let tasks = state
-        .statuses
-        .iter()
-        .filter_map(|(id, status)| index_of_task(*id, status));
+    let tasks = state.statuses.iter().flat_map(|(id, status)| {
+        index_of_task(*id, status)
+            .into_iter()
+            .chain(expiry_of_task(*id, status))
+    });
     let runs = state
         .runs
         .values()
@@ -280,6 +285,17 @@ fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
                 "task {id} lists lost runs {:?}, expected {actual:?}",
                 status.lost
             ));
+        }
+    }
+}
+
+/// The bounds at which retention starts include each ended run.
+fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) {
+    for (id, run) in state.runs.iter().filter(|(_, run)| run.state.is_terminal()) {
+        let status = state.statuses.get(&id.task);
+        let oldest = status.and_then(|status| status.oldest[usize::from(run.state != RunState::Finished)]);
+        if oldest.is_none_or(|oldest| oldest.number > id.number) {
+            findings.push(format!("run {id} has ended, but retention starts at {oldest:?}"));
         }
     }
 }

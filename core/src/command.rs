@@ -249,9 +249,7 @@ pub enum Command {
     },
     /// Applies the retention rules.
     Retain {
-        /// Ended runs to check by age.
-        runs: Vec<RunId>,
-        /// Ended tasks to check by age and number.
+        /// Tasks to check: their ended runs by age, and ended tasks themselves by age and number.
         tasks: Vec<TaskId>,
         /// Deletes stored replies that expire up to this time.
         requests_until: Timestamp,

@@ -15,7 +15,7 @@ pub use notify::{Notify, NotifyOn, NotifyTo};
 pub use placement::{Group, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicyForm, PolicySpec, RunPolicy};
 pub use recent::{Mark, Recent, Strip};
-pub use status::Pause;
+pub use status::{Oldest, Pause};
 
 use crate::ids::TaskId;
 use crate::schedule::Schedule;
@@ -405,6 +405,8 @@ pub struct TaskStatus {
     pub finished_kept: u32,
     /// Failed run records kept now.
     pub failed_kept: u32,
+    /// Where the kept finished and failed runs begin; see [`oldest_of`](Self::oldest_of).
+    pub oldest: [Option<Oldest>; 2],
     /// Ledger lines ever written; the newest [`crate::limits::LEDGER_LINES_MAX`] are kept.
     pub ledger_lines: u64,
     /// When it entered an ended state; for retention.

@@ -28,6 +28,11 @@ pub(crate) fn index_of_task(id: TaskId, status: &TaskStatus) -> Option<Key<'stat
     }
 }
 
+/// Returns the entry of a task in the index of expiries.
+pub(crate) fn expiry_of_task(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
+    Some(Key::Expiry(status.next_expiry()?, id))
+}
+
 /// Returns the times by which a task is sorted in the lists of [`TaskList::ALL`]; `None` for those that it is not in.
 pub(crate) fn times_in_lists(status: &TaskStatus) -> [Option<Timestamp>; TaskList::ALL.len()] {
     let ended_as = |state| status.ended_at.filter(|_| status.state == state);
@@ -100,20 +105,9 @@ impl<V: View> Ctx<'_, V> {
     ) -> Result<(), Fault> {
         let before = old.and_then(|status| index_of_task(id, status));
         let after = new.and_then(|status| index_of_task(id, status));
-        if before != after {
-            if let Some(key) = &before {
-                self.delete(key);
-            }
-            if let Some(key) = &after {
-                self.put_key(key);
-                if let Key::Waiting(priority, due, _) = key {
-                    self.effect(Effect::Due {
-                        priority: *priority,
-                        at: *due,
-                    });
-                }
-            }
-        }
+        self.move_key(&before, &after);
+        let expiry = |status: Option<&TaskStatus>| expiry_of_task(id, status?);
+        self.move_key(&expiry(old), &expiry(new));
         let over = new.filter(|status| status.has_final_outcome() && status.dependents > 0);
         match (new, over) {
             (_, Some(status)) => {
@@ -137,6 +131,28 @@ impl<V: View> Ctx<'_, V> {
             self.effect(Effect::TaskChanged { task: id });
         }
         Ok(())
+    }
+
+    fn move_key(&mut self, before: &Option<Key<'_>>, after: &Option<Key<'_>>) {
+        if before == after {
+            return;
+        }
+        if let Some(key) = before {
+            self.delete(key);
+        }
+        if let Some(key) = after {
+            self.put_index_key(key);
+        }
+    }
+
+    /// Writes an index entry, and tells the duty that reads the index.
+    fn put_index_key(&mut self, key: &Key<'_>) {
+        self.put_key(key);
+        match *key {
+            Key::Waiting(priority, at, _) => self.effect(Effect::Due { priority, at }),
+            Key::Ready(place) => self.effect(Effect::RunReady(place)),
+            _ => {}
+        }
     }
 
     /// Updates the lists of tasks, of the task's namespace and of all.
@@ -202,15 +218,7 @@ impl<V: View> Ctx<'_, V> {
             .flatten()
             .filter(|key| !before.iter().flatten().any(|old| old == *key))
         {
-            self.put_key(key);
-            match key {
-                Key::Waiting(priority, due, _) => self.effect(Effect::Due {
-                    priority: *priority,
-                    at: *due,
-                }),
-                Key::Ready(place) => self.effect(Effect::RunReady(*place)),
-                _ => {}
-            }
+            self.put_index_key(key);
         }
         let holder = |run: Option<&Run>| run?.state.holder();
         if let Some((token, session)) = holder(old).filter(|_| holder(old) != holder(new)) {

@@ -46,7 +46,7 @@ use crate::tables::{Staged, View};
 use ctx::{Ctx, Stop};
 
 pub use ctx::{decode_record, read_record};
-pub(crate) use index::{index_of_run, index_of_task, times_in_lists};
+pub(crate) use index::{expiry_of_task, index_of_run, index_of_task, times_in_lists};
 
 /// Position of an entry in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -226,11 +226,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
             runs,
             lines_before,
         } => history::delete(ctx, task, runs, *lines_before),
-        Command::Retain {
-            runs,
-            tasks,
-            requests_until,
-        } => retain::retain(ctx, runs, tasks, *requests_until),
+        Command::Retain { tasks, requests_until } => retain::retain(ctx, tasks, *requests_until),
         Command::SetCalendar {
             namespace,
             name,

@@ -6,20 +6,20 @@ use crate::config::Config;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::RunState;
-use crate::tables::{Key, Table, TaskOutcome, View, decode_u64};
-use crate::task::TaskState;
+use crate::tables::{Key, Table, TaskOutcome, View};
+use crate::task::{Oldest, TaskStatus};
 use crate::time::Timestamp;
+
+/// Ended runs per read of their index. Usually one has expired.
+const PAGE: usize = 8;
+const OUTCOMES: [TaskOutcome; 2] = [TaskOutcome::Finished, TaskOutcome::Failed];
 
 pub(super) fn retain<V: View>(
     ctx: &mut Ctx<'_, V>,
-    runs: &[RunId],
     tasks: &[TaskId],
     requests_until: Timestamp,
 ) -> Result<Reply, Stop> {
     let mut count = 0;
-    for id in runs.iter().take(limits::ROUND_ITEMS_MAX) {
-        count += u64::from(retain_run(ctx, *id)?);
-    }
     let ended_max = Config::read(&*ctx.staged)?.ended_tasks_max();
     for id in tasks.iter().take(limits::ROUND_ITEMS_MAX) {
         if ctx.is_round_full() {
@@ -36,34 +36,74 @@ pub(super) fn retain<V: View>(
     })
 }
 
-fn retain_run<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<bool, Stop> {
-    let Some(run) = ctx.find_run(id)? else { return Ok(false) };
-    let old = ctx.status(id.task)?;
-    let age_max = old.policy.retention.age_ms_max(run.state == RunState::Finished);
-    let expired = run.state.is_terminal() && run.ended_at.is_some_and(|at| ctx.now().millis_since(at) >= age_max);
-    if !expired {
-        return Ok(false);
-    }
-    let mut status = old.clone();
-    ctx.forget_run(&mut status, &run)?;
-    ctx.set_status(id.task, Some(&old), Some(&status))?;
-    Ok(true)
-}
-
-/// Deletes an ended task and everything that belongs to it, if it is old enough or too many ended tasks are kept. Its policy limits the
-/// number of its runs.
+/// Deletes what has expired of a task. Returns whether anything has changed.
 fn retain_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, ended_max: u64) -> Result<bool, Stop> {
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
-    let age_max = old.policy.retention.age_ms_max(old.state != TaskState::Failed);
     let too_many = ctx.meta.ended_tasks > ended_max;
-    let expired = old.state.is_ended()
-        && !old.is_busy()
-        && (too_many || old.ended_at.is_some_and(|at| ctx.now().millis_since(at) >= age_max));
-    if !expired {
+    if old.expires_at().is_some_and(|at| too_many || at <= ctx.now()) {
+        delete_ended_task(ctx, id, &old)?;
+        return Ok(true);
+    }
+    let mut status = old.clone();
+    for outcome in OUTCOMES {
+        expire_runs(ctx, id, &mut status, outcome)?;
+    }
+    if status == old {
         return Ok(false);
     }
+    ctx.set_status(id, Some(&old), Some(&status))?;
+    Ok(true)
+}
+
+/// Deletes the expired runs with one outcome, and finds the next expiry. The caller writes `status`.
+///
+/// Runs do not end in the order of their numbers. But none ends before a run with a lower number was due, so the walk stops there.
+fn expire_runs<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    outcome: TaskOutcome,
+) -> Result<(), Fault> {
+    let age_ms = status.policy.retention.age_ms_max(outcome == TaskOutcome::Finished);
+    let until = ctx.now().plus_millis(-age_ms);
+    let Some(oldest) = status.oldest_of(outcome).filter(|oldest| oldest.ended_at <= until) else {
+        return Ok(());
+    };
+    let (mut left, mut next, mut has_deleted) = (None, oldest.number, false);
+    for _ in 0..limits::LIVE_RUNS_MAX / PAGE {
+        let numbers = ctx.ended_numbers(id, outcome, next, PAGE)?;
+        let mut is_done = numbers.len() < PAGE;
+        for number in numbers {
+            let run = ctx.ended_run(RunId::new(id, number))?;
+            let ended_at = run.ended_at.unwrap_or(until);
+            next = number + 1;
+            if ended_at <= until {
+                ctx.forget_run(status, &run)?;
+                has_deleted = true;
+                continue;
+            }
+            let bounds = Oldest { number, ended_at }.and(left);
+            left = Some(bounds);
+            if run.scheduled_at >= bounds.ended_at {
+                is_done = true;
+                break;
+            }
+        }
+        if is_done {
+            *status.oldest_of(outcome) = left;
+            return Ok(());
+        }
+    }
+    // The next step goes on. If a whole step has found only runs that stay, those behind them wait until one of these expires.
+    let rest = has_deleted.then_some(Oldest { number: next, ..oldest });
+    *status.oldest_of(outcome) = rest.map(|rest| rest.and(left)).or(left);
+    Ok(())
+}
+
+/// Deletes an ended task and everything that belongs to it. One with many runs takes several steps.
+fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus) -> Result<(), Stop> {
     let mut status = old.clone();
     for number in &old.lost {
         if ctx.is_round_full() {
@@ -75,32 +115,26 @@ fn retain_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, ended_max: u64) -> Res
             ctx.end_run(&mut status, &run, run.clone(), RunState::Failed, reason)?;
         }
     }
-    for outcome in [TaskOutcome::Finished, TaskOutcome::Failed] {
-        let (from, to) = Key::ended_of_task(id, outcome);
-        for (key, _) in ctx.staged.scan(Table::Ended, &from, &to, limits::ROUND_ITEMS_MAX)? {
+    for outcome in OUTCOMES {
+        let Some(oldest) = *status.oldest_of(outcome) else {
+            continue;
+        };
+        for number in ctx.ended_numbers(id, outcome, oldest.number, limits::ROUND_ITEMS_MAX)? {
             if ctx.is_round_full() {
                 break;
             }
-            let number = key
-                .get(10..)
-                .and_then(decode_u64)
-                .ok_or_else(|| Fault::Inconsistent(format!("invalid key of an ended run of task {id}")))?;
-            if let Some(run) = ctx.find_run(RunId::new(id, number))? {
-                ctx.forget_run(&mut status, &run)?;
-            }
+            ctx.forget_run(&mut status, &ctx.ended_run(RunId::new(id, number))?)?;
         }
     }
     if status.finished_kept > 0 || status.failed_kept > 0 || !status.lost.is_empty() {
         // More runs than one step deletes: a later step deletes the task.
-        ctx.set_status(id, Some(&old), Some(&status))?;
-        return Ok(true);
+        return Ok(ctx.set_status(id, Some(old), Some(&status))?);
     }
     for line in status.ledger_lines.saturating_sub(limits::LEDGER_LINES_MAX)..status.ledger_lines {
         ctx.delete(&Key::Ledger(id, line));
     }
-    ctx.set_status(id, Some(&old), Some(&status))?;
-    ctx.delete_task(id)?;
-    Ok(true)
+    ctx.set_status(id, Some(old), Some(&status))?;
+    ctx.delete_task(id)
 }
 
 /// Deletes expired replies: counts them, then deletes them as one range.

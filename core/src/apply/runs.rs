@@ -9,8 +9,8 @@ use crate::limits;
 use crate::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunState};
 use crate::schedule::format_duration;
 use crate::session::Session;
-use crate::tables::{Key, TaskOutcome, View, decode_u64};
-use crate::task::{Delivery, Mark, NextRun, Overlap, Policy, ScheduleKind, Site, TaskState, TaskStatus};
+use crate::tables::{Key, Table, TaskOutcome, View, decode_u64};
+use crate::task::{Delivery, Mark, NextRun, Oldest, Overlap, Policy, ScheduleKind, Site, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Properties of a new run.
@@ -165,6 +165,8 @@ impl<V: View> Ctx<'_, V> {
             status.turn = None;
         }
         status.lost.retain(|number| *number != new.id.number);
+        let (number, oldest) = (new.id.number, status.oldest_of(outcome_of(state)));
+        *oldest = Some(Oldest { number, ended_at: now }.and(*oldest));
         match outcome_of(state) {
             TaskOutcome::Finished => {
                 status.finished += 1;
@@ -258,20 +260,44 @@ impl<V: View> Ctx<'_, V> {
     }
 
     fn forget_oldest(&mut self, status: &mut TaskStatus, task: TaskId, outcome: TaskOutcome) -> Result<bool, Fault> {
-        let (from, to) = Key::ended_of_task(task, outcome);
-        let Some((key, _)) = self.staged.scan(crate::tables::Table::Ended, &from, &to, 1)?.pop() else {
+        let Some(oldest) = *status.oldest_of(outcome) else {
             return Ok(false);
         };
-        let Some(number) = key.get(10..).and_then(decode_u64) else {
-            return Err(Fault::Inconsistent(format!(
-                "invalid key of an ended run of task {task}"
-            )));
+        // Most runs end like the one before, which saves a scan.
+        let run = match self.find_run(RunId::new(task, oldest.number))? {
+            Some(run) if run.state.is_terminal() && outcome_of(run.state) == outcome => run,
+            _ => match self.ended_numbers(task, outcome, oldest.number, 1)?.pop() {
+                Some(number) => self.ended_run(RunId::new(task, number))?,
+                None => return Ok(false),
+            },
         };
-        let Some(run) = self.find_run(RunId::new(task, number))? else {
-            return Err(Fault::Inconsistent(format!("ended run {task}:{number} has no record")));
-        };
+        let number = run.id.number + 1;
+        *status.oldest_of(outcome) = Some(Oldest { number, ..oldest });
         self.forget_run(status, &run)?;
         Ok(true)
+    }
+
+    /// Returns the numbers of a task's ended runs with one outcome, from `first` on.
+    pub(super) fn ended_numbers(
+        &self,
+        task: TaskId,
+        outcome: TaskOutcome,
+        first: u64,
+        limit: usize,
+    ) -> Result<Vec<u64>, Fault> {
+        let (from, (_, to)) = (
+            Key::EndedOfTask(task, outcome, first).encode(),
+            Key::ended_of_task(task, outcome),
+        );
+        let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
+        let numbers: Option<Vec<u64>> = keys.iter().map(|(key, _)| decode_u64(key.get(10..)?)).collect();
+        numbers.ok_or_else(|| Fault::Inconsistent(format!("invalid key of an ended run of task {task}")))
+    }
+
+    /// Returns a run that an index of ended runs lists.
+    pub(super) fn ended_run(&self, id: RunId) -> Result<Run, Fault> {
+        let run = self.find_run(id)?;
+        run.ok_or_else(|| Fault::Inconsistent(format!("ended run {id} has no record")))
     }
 
     /// Deletes the record of an ended run. The caller writes `status`.

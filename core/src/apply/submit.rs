@@ -89,6 +89,7 @@ fn new_status(spec: &TaskSpec, policy: &Policy, next: NextRun) -> TaskStatus {
         recent: Recent::default(),
         finished_kept: 0,
         failed_kept: 0,
+        oldest: [None; 2],
         ledger_lines: 0,
         ended_at: None,
         turn: None,

@@ -238,7 +238,6 @@ fn retention_deletes_many_runs_in_several_entries() {
     }
     state.now += 30 * DAY_MS;
     let retain = Command::Retain {
-        runs: Vec::new(),
         tasks,
         requests_until: Timestamp::EPOCH,
     };

@@ -49,6 +49,7 @@ pub(super) fn status(kind: ScheduleKind, cursor: Timestamp, policy: Policy) -> T
         recent: Recent::default(),
         finished_kept: 0,
         failed_kept: 0,
+        oldest: [None; 2],
         ledger_lines: 0,
         ended_at: None,
         turn: None,

@@ -86,12 +86,14 @@ pub enum Key<'a> {
     Lost(RunId),
     /// A run that has not ended, by due time.
     Unfinished(Timestamp, RunId),
-    /// An ended run in the finished or failed index, by due time. The end time follows, for retention by age.
+    /// An ended run in the finished or failed index, by due time. The end time follows.
     Ended(TaskOutcome, Timestamp, RunId, Timestamp),
     /// An ended run of one task, by outcome and number, for retention by count.
     EndedOfTask(TaskId, TaskOutcome, u64),
-    /// An ended task, by end time, for retention by age.
+    /// An ended task, by end time, for retention by count.
     EndedTask(Timestamp, TaskId),
+    /// A task, by [`TaskStatus::next_expiry`](crate::task::TaskStatus::next_expiry), for retention by age.
+    Expiry(Timestamp, TaskId),
     /// A ledger line.
     Ledger(TaskId, u64),
     /// A task name, by namespace.
@@ -229,6 +231,7 @@ const TAG_UNFINISHED: u8 = 3;
 const TAG_ENDED: u8 = 1;
 const TAG_ENDED_OF_TASK: u8 = 2;
 const TAG_ENDED_TASK: u8 = 3;
+const TAG_EXPIRY: u8 = 4;
 const TAG_WAITING_TASK: u8 = 1;
 const TAG_WAITING_RUN: u8 = 2;
 const TAG_GROUP: u8 = 1;
@@ -267,7 +270,7 @@ impl Key<'_> {
             Key::Waiting(..) => Table::Waiting,
             Key::Ready(..) => Table::Ready,
             Key::Running(..) | Key::Lost(_) | Key::Unfinished(..) => Table::Running,
-            Key::Ended(..) | Key::EndedOfTask(..) | Key::EndedTask(..) => Table::Ended,
+            Key::Ended(..) | Key::EndedOfTask(..) | Key::EndedTask(..) | Key::Expiry(..) => Table::Ended,
             Key::Ledger(..) => Table::Ledger,
             Key::Name(..) => Table::Names,
             Key::Label(..) => Table::Labels,
@@ -339,8 +342,12 @@ impl Key<'_> {
                 out.push(outcome as u8);
                 out.extend_from_slice(&number.to_be_bytes());
             }
-            Key::EndedTask(at, task) => {
-                out.push(TAG_ENDED_TASK);
+            Key::EndedTask(at, task) | Key::Expiry(at, task) => {
+                out.push(if matches!(self, Key::Expiry(..)) {
+                    TAG_EXPIRY
+                } else {
+                    TAG_ENDED_TASK
+                });
                 out.extend_from_slice(&time(at));
                 out.extend_from_slice(&task.0.to_be_bytes());
             }
@@ -525,6 +532,11 @@ impl Key<'_> {
     /// Returns the range of the tasks that ended at or before `until`.
     pub fn ended_tasks_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         tagged_until(TAG_ENDED_TASK, until)
+    }
+
+    /// Returns the range of the tasks whose next expiry is at or before `until`.
+    pub fn expiries_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+        tagged_until(TAG_EXPIRY, until)
     }
 
     /// Returns the range of a task's ledger lines from number `first` on.
@@ -802,7 +814,7 @@ pub fn decode_due(key: &[u8]) -> Option<Timestamp> {
     }
 }
 
-/// Decodes the task at the end of a key (`Label`, `EndedTask`, `Dependent`).
+/// Decodes the task at the end of a key (`Label`, `EndedTask`, `Expiry`, `Dependent`).
 pub fn decode_label_task(key: &[u8]) -> Option<TaskId> {
     Some(TaskId(u64_at(key, key.len().checked_sub(8)?)?))
 }

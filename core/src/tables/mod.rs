@@ -67,7 +67,7 @@ tables! {
     Ready = "ready",
     /// Assigned and running runs, by session; lost runs; all runs that have not ended, by due time.
     Running = "running",
-    /// Ended runs, by outcome and due time, and by task; ended tasks, by end time.
+    /// Ended runs, by outcome and due time, and by task; ended tasks, by end time; tasks by their next expiry.
     Ended = "ended",
     /// Ledger lines, by task.
     Ledger = "ledger",

@@ -2,6 +2,7 @@
 
 use super::{NextRun, Overlap, ScheduleKind, Site, TaskState, TaskStatus};
 use crate::lease;
+use crate::tables::TaskOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,51 @@ pub struct Pause {
     pub since: Timestamp,
 }
 
+/// Lower bounds of the kept runs with one outcome. Retention starts here, without a search.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Oldest {
+    /// No kept run has a lower number.
+    pub number: u64,
+    /// Retention by age has nothing to delete before a run with this end expires.
+    pub ended_at: Timestamp,
+}
+
+impl Oldest {
+    /// Returns the bounds of these runs and those of `other`.
+    #[must_use]
+    pub fn and(self, other: Option<Self>) -> Self {
+        let other = other.unwrap_or(self);
+        Self {
+            number: self.number.min(other.number),
+            ended_at: self.ended_at.min(other.ended_at),
+        }
+    }
+}
+
 impl TaskStatus {
+    /// Returns the bounds of the kept runs with an outcome. They exist at least while such runs do.
+    pub fn oldest_of(&mut self, outcome: TaskOutcome) -> &mut Option<Oldest> {
+        &mut self.oldest[usize::from(outcome == TaskOutcome::Failed)]
+    }
+
+    /// Returns when an ended task is deleted. One that was dequeued during a run stays until the run ends.
+    pub fn expires_at(&self) -> Option<Timestamp> {
+        let ended_at = self.ended_at.filter(|_| self.state.is_ended() && !self.is_busy())?;
+        Some(ended_at.plus_millis(self.policy.retention.age_ms_max(self.state != TaskState::Failed)))
+    }
+
+    /// Returns the earliest time at which retention by age may delete the task or one of its runs.
+    pub fn next_expiry(&self) -> Option<Timestamp> {
+        let of_runs = self.oldest.iter().zip([true, false]).filter_map(|(oldest, finished)| {
+            Some(
+                (*oldest)?
+                    .ended_at
+                    .plus_millis(self.policy.retention.age_ms_max(finished)),
+            )
+        });
+        of_runs.chain(self.expires_at()).min()
+    }
+
     /// Whether the next run of a backfill or catch-up may start. If runs may overlap, it waits only for runs of that kind.
     pub fn is_turn_free(&self) -> bool {
         match self.policy.overlap {
@@ -24,9 +69,7 @@ impl TaskStatus {
             Overlap::Skip | Overlap::QueueOne | Overlap::QueueAll | Overlap::Replace => self.live.is_empty(),
         }
     }
-}
 
-impl TaskStatus {
     /// Returns the lease of an attempt that is assigned now, in milliseconds.
     pub fn lease_ms(&self) -> u64 {
         // Before the first occurrence the period is unknown: a daily task may be run by hand a second before it.

@@ -100,7 +100,6 @@ fn the_oldest_line_is_deleted_when_there_are_too_many() {
 #[test]
 fn the_first_lines_of_a_cluster_are_kept_although_they_have_no_time() {
     let retain = Command::Retain {
-        runs: Vec::new(),
         tasks: Vec::new(),
         requests_until: Timestamp::EPOCH,
     };

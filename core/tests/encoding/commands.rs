@@ -203,7 +203,6 @@ pub(super) fn commands() -> Vec<Command> {
         },
         Command::UndrainWorker { worker: "w".into() },
         Command::Retain {
-            runs: vec![RUN],
             tasks: vec![TaskId(1)],
             requests_until: t(9),
         },

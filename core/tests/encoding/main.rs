@@ -148,6 +148,13 @@ fn status() -> TaskStatus {
         failed: 2,
         recent: recent(),
         finished_kept: 1,
+        oldest: [
+            Some(sched_core::task::Oldest {
+                number: 2,
+                ended_at: t(8),
+            }),
+            None,
+        ],
         failed_kept: 1,
         ledger_lines: 6,
         ended_at: None,

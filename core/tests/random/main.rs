@@ -442,9 +442,7 @@ impl World {
             },
             _ => {
                 let tasks = self.tasks().iter().map(|(id, _)| *id).collect();
-                let runs = self.runs().iter().map(|run| run.id).collect();
                 Command::Retain {
-                    runs,
                     tasks,
                     requests_until: self.time_ahead(),
                 }

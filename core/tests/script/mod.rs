@@ -404,18 +404,7 @@ impl Machine {
                 Command::SessionClose { session, bound, kept }
             }
             "retain" => Command::Retain {
-                runs: line
-                    .plain
-                    .iter()
-                    .filter(|w| w.contains(':'))
-                    .map(|w| run_id(w))
-                    .collect(),
-                tasks: line
-                    .plain
-                    .iter()
-                    .filter(|w| !w.contains(':'))
-                    .map(|w| TaskId(w.parse().expect("id")))
-                    .collect(),
+                tasks: line.plain.iter().map(|w| TaskId(w.parse().expect("id"))).collect(),
                 requests_until: line.options.get("requests").map_or(Timestamp::EPOCH, |t| ms(t)),
             },
             other => panic!("unknown verb {other}"),

@@ -209,7 +209,6 @@ pub(crate) fn each() -> Vec<Command> {
             kept: Default::default(),
         },
         Command::Retain {
-            runs: vec![run(1)],
             tasks: vec![TaskId(1)],
             requests_until: t(NOW),
         },
