@@ -39,7 +39,7 @@ pub enum Kind {
     NameEntry = 10,
     /// The session of a worker's name.
     WorkerEntry = 11,
-    /// A remembered reply in the expiry index.
+    /// The namespace for which a caller's request key counts, in the expiry index.
     RequestExpiry = 12,
     /// [`crate::tables::GroupCapacity`].
     GroupCapacity = 13,
@@ -73,6 +73,8 @@ pub enum Kind {
     Alarm = 27,
     /// [`crate::calendar::SourceStatus`].
     SourceStatus = 28,
+    /// Number of the callers' request keys of a namespace.
+    KeyCount = 29,
     /// Consensus: a vote.
     Vote = 32,
     /// Consensus: a log entry's header and payload.

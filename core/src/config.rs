@@ -19,16 +19,21 @@ pub struct Config {
     keep_ended_tasks: Option<u64>,
     /// Receivers of alarms.
     alarms: Option<Vec<NotifyTo>>,
+    /// Number of callers' request keys that each namespace may have.
+    request_keys_max: Option<u64>,
 }
 
 const KEEP_ENDED_TASKS: &str = "keep_ended_tasks";
+const REQUEST_KEYS_MAX: &str = "request_keys_max";
 /// Receivers of alarms. Addresses of webhooks can contain secrets, so viewers do not see the value.
 pub const ALARMS: &str = "alarms";
 
 /// Returns the keys of all settings: the names of the policies that have a default, and a few others.
 pub fn settings() -> impl Iterator<Item = &'static str> {
     let policies = POLICIES.iter().filter(|policy| policy.built_in().is_some());
-    policies.map(|policy| policy.name).chain([KEEP_ENDED_TASKS, ALARMS])
+    policies
+        .map(|policy| policy.name)
+        .chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, ALARMS])
 }
 
 /// Checks the key of a setting.
@@ -68,16 +73,19 @@ impl Config {
             self.alarms = Some(receivers(text).map_err(invalid)?);
             return Ok(());
         }
-        if key != KEEP_ENDED_TASKS {
-            return self.policy.set(key, text).map_err(|reject| match reject {
-                Reject::Invalid { problem, .. } => invalid(problem),
-                other => other,
-            });
-        }
+        let (setting, example) = match key {
+            KEEP_ENDED_TASKS => (&mut self.keep_ended_tasks, limits::ENDED_TASKS_DEFAULT),
+            REQUEST_KEYS_MAX => (&mut self.request_keys_max, limits::REQUEST_KEYS_DEFAULT),
+            _ => {
+                return self.policy.set(key, text).map_err(|reject| match reject {
+                    Reject::Invalid { problem, .. } => invalid(problem),
+                    other => other,
+                });
+            }
+        };
         let count = text.trim().parse().ok().filter(|count| *count >= 1);
-        let example = limits::ENDED_TASKS_DEFAULT;
         let problem = || format!("{text:?} is not a number from 1; expected for example {example}");
-        self.keep_ended_tasks = Some(count.ok_or_else(|| invalid(problem()))?);
+        *setting = Some(count.ok_or_else(|| invalid(problem()))?);
         Ok(())
     }
 
@@ -85,6 +93,7 @@ impl Config {
     pub fn unset(&mut self, key: &str) {
         match key {
             KEEP_ENDED_TASKS => self.keep_ended_tasks = None,
+            REQUEST_KEYS_MAX => self.request_keys_max = None,
             ALARMS => self.alarms = None,
             _ => self.policy.unset(key),
         }
@@ -94,6 +103,7 @@ impl Config {
     pub fn merge(&mut self, other: &Config) {
         self.policy.merge(&other.policy);
         self.keep_ended_tasks = other.keep_ended_tasks.or(self.keep_ended_tasks);
+        self.request_keys_max = other.request_keys_max.or(self.request_keys_max);
         if other.alarms.is_some() {
             self.alarms.clone_from(&other.alarms);
         }
@@ -103,6 +113,7 @@ impl Config {
     pub fn is_set(&self, key: &str) -> bool {
         match key {
             KEEP_ENDED_TASKS => self.keep_ended_tasks.is_some(),
+            REQUEST_KEYS_MAX => self.request_keys_max.is_some(),
             ALARMS => self.alarms.is_some(),
             _ => self.policy.get(key).is_some(),
         }
@@ -116,6 +127,7 @@ impl Config {
         }
         match PolicyField::of(key) {
             Ok(field) => field.texts(&self.policy_defaults()).concat(),
+            Err(_) if key == REQUEST_KEYS_MAX => self.request_keys_max().to_string(),
             Err(_) => self.ended_tasks_max().to_string(),
         }
     }
@@ -130,6 +142,11 @@ impl Config {
     /// Returns how many ended tasks are kept.
     pub fn ended_tasks_max(&self) -> u64 {
         self.keep_ended_tasks.unwrap_or(limits::ENDED_TASKS_DEFAULT)
+    }
+
+    /// Returns how many request keys of callers each namespace may have.
+    pub fn request_keys_max(&self) -> u64 {
+        self.request_keys_max.unwrap_or(limits::REQUEST_KEYS_DEFAULT)
     }
 
     /// Returns the receivers of alarms.

@@ -38,10 +38,11 @@ pub const LIVE_RUNS_MAX: usize = 1000;
 pub const REQUEST_TTL_MS: i64 = 10 * 60 * 1000;
 /// How long replies under a caller's key are remembered.
 pub const CALLER_KEY_TTL_MS: i64 = 24 * 60 * 60 * 1000;
-/// Remembered replies in total. At the limit, calls are rejected with a retry delay; no reply is forgotten early.
-pub const REQUESTS_MAX: u64 = 20_000_000;
-/// Remembered caller keys in total.
-pub const CALLER_KEYS_MAX: u64 = 1_000_000;
+/// Remembered replies to the client library: more than a cluster can give in that time. At the limit, calls are rejected with a retry delay; no
+/// reply is forgotten early.
+pub const REQUESTS_MAX: u64 = 100_000_000;
+/// Default number of callers' keys that each namespace may have: 115 a second, at about 150 bytes each.
+pub const REQUEST_KEYS_DEFAULT: u64 = 10_000_000;
 /// Tokens one session may report as held when it opens.
 pub const HELD_TOKENS_MAX: usize = 10_000;
 /// Slots one worker may offer.

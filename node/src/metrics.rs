@@ -155,8 +155,19 @@ fn this_node(shared: &Shared, page: &mut Page) {
 
 /// Adds the cluster's metrics from this node's tables.
 fn cluster(shared: &Shared, page: &mut Page) {
-    let meta = state::meta(&shared.replica.view()).or_stop();
+    let view = shared.replica.view();
+    let meta = state::meta(&view).or_stop();
     page.gauge("tasks", "Tasks kept", meta.tasks);
+    page.gauge("tasks_ended", "Ended tasks kept", meta.ended_tasks);
+    page.gauge(
+        "replies",
+        "Replies kept for repeated calls of the clients",
+        meta.requests,
+    );
+    let keys = state::most_request_keys(&view).or_stop().map_or(0, |(keys, _)| keys);
+    page.gauge("request_keys", "Request keys of the namespace that has most", keys);
+    let most = sched_core::config::Config::read(&view).or_stop().request_keys_max();
+    page.gauge("request_keys_max", "Request keys that each namespace may have", most);
     page.gauge(
         "tasks_waiting",
         "Tasks that wait for their time or for a trigger",

@@ -6,10 +6,10 @@ use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::{Fault, SpoolOp};
 use sched_core::ids::{RunId, SessionId, TaskId};
-use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX};
+use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX};
 use sched_core::run::Run;
 use sched_core::session::{Drained, Session};
-use sched_core::tables::{Key, Meta, Table, View, decode_run, decode_session, decode_source_status};
+use sched_core::tables::{Key, Meta, Table, View, decode_key_count, decode_run, decode_session, decode_source_status};
 use sched_core::task::{Task, TaskRef, TaskStatus};
 
 /// Greater than every key: the end of a full table scan.
@@ -90,6 +90,17 @@ pub(crate) fn sources(view: &impl View) -> Result<Vec<(String, String, SourceSta
         Ok((namespace.to_owned(), name.to_owned(), status))
     };
     pairs.iter().map(decode).collect()
+}
+
+/// Returns the namespace with most request keys of callers, and their number. Reads as many namespaces as may have rules.
+pub(crate) fn most_request_keys(view: &impl View) -> Result<Option<(u64, String)>, Fault> {
+    let (from, to) = Key::key_counts();
+    let mut most = None;
+    for (key, value) in view.scan(Table::Requests, &from, &to, NAMESPACES_MAX as usize)? {
+        let count = decode_record(Table::Requests, &key, Kind::KeyCount, &value)?;
+        most = most.max(decode_key_count(&key).map(|namespace| (count, namespace.to_owned())));
+    }
+    Ok(most)
 }
 
 /// Returns the drained workers, at most `DRAINED_WORKERS_MAX`.

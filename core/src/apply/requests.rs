@@ -2,7 +2,8 @@
 
 use super::ctx::{Ctx, Stop};
 use crate::codec::Kind;
-use crate::command::{Item, Reject, Remembered, Reply};
+use crate::command::{Fault, Item, Reject, Remembered, Reply};
+use crate::config::Config;
 use crate::ids::RequestKey;
 use crate::limits;
 use crate::schedule::format_duration;
@@ -41,32 +42,56 @@ pub(super) fn once<'a, V: View>(ctx: &mut Ctx<'a, V>, item: &Item, handler: Hand
         return Ok(known.for_request(call, content)?);
     }
     ctx.refuse_in_full_entry()?;
-    let (remembered, bound, what) = match request {
-        RequestKey::Client { .. } => (ctx.meta.requests, limits::REQUESTS_MAX, "replies to recent requests"),
-        RequestKey::Caller { .. } => (
-            ctx.meta.caller_keys,
-            limits::CALLER_KEYS_MAX,
-            "request keys given by callers",
-        ),
-    };
-    if remembered >= bound {
-        let what = format!("{bound} {what} are stored, which is the maximum");
-        return Err(Reject::overloaded(what, 5000).into());
+    match request {
+        RequestKey::Client { .. } if ctx.meta.requests >= limits::REQUESTS_MAX => {
+            let what = format!(
+                "{} replies to recent requests are stored, which is the maximum",
+                limits::REQUESTS_MAX
+            );
+            return Err(Reject::overloaded(what, 5000).into());
+        }
+        RequestKey::Client { .. } => ctx.meta.requests += 1,
+        RequestKey::Caller { namespace, key } => {
+            let charged = charge(ctx, namespace)?;
+            let expiry = Key::CallerKeyExpiry(now.plus_millis(limits::CALLER_KEY_TTL_MS), namespace, key, owner);
+            ctx.put(&expiry, Kind::RequestExpiry, &charged);
+        }
     }
     let reply = handler(ctx, item)?;
     let known = Remembered { call, content, reply };
     ctx.put(&stored, Kind::Reply, &known);
-    match request {
-        RequestKey::Client { .. } => ctx.meta.requests += 1,
-        RequestKey::Caller { namespace, key } => {
-            ctx.put_key(&Key::CallerKeyExpiry(
-                now.plus_millis(limits::CALLER_KEY_TTL_MS),
-                namespace,
-                key,
-                owner,
-            ));
-            ctx.meta.caller_keys += 1;
-        }
-    }
     Ok(known.reply)
+}
+
+/// Counts a caller's key for its namespace, and returns that. A caller without access to it uses up its own first namespace instead.
+fn charge<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str) -> Result<String, Stop> {
+    let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
+    let charged = own
+        .filter(|_| !ctx.caller.sees(namespace))
+        .map_or(namespace, String::as_str)
+        .to_owned();
+    let most = Config::read(&*ctx.staged)?.request_keys_max();
+    if count_keys(ctx, &charged, 1)? > most {
+        let what = format!(
+            "namespace {charged:?} has used {most} request keys within {}, which is the maximum (setting request_keys_max)",
+            format_duration(limits::CALLER_KEY_TTL_MS.unsigned_abs())
+        );
+        return Err(Reject::overloaded(what, 5000).into());
+    }
+    Ok(charged)
+}
+
+/// Changes the number of a namespace's request keys, and returns it.
+pub(super) fn count_keys<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change: i64) -> Result<u64, Fault> {
+    let key = Key::KeyCount(namespace);
+    let count = ctx
+        .get(&key, Kind::KeyCount)?
+        .unwrap_or(0u64)
+        .saturating_add_signed(change);
+    if count == 0 {
+        ctx.delete(&key);
+    } else {
+        ctx.put(&key, Kind::KeyCount, &count);
+    }
+    Ok(count)
 }

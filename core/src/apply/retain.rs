@@ -1,6 +1,8 @@
 //! `Retain`: applies the retention rules, in bounded steps.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, Stop, decode_record};
+use super::requests::count_keys;
+use crate::codec::Kind;
 use crate::command::{Fault, Reply};
 use crate::config::Config;
 use crate::ids::{RunId, TaskId};
@@ -153,12 +155,13 @@ fn retain_requests<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u
     let (from, to) = Key::caller_expiries_until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, limits::ROUND_ITEMS_MAX)?;
     more |= expired.len() == limits::ROUND_ITEMS_MAX;
-    for (expiry, _) in expired {
+    for (expiry, value) in expired {
+        let charged: String = decode_record(Table::Requests, &expiry, Kind::RequestExpiry, &value)?;
+        count_keys(ctx, &charged, -1)?;
         if let Some(key) = Key::caller_request_of_expiry(&expiry) {
             ctx.staged.delete(Table::Requests, key);
         }
         ctx.staged.delete(Table::Requests, expiry);
-        ctx.meta.caller_keys = ctx.meta.caller_keys.saturating_sub(1);
         dropped += 1;
     }
     Ok((dropped, more))

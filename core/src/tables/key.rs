@@ -118,6 +118,8 @@ pub enum Key<'a> {
     Request(&'a RequestKey, u64),
     /// Expiry of a reply under a caller's key, by namespace, key and owner.
     CallerKeyExpiry(Timestamp, &'a str, &'a str, u64),
+    /// Number of the callers' request keys of a namespace.
+    KeyCount(&'a str),
     /// The record of counters.
     Meta,
     /// The record of cluster settings.
@@ -244,6 +246,7 @@ const TAG_JOURNAL: u8 = 4;
 const TAG_CLIENT_REQUEST: u8 = 1;
 const TAG_CALLER_REQUEST: u8 = 2;
 const TAG_CALLER_EXPIRY: u8 = 3;
+const TAG_KEY_COUNT: u8 = 4;
 const TAG_CALENDAR: u8 = 1;
 const TAG_CALENDAR_COUNT: u8 = 2;
 const TAG_CALENDAR_USE: u8 = 3;
@@ -276,7 +279,7 @@ impl Key<'_> {
             Key::Label(..) => Table::Labels,
             Key::Group(..) | Key::Blocked(..) | Key::Dependent(..) => Table::Groups,
             Key::Session(_) | Key::Worker(_) | Key::Journal(_) | Key::Drained(_) => Table::Sessions,
-            Key::Request(..) | Key::CallerKeyExpiry(..) => Table::Requests,
+            Key::Request(..) | Key::CallerKeyExpiry(..) | Key::KeyCount(_) => Table::Requests,
             Key::Meta | Key::Config => Table::Meta,
             Key::Calendar(..) | Key::CalendarCount(_) | Key::CalendarUse(..) => Table::Calendars,
             Key::SourceStatus(..) => Table::Calendars,
@@ -402,6 +405,7 @@ impl Key<'_> {
                 text(&mut out, key);
                 out.extend_from_slice(&owner.to_be_bytes());
             }
+            Key::KeyCount(namespace) => texts(&mut out, TAG_KEY_COUNT, &[namespace]),
             Key::Meta => out.push(0),
             Key::Config => out.push(1),
             Key::Calendar(namespace, name) => texts(&mut out, TAG_CALENDAR, &[namespace, name]),
@@ -704,6 +708,11 @@ impl Key<'_> {
         tagged_until(TAG_CALLER_EXPIRY, until)
     }
 
+    /// Returns the range of the numbers of request keys of all namespaces.
+    pub fn key_counts() -> (Vec<u8>, Vec<u8>) {
+        (vec![TAG_KEY_COUNT], vec![TAG_KEY_COUNT + 1])
+    }
+
     /// Returns the key of the reply that an expiry entry refers to: the same, without the time.
     pub fn caller_request_of_expiry(expiry: &[u8]) -> Option<Vec<u8>> {
         let names = expiry.get(9..)?;
@@ -868,7 +877,16 @@ pub fn decode_secret(key: &[u8]) -> Option<(&str, &str)> {
 
 /// Decodes the key of a namespace.
 pub fn decode_namespace(key: &[u8]) -> Option<&str> {
-    let rest = key.strip_prefix(&[TAG_NAMESPACE])?;
+    one_text(TAG_NAMESPACE, key)
+}
+
+/// Decodes the key of a number of request keys into its namespace.
+pub fn decode_key_count(key: &[u8]) -> Option<&str> {
+    one_text(TAG_KEY_COUNT, key)
+}
+
+fn one_text(tag: u8, key: &[u8]) -> Option<&str> {
+    let rest = key.strip_prefix(&[tag])?;
     std::str::from_utf8(rest).ok()?.strip_suffix('\0')
 }
 

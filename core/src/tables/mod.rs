@@ -14,8 +14,8 @@ pub use key::{
     decode_label, decode_label_task, decode_listed, decode_minute, decode_ready, decode_run, decode_task, decode_u64,
 };
 pub use key::{
-    decode_access_token, decode_namespace, decode_notice, decode_secret, decode_session, decode_source_status,
-    decode_waiting, scan_waiting,
+    decode_access_token, decode_key_count, decode_namespace, decode_notice, decode_secret, decode_session,
+    decode_source_status, decode_waiting, scan_waiting,
 };
 pub use memory::MemTables;
 pub use staged::{Change, Changes, Staged};
@@ -79,7 +79,7 @@ tables! {
     Sessions = "sessions",
     /// Group capacity in use, blocked runs, and tasks that wait for other tasks.
     Groups = "groups",
-    /// Remembered replies, by time.
+    /// Remembered replies, by time or by the caller's key, and the number of such keys per namespace.
     Requests = "requests",
     /// Counters, switches and cluster settings; totals per minute.
     Meta = "meta",
@@ -189,8 +189,6 @@ pub struct Meta {
     pub tasks: u64,
     /// Remembered replies to the client library.
     pub requests: u64,
-    /// Remembered replies under callers' keys.
-    pub caller_keys: u64,
     /// Ended tasks in the tables.
     pub ended_tasks: u64,
     /// Calendars in the tables.

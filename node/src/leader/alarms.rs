@@ -11,6 +11,7 @@ use sched_core::apply::decode_record;
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::{Command, Fault};
+use sched_core::config::Config;
 use sched_core::explain::demands;
 use sched_core::limits::{ALARMS_MAX, ROUND_ITEMS_MAX};
 use sched_core::notice::Alarm;
@@ -40,8 +41,9 @@ const WAITING_MS_MAX: i64 = 10 * 60_000;
 const PARTS_MAX: usize = 64;
 /// Maximum number of alarms about sources of calendars. One server can be behind all sources, and would leave no room for other alarms.
 const SOURCES_MAX: usize = 20;
-/// Alarms about what only the leader knows. `schedcli check` finds the others by itself.
-pub(crate) const NOT_CHECKED: [&str; 2] = [REPLICAS, NOTIFICATIONS];
+/// Alarms that `schedcli check` repeats. It finds the others by itself.
+pub(crate) const NOT_CHECKED: [&str; 3] = [REPLICAS, NOTIFICATIONS, REQUEST_KEYS];
+const REQUEST_KEYS: &str = "request_keys";
 const REPLICAS: &str = "replicas";
 const NOTIFICATIONS: &str = "notifications";
 /// How long a notification that was given up is reported.
@@ -187,6 +189,7 @@ fn look(shared: &Shared, term: &Term, view: &impl View) -> Result<Vec<Problem>, 
     found.extend(differing(&replicas(term, view)?, name_of));
     found.extend(waiting(term, view, shared.clock.now())?);
     found.extend(sources(view)?);
+    found.extend(request_keys(view)?);
     if let Some((at, text)) = &*term.undelivered()
         && at.elapsed() < UNDELIVERED_FOR
     {
@@ -310,6 +313,17 @@ fn waiting(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Probl
         class = next;
     }
     Ok(None)
+}
+
+/// Finds a namespace that has used four fifths of its request keys.
+fn request_keys(view: &impl View) -> Result<Option<Problem>, Fault> {
+    let most = Config::read(view)?.request_keys_max();
+    let nearly_full = state::most_request_keys(view)?.filter(|(keys, _)| *keys >= most - most / 5);
+    Ok(nearly_full.map(|(keys, namespace)| {
+        let text = format!("namespace {namespace:?} has used {keys} of its {most} request keys; at the limit, calls with new keys are refused");
+        let advice = "raise the limit with `schedcli config set request_keys_max=N`";
+        Problem::new(REQUEST_KEYS, Duration::ZERO, text, advice)
+    }))
 }
 
 /// Finds calendars that have not followed their sources for a while.
