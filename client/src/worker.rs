@@ -77,7 +77,7 @@ use futures::FutureExt as _;
 use host::Handlers;
 use link::Grpc;
 use sched_core::command::Reject;
-use sched_core::limits::{LABELS_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
+use sched_core::limits::{LABELS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
 use sched_core::validate;
 use sched_engine::{Engine, Event, Identity, Recovered};
 use sched_trust::Credentials;
@@ -99,6 +99,7 @@ pub struct Worker {
     credentials: Option<Credentials>,
     name: Option<String>,
     slots: u32,
+    prefetch: u32,
     labels: BTreeMap<String, String>,
     grace: Duration,
     patience: Duration,
@@ -113,6 +114,7 @@ impl Worker {
             credentials: None,
             name: None,
             slots: 1,
+            prefetch: 0,
             labels: BTreeMap::new(),
             grace: GRACE_DEFAULT,
             patience: PATIENCE_DEFAULT,
@@ -157,6 +159,14 @@ impl Worker {
     #[must_use]
     pub fn slots(mut self, slots: u32) -> Self {
         self.slots = slots;
+        self
+    }
+
+    /// Takes up to this many runs beyond its slots, at most 1,000. They wait in the worker, so that a slot does not wait for the cluster
+    /// between two runs. Use it for short runs only: neither an idle worker nor a higher priority takes a waiting run's place.
+    #[must_use]
+    pub fn prefetch(mut self, runs: u32) -> Self {
+        self.prefetch = runs;
         self
     }
 
@@ -248,6 +258,10 @@ impl Worker {
             let problem = format!("{}; expected 1 to {WORKER_SLOTS_MAX}", self.slots);
             return Err(invalid("slots", problem).into());
         }
+        if self.prefetch > WORKER_PREFETCH_MAX {
+            let problem = format!("{}; expected 0 to {WORKER_PREFETCH_MAX}", self.prefetch);
+            return Err(invalid("prefetch", problem).into());
+        }
         if self.labels.len() > LABELS_MAX {
             let problem = format!("{} given, at most {LABELS_MAX}", self.labels.len());
             return Err(invalid("labels", problem).into());
@@ -267,6 +281,7 @@ impl Worker {
             name,
             node: None,
             slots: self.slots,
+            prefetch: self.prefetch,
             labels: self.labels,
             queues: self.queues,
             pause_factor: rand::random_range(0.5..1.0),

@@ -373,6 +373,9 @@ pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
                 lines.push(format!(
                     "It was assigned to worker {worker} at {at} (attempt {number})."
                 ));
+                if attempt.is_prefetched {
+                    lines.push("The worker had no free slot and prefetched it, so it may still wait there.".to_owned());
+                }
                 let session = read_record::<Session>(view, &Key::Session(session), Kind::Session)?;
                 if let Some(no_contact) = session.and_then(|session| session.no_contact()) {
                     let lease = crate::schedule::format_duration(attempt.lease_ms);

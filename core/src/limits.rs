@@ -47,6 +47,8 @@ pub const REQUEST_KEYS_DEFAULT: u64 = 10_000_000;
 pub const HELD_TOKENS_MAX: usize = 10_000;
 /// Slots one worker may offer.
 pub const WORKER_SLOTS_MAX: u32 = 10_000;
+/// Runs that one worker may prefetch.
+pub const WORKER_PREFETCH_MAX: u32 = 1000;
 /// Default number of ended tasks kept in the cluster: at some kilobytes each, a few gigabytes on every node.
 pub const ENDED_TASKS_DEFAULT: u64 = 1_000_000;
 /// Ended runs of one task that one step deletes to keep to its retention count: normally one, more only after a policy change.

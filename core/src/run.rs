@@ -4,7 +4,7 @@ use crate::access::DEFAULT_NAMESPACE;
 use crate::hash::Fnv;
 use crate::ids::{RequestKey, RunId, SessionId, Token};
 use crate::limits;
-use crate::task::RunPolicy;
+use crate::task::{Delivery, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
@@ -138,6 +138,8 @@ pub struct Attempt {
     pub journal: u128,
     /// Length of that journal when the start was granted, including the record of the start; otherwise 0.
     pub journal_length: u64,
+    /// Whether it was assigned to a worker without a free slot, to wait there.
+    pub is_prefetched: bool,
 }
 
 /// How an attempt ended.
@@ -325,6 +327,16 @@ impl Run {
     pub fn is_delayed_from_after(&self, now: Timestamp) -> bool {
         let last = self.attempts.last();
         matches!(self.state, RunState::Delayed { .. }) && last.is_some_and(|attempt| attempt.assigned_at > now)
+    }
+
+    /// Whether the run may wait at a worker that has no free slot.
+    ///
+    /// The cluster does not learn when such an attempt starts, so the loss of its worker does not count against the run. Only first attempts
+    /// are prefetched, so a run that kills its workers still reaches the limit of losses. Others would block their group, be LOST without a
+    /// start, or start after their task has expired.
+    pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
+        let is_at_most_once = task.policy.delivery == Some(Delivery::AtMostOnce);
+        self.attempts_count == 0 && self.policy.group.is_none() && !is_at_most_once && task.bounds.expires.is_none()
     }
 
     /// Returns the worker of the last attempt if it failed. Other workers are preferred.

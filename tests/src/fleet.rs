@@ -130,6 +130,7 @@ impl Machine {
             slots,
             labels: BTreeMap::new(),
             queues: BTreeSet::new(),
+            prefetch: 0,
             pause_factor: rand::rng().random_range(0.5..1.0),
         };
         let clock = self.clock.clone();

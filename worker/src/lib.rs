@@ -239,6 +239,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dial>, journal: JournalOptions) -
         slots: options.slots,
         labels: options.labels,
         queues,
+        prefetch: 0,
         pause_factor: rand::random_range(0.5..1.0),
     };
     let engine = Engine::new(identity, journal.state().clone(), recovered, clock.boot());

@@ -52,7 +52,7 @@ pub(super) fn assign_submitted<V: View>(ctx: &mut Ctx<'_, V>, session: SessionId
         return Ok(Reply::Assigned(vec![None]));
     };
     let run = RunId::new(task, 1);
-    assign(ctx, &[AssignItem { run, session }])
+    assign(ctx, &[AssignItem::new(run, session)])
 }
 
 /// Whether a worker may get new runs: it is not drained, and its token is valid.
@@ -78,6 +78,9 @@ fn assign_one<V: View>(ctx: &mut Ctx<'_, V>, item: AssignItem, session: &Session
         return Ok(None);
     }
     let status = ctx.status(item.run.task)?;
+    if item.prefetch && !old.may_be_prefetched(&status) {
+        return Ok(None);
+    }
     if let Some(expires) = status.bounds.expires.filter(|at| *at < ctx.now())
         && old.occurrence.is_scheduled()
         && old.attempts_count == 0
@@ -101,7 +104,14 @@ fn assign_one<V: View>(ctx: &mut Ctx<'_, V>, item: AssignItem, session: &Session
         let late_ms = ctx.now().millis_since(old.scheduled_at);
         ctx.meta.minute.run_started(late_ms);
     }
-    begin_attempt(&mut new, token, session, &status.policy, lease_ms, ctx.now());
+    begin_attempt(
+        &mut new,
+        token,
+        session,
+        &status.policy,
+        (lease_ms, item.prefetch),
+        ctx.now(),
+    );
     ctx.set_run(item.run, Some(&old), Some(&new))?;
     ctx.effect(Effect::StartAttempt {
         run: item.run,

@@ -364,6 +364,16 @@ fn give_up<V: View>(
     if is_at_most_once(old, token) {
         return outcome_unknown(ctx, status, old, new, token, reason);
     }
+    if attempt(old, token).is_some_and(|attempt| attempt.is_prefetched) {
+        return requeue(
+            ctx,
+            status,
+            old,
+            new,
+            0,
+            format!("worker lost after it prefetched the run: {reason}"),
+        );
+    }
     new.losses += 1;
     if new.losses >= limits::LOSSES_MAX && old.stopping.is_none() {
         return ctx.end_run(status, old, new, RunState::Failed, "worker_lost".to_owned());

@@ -427,7 +427,7 @@ pub(super) fn begin_attempt(
     token: Token,
     session: &Session,
     policy: &Policy,
-    lease_ms: u64,
+    (lease_ms, is_prefetched): (u64, bool),
     now: Timestamp,
 ) {
     run.attempts_count += 1;
@@ -449,6 +449,7 @@ pub(super) fn begin_attempt(
         time_limit_ms: policy.time_limit_ms,
         journal: session.journal,
         journal_length: 0,
+        is_prefetched,
     });
 }
 

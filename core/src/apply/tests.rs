@@ -169,7 +169,7 @@ impl State {
     fn assign(&mut self, runs: &[RunId], session: SessionId) -> Vec<(RunId, Token)> {
         let mut attempts = Vec::new();
         for part in runs.chunks(ROUND_ITEMS_MAX) {
-            let items = part.iter().map(|run| AssignItem { run: *run, session }).collect();
+            let items = part.iter().map(|run| AssignItem::new(*run, session)).collect();
             let (Reply::Assigned(tokens), _) = self.one(Command::Assign { items }) else {
                 panic!("not assigned");
             };

@@ -59,4 +59,17 @@ pub struct AssignItem {
     pub run: RunId,
     /// Session that gets it.
     pub session: SessionId,
+    /// The worker has no free slot, so the attempt waits there. See [`crate::run::Run::may_be_prefetched`].
+    pub prefetch: bool,
+}
+
+impl AssignItem {
+    /// Returns the assignment of a run to a free slot.
+    pub fn new(run: RunId, session: SessionId) -> Self {
+        Self {
+            run,
+            session,
+            prefetch: false,
+        }
+    }
 }

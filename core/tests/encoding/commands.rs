@@ -137,10 +137,7 @@ pub(super) fn commands() -> Vec<Command> {
         },
         Command::Due { runs: vec![RUN] },
         Command::Assign {
-            items: vec![AssignItem {
-                run: RUN,
-                session: SESSION,
-            }],
+            items: vec![AssignItem::new(RUN, SESSION)],
         },
         Command::Grant {
             run: RUN,

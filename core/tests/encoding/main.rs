@@ -210,6 +210,7 @@ fn run() -> Run {
             time_limit_ms: Some(8),
             journal: 5,
             journal_length: 12,
+            is_prefetched: true,
         }],
         assigned_at: Some(t(1001)),
         started_at: Some(t(1002)),

@@ -153,7 +153,7 @@ impl Machine {
         let ready = self.runs().into_iter().filter(|run| run.state == RunState::Ready);
         let ready: Vec<(RunId, i64)> = ready.map(|run| (run.id, run.scheduled_at.as_millis())).collect();
         for (run, scheduled_at) in ready {
-            let items = vec![AssignItem { run, session }];
+            let items = vec![AssignItem::new(run, session)];
             let Reply::Assigned(tokens) = self.apply(now, Command::Assign { items }) else {
                 panic!("not assigned");
             };

@@ -248,7 +248,7 @@ impl World {
             if let Some(session) = self.rng.pick(&self.sessions.clone())
                 && !self.rng.one_in(3)
             {
-                items.push(AssignItem { run, session });
+                items.push(AssignItem::new(run, session));
             }
         }
         Command::Assign { items }

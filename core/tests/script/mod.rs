@@ -458,9 +458,11 @@ impl Machine {
 
     fn assign_item(&self, word: &str) -> AssignItem {
         let (run, worker) = word.split_once('>').expect("RUN>WORKER");
+        // `RUN>>WORKER` prefetches.
+        let (prefetch, worker) = (worker.starts_with('>'), worker.trim_start_matches('>'));
         AssignItem {
-            run: run_id(run),
-            session: self.session(worker),
+            prefetch,
+            ..AssignItem::new(run_id(run), self.session(worker))
         }
     }
 

@@ -113,10 +113,7 @@ fn fire(task: u64, at: i64) -> Command {
 
 fn assign(task: u64) -> Command {
     Command::Assign {
-        items: vec![AssignItem {
-            run: run(task),
-            session: SessionId(token(2)),
-        }],
+        items: vec![AssignItem::new(run(task), SessionId(token(2)))],
     }
 }
 

@@ -530,7 +530,7 @@ pub(super) mod tests {
                 openings: Vec::new(),
             },
             Command::Assign {
-                items: vec![AssignItem { run, session }],
+                items: vec![AssignItem::new(run, session)],
             },
             Command::Grant {
                 run,

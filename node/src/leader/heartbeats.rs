@@ -11,7 +11,7 @@ use super::Term;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use sched_core::command::Fault;
-use sched_core::tables::{Key, Table, View, scan_waiting};
+use sched_core::tables::{Key, View, scan_waiting};
 use sched_core::text::chain;
 use sched_core::{Effect, Timestamp};
 use sched_worker::executors::guarded_client;

@@ -62,6 +62,8 @@ pub(crate) struct Opened {
     pub(crate) journal: u128,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) slots: u32,
+    /// Runs that it takes beyond its slots.
+    pub(crate) prefetch: u32,
     pub(crate) queues: BTreeSet<String>,
     pub(crate) namespaces: AllowList,
     /// Takes no new runs.
@@ -79,6 +81,7 @@ struct Entry {
     /// Log position of the latest opening. An expiry command names it.
     bound: Token,
     slots: u32,
+    prefetch: u32,
     /// Runs that have a slot, with their attempts. Those without one are being assigned.
     held: HashMap<RunId, Option<Token>>,
     /// Slots of [`Reservation`]s.
@@ -207,6 +210,7 @@ impl Registry {
                 journal: session.journal,
                 labels: session.labels,
                 slots: session.slots,
+                prefetch: 0,
                 queues: session.queues,
                 namespaces: session.namespaces,
                 draining: session.closing,
@@ -517,6 +521,7 @@ impl State {
             namespaces: opened.namespaces,
             bound: opened.bound,
             slots: opened.slots,
+            prefetch: opened.prefetch,
             held: HashMap::new(),
             reserved: 0,
             progress: HashMap::new(),
@@ -561,11 +566,15 @@ impl Entry {
 
     /// Returns the free slots; 0 if the worker is disconnected or leaving.
     fn free(&self) -> u32 {
-        if self.draining || self.link.is_none() {
-            0
-        } else {
+        if self.takes_runs() {
             self.slots.saturating_sub(self.busy())
+        } else {
+            0
         }
+    }
+
+    fn takes_runs(&self) -> bool {
+        !self.draining && self.link.is_some()
     }
 }
 

@@ -191,7 +191,7 @@ async fn open(
         let reason = "its node was removed from the cluster";
         return Err(refused(reason, 10 * TRY_AGAIN_MS));
     }
-    let draining = hello.draining || is_removed;
+    let (draining, prefetch) = (hello.draining || is_removed, hello.prefetch);
     let command = session_open_from_wire(hello).map_err(|e| refused(e.to_string(), 0))?;
     let Command::SessionOpen {
         worker,
@@ -259,6 +259,7 @@ async fn open(
         journal,
         labels,
         slots,
+        prefetch,
         queues,
         namespaces: session.map(|session| session.namespaces).unwrap_or_default(),
         draining,
@@ -338,7 +339,7 @@ impl Connected {
             term.registry.drain(self.session, &self.link);
             tracing::info!(worker = self.worker, empty = goodbye.empty, "worker leaving");
             if goodbye.empty {
-                self.close(shared, term, &goodbye.kept).await;
+                self.close(shared, &goodbye.kept).await;
             }
         }
         if let Some(heartbeat) = message.heartbeat {
@@ -424,7 +425,7 @@ impl Connected {
 
     /// Closes the session of a worker that has left. Runs that were assigned while it said goodbye start elsewhere without waiting for a
     /// lease. Those that it has `kept` wait for its return.
-    async fn close(&self, shared: &Shared, term: &Term, kept: &[Attempt]) {
+    async fn close(&self, shared: &Shared, kept: &[Attempt]) {
         let (session, bound) = (self.session, self.bound);
         let kept = kept.iter().take(HELD_TOKENS_MAX);
         let kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.attempt(Some(kept))?.0)).collect();

@@ -250,7 +250,7 @@ fn place(term: &Term, runs: &[(RunId, Demands)]) -> Vec<AssignItem> {
     let place = |(run, demands): &(RunId, Demands)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
         slots.hold(session, run, None);
-        Some(AssignItem { run, session })
+        Some(AssignItem::new(run, session))
     };
     runs.iter().take(ROUND_ITEMS_MAX).filter_map(place).collect()
 }

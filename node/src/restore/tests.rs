@@ -30,7 +30,7 @@ fn submit(tables: &mut Tables<'_>, delivery: &str) -> TaskId {
 /// Starts the first run of a task on a worker.
 fn start(tables: &mut Tables<'_>, task: TaskId, session: SessionId) {
     let run = RunId::new(task, 1);
-    let items = vec![AssignItem { run, session }];
+    let items = vec![AssignItem::new(run, session)];
     let Reply::Assigned(tokens) = tables.change(Command::Assign { items }).unwrap() else {
         panic!("not assigned");
     };

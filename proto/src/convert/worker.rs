@@ -7,7 +7,7 @@ use crate::{v1, worker as pb};
 use bytes::Bytes;
 use sched_core::access::NamespaceRules;
 use sched_core::lease;
-use sched_core::limits::{HELD_TOKENS_MAX, OPENINGS_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
+use sched_core::limits::{HELD_TOKENS_MAX, OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::task::Delivery;
@@ -320,6 +320,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
         return Err(out_of_range("slots", hello.slots.into(), expected));
     }
     for (field, given, most) in [
+        ("prefetch", hello.prefetch as usize, WORKER_PREFETCH_MAX as usize),
         ("held", hello.held.len(), HELD_TOKENS_MAX),
         ("queues", hello.queues.len(), WORKER_QUEUES_MAX),
         ("openings", hello.openings.len(), OPENINGS_MAX),

@@ -187,6 +187,7 @@ impl Actor {
             slots: self.slots,
             labels: BTreeMap::new(),
             queues: Default::default(),
+            prefetch: 0,
             pause_factor: 0.5 + f64::from(u32::try_from(chance.below(500)).unwrap_or(0)) / 1000.0,
         };
         let mut nodes = self.nodes.clone();

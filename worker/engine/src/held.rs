@@ -76,6 +76,7 @@ pub(crate) struct Held {
     waiting: VecDeque<Token>,
     settled: Settled,
     slots: usize,
+    prefetch: usize,
     /// Attempts that have a slot.
     busy: usize,
     running: usize,
@@ -96,9 +97,10 @@ pub(crate) struct Held {
 impl Held {
     /// Returns the table of a worker that starts. It reports what had ended or was refused. Attempts that had started are lost, because
     /// nothing remains that could tell how they ended, unless the worker follows them again.
-    pub(crate) fn recover(slots: u32, recovered: Recovered) -> Self {
+    pub(crate) fn recover(slots: u32, prefetch: u32, recovered: Recovered) -> Self {
         let mut held = Self {
             slots: slots as usize,
+            prefetch: prefetch as usize,
             settled: Settled::recover(recovered.settled, recovered.forgotten),
             ..Self::default()
         };
@@ -186,7 +188,8 @@ impl Held {
         if self.settled.contains(token) {
             return;
         }
-        let is_full = self.entries.len() >= HELD_TOKENS_MAX || self.busy + self.waiting.len() >= 2 * self.slots;
+        let is_full =
+            self.entries.len() >= HELD_TOKENS_MAX || self.busy + self.waiting.len() >= 2 * self.slots + self.prefetch;
         let refusal = if self.settled.may_have_forgotten(token) {
             "older than what this worker remembers"
         } else if self.journal_failed {

@@ -30,6 +30,7 @@ impl Engine {
             journal_position: self.journal.position.map(position_to_wire),
             node: self.identity.node.map(|node| node.0),
             slots: self.identity.slots,
+            prefetch: self.identity.prefetch,
             labels: self.identity.labels.clone().into_iter().collect(),
             held: self.held.hello(),
             draining: self.held.is_draining() || self.held.has_journal_failed(),

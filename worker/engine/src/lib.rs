@@ -48,6 +48,8 @@ pub struct Identity {
     pub node: Option<NodeId>,
     /// Attempts that it runs at once.
     pub slots: u32,
+    /// Attempts that it asks for in addition. They wait for a slot.
+    pub prefetch: u32,
     /// Labels for tasks to select by.
     pub labels: BTreeMap<String, String>,
     /// The queues that it serves; none for runs that belong to no queue.
@@ -229,7 +231,7 @@ impl Engine {
     /// Returns the engine of a worker that starts at `now`, with what its journal says.
     pub fn new(identity: Identity, journal: Journal, recovered: Recovered, now: Duration) -> Self {
         Self {
-            held: Held::recover(identity.slots, recovered),
+            held: Held::recover(identity.slots, identity.prefetch, recovered),
             identity,
             now,
             started: now,

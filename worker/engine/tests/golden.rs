@@ -147,6 +147,7 @@ impl Worker {
                 .map_or(1, |slots| slots.parse().expect("slots")),
             labels: Default::default(),
             queues: option(words, "queue").into_iter().map(str::to_owned).collect(),
+            prefetch: 0,
             pause_factor: 1.0,
         };
         let named = |name: &str| option(words, name).into_iter().map(token);

@@ -49,6 +49,8 @@ pub(super) struct ReadyList {
     by_queue: BTreeMap<String, BTreeSet<PartId>>,
     /// Parts whose first run may fit a free slot.
     changed: BTreeSet<PartId>,
+    /// Parts whose first run cannot be prefetched, and waits for a slot of a worker that prefetches. Later runs must not take its place.
+    waiting: BTreeSet<PartId>,
     /// Runs in proposals that are in flight.
     assigning: HashSet<RunId>,
     /// Key at which the search for parts continues.
@@ -68,6 +70,11 @@ fn place((class, priority): PartId, (due, run): Order) -> ReadyPlace {
 
 fn decode(key: &[u8]) -> Result<ReadyPlace, Fault> {
     decode_ready(key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))
+}
+
+fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, Fault> {
+    let found = state::run(view, id)?.zip(state::status(view, id.task)?);
+    Ok(found.is_some_and(|(run, task)| run.may_be_prefetched(&task)))
 }
 
 impl ReadyList {
@@ -126,6 +133,8 @@ impl ReadyList {
         // Parts that the search has not found yet may have higher priorities. It takes one round unless there are hundreds.
         self.continue_search(view)?;
         let rank = |id: PartId, head: Order| (id.1, Reverse(head), id.0);
+        self.changed.append(&mut self.waiting);
+        let mut waiting = Vec::new();
         let changed = std::mem::take(&mut self.changed).into_iter();
         let mut firsts: BinaryHeap<_> = changed
             .filter_map(|id| Some(rank(id, self.parts.get(&id)?.head)))
@@ -137,12 +146,21 @@ impl ReadyList {
         {
             let id = (class, priority);
             let Some(part) = self.parts.get_mut(&id) else { continue };
-            let session = part.demands.as_ref().map(|demands| slots.choose(demands));
+            let choose = |demands| match slots.choose(demands) {
+                Some(session) => Some((session, false)),
+                None => Some((slots.choose_to_prefetch(demands, &waiting)?, true)),
+            };
+            let session = part.demands.as_ref().map(choose);
             let page = pages.entry(id).or_default();
             match (session, page.front()) {
                 // A freed slot marks the part again.
                 (Some(None), _) => continue,
-                (Some(Some(session)), Some(&(due, run))) if run != LAST.1 => {
+                (Some(Some((session, prefetch))), Some(&(due, run))) if run != LAST.1 => {
+                    if prefetch && !self.assigning.contains(&run) && !may_be_prefetched(view, run)? {
+                        waiting.extend(part.demands.clone());
+                        self.waiting.insert(id);
+                        continue;
+                    }
                     page.pop_front();
                     part.head = page
                         .front()
@@ -150,7 +168,7 @@ impl ReadyList {
                         .unwrap_or((due, RunId::new(run.task, run.number + 1)));
                     if self.assigning.insert(run) {
                         slots.hold(session, run, None);
-                        let (item, place) = (AssignItem { run, session }, place(id, (due, run)));
+                        let (item, place) = (AssignItem { run, session, prefetch }, place(id, (due, run)));
                         planned.push(Planned { item, place });
                     }
                 }

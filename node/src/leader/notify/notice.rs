@@ -240,7 +240,7 @@ mod tests {
         let (Reply::Session { id: session, .. }, _) = log.apply(open()) else {
             panic!("no session");
         };
-        let items = vec![AssignItem { run, session }];
+        let items = vec![AssignItem::new(run, session)];
         let (Reply::Assigned(tokens), _) = log.apply(Command::Assign { items }) else {
             panic!("not assigned");
         };

@@ -13,8 +13,8 @@ use sched_core::tables::View;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
 
-/// Order in which workers get runs: the least loaded one first.
-type Rank = (u32, SessionId);
+/// Order in which workers get runs: those that only prefetch last, and the least loaded one first.
+type Rank = (bool, u32, SessionId);
 
 /// Workers with free slots.
 #[derive(Default)]
@@ -38,7 +38,8 @@ impl Entry {
     }
 
     fn rank(&self, id: SessionId) -> Option<Rank> {
-        (self.free() > 0 && !self.is_drained).then_some((self.busy(), id))
+        let has_place = self.takes_runs() && self.busy() < self.slots + self.prefetch;
+        (has_place && !self.is_drained).then_some((self.free() == 0, self.busy(), id))
     }
 
     /// Replaces the attempts with those that the tables list. Planned ones stay.
@@ -76,7 +77,8 @@ impl State {
                 self.index.by_queue.remove(queue);
             }
         }
-        if before.is_none() {
+        let has_slot = |rank: Option<Rank>| rank.map(|(is_full, ..)| !is_full);
+        if has_slot(before) < has_slot(after) {
             self.index.freed.insert(id);
         }
         Some(result)
@@ -91,15 +93,7 @@ impl Slots<'_> {
     /// least loaded one.
     pub(in crate::leader) fn choose(&self, demands: &Demands) -> Option<SessionId> {
         let mut best = None;
-        for &(_, id) in self
-            .0
-            .index
-            .by_queue
-            .get(demands.queue.as_deref().unwrap_or_default())?
-        {
-            let Some(entry) = self.0.sessions.get(&id).filter(|entry| entry.fits(demands)) else {
-                continue;
-            };
+        for (id, entry) in self.fitting(demands, false) {
             let distance = demands.distance(&entry.worker, &entry.labels);
             if distance == (0, false) {
                 return Some(id);
@@ -109,6 +103,23 @@ impl Slots<'_> {
             }
         }
         best.map(|(_, id)| id)
+    }
+
+    /// Returns the least loaded worker that can prefetch such a run. A worker that a `waiting` run needs for itself is left out.
+    pub(in crate::leader) fn choose_to_prefetch(&self, demands: &Demands, waiting: &[Demands]) -> Option<SessionId> {
+        let is_spare = |(_, entry): &(_, &Entry)| !waiting.iter().any(|waiting| entry.fits(waiting));
+        self.fitting(demands, true).find(is_spare).map(|(id, _)| id)
+    }
+
+    /// Returns the workers that fit, of those with a free slot or of those that only prefetch.
+    fn fitting(&self, demands: &Demands, is_full: bool) -> impl Iterator<Item = (SessionId, &Entry)> {
+        let ranks = self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default());
+        let ranks = ranks
+            .into_iter()
+            .flat_map(move |ranks| ranks.range((is_full, 0, SessionId::default())..));
+        let ranks = ranks.take_while(move |rank| rank.0 == is_full);
+        let entries = ranks.filter_map(|&(.., id)| Some((id, self.0.sessions.get(&id)?)));
+        entries.filter(|(_, entry)| entry.fits(demands))
     }
 
     /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots.
@@ -150,7 +161,7 @@ impl Slots<'_> {
         }
     }
 
-    /// Returns the workers that had no free slot and got one since the last call.
+    /// Returns the workers that got their first free slot, or place to prefetch, since the last call.
     pub(in crate::leader) fn take_freed(&mut self) -> BTreeSet<SessionId> {
         std::mem::take(&mut self.0.index.freed)
     }

@@ -30,6 +30,7 @@ fn opened(worker: &str, slots: u32) -> Opened {
         journal: worker.bytes().map(u128::from).sum(),
         labels: BTreeMap::new(),
         slots,
+        prefetch: 0,
         queues: BTreeSet::new(),
         namespaces: AllowList::ANY,
         draining: false,

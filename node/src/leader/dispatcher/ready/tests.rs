@@ -7,7 +7,7 @@ use sched_core::command::{Command, Item};
 use sched_core::ids::{SessionId, Token};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{MemTables, Pair};
-use sched_core::task::{EncodedAction, NextRun, Policy, TaskSpec};
+use sched_core::task::{Delivery, EncodedAction, NextRun, Policy, TaskSpec};
 use std::cell::Cell;
 use std::sync::Arc;
 
@@ -44,12 +44,17 @@ const WORKER: SessionId = SessionId(Token { index: 1, position: 0 });
 impl Leader {
     /// Returns a leader with one worker, which serves the queues `a` and `b`.
     fn new(slots: u32) -> Self {
+        Self::prefetching(slots, 0)
+    }
+
+    fn prefetching(slots: u32, prefetch: u32) -> Self {
         let registry = Registry::load(&MemTables::new(), Arc::default()).unwrap();
         let opened = Opened {
             worker: "w".into(),
             journal: 1,
             labels: BTreeMap::new(),
             slots,
+            prefetch,
             queues: ["a", "b"].map(str::to_owned).into(),
             namespaces: AllowList::ANY,
             draining: false,
@@ -170,4 +175,28 @@ fn a_freed_slot_costs_one_read_beside_any_number_of_unserved_queues() {
         assert_eq!(leader.tasks(), [task + 1]);
     }
     assert_eq!(leader.reads.get(), 999);
+}
+
+#[test]
+fn prefetched_runs_do_not_starve_one_that_needs_a_slot() {
+    let mut leader = Leader::prefetching(1, 2);
+    (0..2).for_each(|_| leader.submit("a", 0));
+    let prefetched: Vec<bool> = leader.plan().iter().map(|planned| planned.item.prefetch).collect();
+    assert_eq!(prefetched, [false, true]);
+    let delivery = Some(Delivery::AtMostOnce);
+    leader.submit_with(
+        "b",
+        Policy {
+            delivery,
+            ..Policy::default()
+        },
+    );
+    for _ in 0..2 {
+        leader.submit("a", 0);
+        assert_eq!(leader.tasks(), [0; 0]);
+    }
+    leader.free(1);
+    assert_eq!(leader.tasks(), [0; 0]);
+    leader.free(2);
+    assert_eq!(leader.tasks(), [3, 4, 5]);
 }
