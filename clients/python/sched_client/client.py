@@ -14,7 +14,7 @@ from ._proto.task_pb2 import RunId
 from .access import Access
 from .credentials import Credentials
 from .documents import Document, Duration, Instant, duration_ms, instant_ms, spec_of, task_ref
-from .errors import invalid
+from .errors import Refused, invalid, refusal
 from .tasks import Task
 from .transport import Transport
 
@@ -248,6 +248,9 @@ class Client:
         self.close()
 
     def _change(self, method: str, request: Any, request_id: Optional[str] = None) -> Any:
+        return self._transport.call(method, self._keyed(request, request_id), changes=True)
+
+    def _keyed(self, request: Any, request_id: Optional[str]) -> Any:
         if request_id is not None:
             request.request.caller.CopyFrom(pb.CallerKey(namespace=self.namespace, key=request_id))
         else:
@@ -258,7 +261,7 @@ class Client:
                     nonce_low=secrets.randbits(64),
                 )
             )
-        return self._transport.call(method, request, changes=True)
+        return request
 
     def _read(self, method: str, request: Any, poll: float = 0.0) -> Any:
         return self._transport.call(method, request, changes=False, poll=poll)
@@ -291,13 +294,30 @@ class Client:
 
         Raises :class:`~sched_client.errors.Invalid`, :class:`~sched_client.errors.NameTaken`.
         """
-        document: Mapping[str, Any] = task.document() if isinstance(task, Task) else task
-        spec, document_late_ok, document_id = spec_of(document, self.namespace)
-        request = pb.SubmitRequest(task=spec, late_ok=late_ok or document_late_ok)
-        reply = self._change("Submit", request, request_id if request_id is not None else document_id)
+        reply = self._transport.call("Submit", self._submit(task, late_ok, request_id), changes=True)
         if isinstance(task, Task):
             task.id = reply.id
         return self._accepted(reply)
+
+    def enqueue_many(self, tasks: Iterable[Union[Task, Document]], *, late_ok: bool = False) -> List[Union[Accepted, Refused]]:
+        """Submits tasks in a few calls, which is many times faster than one call for each.
+
+        Each task is accepted or refused by itself: the list has its :class:`Accepted`, or the exception that :meth:`enqueue` would have
+        raised. A document that this client finds invalid raises before anything is sent. If the cluster becomes unreachable, the call
+        raises, and some of the tasks may be accepted; give each document a ``request_id`` to repeat it safely.
+        """
+        given = list(tasks)
+        results = self._transport.submit_many([self._submit(task, late_ok, None) for task in given])
+        for task, result in zip(given, results):
+            if isinstance(task, Task) and result.HasField("accepted"):
+                task.id = result.accepted.id
+        return [self._accepted(one.accepted) if one.HasField("accepted") else refusal(one.refused) for one in results]
+
+    def _submit(self, task: Union[Task, Document], late_ok: bool, request_id: Optional[str]) -> Any:
+        document: Mapping[str, Any] = task.document() if isinstance(task, Task) else task
+        spec, document_late_ok, document_id = spec_of(document, self.namespace)
+        request = pb.SubmitRequest(task=spec, late_ok=late_ok or document_late_ok)
+        return self._keyed(request, request_id if request_id is not None else document_id)
 
     @staticmethod
     def _accepted(reply: Any) -> Accepted:

@@ -7,6 +7,7 @@ import random
 import socket
 import threading
 import time
+from collections import deque
 from typing import Any, Callable, Dict, Iterable, Iterator, List, Optional, Sequence, Tuple, Union
 
 import grpc
@@ -23,6 +24,8 @@ ENDPOINT_VARIABLE = "SCHED_ENDPOINT"
 PORT_DEFAULT = 7400
 #: Largest message that either side takes.
 MESSAGE_BYTES_MAX = 4 * 1024 * 1024
+#: Tasks and bytes in one call of many.
+BATCH_TASKS, BATCH_BYTES = 500, MESSAGE_BYTES_MAX // 4
 #: A single attempt; longer calls go to the next node.
 ATTEMPT_TIMEOUT = 1.5
 BACKOFF = (0.05, 0.5)
@@ -193,6 +196,30 @@ class Transport:
                     raise refusal(patience)
                 raise Unreachable(time.monotonic() - began, said, changes and maybe_done)
             time.sleep(pause)
+
+    def submit_many(self, requests: Sequence[pb.SubmitRequest]) -> List[pb.SubmitResult]:
+        """Submits tasks in batches. Those that are refused for a temporary reason are sent again, until the deadline passes without a
+        batch that is settled."""
+        results: Dict[int, pb.SubmitResult] = {}
+        left = deque(range(len(requests)))
+        until = time.monotonic() + self.deadline
+        while left:
+            batch, size = [], 0
+            while left and len(batch) < BATCH_TASKS and size < BATCH_BYTES:
+                batch.append(left.popleft())
+                size += requests[batch[-1]].ByteSize()
+            reply = self.call("SubmitMany", pb.SubmitManyRequest(items=[requests[n] for n in batch]), changes=True)
+            again = [n for n, result in zip(batch, reply.results) if result.refused.kind in _AGAIN]
+            for n, result in zip(batch, reply.results):
+                # A later refusal does not show that an earlier try had no effect.
+                if not (n in again and n in results and results[n].refused.kind == pb.FAILURE_KIND_OUTCOME_UNKNOWN):
+                    results[n] = result
+            if not again:
+                until = time.monotonic() + self.deadline
+            elif time.monotonic() < until:
+                left.extendleft(reversed(again))
+                time.sleep(BACKOFF[1] * random.uniform(0.5, 1.0))
+        return [results[n] for n in range(len(requests))]
 
     def stream(self, method: str, request: Message, timeout: Optional[float]) -> Iterator[Any]:
         """Reads a stream from the first node that begins one."""
