@@ -15,9 +15,9 @@ from typing import Any, Callable, Deque, Dict, List, Mapping, Optional, Set, Tup
 import grpc
 from google.protobuf.message import DecodeError
 
-from . import attempt
 from ._proto import worker_pb2 as pb
 from ._proto.task_pb2 import Action
+from .attempt import Attempt, Threads
 from .connection import Connection, connect
 from .credentials import Credentials
 from .engine import Engine
@@ -177,7 +177,8 @@ class Driver:
         self._engine = Engine(hello, nodes, boot_ms(), random.uniform(0.5, 1.0))
         self._events: "queue.SimpleQueue[Tuple[Any, str, Any]]" = queue.SimpleQueue()
         self._stream: Optional[Stream] = None
-        self._jobs: Dict[Token, Job] = {}
+        self._attempts: Dict[Token, Attempt] = {}
+        self._threads = Threads()
         self._ended: Deque[Job] = deque(maxlen=OUTPUTS_KEPT_MAX)
         self._reads = threading.Semaphore(READS_MAX)
         self._output: Deque[pb.OutputChunk] = deque()
@@ -202,6 +203,12 @@ class Driver:
                 self._handle(*self._events.get(timeout=TICK))
             except queue.Empty:
                 self._handle(None, "tick", None)
+            # Events that have come meanwhile share a message.
+            for _ in range(self._events.qsize()):
+                self._handle(*self._events.get())
+            self._send()
+            self._warn()
+        self._threads.close()
         self._say_farewell()
 
     def _handle(self, source: Any, event: str, value: Any) -> None:
@@ -214,7 +221,7 @@ class Driver:
                 self._output.append(value)
                 event = "tick"
             elif event == "ended":
-                self._ended.append(self._jobs.pop(value[0]))
+                self._ended.append(self._attempts.pop(value[0]).job)
             elif event == "message":
                 self._log(value)
                 if value.HasField("redirect") and value.redirect.leader != source.address:
@@ -232,8 +239,6 @@ class Driver:
                 for request in value.output_requests:
                     self._read(request)
         self._carry_out()
-        self._send()
-        self._warn()
 
     def _carry_out(self) -> None:
         orders, self._engine.orders = self._engine.orders, []
@@ -248,16 +253,16 @@ class Driver:
                 self._output.clear()
             elif order == "start":
                 self._start(*arguments)
-            elif order == "stop" and arguments[0] in self._jobs:
+            elif order == "stop" and arguments[0] in self._attempts:
                 token, cause, is_kill = arguments
-                self._jobs[token]._tell_to_stop(cause, is_kill)
+                self._attempts[token].stop(cause, is_kill)
 
     def _send(self) -> None:
         while self._stream is not None and self._engine.welcomed and self._stream.has_room():
             message = self._engine.next_message(boot_ms())
             if self._progress and self._progress_at <= time.monotonic():
                 self._progress_at = time.monotonic() + PROGRESS_EVERY
-                message.progress.extend(self._jobs[token]._newest() for token in self._progress if token in self._jobs)
+                message.progress.extend(self._attempts[token].job._newest() for token in self._progress if token in self._attempts)
                 self._progress.clear()
             while self._output and len(message.output) < 4:
                 message.output.append(self._output.popleft())
@@ -304,16 +309,15 @@ class Driver:
             heard=lambda: self._events.put((None, "progress", token)),
         )
         job._wire = run.attempt
-        self._jobs[token] = job
-        threading.Thread(target=self._work, args=(token, job, what), name=f"sched-attempt-{job.run}", daemon=True).start()
 
-    def _work(self, token: Token, job: Job, what: str) -> None:
         def unserved(_: Job) -> None:
             # It fails, visibly, instead of going from worker to worker.
             raise LookupError(f"this worker does not serve {what}")
 
-        result = attempt.run(self._handlers.get(job.queue, unserved), job, self._grace)
-        self._events.put((None, "ended", (token, result)))
+        def ended(result: pb.Result) -> None:
+            self._events.put((None, "ended", (token, result)))
+
+        self._attempts[token] = Attempt(self._handlers.get(job.queue, unserved), job, self._grace, self._threads, ended)
 
     # ---- output ----
 
@@ -321,7 +325,8 @@ class Driver:
         """Answers a request for output, in a thread of its own: it may wait for more output."""
         chunk = pb.OutputChunk(request=request.request, attempt_number=request.attempt_number)
         run = f"{request.run.task}:{request.run.number}"
-        jobs = [job for job in [*self._jobs.values(), *self._ended] if job.run == run]
+        running = (attempt.job for attempt in self._attempts.values())
+        jobs = [job for job in [*running, *self._ended] if job.run == run]
         found = [job for job in jobs if request.attempt_number in (0, job.attempt)]
         if not found:
             chunk.status = pb.OUTPUT_STATUS_NOT_FOUND
@@ -353,7 +358,7 @@ class Driver:
             log.log(level, "worker %s: session open with %s, term %d", self._name, self._stream.address, message.welcome.term)
             self._has_warned, self._errors = False, {}
             # The next leader has not heard of any progress.
-            self._progress.update(self._jobs)
+            self._progress.update(self._attempts)
 
     def _warn(self) -> None:
         """Logs once that no leader answers, until there is a session again."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Callable, Deque, Dict, List, Optional, Tuple
+from typing import Any, Callable, Deque, Dict, List, Optional, Set, Tuple
 
 from ._proto import worker_pb2 as pb
 from .job import Token
@@ -51,6 +51,9 @@ class Engine:
         self._identity, self._nodes, self._pause_factor, self._now = identity, nodes, pause_factor, now
         self._turn, self._hint, self._silent = 0, "", ""
         self._address, self._hello_at, self._dial_at, self._pause = "", 0, now, PAUSE_MIN
+        #: Attempts that wait for a slot, in order, and those that have one.
+        self._waiting: Dict[Token, None] = {}
+        self._busy: Set[Token] = set()
         self._settled: Dict[Token, None] = {}
         #: Attempts with a pending message to the leader, in order.
         self._untold: Dict[Token, None] = {}
@@ -234,14 +237,17 @@ class Engine:
             return
         elif self._stop_at is not None:
             self._refuse(token, run.attempt, "the worker is leaving")
-        elif len(self.held) >= HELD_MAX or self.count("waiting", "asking", "running") >= 2 * slots:
+        elif len(self.held) >= HELD_MAX or len(self._waiting) + len(self._busy) >= 2 * slots + self._identity.prefetch:
             self._refuse(token, run.attempt, "no slot is free")
         else:
             self.held[token] = Attempt(run.attempt, run)
+            self._waiting[token] = None
 
     def _begin_waiting(self) -> None:
-        free = self._identity.slots - self.count("asking", "running")
-        for token in [token for token, attempt in self.held.items() if attempt.step == "waiting"][: max(free, 0)]:
+        while self._waiting and len(self._busy) < self._identity.slots:
+            token = next(iter(self._waiting))
+            del self._waiting[token]
+            self._busy.add(token)
             run = self.held[token].run
             if run is not None and (run.delivery == pb.DELIVERY_AT_MOST_ONCE or run.lease_ms > SHORT_LEASE):
                 self.held[token].step = "asking"
@@ -274,6 +280,8 @@ class Engine:
 
     def _over(self, token: Token, wire: pb.Attempt, report: Any) -> None:
         self.held[token] = Attempt(wire, None, "over", report)
+        self._waiting.pop(token, None)
+        self._busy.discard(token)
         self._untold[token] = None
 
     def _refuse_waiting(self, reason: str) -> None:

@@ -30,6 +30,7 @@ H = TypeVar("H", bound=Handler)
 
 QUEUES_MAX = 32
 SLOTS_MAX = 10_000
+PREFETCH_MAX = 1_000
 NAME_BYTES_MAX = 256
 
 
@@ -57,9 +58,12 @@ class Worker:
     function's exception as ERROR. Python prints the last two if a program has not configured logging.
 
     ``endpoints`` and ``token`` as for :class:`~sched_client.Client`; a token of the role worker is enough. ``slots`` is the maximum number
-    of concurrent runs, each in a thread. ``name`` must be unique in the cluster; without it, it is the first queue and a random number.
+    of concurrent runs; a thread serves one after the other. ``name`` must be unique in the cluster; without it, it is the first queue and a random number.
     ``labels`` are for tasks to select by. ``grace`` is the time between asking a function to stop and interrupting it. ``patience`` is the
     time for functions to finish by themselves when the worker leaves.
+
+    ``prefetch`` is the number of runs that it takes beyond its slots. They wait in the worker, so that a slot does not wait for the cluster
+    between two runs. Use it for short runs only: neither an idle worker nor a higher priority takes a waiting run's place.
     """
 
     def __init__(
@@ -69,16 +73,19 @@ class Worker:
         token: Optional[str] = None,
         name: Optional[str] = None,
         slots: int = 1,
+        prefetch: int = 0,
         labels: Optional[Mapping[str, str]] = None,
         grace: Duration = 5,
         patience: Duration = 20,
     ) -> None:
         if not 1 <= slots <= SLOTS_MAX:
             raise invalid("slots", f"{slots}; expected 1 to {SLOTS_MAX}")
+        if not 0 <= prefetch <= PREFETCH_MAX:
+            raise invalid("prefetch", f"{prefetch}; expected 0 to {PREFETCH_MAX}")
         self._credentials = Credentials(token)
         self._endpoints = addresses(endpoints, self._credentials.endpoints)
         self._name = name
-        self._slots = slots
+        self._slots, self._prefetch = slots, prefetch
         self._labels = dict(labels or {})
         self._grace = duration_ms("grace", grace) / 1000
         self._patience = duration_ms("patience", patience) / 1000
@@ -114,6 +121,7 @@ class Worker:
             journal_high=secrets.randbits(64),
             journal_low=secrets.randbits(64),
             slots=self._slots,
+            prefetch=self._prefetch,
             labels=self._labels,
             queues=sorted(self._handlers),
         )

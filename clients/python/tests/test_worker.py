@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import json
 import logging
 import subprocess
@@ -309,3 +310,29 @@ def test_a_run_whose_worker_is_killed_is_done_by_another(cluster: Cluster, clien
             process.wait()
             if process.stdout is not None:
                 process.stdout.close()
+
+
+def test_a_backlog_is_prefetched_and_runs_in_order_on_few_threads(cluster: Cluster, client: Client) -> None:
+    documents = [{"action": {"queue": "backlog", "payload": n}} for n in range(600)]
+    *accepted, refused = client.enqueue_many([*documents, {"action": {"sample": "ok"}, "schedule": {"cron": "0 0 30 2 *"}}])
+    assert isinstance(refused, errors.Invalid)
+    worker, go_on = Worker(cluster.endpoints, prefetch=20), threading.Event()
+    seen, threads, before = [], set(), contextvars.ContextVar("before", default=None)
+
+    @worker.task("backlog")
+    def note(job: Job) -> None:
+        go_on.wait()
+        seen.append((job.data, before.get()))
+        threads.add(threading.current_thread())
+        before.set(job.data)
+
+    worker.start()
+    try:
+        eventually("the 21st run waits at the worker", lambda: "prefetched" in " ".join(client.explain(accepted[20])))
+        assert client.get_run(f"{accepted[21].id}:1").state == "PENDING"
+    finally:
+        go_on.set()
+    client.wait(accepted[-1], timeout=60)
+    worker.stop()
+    assert seen == [(n, None) for n in range(600)]
+    assert len(threads) < 20
