@@ -106,6 +106,13 @@ impl<V: View> Ctx<'_, V> {
         let before = old.and_then(|status| index_of_task(id, status));
         let after = new.and_then(|status| index_of_task(id, status));
         self.move_key(&before, &after);
+        // The ticker has passed this entry if the change is its own, like the end of a pause at a run time.
+        if let Some(Key::Waiting(priority, at, _)) = after
+            && before == after
+            && at <= self.now()
+        {
+            self.effect(Effect::Due { priority, at });
+        }
         let expiry = |status: Option<&TaskStatus>| expiry_of_task(id, status?);
         self.move_key(&expiry(old), &expiry(new));
         let over = new.filter(|status| status.has_final_outcome() && status.dependents > 0);

@@ -249,6 +249,10 @@ fn place(term: &Term, runs: &[(RunId, Demands)]) -> Vec<AssignItem> {
     let mut slots = term.registry.slots();
     let place = |(run, demands): &(RunId, Demands)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
+        // A run that was started by hand meanwhile has this id.
+        if slots.holds(session, run) {
+            return None;
+        }
         slots.hold(session, run, None);
         Some(AssignItem::new(run, session))
     };

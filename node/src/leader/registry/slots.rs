@@ -138,6 +138,14 @@ impl Slots<'_> {
         self.0.sessions.get(&id).into_iter().flat_map(Entry::queue_names)
     }
 
+    /// Whether a run has a slot of this worker.
+    pub(in crate::leader) fn holds(&self, id: SessionId, run: RunId) -> bool {
+        self.0
+            .sessions
+            .get(&id)
+            .is_some_and(|entry| entry.held.contains_key(&run))
+    }
+
     /// Gives a slot to an attempt, or without a token to a run whose assignment is planned.
     pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, token: Option<Token>) {
         self.0.change(id, |entry| entry.held.insert(run, token));
