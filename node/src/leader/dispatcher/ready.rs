@@ -12,7 +12,7 @@ use sched_core::limits::ROUND_ITEMS_MAX;
 use sched_core::plan::Demands;
 use sched_core::tables::{Key, ReadyPlace, Table, View, decode_ready};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
 /// Entries per read of a part.
 const PAGE: usize = 32;
@@ -51,8 +51,8 @@ pub(super) struct ReadyList {
     changed: BTreeSet<PartId>,
     /// Parts whose first run cannot be prefetched, and waits for a slot of a worker that prefetches. Later runs must not take its place.
     waiting: BTreeSet<PartId>,
-    /// Runs in proposals that are in flight.
-    assigning: HashSet<RunId>,
+    /// Runs in proposals that are in flight, and their latest places.
+    assigning: HashMap<RunId, ReadyPlace>,
     /// Key at which the search for parts continues.
     search: Option<Vec<u8>>,
     /// The last round ended at a limit.
@@ -93,10 +93,10 @@ impl ReadyList {
 
     /// Takes back a run that was not assigned. It may still be ready.
     pub(super) fn put_back(&mut self, planned: &Planned) {
-        self.assigning.remove(&planned.item.run);
+        let latest = self.assigning.remove(&planned.item.run);
         // Two classes can have the same number, so the demands may have been those of another run.
         self.forget_demands((planned.place.class, planned.place.priority));
-        self.add(planned.place);
+        self.add(latest.unwrap_or(planned.place));
     }
 
     /// Begins a search for all parts, which replaces effects that are missing.
@@ -154,9 +154,14 @@ impl ReadyList {
             let page = pages.entry(id).or_default();
             match (session, page.front()) {
                 // A freed slot marks the part again.
-                (Some(None), _) => continue,
+                (Some(None), _) if waiting.is_empty() => continue,
+                // The runs that hold it back may go elsewhere.
+                (Some(None), _) => {
+                    self.waiting.insert(id);
+                    continue;
+                }
                 (Some(Some((session, prefetch))), Some(&(due, run))) if run != LAST.1 => {
-                    if prefetch && !self.assigning.contains(&run) && !may_be_prefetched(view, run)? {
+                    if prefetch && !self.assigning.contains_key(&run) && !may_be_prefetched(view, run)? {
                         waiting.extend(part.demands.clone());
                         self.waiting.insert(id);
                         continue;
@@ -166,9 +171,9 @@ impl ReadyList {
                         .front()
                         .copied()
                         .unwrap_or((due, RunId::new(run.task, run.number + 1)));
-                    if self.assigning.insert(run) {
+                    let (item, place) = (AssignItem { run, session, prefetch }, place(id, (due, run)));
+                    if self.assigning.insert(run, place).is_none() {
                         slots.hold(session, run, None);
-                        let (item, place) = (AssignItem { run, session, prefetch }, place(id, (due, run)));
                         planned.push(Planned { item, place });
                     }
                 }

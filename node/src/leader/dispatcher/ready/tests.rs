@@ -7,7 +7,7 @@ use sched_core::command::{Command, Item};
 use sched_core::ids::{SessionId, Token};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{MemTables, Pair};
-use sched_core::task::{Delivery, EncodedAction, NextRun, Policy, TaskSpec};
+use sched_core::task::{Delivery, EncodedAction, NextRun, Policy, TaskRef, TaskSpec};
 use std::cell::Cell;
 use std::sync::Arc;
 
@@ -65,14 +65,13 @@ impl Leader {
             tables: MemTables::new(),
             registry,
             list: ReadyList::default(),
-            index: 0,
+            index: 1,
             reads: Cell::new(0),
         }
     }
 
     /// Submits a task for now. Ids count from 1.
     fn submit_with(&mut self, queue: &str, policy: Policy) {
-        self.index += 1;
         let now = Timestamp::from_millis(self.index as i64);
         let action = EncodedAction {
             queue: Some(queue.to_owned()),
@@ -83,11 +82,17 @@ impl Leader {
             policy: Box::new(policy),
             first: NextRun::At(now),
         };
+        self.apply(submit);
+    }
+
+    fn apply(&mut self, command: Command) {
+        let now = Timestamp::from_millis(self.index as i64);
         let outcome = self
             .tables
-            .apply(self.index, now, vec![Item::internal(submit)])
+            .apply(self.index, now, vec![Item::internal(command)])
             .unwrap()
             .remove(0);
+        self.index += 1;
         for effect in outcome.effects {
             if let Effect::RunReady(place) = effect {
                 self.list.add(place);
@@ -199,4 +204,25 @@ fn prefetched_runs_do_not_starve_one_that_needs_a_slot() {
     assert_eq!(leader.tasks(), [0; 0]);
     leader.free(2);
     assert_eq!(leader.tasks(), [3, 4, 5]);
+}
+
+#[test]
+fn a_run_that_moves_while_it_is_being_assigned_is_planned_again() {
+    let mut leader = Leader::new(2);
+    leader.submit("a", 0);
+    let planned = leader.plan();
+    let mut spec = state::task(&leader.tables, TaskId(1)).unwrap().unwrap().spec;
+    spec.action.queue = Some("b".to_owned());
+    leader.apply(Command::Update {
+        task: TaskRef::Id(TaskId(1)),
+        generation: state::status(&leader.tables, TaskId(1)).unwrap().unwrap().generation,
+        spec: Box::new(spec),
+        policy: Box::default(),
+        next: None,
+    });
+    assert!(leader.list.has_changes());
+    assert_eq!(leader.tasks(), [0; 0]);
+    leader.free(1);
+    leader.list.put_back(&planned[0]);
+    assert_eq!(leader.tasks(), [1]);
 }
