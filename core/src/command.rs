@@ -249,8 +249,10 @@ pub enum Command {
     },
     /// Applies the retention rules.
     Retain {
-        /// Tasks to check: their ended runs by age, and ended tasks themselves by age and number.
-        tasks: Vec<TaskId>,
+        /// Tasks to check by age: their ended runs, and ended tasks themselves.
+        expired: Vec<TaskId>,
+        /// The oldest ended tasks. They are deleted while the cluster has too many.
+        oldest: Vec<TaskId>,
         /// Deletes stored replies that expire up to this time.
         requests_until: Timestamp,
     },

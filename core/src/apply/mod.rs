@@ -226,7 +226,11 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
             runs,
             lines_before,
         } => history::delete(ctx, task, runs, *lines_before),
-        Command::Retain { tasks, requests_until } => retain::retain(ctx, tasks, *requests_until),
+        Command::Retain {
+            expired,
+            oldest,
+            requests_until,
+        } => retain::retain(ctx, expired, oldest, *requests_until),
         Command::SetCalendar {
             namespace,
             name,

@@ -18,16 +18,18 @@ const OUTCOMES: [TaskOutcome; 2] = [TaskOutcome::Finished, TaskOutcome::Failed];
 
 pub(super) fn retain<V: View>(
     ctx: &mut Ctx<'_, V>,
-    tasks: &[TaskId],
+    expired: &[TaskId],
+    oldest: &[TaskId],
     requests_until: Timestamp,
 ) -> Result<Reply, Stop> {
     let mut count = 0;
     let ended_max = Config::read(&*ctx.staged)?.ended_tasks_max();
-    for id in tasks.iter().take(limits::ROUND_ITEMS_MAX) {
+    for (position, id) in expired.iter().chain(oldest).enumerate().take(limits::ROUND_ITEMS_MAX) {
         if ctx.is_round_full() {
             break;
         }
-        count += u64::from(retain_task(ctx, *id, ended_max)?);
+        let too_many = position >= expired.len() && ctx.meta.ended_tasks > ended_max;
+        count += u64::from(retain_task(ctx, *id, too_many)?);
     }
     let is_cut = ctx.is_round_full();
     count += ctx.retain_tokens()? + ctx.retain_audit()?;
@@ -39,11 +41,10 @@ pub(super) fn retain<V: View>(
 }
 
 /// Deletes what has expired of a task. Returns whether anything has changed.
-fn retain_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, ended_max: u64) -> Result<bool, Stop> {
+fn retain_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, too_many: bool) -> Result<bool, Stop> {
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
-    let too_many = ctx.meta.ended_tasks > ended_max;
     if old.expires_at().is_some_and(|at| too_many || at <= ctx.now()) {
         delete_ended_task(ctx, id, &old)?;
         return Ok(true);
@@ -88,7 +89,8 @@ fn expire_runs<V: View>(
             }
             let bounds = Oldest { number, ended_at }.and(left);
             left = Some(bounds);
-            if run.scheduled_at >= bounds.ended_at {
+            // Runs that ended in the future are from before the clock was set back, and say nothing about later ones.
+            if run.scheduled_at >= bounds.ended_at && bounds.ended_at <= ctx.now() {
                 is_done = true;
                 break;
             }

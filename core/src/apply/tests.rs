@@ -238,7 +238,8 @@ fn retention_deletes_many_runs_in_several_entries() {
     }
     state.now += 30 * DAY_MS;
     let retain = Command::Retain {
-        tasks,
+        expired: tasks,
+        oldest: Vec::new(),
         requests_until: Timestamp::EPOCH,
     };
     let most = ROUND_CHANGES_MAX + ITEM_CHANGES;

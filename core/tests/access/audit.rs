@@ -100,7 +100,8 @@ fn the_oldest_line_is_deleted_when_there_are_too_many() {
 #[test]
 fn the_first_lines_of_a_cluster_are_kept_although_they_have_no_time() {
     let retain = Command::Retain {
-        tasks: Vec::new(),
+        expired: Vec::new(),
+        oldest: Vec::new(),
         requests_until: Timestamp::EPOCH,
     };
     let mut state = State::default();

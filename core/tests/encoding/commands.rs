@@ -200,7 +200,8 @@ pub(super) fn commands() -> Vec<Command> {
         },
         Command::UndrainWorker { worker: "w".into() },
         Command::Retain {
-            tasks: vec![TaskId(1)],
+            expired: vec![TaskId(1)],
+            oldest: vec![TaskId(2)],
             requests_until: t(9),
         },
         Command::Update {

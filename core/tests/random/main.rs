@@ -441,9 +441,10 @@ impl World {
                 lines_before: self.rng.one_in(2).then(|| self.time_ahead()),
             },
             _ => {
-                let tasks = self.tasks().iter().map(|(id, _)| *id).collect();
+                let (expired, oldest) = self.tasks().iter().map(|(id, _)| *id).partition(|id| id.0 % 2 == 0);
                 Command::Retain {
-                    tasks,
+                    expired,
+                    oldest,
                     requests_until: self.time_ahead(),
                 }
             }

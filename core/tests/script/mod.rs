@@ -404,7 +404,13 @@ impl Machine {
                 Command::SessionClose { session, bound, kept }
             }
             "retain" => Command::Retain {
-                tasks: line.plain.iter().map(|w| TaskId(w.parse().expect("id"))).collect(),
+                expired: line.plain.iter().map(|w| TaskId(w.parse().expect("id"))).collect(),
+                oldest: line
+                    .options
+                    .get("oldest")
+                    .iter()
+                    .map(|w| TaskId(w.parse().expect("id")))
+                    .collect(),
                 requests_until: line.options.get("requests").map_or(Timestamp::EPOCH, |t| ms(t)),
             },
             other => panic!("unknown verb {other}"),

@@ -206,7 +206,8 @@ pub(crate) fn each() -> Vec<Command> {
             kept: Default::default(),
         },
         Command::Retain {
-            tasks: vec![TaskId(1)],
+            expired: vec![TaskId(1)],
+            oldest: vec![TaskId(2)],
             requests_until: t(NOW),
         },
         Command::Backfill {

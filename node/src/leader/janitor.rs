@@ -35,14 +35,23 @@ pub(super) async fn run(shared: Arc<Shared>) {
             replies_at = Instant::now() + REPLIES_PERIOD;
         }
         // A panic is logged.
-        let Some(tasks) = planned.ok().and_then(OrStop::or_stop) else {
+        let Some([expired, oldest]) = planned.ok().and_then(OrStop::or_stop) else {
             sleep(PERIOD).await;
             continue;
         };
-        let is_full = tasks.len() >= SMALL_ROUND;
+        let is_full = expired.len() + oldest.len() >= SMALL_ROUND;
         // Each deletion of replies leaves a range for later reads to check.
         let requests_until = if with_replies { now } else { Timestamp::MIN };
-        match propose_one(&shared, Command::Retain { tasks, requests_until }).await {
+        match propose_one(
+            &shared,
+            Command::Retain {
+                expired,
+                oldest,
+                requests_until,
+            },
+        )
+        .await
+        {
             Ok(Reply::Count { count, more }) if more || (is_full && count > 0) => {
                 if more {
                     replies_at = Instant::now();
@@ -58,36 +67,30 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Returns the tasks of the next round, or `None` if it has nothing to do.
-fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<Vec<TaskId>>, Fault> {
+/// Returns the expired and the excess tasks of the next round, or `None` if it has nothing to do.
+fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[Vec<TaskId>; 2]>, Fault> {
     let (from, to) = Key::expiries_until(now);
-    let expired = view.scan(Table::Ended, &from, &to, ROUND_ITEMS_MAX)?;
-    let mut tasks = expired
-        .iter()
-        .map(|(key, _)| task_in(key))
-        .collect::<Result<Vec<_>, _>>()?;
-    add_excess(view, now, &mut tasks)?;
-    let mut has_work = !tasks.is_empty();
+    let keys = view.scan(Table::Ended, &from, &to, ROUND_ITEMS_MAX)?;
+    let expired: Vec<_> = keys.iter().map(|(key, _)| task_in(key)).collect::<Result<_, _>>()?;
+    let oldest = excess(view, now, ROUND_ITEMS_MAX - expired.len())?;
+    let mut has_work = !expired.is_empty() || !oldest.is_empty();
     for (from, to) in [Key::client_requests_until(now), Key::caller_expiries_until(now)] {
         has_work |= with_replies && !view.scan(Table::Requests, &from, &to, 1)?.is_empty();
     }
-    Ok(has_work.then_some(tasks))
+    Ok(has_work.then_some([expired, oldest]))
 }
 
-/// Adds the oldest ended tasks beyond the cluster's limit, up to the size of the round.
-fn add_excess(view: &impl View, now: Timestamp, tasks: &mut Vec<TaskId>) -> Result<(), Fault> {
+/// Returns at most `limit` of the oldest ended tasks beyond the cluster's limit.
+fn excess(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, Fault> {
     let kept = Config::read(view)?.ended_tasks_max();
     let excess = state::meta(view)?.ended_tasks.saturating_sub(kept);
     let size = if excess > kept / 4 {
-        ROUND_ITEMS_MAX
+        limit
     } else {
-        SMALL_ROUND
+        SMALL_ROUND.min(limit)
     };
-    let size = size.min(
-        usize::try_from(excess)
-            .unwrap_or(usize::MAX)
-            .saturating_add(tasks.len()),
-    );
+    let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
+    let mut tasks = Vec::new();
     let (mut from, to) = Key::ended_tasks_until(now);
     // A task dequeued during a run stays until the run ends, and a newer one is deleted in its place. The slots of workers limit their number.
     while tasks.len() < size {
@@ -96,12 +99,12 @@ fn add_excess(view: &impl View, now: Timestamp, tasks: &mut Vec<TaskId>) -> Resu
         from = [last.as_slice(), &[0]].concat();
         for (key, _) in &page {
             let task = task_in(key)?;
-            if state::status(view, task)?.is_some_and(|status| !status.is_busy()) && !tasks.contains(&task) {
+            if state::status(view, task)?.is_some_and(|status| !status.is_busy()) {
                 tasks.push(task);
             }
         }
     }
-    Ok(())
+    Ok(tasks)
 }
 
 fn task_in(key: &[u8]) -> Result<TaskId, Fault> {
