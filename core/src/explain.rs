@@ -18,7 +18,7 @@ const DESCRIBED_MAX: usize = 10;
 /// Maximum number of workers to name.
 const NAMED_MAX: usize = 3;
 /// Maximum number of workers to read.
-const WORKERS_MAX: usize = 1000;
+const WORKERS_MAX: usize = 100_000;
 /// Maximum number of lines to repeat of a failed attempt's output. `schedcli logs` has all of it.
 const OUTPUT_LINES_MAX: usize = 5;
 /// Maximum length of such a line, in characters.

@@ -47,11 +47,7 @@ impl<V: View> Ctx<'_, V> {
                 return Err(invalid(problem).into());
             }
             if parent_status.dependents >= limits::DEPENDENTS_MAX {
-                let most = limits::DEPENDENTS_MAX;
-                return Err(invalid(format!(
-                    "task {parent} already has {most} waiting tasks, which is the maximum"
-                ))
-                .into());
+                return Err(invalid(too_many_dependents(parent)).into());
             }
             if !status.waits_for.contains(&id) {
                 status.waits_for.push(id);
@@ -73,6 +69,9 @@ impl<V: View> Ctx<'_, V> {
             };
             if let Some(problem) = parent_problem(parent, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
+            } else if old.dependents >= limits::DEPENDENTS_MAX {
+                // Tasks in the spool were not counted when this one was submitted.
+                status.fail_reason = Some(too_many_dependents(parent));
             } else if !old.has_final_outcome() {
                 status.waits_for.push(parent);
                 self.put_key(&Key::Dependent(parent, id));
@@ -182,6 +181,11 @@ impl<V: View> Ctx<'_, V> {
             status.to_follow = status.to_follow.saturating_add(1);
         }
     }
+}
+
+fn too_many_dependents(parent: impl std::fmt::Display) -> String {
+    let most = limits::DEPENDENTS_MAX;
+    format!("task {parent} already has {most} waiting tasks, which is the maximum")
 }
 
 /// Returns why waiting for a task is useless, if it has ended.

@@ -56,7 +56,8 @@ impl<V: View> Ctx<'_, V> {
         } else {
             self.put(&key, Kind::GroupCapacity, &capacity);
         }
-        if capacity.taken < before.taken {
+        // A blocked run that leaves may have held up one with a higher limit.
+        if capacity.taken + capacity.blocked < before.taken + before.blocked || capacity.taken < before.taken {
             self.unblock_runs(&run.namespace, &group.name)?;
         }
         Ok(())
