@@ -213,6 +213,12 @@ fn counters_count_records(state: &State, findings: &mut Vec<String>) {
             meta.failed,
             runs(|s| matches!(s, RunState::Failed | RunState::Terminated)),
         ),
+        ("sessions", meta.sessions, state.sessions.len() as u64),
+        (
+            "slots",
+            meta.slots,
+            state.sessions.values().map(|session| u64::from(session.slots)).sum(),
+        ),
         ("spooled", meta.spooled(), state.spool.len() as u64),
     ];
     for (name, counted, actual) in counts {

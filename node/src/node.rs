@@ -425,6 +425,8 @@ fn options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
 
 fn async_listener(config: &Config, listener: TcpListener) -> Result<tokio::net::TcpListener, StartError> {
     let convert = || {
+        // After a failover, all workers connect at once. The kernel cuts this to its own limit.
+        rustix::net::listen(&listener, i32::MAX)?;
         listener.set_nonblocking(true)?;
         tokio::net::TcpListener::from_std(listener)
     };

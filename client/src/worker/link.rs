@@ -233,6 +233,10 @@ impl Connection for Connected {
                     format!("the stream was not accepted within {OPEN_TIMEOUT:?}"),
                 ),
             };
+            // The node may pass on too many streams already, so the leader gets another try.
+            if is_relayed {
+                dialler.known().silent.clear();
+            }
             Err(dialler.failed(&address, what, reason))
         }
         .boxed()

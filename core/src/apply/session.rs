@@ -47,11 +47,14 @@ pub(super) fn open<V: View>(
                 ctx.put(&Key::Worker(&session.worker), Kind::WorkerEntry, &id);
             }
             let opened_at = live.opened_at;
+            ctx.meta.slots = ctx.meta.slots + u64::from(session.slots) - u64::from(live.slots);
             ctx.put(&Key::Session(id), Kind::Session, &Session { opened_at, ..session });
             id
         }
         None => {
             let id = SessionId(bound);
+            ctx.meta.sessions += 1;
+            ctx.meta.slots += u64::from(session.slots);
             ctx.put(&Key::Session(id), Kind::Session, &session);
             ctx.put(&Key::Worker(&session.worker), Kind::WorkerEntry, &id);
             ctx.put(&Key::Journal(journal), Kind::JournalEntry, &id);
@@ -301,6 +304,8 @@ fn live_since<V: View>(ctx: &Ctx<'_, V>, id: SessionId, bound: Token) -> Result<
 }
 
 fn remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, session: &Session) -> Result<(), Fault> {
+    ctx.meta.sessions -= 1;
+    ctx.meta.slots -= u64::from(session.slots);
     ctx.delete(&Key::Session(id));
     ctx.delete(&Key::Journal(session.journal));
     forget_name(ctx, id, &session.worker)?;

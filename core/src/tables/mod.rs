@@ -210,6 +210,10 @@ pub struct Meta {
     pub secrets: u64,
     /// Positions of the parts of the audit log, in the order of [`crate::access::AuditLog`].
     pub audit: [AuditHead; 2],
+    /// Sessions of workers.
+    pub sessions: u64,
+    /// Slots of those sessions.
+    pub slots: u64,
     /// Tasks in the list of failing tasks.
     pub failing: u64,
     /// Tasks in the list of paused tasks.

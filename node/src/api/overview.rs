@@ -108,11 +108,12 @@ fn local_status(shared: &Shared, view: &impl View, access: &Access, confirmed: b
         failing,
         paused,
         tasks,
+        sessions,
+        slots,
         now,
         ..
     } = state::meta(view).or_stop();
     let spooled = state::meta(view).or_stop().spooled();
-    let sessions = state::sessions(view).or_stop();
     let state = if shutdown.is_some() {
         SchedulerState::Shutdown
     } else {
@@ -136,11 +137,8 @@ fn local_status(shared: &Shared, view: &impl View, access: &Access, confirmed: b
         zone_data: shared.zones.version().to_string(),
         cluster: cluster_of(&shared.replica.bootstrap().borrow()),
         now_unix_ms: shared.clock.now().as_millis(),
-        workers: u32::try_from(sessions.len()).unwrap_or(u32::MAX),
-        slots: sessions
-            .iter()
-            .map(|(_, session)| session.slots)
-            .fold(0, u32::saturating_add),
+        workers: u32::try_from(sessions).unwrap_or(u32::MAX),
+        slots: u32::try_from(slots).unwrap_or(u32::MAX),
         delayed,
         lost,
         missed,

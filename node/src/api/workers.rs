@@ -25,12 +25,12 @@ pub(super) async fn list(shared: &Shared, caller: &Caller, call: WorkersRequest)
     let view = shared.replica.view();
     caller.on(&view, Call::Workers)?;
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
+    let mut sessions = Vec::new();
     for (id, session) in state::sessions(&view).or_stop() {
         let contact = shared.terms.current().and_then(|term| term.registry.contact(id));
-        let running = state::held_by(&view, id).or_stop().len();
-        let mut worker = worker(id, session, running, contact);
-        // If a name has two sessions, the newer one wins, which comes later. The runs of the older one may still run on that machine.
-        worker.running += found.get(&worker.name).map_or(0, |older| older.running);
+        sessions.push((session.worker.clone(), id));
+        // If a name has two sessions, the newer one wins, which comes later.
+        let worker = worker(id, session, contact);
         found.insert(worker.name.clone(), worker);
     }
     for drained in state::drained(&view).or_stop() {
@@ -66,6 +66,12 @@ pub(super) async fn list(shared: &Shared, caller: &Caller, call: WorkersRequest)
         _ => String::new(),
     };
     workers.truncate(limit);
+    // The runs of an older session may still run on that machine.
+    for (name, id) in sessions {
+        if let Ok(row) = workers.binary_search_by(|worker| worker.name.cmp(&name)) {
+            workers[row].running += u32::try_from(state::held_by(&view, id).or_stop().len()).unwrap_or(0);
+        }
+    }
     Ok(WorkersReply { workers, cursor })
 }
 
@@ -77,7 +83,7 @@ pub(super) fn faults(shared: &Shared) -> BTreeMap<u64, WorkerFault> {
     faults
 }
 
-fn worker(id: SessionId, session: Session, running: usize, contact: Option<SessionContact>) -> Worker {
+fn worker(id: SessionId, session: Session, contact: Option<SessionContact>) -> Worker {
     let state = match contact {
         _ if session.silence.is_some() => WorkerState::Disconnected,
         Some(SessionContact { leaving: true, .. }) => WorkerState::Leaving,
@@ -91,7 +97,7 @@ fn worker(id: SessionId, session: Session, running: usize, contact: Option<Sessi
         node: session.node.map(|node| node.0),
         session: id.to_string(),
         slots: session.slots,
-        running: u32::try_from(running).unwrap_or(u32::MAX),
+        running: 0,
         labels: session.labels.into_iter().collect(),
         last_contact_ms: contact.map(|contact| u64::try_from(contact.ago.as_millis()).unwrap_or(u64::MAX)),
         drain: None,

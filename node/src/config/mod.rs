@@ -30,7 +30,7 @@ const PORT_DEFAULT: u16 = 7400;
 /// Default port for peers.
 const PEER_PORT_DEFAULT: u16 = 7500;
 /// Each connection costs some tens of KiB.
-const CONNECTIONS_DEFAULT: u32 = 4096;
+const CONNECTIONS_DEFAULT: u32 = 16_384;
 /// The proposer's own queue takes more; a call in progress costs at most its 64 KiB payload several times over.
 const CALLS_DEFAULT: u32 = 4096;
 /// Enough for some write buffers of log and tables, a compaction of the tables of a million tasks, and a day of ended runs.

@@ -1,16 +1,20 @@
 //! Leases. A heartbeat counts once a quorum has confirmed that this node still leads, and so does the silence of a worker.
 
 use super::registry::Expiry;
-use super::{RETRY, Term, propose_one};
+use super::{RETRY, Term, propose_in_full};
 use crate::shared::{OrStop, Shared};
 use crate::state;
-use sched_core::command::{Command, Reject, Reply};
+use futures::{StreamExt, stream};
+use sched_core::command::{Command, Reject};
 use sched_raft::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between two looks at the leases. While a worker is silent, each of them confirms the quorum.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Sessions that are expired at once, so that a whole rack shares a few log entries.
+const EXPIRING_MAX: usize = 256;
 
 /// Shortest time between two confirmations, so that the heartbeats of many workers share one.
 const CONFIRM_EVERY: Duration = Duration::from_millis(100);
@@ -42,42 +46,39 @@ pub(super) async fn expire_sessions(shared: Arc<Shared>, term: Arc<Term>) {
         if !registry.is_any_silent(shared.clock.boot()) || shared.replica.confirm_leadership().await.is_err() {
             continue;
         }
-        for expiry in registry.expired(shared.clock.boot()) {
-            let session = expiry.session;
-            if expiry.is_first {
-                tracing::warn!(%session, worker = expiry.worker, term = term.number, "worker lease expired");
-            }
-            if expire(&shared, &expiry).await && expiry.is_first {
-                shared.counters.sessions_expired.add(1);
-            }
-            match state::session(&shared.replica.view(), session).or_stop() {
-                None => registry.remove(session, "the lease expired: no heartbeat was confirmed in time"),
-                Some(stays) => match stays.silence {
-                    Some(silence) => registry.stays_silent(session, stays.bound, silence),
-                    // The connection that opened it again renews the lease, unless it broke before.
-                    None => registry.opened_again(session, stays.bound),
-                },
-            }
-        }
+        let expiries = stream::iter(registry.expired(shared.clock.boot()));
+        expiries
+            .for_each_concurrent(EXPIRING_MAX, |expiry| expire(&shared, &term, expiry))
+            .await;
     }
 }
 
-/// Returns false if the session was opened again.
-async fn expire(shared: &Shared, expiry: &Expiry) -> bool {
+async fn expire(shared: &Shared, term: &Term, expiry: Expiry) {
+    let session = expiry.session;
+    if expiry.is_first {
+        tracing::warn!(%session, worker = expiry.worker, term = term.number, "worker lease expired");
+    }
     let command = Command::SessionExpire {
-        session: expiry.session,
+        session,
         bound: expiry.bound,
         silent_ms: u64::try_from(expiry.silence.as_millis()).unwrap_or(u64::MAX),
     };
-    loop {
-        match propose_one(shared, command.clone()).await {
-            Ok(Reply::Count { more: true, .. }) => {}
-            Ok(_) | Err(ProposeError::Reject(Reject::NoSession { .. })) => return true,
-            Err(ProposeError::Reject(_)) => return false,
-            Err(e) => {
-                tracing::warn!(error = %e, session = %expiry.session, "session not expired, retrying");
-                tokio::time::sleep(RETRY).await;
-            }
-        }
+    // Any other rejection means that the session was opened again.
+    let has_expired = matches!(
+        propose_in_full(shared, command).await,
+        Ok(()) | Err(ProposeError::Reject(Reject::NoSession { .. }))
+    );
+    if has_expired && expiry.is_first {
+        shared.counters.sessions_expired.add(1);
+    }
+    match state::session(&shared.replica.view(), session).or_stop() {
+        None => term
+            .registry
+            .remove(session, "the lease expired: no heartbeat was confirmed in time"),
+        Some(stays) => match stays.silence {
+            Some(silence) => term.registry.stays_silent(session, stays.bound, silence),
+            // The connection that opened it again renews the lease, unless it broke before.
+            None => term.registry.opened_again(session, stays.bound),
+        },
     }
 }

@@ -261,6 +261,21 @@ async fn propose_one(shared: &Shared, command: Command) -> Result<Reply, Propose
     propose_item(shared, Item::internal(command)).await
 }
 
+/// Proposes a command that may be repeated, until it is applied in full or rejected.
+async fn propose_in_full(shared: &Shared, command: Command) -> Result<(), ProposeError> {
+    loop {
+        match propose_one(shared, command.clone()).await {
+            Ok(Reply::Count { more: true, .. }) => {}
+            Ok(_) => return Ok(()),
+            Err(e @ (ProposeError::Reject(_) | ProposeError::TooLarge { .. })) => return Err(e),
+            Err(e) => {
+                tracing::info!(error = %e, "command not applied, retrying");
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+}
+
 /// Proposes a command, which may be a worker's, before those of clients.
 async fn propose_item(shared: &Shared, item: Item) -> Result<Reply, ProposeError> {
     let mut replies = shared.replica.propose_internal(vec![item]).await;
