@@ -9,7 +9,10 @@ use sched_core::ids::{RunId, SessionId, TaskId};
 use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX};
 use sched_core::run::Run;
 use sched_core::session::{Drained, Session};
-use sched_core::tables::{Key, Meta, Table, View, decode_key_count, decode_run, decode_session, decode_source_status};
+use sched_core::tables::{
+    Key, Meta, ReadyPlace, Table, View, decode_key_count, decode_ready, decode_run, decode_session,
+    decode_source_status,
+};
 use sched_core::task::{Task, TaskRef, TaskStatus};
 
 /// Greater than every key: the end of a full table scan.
@@ -74,6 +77,17 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fa
         let session = decode_record(Table::Sessions, &key, Kind::Session, &value)?;
         let id = decode_session(&key).ok_or_else(|| Fault::Inconsistent("key of a session".into()))?;
         found.push((id, session));
+    }
+    Ok(found)
+}
+
+/// Returns the first ready run of each class of demands.
+pub(crate) fn first_ready(view: &impl View) -> Result<Vec<ReadyPlace>, Fault> {
+    let (mut found, mut from) = (Vec::new(), Vec::new());
+    while let Some((key, _)) = view.scan(Table::Ready, &from, &END, 1)?.pop() {
+        let first = decode_ready(&key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))?;
+        (_, from) = Key::ready_of(first.class);
+        found.push(first);
     }
     Ok(found)
 }

@@ -14,9 +14,7 @@ use sched_core::codec::Kind;
 use sched_core::command::Call;
 use sched_core::explain::demands;
 use sched_core::schedule::roughly;
-use sched_core::tables::{
-    Key, Meta, ReadyPlace, Table, View, Waiting, decode_label_task, decode_ready, decode_waiting,
-};
+use sched_core::tables::{Key, Meta, ReadyPlace, Table, View, Waiting, decode_label_task, decode_waiting};
 use sched_core::task::NextRun;
 use sched_core::{Fault, Timestamp};
 use sched_proto::metadata::is_forwarded;
@@ -46,8 +44,6 @@ const FINDINGS_PER_AREA_MAX: usize = 20;
 const RUNNING_READ_MAX: usize = 20_000;
 /// How long a run may exceed its time limit: its process tree must be killed, and its session's lease may have to expire first.
 const OVERTIME_MS_MAX: i64 = 30_000;
-/// Maximum number of calendar uses checked.
-const CALENDAR_USES_READ_MAX: usize = 20_000;
 const DAY_MS: i64 = 86_400_000;
 
 /// Free space below which a warning is given.
@@ -361,15 +357,20 @@ fn runs(
         let text = format!("the scheduler is shut down: {message:?}");
         findings.note("scheduler", text, "start it with `schedcli start`");
     } else {
-        for (key, _) in view.scan(Table::Ready, &[], &END, FINDINGS_PER_AREA_MAX)? {
-            let Some(ReadyPlace { due, run: id, .. }) = decode_ready(&key) else {
-                continue;
-            };
+        let mut waiting = Vec::new();
+        for ReadyPlace { due, run: id, .. } in state::first_ready(view)? {
             let late = now.millis_since(due);
-            let run = state::run(view, id)?.filter(|run| access.sees(&run.namespace));
-            let (true, Some(run)) = (late > READY_MS_MAX, run) else {
-                continue;
-            };
+            if late > READY_MS_MAX {
+                waiting.extend(
+                    state::run(view, id)?
+                        .filter(|run| access.sees(&run.namespace))
+                        .map(|run| (late, run)),
+                );
+            }
+        }
+        waiting.sort_by_key(|(late, _)| -late);
+        for (late, run) in waiting.into_iter().take(FINDINGS_PER_AREA_MAX) {
+            let id = run.id;
             let text = format!(
                 "run {id} has been ready for {}; it needs a worker{}",
                 roughly(late.unsigned_abs()),
@@ -403,7 +404,12 @@ fn runs(
         let (Some(run), Some(status)) = (run, state::status(view, id.task)?) else {
             continue;
         };
-        let since = run.attempts.last().map(|attempt| attempt.assigned_at);
+        // The start of a prefetched attempt is not known.
+        let since = run
+            .attempts
+            .last()
+            .filter(|attempt| !attempt.is_prefetched)
+            .map(|attempt| attempt.assigned_at);
         let limit = status.policy.time_limit_ms.and_then(|ms| i64::try_from(ms).ok());
         let (Some(since), Some(limit)) = (since, limit) else {
             continue;
@@ -485,9 +491,11 @@ fn sources((view, access): (&impl View, &Access), findings: &mut Findings) -> Re
 
 /// Checks for calendars without future closed days. Most likely the next year was not added yet.
 fn calendars((view, access): (&impl View, &Access), now: Timestamp, findings: &mut Findings) -> Result<(), Fault> {
-    let (from, to) = Key::calendar_uses_all();
+    let (mut from, to) = Key::calendar_uses_all();
     let mut used = BTreeSet::new();
-    for (key, _) in view.scan(Table::Calendars, &from, &to, CALENDAR_USES_READ_MAX)? {
+    while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
+        // One use of each calendar is enough. Keys end with the task.
+        from = [&key[..key.len().saturating_sub(size_of::<u64>())], &[0xff; 9]].concat();
         if let Some(status) = decode_label_task(&key)
             .map(|id| state::status(view, id))
             .transpose()?

@@ -4,8 +4,8 @@
 //! be away for a while before the alarm is over. Alarms are part of the state, so a new leader does not raise them again.
 
 use super::{Term, propose_one};
-use crate::shared::{OrStop, Shared};
-use crate::state::{self, END};
+use crate::shared::{OrStop, Shared, offload};
+use crate::state;
 use sched_core::Timestamp;
 use sched_core::apply::decode_record;
 use sched_core::calendar::SourceStatus;
@@ -17,7 +17,7 @@ use sched_core::limits::{ALARMS_MAX, ROUND_ITEMS_MAX};
 use sched_core::notice::Alarm;
 use sched_core::plan::Demands;
 use sched_core::schedule::roughly;
-use sched_core::tables::{Key, ReadyPlace, Table, View, decode_ready};
+use sched_core::tables::{Key, ReadyPlace, Table, View};
 use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,8 +37,6 @@ const MOMENT: Duration = Duration::from_secs(60);
 const BEHIND_ENTRIES: u64 = 20_000;
 /// Age at which a ready run that no connected worker can take is reported.
 const WAITING_MS_MAX: i64 = 10 * 60_000;
-/// Parts of the ready list that are looked at. Each has runs with the same demands on workers.
-const PARTS_MAX: usize = 64;
 /// Maximum number of alarms about sources of calendars. One server can be behind all sources, and would leave no room for other alarms.
 const SOURCES_MAX: usize = 20;
 /// Alarms that `schedcli check` repeats. It finds the others by itself.
@@ -112,14 +110,15 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let mut watch = Watch::default();
     loop {
         sleep(PERIOD).await;
-        let (found, known) = {
-            let view = shared.replica.view();
-            // A restored cluster sends no alarms before it is started.
-            if state::meta(&view).or_stop().restored_from.is_some() {
-                continue;
-            }
-            (look(&shared, &term, &view).or_stop(), names(&view).or_stop())
-        };
+        let view = shared.replica.view();
+        // A restored cluster sends no alarms before it is started.
+        if state::meta(&view).or_stop().restored_from.is_some() {
+            continue;
+        }
+        let (node, leader) = (shared.clone(), term.clone());
+        let looked = offload(move || (look(&node, &leader, &view).or_stop(), names(&view).or_stop()));
+        // A panic is logged.
+        let Ok((found, known)) = looked.await else { continue };
         let (mut raised, mut over) = watch.judge(&found, &known, Instant::now());
         raised.truncate(ROUND_ITEMS_MAX);
         over.truncate(ROUND_ITEMS_MAX);
@@ -283,19 +282,7 @@ fn waiting(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Probl
     if state::meta(view)?.shutdown.is_some() {
         return Ok(None);
     }
-    let mut class = 0;
-    for _ in 0..PARTS_MAX {
-        let (from, _) = Key::ready_of(class);
-        let first = view.scan(Table::Ready, &from, &END, 1)?;
-        let Some(ReadyPlace {
-            class: part,
-            due,
-            run: id,
-            ..
-        }) = first.first().and_then(|(key, _)| decode_ready(key))
-        else {
-            break;
-        };
+    for ReadyPlace { due, run: id, .. } in state::first_ready(view)? {
         let waited = now.millis_since(due);
         if waited > WAITING_MS_MAX
             && let Some(run) = state::run(view, id)?
@@ -309,8 +296,6 @@ fn waiting(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Probl
             let advice = "start such a worker, or correct the task; `schedcli workers` shows those that there are";
             return Ok(Some(Problem::new("waiting", Duration::ZERO, text, advice)));
         }
-        let Some(next) = part.checked_add(1) else { break };
-        class = next;
     }
     Ok(None)
 }

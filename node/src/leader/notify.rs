@@ -17,7 +17,7 @@ use queue::{Queue, Waiting};
 use sched_core::access::NamespaceRules;
 use sched_core::command::{Command, Fault};
 use sched_core::config::Config;
-use sched_core::limits::{NOTICE_AGE_MS_MAX, ROUND_ITEMS_MAX};
+use sched_core::limits::{NOTICE_AGE_MS_MAX, NOTICES_MAX, ROUND_ITEMS_MAX};
 use sched_core::notice::Alarm;
 use sched_core::tables::View;
 use sender::{Sender, Sent};
@@ -44,7 +44,8 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         while let Some(waiting) = queue.take(Instant::now()) {
             let view = shared.replica.view();
             let Some(notice) = read(&view, waiting.number).or_stop() else {
-                // Dropped, because too many wait.
+                let problem = format!("it was dropped after {NOTICES_MAX} newer ones");
+                *term.undelivered() = Some((Instant::now(), problem));
                 shared.counters.notices_dropped.add(1);
                 queue.release(&waiting);
                 continue;
@@ -57,19 +58,27 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
                 (waiting, notice, sent)
             });
         }
+        let mut ended = None;
         tokio::select! {
             () = term.notify.notified() => {}
-            Some(ended) = in_flight.join_next() => match ended {
+            Some(first) = in_flight.join_next() => ended = Some(first),
+            () = until(queue.next_due()) => {}
+            // What was sent must be deleted, even if nothing else happens.
+            () = tokio::time::sleep(RETRY), if !done.is_empty() => {}
+        }
+        // All that have ended share one deletion.
+        for ended in ended
+            .into_iter()
+            .chain(std::iter::from_fn(|| in_flight.try_join_next()))
+        {
+            match ended {
                 Ok((waiting, notice, sent)) => {
                     queue.release(&waiting);
                     done.extend(settle((&shared, &term), &mut queue, waiting, &notice, sent));
                 }
                 // A bug. The other duties continue, and the next leader sends this notification again.
                 Err(e) => tracing::error!(error = %e, "notification task failed"),
-            },
-            () = until(queue.next_due()) => {}
-            // What was sent must be deleted, even if nothing else happens.
-            () = tokio::time::sleep(RETRY), if !done.is_empty() => {}
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Each leader records its zone data version in the state. A leader with newer data checks all tasks once. A leader with older data only
 //! records its version, so that the next leader with newer data checks again.
 
-use super::{Term, propose_one};
+use super::{Term, propose_in_full, propose_one};
 use crate::calendars::Compiled;
 use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
@@ -11,6 +11,7 @@ use crate::state::{self, END};
 use crate::zones::SystemZones;
 use sched_core::command::{Command, Fault};
 use sched_core::ids::{RunId, TaskId};
+use sched_core::limits::ROUND_ITEMS_MAX;
 use sched_core::plan::{next_after_reset, next_anew};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::{Key, Table, View, Waiting, decode_label_task, decode_task, decode_waiting, scan_waiting};
@@ -23,7 +24,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// Checks between reads of the system's zone data version.
 const LOOKS_PER_VERSION: u32 = 12;
 /// Tasks per round.
-const PAGE: usize = 1000;
+const PAGE: usize = ROUND_ITEMS_MAX;
 /// Pause between rounds, because client calls have priority.
 const PACE: Duration = Duration::from_millis(20);
 
@@ -55,10 +56,8 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
                 tracing::info!(error = %e, term = term.number, "time zone data version not recorded, retrying");
             }
         }
-        if calendars
-            .replace(meta.calendar_generation)
-            .is_some_and(|known| known != meta.calendar_generation)
-        {
+        // Also at the first look, because the last leader may not have finished its walk.
+        if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
             walk(&shared, &term, Which::Moving).await;
         }
         tokio::time::sleep(PERIOD).await;
@@ -93,8 +92,8 @@ async fn walk(shared: &Arc<Shared>, term: &Term, which: Which) {
                 policy: Box::new(status.policy.clone()),
                 next: Some(next),
             };
-            match propose_one(shared, command).await {
-                Ok(_) => {
+            match propose_in_full(shared, command).await {
+                Ok(()) => {
                     tracing::info!(task = %id, name, from = ?status.next, to = ?next, "next run time moved")
                 }
                 // The task has changed, and its run time with it.
@@ -117,7 +116,7 @@ async fn end_delays(shared: &Arc<Shared>, term: &Term) {
         };
         let (runs, last) = page.or_stop();
         if !runs.is_empty()
-            && let Err(e) = propose_one(shared, Command::Due { runs }).await
+            && let Err(e) = propose_in_full(shared, Command::Due { runs }).await
         {
             tracing::info!(error = %e, term = term.number, "delays were not ended after the clock was set back");
         }

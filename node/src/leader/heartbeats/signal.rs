@@ -13,7 +13,7 @@ use sched_core::trace::TraceContext;
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum number of signals that wait or are in flight. Further ones are dropped.
-const SIGNALS_MAX: usize = 1024;
+const SIGNALS_MAX: usize = 8192;
 
 /// A signal to a monitoring service.
 #[derive(Clone, PartialEq, Eq, Debug)]
