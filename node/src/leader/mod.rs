@@ -54,7 +54,7 @@ const RETRY: Duration = Duration::from_millis(50);
 
 /// Shortest time between two rounds of the ticker, and the longest wait of a result for another entry. An entry costs the cluster as much as
 /// several runs, so under load they share one.
-const PACE: Duration = Duration::from_millis(20);
+const PACE: Duration = Duration::from_millis(30);
 
 /// One term of this node as leader.
 pub(crate) struct Term {

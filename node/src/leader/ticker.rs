@@ -37,6 +37,11 @@ const ROUND_STEPS_MAX: u64 = 4 * DECISION_STEPS_MAX as u64;
 /// Longest sleep before the clock is read again. Timers stand still while a machine is suspended, but leader time goes on.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
+/// Longest pause of a burst for the workers to take the runs of its last round.
+const YIELD_MAX: Duration = Duration::from_millis(150);
+/// Interval between two looks during that pause.
+const YIELD_STEP: Duration = Duration::from_millis(3);
+
 /// For each priority that may have entries, a time before which it has none.
 type Heads = BTreeMap<i8, Timestamp>;
 
@@ -78,6 +83,15 @@ impl Wake {
         }
     }
 
+    /// Returns the highest priority that may have a due entry.
+    fn most_urgent(&self, now: Timestamp) -> Option<i8> {
+        let heads = self.heads();
+        heads
+            .iter()
+            .rfind(|(_, head)| **head <= now)
+            .map(|(priority, _)| *priority)
+    }
+
     /// Removes the heads that are due. The ticker puts them back after its round.
     fn take(&self, now: Timestamp) -> Heads {
         self.heads().extract_if(.., |_, head| *head <= now).collect()
@@ -99,6 +113,8 @@ struct Round {
     behind: bool,
     /// The state has a burst, which this round continues or ends.
     in_burst: bool,
+    /// Ready runs before the round.
+    ready: u64,
     /// The heads of the parts once the whole round has taken effect.
     heads: Heads,
     /// The scheduler is shut down, or clock differences forbid firing.
@@ -129,6 +145,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let mut planner = Planner::new(shared.zones.clone());
     let wake = &term.ticker;
     wake.poke_all();
+    let mut ready_before_burst = u64::MAX;
     loop {
         sleep(&shared.clock, wake).await;
         let (began, now) = (Instant::now(), shared.clock.now());
@@ -156,13 +173,38 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             wake.poke_each(round.heads);
             continue;
         }
+        ready_before_burst = if round.in_burst {
+            ready_before_burst.min(round.ready)
+        } else {
+            round.ready
+        };
+        let burst = round
+            .heads
+            .iter()
+            .rfind(|(_, head)| **head <= now)
+            .map(|(priority, _)| *priority);
         let settled = propose(&shared, &term, &round).await;
         wake.poke_each(if settled == Settled::All { round.heads } else { heads });
         match settled {
             Settled::Nothing => tokio::time::sleep(RETRY).await,
             Settled::All if !round.full && !round.behind => sleep_until(began + PACE).await,
-            Settled::All | Settled::Some => {}
+            Settled::All => yield_to_workers(&shared, wake, burst, ready_before_burst).await,
+            Settled::Some => {}
         }
+    }
+}
+
+/// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation is
+/// written to the database once, and never read from it, which saves a fifth of the cost. Workers that do not keep up slow nothing down.
+async fn yield_to_workers(shared: &Shared, wake: &Wake, priority: Option<i8>, ready_before: u64) {
+    const ROUND: u64 = ROUND_ITEMS_MAX as u64;
+    let until = Instant::now() + YIELD_MAX;
+    while Instant::now() < until && wake.most_urgent(shared.clock.now()) <= priority {
+        let ready = state::meta(&shared.replica.shared_view()).or_stop().ready;
+        if !(ROUND + 1..8 * ROUND).contains(&ready.saturating_sub(ready_before)) {
+            return;
+        }
+        tokio::time::sleep(YIELD_STEP).await;
     }
 }
 
@@ -312,6 +354,7 @@ impl Planner {
         let mut round = Round {
             in_burst: meta.burst.is_some(),
             shut_down,
+            ready: meta.ready,
             ..Round::default()
         };
         if round.shut_down {
