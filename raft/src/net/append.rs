@@ -29,6 +29,10 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which the commit index is held back. Watchers on followers learn of a change that much later.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
+/// The same while entries come steadily, each less than this after the one before. The next entry will carry the index anyway.
+const STEADY_COMMIT_DELAY: Duration = Duration::from_millis(40);
+/// Appends with entries after which they count as steady. A single task takes fewer.
+const STEADY_APPENDS: u32 = 8;
 
 /// An append without a reply so far.
 struct Sent {
@@ -51,6 +55,8 @@ struct Exchange<S, R> {
     sent_end: Option<LogId>,
     /// The commit index that appends carry, and since when.
     announced: Option<(Option<LogId>, Instant)>,
+    /// Number of appends with entries since the last pause, and the time of the last one.
+    streak: (u32, Instant),
     /// Time of the last reply.
     replied_at: Instant,
     ended: bool,
@@ -129,6 +135,7 @@ where
             log_end,
             sent_end: first.as_ref().and_then(|sent| sent.last),
             announced: None,
+            streak: (0, Instant::now()),
             replied_at: Instant::now(),
             ended: first.is_none(),
             in_flight: first.into_iter().collect(),
@@ -147,7 +154,7 @@ where
             let has_room = self.in_flight.len() < IN_FLIGHT_MAX && self.bytes < IN_FLIGHT_BYTES_MAX;
             let has_entries = Some(*self.log_end.borrow_and_update()) > self.sent_end.map(|id| id.index());
             let oldest = self.in_flight.front().map(|sent| sent.at);
-            let wake_at = oldest.map_or(self.replied_at + COMMIT_DELAY, |at| at + REPLY_TIMEOUT);
+            let wake_at = oldest.map_or(self.replied_at + self.commit_delay(), |at| at + REPLY_TIMEOUT);
             let is_quiet = oldest.is_none() && wake_at <= Instant::now();
             let may_send = has_room && (has_entries || is_quiet) && self.input.is_some();
             tokio::select! {
@@ -166,6 +173,14 @@ where
         }
     }
 
+    fn commit_delay(&self) -> Duration {
+        if self.streak.0 < STEADY_APPENDS {
+            COMMIT_DELAY
+        } else {
+            STEADY_COMMIT_DELAY
+        }
+    }
+
     /// Whether an acknowledgement would also fit the next append, which then has no entries. The reply to that one replaces it.
     ///
     /// openraft 0.10.0-alpha.37 matches replies to appends by their last entry. It would take this one as proof that the follower still
@@ -181,10 +196,17 @@ where
             return;
         };
         let sent = Sent::now(&request);
+        if !request.entries.is_empty() {
+            let (count, at) = self.streak;
+            let before = if sent.at < at + STEADY_COMMIT_DELAY { count } else { 0 };
+            self.streak = (before.saturating_add(1), sent.at);
+        }
         match self.announced {
             // Another append follows when these entries are committed.
             Some((commit, at))
-                if sent.at < at + COMMIT_DELAY && request.leader_commit < sent.last && !request.entries.is_empty() =>
+                if sent.at < at + self.commit_delay()
+                    && request.leader_commit < sent.last
+                    && !request.entries.is_empty() =>
             {
                 request.leader_commit = commit;
             }
@@ -322,6 +344,22 @@ mod tests {
             let sent = scene.sent.try_recv().unwrap().committed;
             assert_eq!(sent.map(|at| at.index), Some(committed), "with entry {last}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steady_entries_need_no_appends_between_them() {
+        let (mut scene, last) = (Scene::new(), 1 + u64::from(STEADY_APPENDS));
+        for index in 2..=last {
+            scene.openraft.try_send(append(index - 1, index)).unwrap();
+            scene.log_end.send_replace(index);
+            assert_eq!(scene.sent(), Some(1));
+        }
+        (1..=last).for_each(|index| assert_eq!(scene.acknowledge(index), Some(index)));
+        scene.openraft.try_send(append(last, last)).unwrap();
+        tokio::time::advance(STEADY_COMMIT_DELAY - COMMIT_DELAY).await;
+        assert_eq!(scene.sent(), None);
+        tokio::time::advance(COMMIT_DELAY).await;
+        assert_eq!(scene.sent(), Some(0));
     }
 
     #[tokio::test(start_paused = true)]
