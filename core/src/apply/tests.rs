@@ -6,7 +6,8 @@ use crate::codec::Kind;
 use crate::command::{AssignItem, Command, DrainItem, Entry, FireItem, Item, Reject, Reply};
 use crate::ids::{RequestKey, RunId, SessionId, TaskId, Token};
 use crate::limits::{
-    ENTRY_CHANGES_MAX, EXPIRE_RUNS_MAX, FIRE_RUNS_MAX, LIVE_RUNS_MAX, ROUND_CHANGES_MAX, ROUND_ITEMS_MAX,
+    DEPENDENTS_MAX, ENTRY_CHANGES_MAX, EXPIRE_RUNS_MAX, FIRE_RUNS_MAX, LIVE_RUNS_MAX, ROUND_CHANGES_MAX,
+    ROUND_ITEMS_MAX,
 };
 use crate::run::{RunResult, Verdict};
 use crate::schedule::Schedule;
@@ -294,6 +295,41 @@ fn a_spool_with_large_operations_is_released_in_several_entries() {
     let drain = Command::Drain { items: items.collect() };
     let (done, entries) = repeat(&mut state, &drain, ROUND_CHANGES_MAX + TASK_CHANGES);
     assert!(done == 8 && entries > 1, "{done} in {entries}");
+    state.check();
+}
+
+#[test]
+fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
+    let mut state = State::new();
+    let parent = state.submit(Schedule::Now, Policy::default(), NextRun::At(at(1000)));
+    state.one(Command::Shutdown { message: String::new() });
+    for _ in 0..=DEPENDENTS_MAX {
+        let (parents, on) = (vec![TaskRef::Id(parent)], Ending::Any);
+        state.submit(
+            Schedule::After {
+                parents,
+                on,
+                each: false,
+            },
+            Policy::default(),
+            NextRun::Never,
+        );
+    }
+    state.one(Command::Start);
+    while state.meta().spooled() > 0 {
+        let meta = state.meta();
+        let items = (meta.spool_head..meta.spool_tail)
+            .take(ROUND_ITEMS_MAX)
+            .map(|seq| DrainItem {
+                seq,
+                generation: 0,
+                next: NextRun::Never,
+            });
+        state.one(Command::Drain { items: items.collect() });
+    }
+    assert_eq!(state.meta().waiting, 1, "the last one is due, in order to fail");
+    state.one(dequeue(parent));
+    assert_eq!(state.meta().waiting, u64::from(DEPENDENTS_MAX) + 1);
     state.check();
 }
 

@@ -235,6 +235,9 @@ pub(super) fn commands() -> Vec<Command> {
             problem: Some("p".into()),
         },
         Command::Burst { has_more: true },
+        Command::AssignSubmitted {
+            session: SessionId(Token { index: 3, position: 1 }),
+        },
     ]
     .into_iter()
     .chain(changes().into_iter().map(|change| Command::Access(Box::new(change))))

@@ -248,7 +248,8 @@ impl World {
             if let Some(session) = self.rng.pick(&self.sessions.clone())
                 && !self.rng.one_in(3)
             {
-                items.push(AssignItem::new(run, session));
+                let prefetch = self.rng.one_in(4);
+                items.push(AssignItem { run, session, prefetch });
             }
         }
         Command::Assign { items }

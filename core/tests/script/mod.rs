@@ -288,6 +288,9 @@ impl Machine {
             "assign" => Command::Assign {
                 items: line.plain.iter().map(|word| self.assign_item(word)).collect(),
             },
+            "assign-submitted" => Command::AssignSubmitted {
+                session: self.session(word(0)),
+            },
             "grant" => {
                 let run = run_id(word(0));
                 Command::Grant {
@@ -403,16 +406,15 @@ impl Machine {
                 let kept = kept.map(run_id).collect();
                 Command::SessionClose { session, bound, kept }
             }
-            "retain" => Command::Retain {
-                expired: line.plain.iter().map(|w| TaskId(w.parse().expect("id"))).collect(),
-                oldest: line
-                    .options
-                    .get("oldest")
-                    .iter()
-                    .map(|w| TaskId(w.parse().expect("id")))
-                    .collect(),
-                requests_until: line.options.get("requests").map_or(Timestamp::EPOCH, |t| ms(t)),
-            },
+            "retain" | "retain-oldest" => {
+                let tasks = line.plain.iter().map(|w| TaskId(w.parse().expect("id")));
+                let (expired, oldest) = tasks.partition(|_| line.verb == "retain");
+                Command::Retain {
+                    expired,
+                    oldest,
+                    requests_until: line.options.get("requests").map_or(Timestamp::EPOCH, |t| ms(t)),
+                }
+            }
             other => panic!("unknown verb {other}"),
         }
     }

@@ -205,6 +205,9 @@ pub(crate) fn each() -> Vec<Command> {
             bound: token(2),
             kept: Default::default(),
         },
+        Command::AssignSubmitted {
+            session: SessionId(token(2)),
+        },
         Command::Retain {
             expired: vec![TaskId(1)],
             oldest: vec![TaskId(2)],
