@@ -3,7 +3,7 @@
 use super::{Position, apply_entry, read_record};
 use crate::check::check;
 use crate::codec::Kind;
-use crate::command::{AssignItem, Command, DrainItem, Entry, FireItem, Item, Reject, Reply};
+use crate::command::{AssignItem, Command, DrainItem, Entry, Fault, FireItem, Item, Reject, Reply};
 use crate::ids::{RequestKey, RunId, SessionId, TaskId, Token};
 use crate::limits::{
     DEPENDENTS_MAX, ENTRY_CHANGES_MAX, EXPIRE_RUNS_MAX, FIRE_RUNS_MAX, LIVE_RUNS_MAX, ROUND_CHANGES_MAX,
@@ -12,9 +12,10 @@ use crate::limits::{
 use crate::run::{RunResult, Verdict};
 use crate::schedule::Schedule;
 use crate::session::Disposition;
-use crate::tables::{Change, Key, MemTables, Meta, Staged};
+use crate::tables::{Change, Key, MemTables, Meta, Pair, Staged, Table, View};
 use crate::task::{EncodedAction, Ending, NextRun, Overlap, Policy, TaskRef, TaskSpec};
 use crate::time::Timestamp;
+use std::cell::Cell;
 
 /// Most records that the end of a task changes, with all its runs.
 const TASK_CHANGES: usize = 6 * LIVE_RUNS_MAX;
@@ -31,6 +32,27 @@ struct State {
     tables: MemTables,
     index: u64,
     now: i64,
+    /// Reads of single records, and scans.
+    reads: Cell<(usize, usize)>,
+}
+
+struct Counting<'a>(&'a MemTables, &'a Cell<(usize, usize)>);
+
+impl View for Counting<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
+        self.1.update(|(gets, scans)| (gets + 1, scans));
+        self.0.get(table, key)
+    }
+
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+        self.1.update(|(gets, scans)| (gets, scans + 1));
+        self.0.scan(table, from, to, limit)
+    }
+
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
+        self.1.update(|(gets, scans)| (gets, scans + 1));
+        self.0.scan_back(table, from, to, limit)
+    }
 }
 
 impl State {
@@ -39,6 +61,7 @@ impl State {
             tables: MemTables::new(),
             index: 0,
             now: 1000,
+            reads: Cell::default(),
         }
     }
 
@@ -58,7 +81,7 @@ impl State {
             index: self.index,
             term: 1,
         };
-        let mut staged = Staged::new(&self.tables);
+        let mut staged = Staged::new(Counting(&self.tables, &self.reads));
         let outcomes = apply_entry(&mut staged, position, &entry).unwrap();
         let changes = staged.into_changes();
         let ranges = changes.iter().filter(|c| matches!(c, Change::DeleteRange { .. }));
@@ -316,13 +339,13 @@ fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
         );
     }
     state.one(Command::Start);
-    while state.meta().spooled() > 0 {
+    for _ in 0..DEPENDENTS_MAX.div_ceil(ROUND_ITEMS_MAX as u32) {
         let meta = state.meta();
         let items = (meta.spool_head..meta.spool_tail)
             .take(ROUND_ITEMS_MAX)
             .map(|seq| DrainItem {
                 seq,
-                generation: 0,
+                generation: 1,
                 next: NextRun::Never,
             });
         state.one(Command::Drain { items: items.collect() });
@@ -525,4 +548,45 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
     let (replies, _) = state.apply(requests);
     assert!(replies.iter().all(Result::is_ok), "{replies:?}");
     state.check();
+}
+
+#[test]
+fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
+    const TASKS: usize = 100;
+    let mut state = State::new();
+    let tasks: Vec<TaskId> = (0..TASKS).map(|_| state.recurring(None)).collect();
+    let (session, ..) = state.open(&[]);
+    let mut cost = ((0, 0), 0);
+    for round in 0..=Policy::default().retention.finished_max {
+        state.reads.take();
+        let now = state.now;
+        let once = |task: &TaskId| FireItem {
+            runs: vec![at(now)],
+            ..due(*task, now)
+        };
+        let runs: Vec<RunId> = tasks
+            .iter()
+            .map(|task| RunId::new(*task, u64::from(round) + 1))
+            .collect();
+        let items = runs.iter().map(|run| AssignItem::new(*run, session)).collect();
+        let start = [fire(tasks.iter().map(once).collect()), Command::Assign { items }];
+        let (mut replies, started) = state.apply(start.map(Item::internal).into());
+        let Some(Ok(Reply::Assigned(tokens))) = replies.pop() else {
+            panic!("not assigned");
+        };
+        let complete = |(run, token): (RunId, Option<Token>)| {
+            Item::internal(Command::Complete {
+                run,
+                token: token.unwrap(),
+                session,
+                position: None,
+                result: Box::new(RunResult::new(Verdict::Success, at(now), at(now))),
+            })
+        };
+        let (_, ended) = state.apply(runs.into_iter().zip(tokens).map(complete).collect());
+        let (gets, scans) = state.reads.get();
+        cost = ((gets / TASKS, scans), (started + ended) / TASKS);
+        state.now += 1000;
+    }
+    assert_eq!(cost, ((5, 0), 16), "(reads of a run, scans of all), writes of a run");
 }

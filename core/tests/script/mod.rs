@@ -187,7 +187,7 @@ impl Machine {
                 nonce: nonce.parse().expect("nonce"),
             },
             None => RequestKey::Caller {
-                namespace: "default".into(),
+                namespace: line.options.get("namespace").copied().unwrap_or("default").into(),
                 key: (*key).into(),
             },
         });

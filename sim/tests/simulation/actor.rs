@@ -12,7 +12,7 @@ use sched_client::worker::link::{Connection, Dial, Link};
 use sched_core::Timestamp;
 use sched_core::ids::{RunId, Token};
 use sched_core::run::{RunResult, Verdict};
-use sched_core::session::JournalPosition;
+use sched_core::session::{ANY_QUEUE, JournalPosition};
 use sched_core::task::Delivery;
 use sched_engine::{Cause, Engine, Event, Identity, Journal, Order, Record, Recovered, stop_times};
 use sched_proto::action::Action;
@@ -31,6 +31,8 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
+/// The queue that all workers serve, besides runs without one.
+pub(crate) const QUEUE: &str = "served";
 /// Time for a connection, as over the real network.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How much slower the clocks of workers are with [`Mutant::LeaseNotAwaited`].
@@ -71,6 +73,7 @@ pub(crate) struct Actor {
     name: String,
     nodes: Vec<String>,
     slots: u32,
+    prefetch: u32,
     disk: Mutex<Disk>,
     processes: Mutex<BTreeMap<Token, Process>>,
     /// Events for the newest life of the worker.
@@ -97,7 +100,12 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Actor {
-    pub(crate) fn new(name: String, nodes: Vec<String>, slots: u32, recorder: Arc<Recorder>) -> Arc<Self> {
+    pub(crate) fn new(
+        name: String,
+        nodes: Vec<String>,
+        (slots, prefetch): (u32, u32),
+        recorder: Arc<Recorder>,
+    ) -> Arc<Self> {
         let disk = Disk {
             id: env().draw(Chance::number).into(),
             position: JournalPosition {
@@ -110,6 +118,7 @@ impl Actor {
             name,
             nodes,
             slots,
+            prefetch,
             disk: Mutex::new(disk),
             processes: Mutex::default(),
             tell: Mutex::default(),
@@ -186,8 +195,8 @@ impl Actor {
             node: None,
             slots: self.slots,
             labels: BTreeMap::new(),
-            queues: Default::default(),
-            prefetch: 0,
+            queues: [ANY_QUEUE, QUEUE].map(str::to_owned).into(),
+            prefetch: self.prefetch,
             pause_factor: 0.5 + f64::from(u32::try_from(chance.below(500)).unwrap_or(0)) / 1000.0,
         };
         let mut nodes = self.nodes.clone();

@@ -9,6 +9,7 @@
 
 mod actor;
 mod client;
+mod crowds;
 mod faults;
 mod recorder;
 mod run;

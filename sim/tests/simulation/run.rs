@@ -90,7 +90,7 @@ async fn live(seed: u64, mutant: Option<Mutant>) -> Outcome {
     }
     let nodes: Vec<String> = (1..=setup.nodes).map(client_address).collect();
     let actors: Vec<Arc<Actor>> = (1..=chance.range(2, 4))
-        .map(|n| Actor::new(format!("w{n}"), nodes.clone(), focus.slots(), recorder.clone()))
+        .map(|n| Actor::new(format!("w{n}"), nodes.clone(), (focus.slots(), 0), recorder.clone()))
         .collect();
     let seats = actors.iter().cloned().map(Seat::new).collect();
     let answers = Arc::new(Answers::default());

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 async fn submit(cluster: &Cluster, tasks: impl Iterator<Item = Value>) -> Result<()> {
     let body = Value::from_iter(tasks).to_string();
@@ -68,5 +68,46 @@ fn retention_goes_on_while_replies_expire() {
         let enqueue = ["enqueue", "--sample", "ok", "--keep-for", "10s", "--wait"];
         cluster.cli(&enqueue).await?.done()?;
         counts(cluster, "finished", 4000).await
+    });
+}
+
+/// Checks the log entries and syncs of some work on one node. A node without work writes up to two entries in a second.
+async fn costs(cluster: &Cluster, entries: f64, work: impl Future<Output = Result<()>>) -> Result<()> {
+    let (node, began) = (&cluster.nodes[0], Instant::now());
+    let names = ["sched_proposed_entries_total", "sched_log_syncs_total"];
+    let before = [node.metric(names[0]).await?, node.metric(names[1]).await?];
+    work.await?;
+    for (name, before) in names.into_iter().zip(before) {
+        let count = node.metric(name).await? - before;
+        let most = entries + 4.0 + 2.0 * began.elapsed().as_secs_f64();
+        ensure!(count <= most, "{name} rose by {count}, expected {entries}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_run_costs_two_entries_alone_and_one_in_a_backlog() {
+    scenario(Plan::nodes(1).with("--slots").with("1"), LIMIT, async |cluster| {
+        let node = &cluster.nodes[0];
+        let finished = async |count| {
+            while node.status().await?.finished < count {}
+            Ok(())
+        };
+        let one_by_one = async {
+            for count in 1..=100 {
+                let now = v1::schedule::Form::Now(v1::NowSchedule {});
+                node.api()
+                    .submit(tasks::submit(tasks::task(now, tasks::sample(0, 0))))
+                    .await?;
+                finished(count).await?;
+            }
+            Ok(())
+        };
+        costs(cluster, 200.0, one_by_one).await?;
+        let backlog = async {
+            submit(cluster, (0..300).map(|_| json!({ "action": { "sample": "ok" } }))).await?;
+            finished(400).await
+        };
+        costs(cluster, 300.0, backlog).await
     });
 }
