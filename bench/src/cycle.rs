@@ -100,11 +100,6 @@ async fn xargs() -> Result<f64> {
     Ok(rate)
 }
 
-/// Measures the full cycle of `sample` tasks on a cluster.
-pub(super) async fn samples(cluster: &Cluster, duration: Duration) -> Result<Report> {
-    cycle(cluster, || tasks::sample(0, PAYLOAD), UNDER_WAY, duration).await
-}
-
 /// Keeps `under_way` tasks in progress for `duration` and counts those that end.
 async fn cycle(cluster: &Cluster, make: Make, under_way: u64, duration: Duration) -> Result<Report> {
     let leader = cluster.leader().await?;

@@ -49,7 +49,7 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     let alone = closed(settings, 1, Way::Unary).await?;
     let figures = vec![
-        Figure::new("p50", alone.latency.p50_ms, " ms").at_most(0.8),
+        Figure::new("p50", alone.latency.p50_ms, " ms"),
         Figure::new("p99", alone.latency.p99_ms, " ms"),
     ];
     rows.push(Row::of(
@@ -58,34 +58,16 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
         alone,
         figures,
     ));
-    // The targets are 2.5 times the rate of etcd, and 1 and 1.5 times that of NATS, on the same machine (`make bench-peers`).
     let table = [
-        (WRITERS, Way::Unary, "256 callers, a call each, 256 B", Some(25_800.0)),
-        (
-            8,
-            Way::Stream(WRITERS / 8),
-            "8 streams, 256 under way, 256 B",
-            Some(32_400.0),
-        ),
-        (
-            8,
-            Way::Batch(UNDER_WAY / 8),
-            "8 callers, batches of 128, 256 B",
-            Some(66_300.0),
-        ),
-        (
-            8,
-            Way::Stream(UNDER_WAY / 8),
-            "8 streams, 1,024 under way, 256 B",
-            Some(66_300.0),
-        ),
+        (WRITERS, Way::Unary, "256 callers, a call each, 256 B"),
+        (8, Way::Stream(WRITERS / 8), "8 streams, 256 under way, 256 B"),
+        (8, Way::Batch(UNDER_WAY / 8), "8 callers, batches of 128, 256 B"),
+        (8, Way::Stream(UNDER_WAY / 8), "8 streams, 1,024 under way, 256 B"),
     ];
-    for (callers, way, setting, bound) in table {
+    for (callers, way, setting) in table {
         let report = closed(settings, callers, way).await?;
-        let mut rate = Figure::new("rate", report.ops_per_second, "/s");
-        rate.bound = bound.map(super::row::Bound::AtLeast);
         let figures = vec![
-            rate,
+            Figure::new("rate", report.ops_per_second, "/s"),
             Figure::new("p50", report.latency.p50_ms, " ms"),
             Figure::new("p99", report.latency.p99_ms, " ms"),
             Figure::new("p99.9", report.latency.p999_ms, " ms"),

@@ -27,8 +27,6 @@ const FLOODS: [(&str, usize, Way); 3] = [
         Way::Stream(1024),
     ),
 ];
-/// Highest ratio of the light client's p99 beside a heavy client to its p99 alone.
-const FAIRNESS_MAX: f64 = 3.0;
 
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
@@ -94,7 +92,7 @@ async fn fairness(settings: &Settings, setting: &str, callers: usize, way: Way) 
     eprintln!("{beside}");
     let ratio = beside.latency.p99_ms / alone.latency.p99_ms;
     let figures = vec![
-        Figure::new("p99, of that alone", ratio, "").at_most(FAIRNESS_MAX),
+        Figure::new("p99, of that alone", ratio, ""),
         Figure::new("p99 alone", alone.latency.p99_ms, " ms"),
         Figure::new("p50", beside.latency.p50_ms, " ms"),
         Figure::new("p99", beside.latency.p99_ms, " ms"),

@@ -1,11 +1,11 @@
-//! Measures the rows of `docs/benchmarks.md` on this machine, with every write synced. Prints the table and writes `target/bench.json`.
+//! Measures calls, failovers and pages on this machine, with every write synced. Prints the table and writes `target/bench.json`.
 //!
 //! Quote only rows with few `foreign cores`: the nodes, the load generator and the measurement share this machine.
 #![forbid(unsafe_code)]
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use sched_bench::{LongQueue, Measured, PARTS, Plot, Row, Settings};
+use sched_bench::{LongQueue, PARTS, Row, Settings};
 use sched_tests::binaries;
 use sched_tests::wait::until_signal;
 use serde::Serialize;
@@ -14,13 +14,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Measures the rows of docs/benchmarks.md.
+/// Measures calls, failovers and pages; see docs/benchmarks.md.
 ///
-/// Examples: bench; bench --parts enqueue,cycle --seconds 5; bench --full --docs; bench --against ../before/target/release
+/// Examples: bench; bench --parts enqueue,cycle --seconds 5; bench --against ../before/target/release
 #[derive(Parser)]
 struct Flags {
-    /// Parts to measure, separated by commas: enqueue, cycle, lateness, burst, recurring, hourly, failover, rolling, overload, idle,
-    /// confinement, access, sizes, growth, queue, lists, pages.
+    /// Parts to measure, separated by commas: enqueue, cycle, lateness, recurring, failover, fleet, rolling, overload, idle, queue, lists, pages.
     #[arg(long, value_delimiter = ',')]
     parts: Vec<String>,
     /// Seconds per measurement.
@@ -29,21 +28,12 @@ struct Flags {
     /// Repetitions; the median is reported.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Length of the long queue; 1,000,000 with --full.
-    #[arg(long)]
-    tasks: Option<usize>,
-    /// Length of the part `hourly` [default: half a minute; ten with --full]. Its tasks are due at the same rate however long it is.
-    #[arg(long)]
-    minutes: Option<u64>,
+    /// Length of the long queue.
+    #[arg(long, default_value_t = 100_000)]
+    tasks: usize,
     /// Compare this build with the one in a folder, in turns, and print ratios [default parts: enqueue, cycle, failover, idle].
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["tasks", "minutes", "full", "docs"])]
+    #[arg(long, value_name = "DIR", conflicts_with = "tasks")]
     against: Option<PathBuf>,
-    /// Recurring tasks for ten minutes, a million queued tasks, a curve up to ten million: takes more than an hour.
-    #[arg(long)]
-    full: bool,
-    /// Write the table and plots of docs/benchmarks.md.
-    #[arg(long)]
-    docs: bool,
 }
 
 #[derive(Serialize)]
@@ -53,7 +43,6 @@ struct Results {
     date: String,
     processor: String,
     rows: Vec<Row>,
-    plots: Vec<Plot>,
 }
 
 // One thread, because the load generator shares the machine with the nodes.
@@ -63,18 +52,10 @@ async fn main() -> Result<()> {
 }
 
 async fn run(flags: Flags) -> Result<()> {
-    let pick = |short, full| if flags.full { full } else { short };
-    let recurring = Duration::from_secs(if flags.full { 600 } else { 30 });
     let settings = Settings {
         duration: Duration::from_secs(flags.seconds),
         rounds: flags.rounds,
-        queue: flags.tasks.unwrap_or(pick(100_000, 1_000_000)),
-        burst: pick(20_000, 100_000),
-        recurring,
-        hourly: flags
-            .minutes
-            .map_or(recurring, |minutes| Duration::from_secs(60 * minutes)),
-        growth: pick(100_000, 10_000_000),
+        queue: flags.tasks,
     };
     let named: Vec<&str> = flags.parts.iter().map(String::as_str).collect();
     let unknown = named.iter().find(|part| !PARTS.contains(*part));
@@ -96,17 +77,13 @@ async fn run(flags: Flags) -> Result<()> {
         date: output_of("date", &["-u", "+%F"]),
         processor: processor(),
         rows: Vec::new(),
-        plots: Vec::new(),
     };
     let mut failed = Vec::new();
     let mut long = LongQueue::default();
     for part in parts {
         eprintln!("bench: {part}");
         match sched_bench::measure(part, &settings, &mut long).await {
-            Ok(Measured { rows, plots }) => {
-                results.rows.extend(rows);
-                results.plots.extend(plots);
-            }
+            Ok(rows) => results.rows.extend(rows),
             // A failed part must not lose the results of the others.
             Err(error) => {
                 eprintln!("bench: {part} failed: {error:?}");
@@ -116,7 +93,7 @@ async fn run(flags: Flags) -> Result<()> {
             }
         }
     }
-    finish(&results, flags.docs)?;
+    finish(&results)?;
     ensure!(failed.is_empty(), "not measured: {}", failed.join(", "));
     Ok(())
 }
@@ -178,36 +155,13 @@ fn table(results: &Results) -> String {
     text
 }
 
-/// Prints the table and writes the files.
-fn finish(results: &Results, docs: bool) -> Result<()> {
+/// Prints the table and writes the results.
+fn finish(results: &Results) -> Result<()> {
     let text = table(results);
     println!("{text}");
     let folder = binaries::folder()?;
     let target = folder.parent().context("target/debug has a parent")?;
-    write(&target.join("bench.json"), &serde_json::to_string_pretty(results)?)?;
-    for plot in &results.plots {
-        write(&target.join(format!("bench-{}.svg", plot.file)), &plot.svg())?;
-    }
-    if docs {
-        let folder = binaries::repository().join("docs");
-        for plot in &results.plots {
-            write(&folder.join(format!("benchmarks-{}.svg", plot.file)), &plot.svg())?;
-        }
-        let page = folder.join("benchmarks.md");
-        let old = std::fs::read_to_string(&page).with_context(|| page.display().to_string())?;
-        let new = between(&old, &text).with_context(|| format!("{}: no marks for the table", page.display()))?;
-        write(&page, &new)?;
-    }
-    Ok(())
-}
-
-/// Replaces the text between the two marks of the page.
-fn between(page: &str, table: &str) -> Option<String> {
-    const BEGIN: &str = "<!-- Written by `make bench`. -->\n";
-    const END: &str = "<!-- End of what `make bench` wrote. -->";
-    let (before, rest) = page.split_once(BEGIN)?;
-    let (_, after) = rest.split_once(END)?;
-    Some(format!("{before}{BEGIN}\n{table}\n{END}{after}"))
+    write(&target.join("bench.json"), &serde_json::to_string_pretty(results)?)
 }
 
 fn write(path: &Path, text: &str) -> Result<()> {

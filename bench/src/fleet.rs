@@ -1,0 +1,51 @@
+//! Ten thousand workers, each with its own connection, lose their leader.
+
+use super::{Figure, Row};
+use anyhow::{Context, Result};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use sched_tests::{Cluster, Fleet, Plan, eventually, procfs};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const WORKERS: usize = 10_000;
+/// Longest wait for all workers.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// More than a lease: by then, every session has been renewed or has expired.
+const LEASE_OVER: Duration = Duration::from_secs(12);
+
+pub(super) async fn rows() -> Result<Vec<Row>> {
+    // The nodes inherit it.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )
+    .context("raising the limit of open files")?;
+    let mut cluster = Cluster::new(Plan::nodes(3).with("--slots").with("0")).await?;
+    let mut fleet = Fleet::start(&cluster, WORKERS, 1);
+    fleet.all_connected(TIMEOUT).await?;
+    sleep(LEASE_OVER).await;
+    fleet.all_connected(TIMEOUT).await?;
+    fleet.take();
+    let (old, killed) = (cluster.leader().await?, Instant::now());
+    cluster.kill9(old).await?;
+    let new = eventually("another leader", TIMEOUT, async || cluster.leader().await).await?;
+    fleet.all_connected(TIMEOUT).await?;
+    let seconds = killed.elapsed().as_secs_f64();
+    sleep(LEASE_OVER).await;
+    let leader = &cluster.nodes[new];
+    let figures = vec![
+        Figure::new("all are back after", seconds, " s"),
+        Figure::new("expired", leader.metric("sched_sessions_expired_total").await?, "").at_most(0.0),
+        Figure::new(
+            "longest time without contact",
+            fleet.seen().oldest_contact.as_secs_f64(),
+            " s",
+        ),
+        Figure::new("RSS of the leader", procfs::resident_mib(leader.pid()?)?, " MiB"),
+    ];
+    Ok(vec![Row::plain("failover", "10,000 idle workers", figures)])
+}
