@@ -295,14 +295,7 @@ fn allowed() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
         ),
         (
             "bench",
-            // It also measures single functions: `apply`, and the start of a command.
-            BTreeSet::from([
-                "sched-core",
-                "sched-proto",
-                "sched-client",
-                "sched-supervisor",
-                "sched-tests",
-            ]),
+            BTreeSet::from(["sched-proto", "sched-client", "sched-tests"]),
         ),
         (
             "sim",
