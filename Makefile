@@ -11,6 +11,7 @@ SHELL := /bin/bash
 PROGRAMS := cargo build --quiet --locked --profile prove --workspace --bins
 # What users run, in target/release. It trains the compiler with the benchmarks; PGO=0 leaves that out.
 RELEASE := scripts/release.sh
+JOBS = .tools/python/bin/python bench/jobs/run.py $(LOADS) $(if $(AGAINST),--against $(AGAINST))
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-11s %s\n", $$1, $$2}' Makefile
@@ -56,16 +57,17 @@ sim: build ## run the simulation: SEEDS=N seeds, beginning with SEED=S; LOG=1 pr
 fuzz: build ## fuzz one parser: TARGET=rule SECONDS=60
 	@scripts/fuzz.sh "$(TARGET)" "$(or $(SECONDS),60)"
 
-bench: build ## measure the release build: docs/benchmarks.md; BENCH="--against DIR" compares it with another build
-	@$(RELEASE)
-	$(PROGRAMS)
-	SCHED_TEST_BINARIES=$(CURDIR)/target/release target/prove/bench $(BENCH)
-
-bench-peers: build ## compare the release build with etcd, NATS and beanstalkd, as ratios; QUICK=1 takes two minutes
-	@scripts/setup.sh peers
+bench: build ## measure the release build: docs/benchmarks.md; AGAINST=DIR compares it with another checkout
+	@scripts/setup.sh client
 	$(RELEASE)
 	$(PROGRAMS)
-	SCHED_TEST_BINARIES=$(CURDIR)/target/release target/prove/bench-peers $(if $(QUICK),--quick)
+	$(if $(BENCH),,$(JOBS))
+	$(if $(LOADS),,SCHED_TEST_BINARIES=$(CURDIR)/target/release target/prove/bench $(BENCH) $(if $(AGAINST),--against $(AGAINST)/target/release))
+
+bench-peers: build ## the same loads beside BullMQ and Graphile Worker; LOADS="backlog steady" names some
+	@scripts/setup.sh client peers
+	$(RELEASE)
+	$(JOBS) --peers
 
 chaos: build ## run a cluster under real faults: MINUTES=60, MIXES=…, SECONDS of load per mix; needs root
 	@scripts/setup.sh prove

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the programs that users run, in target/release. `schednode` gets profile-guided optimisation (docs/benchmarks.md has the gain):
+# Builds the programs that users run, in target/release. `schednode` gets profile-guided optimisation:
 #
 #   1. instrument   compile it with counters
 #   2. train        run the benchmarks on it, and merge the counters into a profile

@@ -1,0 +1,131 @@
+#!/usr/bin/env python3
+"""Measures the loads of docs/benchmarks.md in turns on this build, an earlier one and the peers, and prints the medians."""
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent.parent
+PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
+#: For each load: its title, the figures to show, and the peers that can do it.
+LOADS = {
+    "midnight": ("100,000 cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
+    "cron": ("20,000 cron tasks for one worker", "last_start_s us", ["bullmq"]),
+    "backlog": ("backlog of 10,000, 16 slots", "jobs_s us last_to_first", list(PEERS)),
+    "prefetch": ("backlog, one slot, syncs of 2 ms, prefetch of 100", "jobs_s us", list(PEERS)),
+    "steady": ("100 jobs a second, one by one", "us syncs p99_ms", list(PEERS)),
+    "recurring": ("300 recurring runs a second", "us syncs p99_ms", []),
+    "history": ("20,000 tasks with a full history", "us", []),
+    "unserved": ("1,000 queues without a worker", "wait_ms", []),
+    "expiry": ("`--keep-for 2s`", "deleted_s", []),
+    "idle_workers": ("2,000 idle workers", "core_percent", []),
+}
+#: Loads that take many minutes, and run only if they are named.
+LONG = {
+    "midnight:1000000": ("a million cron tasks in one second", "missed urgent_ms jobs_s us mib", []),
+    "keys": ("3,000,000 request keys", "refused", []),
+}
+FIGURES = {
+    "missed": "missed",
+    "urgent_ms": "an urgent task is late by, ms",
+    "jobs_s": "jobs a second",
+    "us": "processor time of a job, µs",
+    "mib": "memory, MiB",
+    "last_start_s": "last start after, s",
+    "last_to_first": "rate of the last tenth to the first",
+    "syncs": "syncs of a job",
+    "p99_ms": "lateness p99, ms",
+    "wait_ms": "another run waits for, ms",
+    "deleted_s": "deleted after, s",
+    "core_percent": "% of a core",
+    "refused": "refused",
+}
+COLOURS = {"sched": "#0969da", "before": "#8c959f", "bullmq": "#cf222e", "graphile": "#1a7f37"}
+
+
+def measure(system, checkout, load):
+    """Measures in a process of its own, because each build needs its own client."""
+    peers = ROOT / ".tools/peers"
+    environment = {
+        **{name: value for name, value in os.environ.items() if not name.startswith("SCHED_")},
+        "BENCH_NODE": str(checkout / "target/release/schednode"),
+        "PYTHONPATH": str(checkout / "clients/python"),
+        "NODE_PATH": str(peers / "node_modules"),
+        "PATH": f"{peers / 'servers/bin'}:{os.environ['PATH']}",
+    }
+    command = [sys.executable, HERE / "loads.py", system if system in PEERS else "sched", load]
+    row = json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout)
+    print(load, system, *(f"{name}={short(value)}" for name, value in row.items() if name != "curve"), file=sys.stderr)
+    return row
+
+
+def short(value):
+    return f"{value:,.0f}" if abs(value) >= 100 or value == int(value) else f"{value:.3g}"
+
+
+def table(results, columns):
+    """Returns the medians. A ratio is ours to the other's: the median of the rounds' ratios."""
+    lines = [f"| load | figure | {' | '.join(columns.values())} |", "|---" * (2 + len(columns)) + "|"]
+    for load, rounds in results.items():
+        title, figures, _ = {**LOADS, **LONG}[load]
+        for figure in figures.split():
+            cells = []
+            for system in columns:
+                values = [row[figure] for row in rounds.get(system, [])]
+                ratios = [row[figure] / value for row, value in zip(rounds["sched"], values) if value and system != "sched"]
+                cell = short(statistics.median(values)) if values else ""
+                cells.append(cell + (f" ({statistics.median(ratios):.2f}×)" if ratios else ""))
+            lines.append(f"| {title} | {FIGURES[figure]} | {' | '.join(cells)} |")
+            title = ""
+    return "\n".join(lines)
+
+
+def picture(rounds, columns):
+    """Draws how a backlog drains, from the last round."""
+    curves = {system: rows[-1]["curve"] for system, rows in rounds.items()}
+    longest = max(curve[-1] for curve in curves.values())
+    parts = ['<rect width="640" height="240" fill="#fff"/><path d="M60 30V200H620" fill="none" stroke="#57606a"/>']
+    parts.append('<text x="60" y="18">Jobs left of a backlog of 10,000, with 16 slots</text><text x="8" y="36">10,000</text>')
+    parts += [f'<text x="{60 + 560_000 * s / longest:.0f}" y="220">{s} s</text>' for s in range(0, longest // 1000, longest // 8000 + 1)]
+    for n, (system, curve) in enumerate(curves.items()):
+        points = " ".join(f"{60 + 560 * at / longest:.0f},{30 + 170 * step / len(curve):.0f}" for step, at in enumerate(curve))
+        parts.append(f'<polyline points="{points}" fill="none" stroke="{COLOURS[system]}" stroke-width="2"/>')
+        parts.append(f'<text x="500" y="{44 + 18 * n}" fill="{COLOURS[system]}">{columns[system].strip("`")}</text>')
+    return '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 240" font-family="sans-serif" font-size="13">\n' + "\n".join(parts) + "\n</svg>\n"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("loads", nargs="*", help=f"any of {', '.join(LOADS)}; or of {', '.join(LONG)}, which take longer")
+    parser.add_argument("--rounds", type=int, default=3, help="repetitions [default: 3]")
+    parser.add_argument("--against", type=Path, metavar="DIR", help="checkout of an earlier build, with its release programs")
+    parser.add_argument("--peers", action="store_true", help="also measure BullMQ and Graphile Worker")
+    flags = parser.parse_args()
+    if unknown := set(flags.loads) - {*LOADS, *LONG}:
+        parser.error(f"unknown loads: {', '.join(unknown)}")
+    columns = {"sched": "`sched`", **({"before": "before"} if flags.against else {}), **(PEERS if flags.peers else {})}
+    if flags.against:
+        subprocess.run([sys.executable, flags.against / "clients/python/generate.py"], check=True)
+    results = {}
+    for load in flags.loads or LOADS:
+        peers = {**LOADS, **LONG}[load][2]
+        turns = [system for system in columns if system not in PEERS or system in peers]
+        results[load] = {system: [] for system in turns}
+        for _ in range(flags.rounds):
+            for system in turns:
+                results[load][system].append(measure(system, flags.against.resolve() if system == "before" else ROOT, load))
+            # So that none always finds the caches of the same other one.
+            turns.reverse()
+        (ROOT / "target/bench-jobs.json").write_text(json.dumps(results))
+    print(table(results, columns))
+    if "backlog" in results:
+        (ROOT / "target/benchmarks-backlog.svg").write_text(picture(results["backlog"], columns))
+
+
+if __name__ == "__main__":
+    main()
