@@ -1,31 +1,21 @@
-//! Ten thousand workers, each with its own connection, lose their leader.
+//! Ten thousand workers lose their leader.
 
 use super::{Figure, Row};
-use anyhow::{Context, Result};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use anyhow::Result;
 use sched_tests::{Cluster, Fleet, Plan, eventually, procfs};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const WORKERS: usize = 10_000;
+/// Connections, and the workers that share each.
+const GROUPS: (usize, usize) = (200, 50);
 /// Longest wait for all workers.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// More than a lease: by then, every session has been renewed or has expired.
 const LEASE_OVER: Duration = Duration::from_secs(12);
 
 pub(super) async fn rows() -> Result<Vec<Row>> {
-    // The nodes inherit it.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    )
-    .context("raising the limit of open files")?;
     let mut cluster = Cluster::new(Plan::nodes(3).with("--slots").with("0")).await?;
-    let mut fleet = Fleet::start(&cluster, WORKERS, 1);
+    let mut fleet = Fleet::sharing(&cluster, GROUPS.0, GROUPS.1)?;
     fleet.all_connected(TIMEOUT).await?;
     sleep(LEASE_OVER).await;
     fleet.all_connected(TIMEOUT).await?;
@@ -47,5 +37,9 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
         ),
         Figure::new("RSS of the leader", procfs::resident_mib(leader.pid()?)?, " MiB"),
     ];
-    Ok(vec![Row::plain("failover", "10,000 idle workers", figures)])
+    Ok(vec![Row::plain(
+        "failover",
+        "10,000 idle workers on 200 connections",
+        figures,
+    )])
 }

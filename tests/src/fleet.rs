@@ -1,24 +1,27 @@
-//! Many workers in one process, each with its own connection. Their runs only take time.
+//! Many workers in one process. Their runs only take time.
 
-use crate::{Cluster, keys};
+use crate::{Cluster, Node, keys};
 use anyhow::{Result, bail};
 use futures::future::{BoxFuture, FutureExt as _, pending, ready};
+use futures::{StreamExt as _, TryStreamExt as _};
 use rand::Rng;
 use sched_client::worker::WorkerClock;
 use sched_client::worker::driver::{Host, drive, no_output};
-use sched_client::worker::link::Grpc;
+use sched_client::worker::link::{Connection, Dial, Link};
 use sched_client::worker::memory::Memory;
 use sched_core::Token;
 use sched_core::run::{RunResult, Verdict};
 use sched_engine::{Engine, Event, Identity, Order, Record, Recovered};
 use sched_proto::action::Action;
 use sched_proto::worker as pb;
+use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
 
 /// Observations of the workers.
 #[derive(Clone, Debug, Default)]
@@ -42,13 +45,38 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts `workers` workers with `slots` slots each, for all nodes of the cluster. Must be called within a runtime.
+    /// Starts `workers` workers with `slots` slots and a connection each, for all nodes of the cluster. Must be called within a runtime.
     pub fn start(cluster: &Cluster, workers: usize, slots: u32) -> Self {
+        let dialers = (0..workers).map(|_| keys::dialer(cluster.keys.admin()));
+        Self::dialling(cluster, dialers, slots)
+    }
+
+    /// Starts `groups` groups of `size` workers with one slot. Each group shares its connections, because one process cannot make ten
+    /// thousand handshakes within a lease.
+    ///
+    /// # Errors
+    /// A node has an invalid address.
+    pub fn sharing(cluster: &Cluster, groups: usize, size: usize) -> Result<Self> {
+        let mut dialers = Vec::new();
+        for _ in 0..groups {
+            let link = |node: &Node| Ok((node.client.clone(), node.dial(cluster.keys.admin())?));
+            let group = Group(cluster.nodes.iter().map(link).collect::<Result<_>>()?);
+            dialers.extend(std::iter::repeat_n(group, size));
+        }
+        Ok(Self::dialling(cluster, dialers.into_iter(), 1))
+    }
+
+    fn dialling(
+        cluster: &Cluster,
+        dialers: impl Iterator<Item = impl Dial + Send + Sync + 'static>,
+        slots: u32,
+    ) -> Self {
         let seen = Arc::new(Mutex::new(Seen::default()));
         let (count, connected) = watch::channel(0);
         let count = Arc::new(count);
-        let workers = (0..workers)
-            .map(|number| {
+        let workers = dialers
+            .enumerate()
+            .map(|(number, dialer)| {
                 let machine = Machine {
                     name: format!("fleet-{number:03}"),
                     clock: WorkerClock::system(),
@@ -59,7 +87,6 @@ impl Fleet {
                     seen: seen.clone(),
                     connected: count.clone(),
                 };
-                let dialer = keys::dialer(cluster.keys.admin());
                 tokio::spawn(machine.run(cluster.endpoints(), slots, dialer))
             })
             .collect();
@@ -109,6 +136,39 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The connections of some workers, by the addresses of the nodes.
+#[derive(Clone)]
+struct Group(BTreeMap<String, keys::Link>);
+
+impl Dial for Group {
+    fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
+        let link = self
+            .0
+            .get(address)
+            .cloned()
+            .ok_or_else(|| format!("{address} is no node"));
+        ready(link.map(|link| Box::new(Shared(link)) as Box<dyn Connection>)).boxed()
+    }
+}
+
+struct Shared(keys::Link);
+
+impl Connection for Shared {
+    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
+        async move {
+            let (tx, rx) = mpsc::channel(16);
+            tx.try_send(hello).map_err(|e| e.to_string())?;
+            let opened = WorkerGatewayClient::new(self.0).connect(ReceiverStream::new(rx)).await;
+            let rx = opened
+                .map_err(|e| e.to_string())?
+                .into_inner()
+                .map_err(|e| e.to_string());
+            Ok(Link { tx, rx: rx.boxed() })
+        }
+        .boxed()
+    }
+}
+
 /// The machine of a worker: its runs only take time.
 struct Machine {
     name: String,
@@ -123,7 +183,7 @@ struct Machine {
 }
 
 impl Machine {
-    async fn run(mut self, nodes: Vec<String>, slots: u32, dialer: Grpc) {
+    async fn run(mut self, nodes: Vec<String>, slots: u32, dialer: impl Dial) {
         let identity = Identity {
             name: self.name.clone(),
             node: None,

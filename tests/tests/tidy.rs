@@ -293,10 +293,7 @@ fn allowed() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
                 "sched-trust",
             ]),
         ),
-        (
-            "bench",
-            BTreeSet::from(["sched-proto", "sched-client", "sched-tests"]),
-        ),
+        ("bench", BTreeSet::from(["sched-proto", "sched-client", "sched-tests"])),
         (
             "sim",
             BTreeSet::from(["sched-core", "sched-storage", "sched-raft", "sched-trust"]),
