@@ -66,11 +66,7 @@ impl Fleet {
         Ok(Self::dialling(cluster, dialers.into_iter(), 1))
     }
 
-    fn dialling(
-        cluster: &Cluster,
-        dialers: impl Iterator<Item = impl Dial + Send + Sync + 'static>,
-        slots: u32,
-    ) -> Self {
+    fn dialling(cluster: &Cluster, dialers: impl Iterator<Item = impl Dial + 'static>, slots: u32) -> Self {
         let seen = Arc::new(Mutex::new(Seen::default()));
         let (count, connected) = watch::channel(0);
         let count = Arc::new(count);
