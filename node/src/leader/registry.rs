@@ -398,11 +398,16 @@ impl Registry {
         })
     }
 
-    /// Stores an attempt's progress. Only runs that the session holds are accepted, which bounds memory.
+    /// Stores an attempt's progress, if the run may have a slot of this session. That bounds memory.
+    ///
+    /// The worker can report before the dispatcher has seen the assignment. The slot is still a [`Reservation`] then.
     pub(crate) fn note_progress(&self, id: SessionId, run: RunId, token: Token, progress: Progress) {
-        if let Some(entry) = self.lock().sessions.get_mut(&id)
-            && entry.held.contains_key(&run)
-        {
+        let mut state = self.lock();
+        let Some(entry) = state.sessions.get_mut(&id) else {
+            return;
+        };
+        let may_be_reserved = entry.reserved > 0 && entry.progress.len() < entry.busy() as usize;
+        if entry.held.contains_key(&run) || entry.progress.contains_key(&run) || may_be_reserved {
             entry.progress.insert(run, (token, progress));
         }
     }

@@ -49,8 +49,15 @@ impl Entry {
             let holder = state::run(view, run)?.and_then(|run| run.state.holder());
             self.held.extend(holder.map(|(token, _)| (run, Some(token))));
         }
-        self.progress.retain(|run, _| self.held.contains_key(run));
+        self.forget_stray_progress();
         Ok(())
+    }
+
+    /// Forgets the progress of runs without a slot, once no reservation can turn out to be theirs.
+    fn forget_stray_progress(&mut self) {
+        if self.reserved == 0 {
+            self.progress.retain(|run, _| self.held.contains_key(run));
+        }
     }
 }
 
@@ -164,8 +171,10 @@ impl Slots<'_> {
     /// Frees the slots of the [`Reservation`](super::Reservation)s that were dropped.
     pub(in crate::leader) fn end_reservations(&mut self) {
         for id in std::mem::take(&mut self.0.ended_reservations) {
-            self.0
-                .change(id, |entry| entry.reserved = entry.reserved.saturating_sub(1));
+            self.0.change(id, |entry| {
+                entry.reserved = entry.reserved.saturating_sub(1);
+                entry.forget_stray_progress();
+            });
         }
     }
 

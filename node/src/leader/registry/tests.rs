@@ -260,3 +260,22 @@ fn progress_belongs_to_one_attempt() {
     registry.slots().release(session(1), run(1), None);
     assert_eq!(registry.progress(run(1), token(5), session(1)), None);
 }
+
+#[test]
+fn progress_that_overtakes_the_dispatcher_is_kept() {
+    let registry = registry();
+    let (link, _rx) = Link::new();
+    connect(&registry, 1, opened("a", 2), &link);
+    registry.slots().take_freed();
+    let token = Token { index: 5, position: 0 };
+    let is_known = |n| registry.progress(run(n), token, session(1)).is_some();
+    let reservations = [(); 2].map(|()| registry.reserve(&anywhere()).unwrap());
+    for n in 1..=3 {
+        registry.note_progress(session(1), run(n), token, Progress::default());
+    }
+    assert_eq!([1, 2, 3].map(is_known), [true, true, false], "one for each slot");
+    registry.slots().hold(session(1), run(1), Some(token));
+    drop(reservations);
+    registry.slots().end_reservations();
+    assert_eq!([1, 2].map(is_known), [true, false], "only the first was assigned");
+}
