@@ -45,8 +45,6 @@ pub(super) struct Ctx<'a, V> {
     at: Position,
     next_position: u32,
     effects: Vec<Effect>,
-    /// Hash of an entry without changes.
-    nothing: u64,
     /// Changes of this entry before the current command.
     changes_before: usize,
     /// The leader's clock was not confirmed, so the entry has no time and the time of the state stands still.
@@ -81,7 +79,6 @@ impl<'a, V: View> Ctx<'a, V> {
             });
         }
         staged.begin_entry();
-        let nothing = staged.written();
         let mut meta = stored.clone();
         meta.now = meta.now.max(now);
         let mut ctx = Self {
@@ -91,7 +88,6 @@ impl<'a, V: View> Ctx<'a, V> {
             at,
             next_position: 0,
             effects: Vec::new(),
-            nothing,
             changes_before: 0,
             time_unconfirmed: now == Timestamp::MIN,
             caller: Rc::new(Access::of_leader()),
@@ -128,7 +124,7 @@ impl<'a, V: View> Ctx<'a, V> {
     pub(super) fn finish(mut self) {
         self.write_audit();
         let written = self.staged.written();
-        if self.meta != self.stored || written != self.nothing {
+        if self.meta != self.stored || written != 0 {
             self.meta.follow(self.at.index, written);
             let key = Key::Meta;
             self.staged

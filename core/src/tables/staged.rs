@@ -1,10 +1,12 @@
 //! Staged changes on top of a view: readable at once, written in one batch, rolled back when a command is rejected.
 
-use super::inline_key::InlineKey;
+mod writes;
+
 use super::{Pair, Table, View};
 use crate::command::Fault;
-use crate::hash::Fnv;
+use crate::hash::mix;
 use std::collections::BTreeMap;
+use writes::Writes;
 
 /// A change to a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,27 +49,19 @@ impl Change {
 /// Changes for one atomic batch, in order.
 pub type Changes = Vec<Change>;
 
-type Overlay = BTreeMap<InlineKey, Option<Vec<u8>>>;
-
 /// A view with staged changes on top.
 ///
-/// Deleting a range also drops the staged changes inside it, so that all range deletions can be written before all other changes.
+/// Deleting a range also deletes the staged keys inside it, so that all range deletions can be written before all other changes.
 pub struct Staged<V> {
     base: V,
-    overlay: [Overlay; Table::ALL.len()],
+    writes: [Writes; Table::ALL.len()],
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
-    undo: Vec<Undo>,
     /// Hash of the changes of the current entry, in order. Unlike the changes in a batch, they do not depend on which entries share it.
-    written: Fnv,
-    /// The same at the last [`mark`](Self::mark).
-    kept: Fnv,
+    written: u64,
+    /// The hash and the number of ranges at the last [`mark`](Self::mark).
+    kept: (u64, usize),
     /// Number of changes of the current entry, including those that were undone.
     changes: usize,
-}
-
-enum Undo {
-    Key(Table, InlineKey, Option<Option<Vec<u8>>>),
-    Range,
 }
 
 impl<V: View> Staged<V> {
@@ -75,19 +69,18 @@ impl<V: View> Staged<V> {
     pub fn new(base: V) -> Self {
         Self {
             base,
-            overlay: Table::ALL.map(|_| Overlay::new()),
+            writes: Default::default(),
             ranges: Vec::new(),
-            undo: Vec::new(),
-            written: Fnv::default(),
-            kept: Fnv::default(),
+            written: 0,
+            kept: (0, 0),
             changes: 0,
         }
     }
 
     /// Begins an entry: [`written`](Self::written) and [`changes`](Self::changes) cover the changes from here on.
     pub(crate) fn begin_entry(&mut self) {
-        (self.written, self.kept) = (Fnv::default(), Fnv::default());
-        self.changes = 0;
+        (self.written, self.changes) = (0, 0);
+        self.mark();
     }
 
     /// Returns the number of changes of the current entry. Like their hash, it is the same on every replica.
@@ -95,39 +88,30 @@ impl<V: View> Staged<V> {
         self.changes
     }
 
-    /// Returns a hash of the changes of the current entry. Every replica that has the same tables has the same hash.
+    /// Returns a hash of the changes of the current entry, or 0 if it has none. Every replica that has the same tables has the same hash.
     pub(crate) fn written(&self) -> u64 {
-        self.written.finish()
+        self.written
     }
 
     /// Counts a change and adds it to the hash. Of a record, its length and the checksum at its end are enough.
     fn note(&mut self, table: Table, key: &[u8], value: &[u8]) {
-        self.written.add(&[table as u8]);
-        self.written.add(key);
-        self.written.add(&(value.len() as u64).to_be_bytes());
-        self.written.add(&value[value.len().saturating_sub(4)..]);
+        let checksum = value.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
+        let key = u64::from(crc32c::crc32c(key)) << 32 | u64::from(checksum);
+        self.written = mix(mix(self.written ^ key) ^ ((value.len() as u64 + 1) << 8 | table as u64));
         self.changes += 1;
     }
 
     /// Sets a key.
     pub fn put(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
-        self.set(table, key, Some(value));
+        self.note(table, &key, &value);
+        self.writes[table as usize].push(key, Some(value));
     }
 
     /// Removes a key.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
-        self.set(table, key, None);
-    }
-
-    fn set(&mut self, table: Table, key: Vec<u8>, value: Option<Vec<u8>>) {
-        match &value {
-            Some(value) => self.note(table, &key, value),
-            // No value has this length.
-            None => self.note(table, &key, &[0xff; 3]),
-        }
-        let key = InlineKey::new(&key);
-        let before = self.overlay[table as usize].insert(key.clone(), value);
-        self.undo.push(Undo::Key(table, key, before));
+        // No value has this length.
+        self.note(table, &key, &[0; 3]);
+        self.writes[table as usize].push(key, None);
     }
 
     /// Removes every key with `from <= key < to`.
@@ -137,61 +121,42 @@ impl<V: View> Staged<V> {
         if from >= to {
             return;
         }
-        let overlay = &mut self.overlay[table as usize];
-        let bounds = InlineKey::new(&from)..InlineKey::new(&to);
-        let inside: Vec<InlineKey> = overlay.range(bounds).map(|(key, _)| key.clone()).collect();
-        for key in inside {
-            let before = overlay.remove(&key);
-            self.undo.push(Undo::Key(table, key, before));
+        let writes = &mut self.writes[table as usize];
+        let inside = writes
+            .range(&from, &to)
+            .into_iter()
+            .filter(|(_, value)| value.is_some());
+        for key in inside.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            writes.push(key, None);
         }
         self.note(table, &from, &to);
         self.ranges.push((table, from, to));
-        self.undo.push(Undo::Range);
     }
 
     /// Keeps what is staged so far: the command was applied.
     pub fn mark(&mut self) {
-        self.undo.clear();
-        self.kept = self.written;
+        self.writes.iter_mut().for_each(Writes::mark);
+        self.kept = (self.written, self.ranges.len());
     }
 
     /// Undoes everything since the last [`mark`](Self::mark): the command was rejected.
     pub fn rollback(&mut self) {
-        self.written = self.kept;
-        while let Some(step) = self.undo.pop() {
-            match step {
-                Undo::Key(table, key, Some(before)) => {
-                    self.overlay[table as usize].insert(key, before);
-                }
-                Undo::Key(table, key, None) => {
-                    self.overlay[table as usize].remove(&key);
-                }
-                Undo::Range => {
-                    self.ranges.pop();
-                }
-            }
-        }
+        self.writes.iter_mut().for_each(Writes::rollback);
+        self.written = self.kept.0;
+        self.ranges.truncate(self.kept.1);
     }
 
-    /// Whether nothing is staged.
-    pub fn is_empty(&self) -> bool {
-        self.ranges.is_empty() && self.overlay.iter().all(BTreeMap::is_empty)
-    }
-
-    /// Returns the staged changes, range deletions first.
+    /// Returns the staged changes, range deletions first. Of several changes of a key, the last one counts.
     pub fn into_changes(self) -> Changes {
-        let mut changes = Vec::with_capacity(self.ranges.len() + self.overlay.iter().map(Overlay::len).sum::<usize>());
+        let mut changes = Vec::with_capacity(self.ranges.len() + self.writes.iter().map(Writes::len).sum::<usize>());
         for (table, from, to) in self.ranges {
             changes.push(Change::DeleteRange { table, from, to });
         }
-        for (table, overlay) in Table::ALL.into_iter().zip(self.overlay) {
-            for (key, value) in overlay {
-                let key = key.to_vec();
-                changes.push(match value {
-                    Some(value) => Change::Put { table, key, value },
-                    None => Change::Delete { table, key },
-                });
-            }
+        for (table, writes) in Table::ALL.into_iter().zip(self.writes) {
+            changes.extend(writes.finish().map(|(key, value)| match value {
+                Some(value) => Change::Put { table, key, value },
+                None => Change::Delete { table, key },
+            }));
         }
         changes
     }
@@ -206,8 +171,8 @@ impl<V: View> Staged<V> {
         if from >= to || limit == 0 {
             return Ok(Vec::new());
         }
-        let overlay = &self.overlay[table as usize];
-        let over: Vec<_> = overlay.range(InlineKey::new(from)..InlineKey::new(to)).collect();
+        let writes = &self.writes[table as usize];
+        let over = writes.range(from, to);
         if over.is_empty() && self.ranges.iter().all(|(t, ..)| *t != table) {
             return if back {
                 self.base.scan_back(table, from, to, limit)
@@ -235,7 +200,7 @@ impl<V: View> Staged<V> {
                 }
             }
             for (key, value) in page {
-                let hidden = self.in_deleted_range(table, &key) || overlay.contains_key(&InlineKey::new(&key));
+                let hidden = self.in_deleted_range(table, &key) || writes.get(&key).is_some();
                 if !hidden {
                     merged.insert(key, value);
                 }
@@ -247,7 +212,7 @@ impl<V: View> Staged<V> {
         // Staged keys beyond the last page are cut off below, unless the base has no more pairs.
         for (key, value) in over {
             if let Some(value) = value {
-                merged.insert(key.to_vec(), value.clone());
+                merged.insert(key.clone(), value.clone());
             }
         }
         Ok(if back {
@@ -260,7 +225,7 @@ impl<V: View> Staged<V> {
 
 impl<V: View> View for Staged<V> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
-        if let Some(staged) = self.overlay[table as usize].get(&InlineKey::new(key)) {
+        if let Some((_, staged)) = self.writes[table as usize].get(key) {
             return Ok(staged.clone());
         }
         if self.in_deleted_range(table, key) {
