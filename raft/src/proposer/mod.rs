@@ -76,6 +76,7 @@ pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<Item>) -> Vec<An
     // Queue all parts before waiting for the first, so that they end up in adjacent entries.
     let parts = split(items, part_items_max).into_iter();
     let parts: Vec<Part> = parts.map(|part| enqueue(core, lane, part)).collect();
+    core.queue.announce(lane).await;
     for part in parts {
         match part {
             Part::Refused(items, error) => answers.extend(std::iter::repeat_n(Err(error), items)),
@@ -168,9 +169,7 @@ pub(crate) async fn run(core: Arc<Core>) {
     loop {
         let permit = wait_or_refuse(&core, &mut roles, in_flight.clone().acquire_owned()).await;
         let Some(Ok(permit)) = permit else { break };
-        // This entry has a permit already.
-        let is_busy = || in_flight.available_permits() + 1 < core.options.in_flight_entries_max;
-        let Some(group) = wait_or_refuse(&core, &mut roles, core.queue.next(is_busy)).await else {
+        let Some(group) = wait_or_refuse(&core, &mut roles, core.queue.next()).await else {
             break;
         };
         // Read as late as possible. `apply` makes sure that time never runs backwards.

@@ -86,6 +86,7 @@ impl Queue {
         lanes.internal.items + lanes.clients.items
     }
 
+    /// Adds a proposal. It waits for the next entry.
     pub(super) fn push(&self, lane: Lane, proposal: Proposal) -> Result<Ticket, ProposeError> {
         let mut lanes = self.lock();
         if lanes.closed {
@@ -108,12 +109,20 @@ impl Queue {
             });
         }
         (queue.items, queue.bytes) = (items, bytes);
-        let ticket = queue.proposals.push(origin, proposal.cost(), proposal);
-        drop(lanes);
-        if lane != Lane::Rider {
-            self.wake.notify_one();
+        Ok(queue.proposals.push(origin, proposal.cost(), proposal))
+    }
+
+    /// Wakes the proposer after a [`push`](Self::push), unless the commands are riders.
+    ///
+    /// The proposer has its own thread, and would make an entry for the first of many clients. So a client lets the other tasks of its thread
+    /// run first. A lone client is not delayed: it has no other command in flight.
+    pub(super) async fn announce(&self, lane: Lane) {
+        match lane {
+            Lane::Rider => return,
+            Lane::Client(_) if self.lock().in_flight > 0 => tokio::task::yield_now().await,
+            Lane::Client(_) | Lane::Internal => {}
         }
-        Ok(ticket)
+        self.flush();
     }
 
     /// Proposes the commands that wait for an entry, if there are any.
@@ -138,19 +147,14 @@ impl Queue {
         true
     }
 
-    /// Waits for commands and takes them. `is_busy` says whether other entries are in flight.
-    pub(super) async fn next(&self, is_busy: impl Fn() -> bool) -> Group {
+    /// Waits until commands are announced, and takes them.
+    pub(super) async fn next(&self) -> Group {
         loop {
-            if is_busy() && self.waiting() > 0 {
-                // The first of several callers has woken the proposer, which would otherwise run before the next one. A lone caller is
-                // not delayed: it has no other entry in flight.
-                tokio::task::yield_now().await;
-            }
+            self.wake.notified().await;
             let group = self.take();
             if !group.items.is_empty() {
                 return group;
             }
-            self.wake.notified().await;
         }
     }
 
@@ -172,6 +176,10 @@ impl Queue {
         lanes
             .internal
             .take_into(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
+        if !group.items.is_empty() && lanes.internal.items + lanes.clients.items > 0 {
+            // For the commands that did not fit.
+            self.wake.notify_one();
+        }
         group
     }
 
@@ -181,8 +189,8 @@ impl Queue {
             return;
         }
         let mut lanes = self.lock();
+        let is_awaited = lanes.in_flight >= self.in_flight_max && !lanes.clients.proposals.is_empty();
         lanes.in_flight -= client_items;
-        let is_awaited = !lanes.clients.proposals.is_empty();
         drop(lanes);
         if is_awaited {
             self.wake.notify_one();
@@ -326,16 +334,18 @@ mod tests {
         queue.push(lane, Proposal { items, bytes, reply }).map(|_| answer)
     }
 
-    #[test]
-    fn a_rider_causes_no_entry_and_precedes_the_client_that_does() {
+    #[tokio::test]
+    async fn a_rider_causes_no_entry_and_precedes_the_client_that_does() {
         use futures::FutureExt;
         let queue = queue(usize::MAX);
         let is_woken = || queue.wake.notified().now_or_never().is_some();
         let rider = push(&queue, Lane::Rider, 2, 10).unwrap();
+        queue.announce(Lane::Rider).await;
         assert!(!is_woken());
         queue.flush();
         assert!(is_woken());
         let client = push(&queue, CLIENT, 1, 10).unwrap();
+        queue.announce(CLIENT).await;
         assert!(is_woken());
         let sizes: Vec<_> = queue.take().callers.iter().map(|(items, _)| *items).collect();
         assert_eq!(sizes, [2, 1]);
@@ -354,20 +364,31 @@ mod tests {
         drop(waiting);
     }
 
-    /// Both callers are ready at the same time, and only the first one has run.
+    /// Both callers are ready at the same time, and the proposer runs as soon as the first one wakes it.
     #[tokio::test]
     async fn callers_that_are_ready_share_an_entry_unless_it_would_be_the_only_one() {
-        for (is_busy, expected) in [(false, 1), (true, 2)] {
+        for (in_flight, expected) in [(0, 1), (1, 2)] {
             let queue = std::sync::Arc::new(queue(usize::MAX));
+            queue.lock().in_flight = in_flight;
             let first = push(&queue, CLIENT, 1, 10).unwrap();
             let second = tokio::spawn({
                 let queue = queue.clone();
                 async move { push(&queue, CLIENT, 1, 10) }
             });
-            let group = queue.next(|| is_busy).await;
-            assert_eq!(group.client_items, expected);
+            queue.announce(CLIENT).await;
+            assert_eq!(queue.next().await.client_items, expected);
             drop((first, second.await.unwrap().unwrap()));
         }
+    }
+
+    #[test]
+    fn one_announcement_is_enough_for_several_entries() {
+        use futures::FutureExt;
+        let queue = queue(usize::MAX);
+        let waiting = [(); 3].map(|()| push(&queue, CLIENT, ENTRY_COMMANDS_MAX, 10).unwrap());
+        queue.flush();
+        assert_eq!(std::iter::from_fn(|| queue.next().now_or_never()).count(), 3);
+        drop(waiting);
     }
 
     #[test]
@@ -452,7 +473,7 @@ mod tests {
         };
         let is_woken = || queue.wake.notified().now_or_never().is_some();
         let first = push(&queue, CLIENT, 1, 10).unwrap();
-        assert_eq!((queue.take().client_items, is_woken()), (1, true));
+        assert_eq!((queue.take().client_items, is_woken()), (1, false));
         queue.release(1);
         assert!(!is_woken(), "nothing waits");
         let second = [(); 2].map(|()| push(&queue, CLIENT, 1, 10).unwrap());
