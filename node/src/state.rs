@@ -81,12 +81,12 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fa
     Ok(found)
 }
 
-/// Returns the first ready run of each class of demands.
+/// Returns the oldest ready run of each class of demands and each priority.
 pub(crate) fn first_ready(view: &impl View) -> Result<Vec<ReadyPlace>, Fault> {
     let (mut found, mut from) = (Vec::new(), Vec::new());
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END, 1)?.pop() {
         let first = decode_ready(&key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))?;
-        (_, from) = Key::ready_of(first.class);
+        from = Key::ready_after_priority(first);
         found.push(first);
     }
     Ok(found)
@@ -135,4 +135,36 @@ pub(crate) fn held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>
 /// Returns the run at the end of an index key.
 pub(crate) fn run_in(key: &[u8]) -> Result<RunId, Fault> {
     decode_run(key).ok_or_else(|| Fault::Inconsistent("an index key holds no run".into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sched_core::Timestamp;
+    use sched_core::tables::{Change, MemTables};
+
+    #[test]
+    fn first_ready_finds_an_old_run_behind_a_higher_priority() {
+        let places = [
+            (1, 9, 500),
+            (1, 9, 600),
+            (1, -128, 100),
+            (1, -128, 200),
+            (u64::MAX, -128, 300),
+        ];
+        let places = places.map(|(class, priority, due)| ReadyPlace {
+            class,
+            priority,
+            due: Timestamp::from_millis(due),
+            run: RunId::new(TaskId(1), due.unsigned_abs()),
+        });
+        let put = |place| Change::Put {
+            table: Table::Ready,
+            key: Key::Ready(place).encode(),
+            value: Vec::new(),
+        };
+        let mut tables = MemTables::new();
+        tables.write(places.map(put).into());
+        assert_eq!(first_ready(&tables).unwrap(), [places[0], places[2], places[4]]);
+    }
 }

@@ -588,6 +588,12 @@ impl Key<'_> {
         (class.to_be_bytes().to_vec(), to)
     }
 
+    /// Returns a key after all ready runs with the class and priority of this one, and before all later ones.
+    pub fn ready_after_priority(place: ReadyPlace) -> Vec<u8> {
+        let (due, run) = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
+        [Key::Ready(ReadyPlace { due, run, ..place }).encode(), vec![0]].concat()
+    }
+
     /// Returns the range of a group's blocked runs.
     pub fn blocked_of(namespace: &str, name: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
