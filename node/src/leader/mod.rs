@@ -261,7 +261,7 @@ async fn propose_one(shared: &Shared, command: Command) -> Result<Reply, Propose
     propose_item(shared, Item::internal(command)).await
 }
 
-/// Proposes a command that may be repeated, until it is applied in full or rejected.
+/// Proposes a command that may be repeated, until it is applied in full or rejected. The end of the term stops the caller.
 async fn propose_in_full(shared: &Shared, command: Command) -> Result<(), ProposeError> {
     loop {
         match propose_one(shared, command.clone()).await {

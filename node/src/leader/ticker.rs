@@ -45,6 +45,14 @@ const YIELD_STEP: Duration = Duration::from_millis(3);
 /// For each priority that may have entries, a time before which it has none.
 type Heads = BTreeMap<i8, Timestamp>;
 
+/// Returns the highest priority that may have a due entry.
+fn most_urgent(heads: &Heads, now: Timestamp) -> Option<i8> {
+    heads
+        .iter()
+        .rfind(|(_, head)| **head <= now)
+        .map(|(priority, _)| *priority)
+}
+
 /// Wakes the ticker for a due time.
 #[derive(Default)]
 pub(super) struct Wake {
@@ -81,15 +89,6 @@ impl Wake {
                 .and_modify(|head| *head = at.min(*head))
                 .or_insert(at);
         }
-    }
-
-    /// Returns the highest priority that may have a due entry.
-    fn most_urgent(&self, now: Timestamp) -> Option<i8> {
-        let heads = self.heads();
-        heads
-            .iter()
-            .rfind(|(_, head)| **head <= now)
-            .map(|(priority, _)| *priority)
     }
 
     /// Removes the heads that are due. The ticker puts them back after its round.
@@ -178,11 +177,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         } else {
             round.ready
         };
-        let burst = round
-            .heads
-            .iter()
-            .rfind(|(_, head)| **head <= now)
-            .map(|(priority, _)| *priority);
+        let burst = most_urgent(&round.heads, now);
         let settled = propose(&shared, &term, &round).await;
         wake.poke_each(if settled == Settled::All { round.heads } else { heads });
         match settled {
@@ -195,11 +190,12 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation is
-/// written to the database once, and never read from it, which saves a fifth of the cost. Workers that do not keep up slow nothing down.
+/// written to the database once, and never read from it, which saves a fifth of the cost. Workers that do not keep up delay the burst by seven pauses
+/// at most: then they are too far behind.
 async fn yield_to_workers(shared: &Shared, wake: &Wake, priority: Option<i8>, ready_before: u64) {
     const ROUND: u64 = ROUND_ITEMS_MAX as u64;
     let until = Instant::now() + YIELD_MAX;
-    while Instant::now() < until && wake.most_urgent(shared.clock.now()) <= priority {
+    while Instant::now() < until && most_urgent(&wake.heads(), shared.clock.now()) <= priority {
         let ready = state::meta(&shared.replica.shared_view()).or_stop().ready;
         if !(ROUND + 1..8 * ROUND).contains(&ready.saturating_sub(ready_before)) {
             return;
