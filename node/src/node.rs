@@ -12,6 +12,7 @@ use crate::stateful_set::StatefulSet;
 use crate::zones::SystemZones;
 use crate::{api, channels, disk};
 use futures::FutureExt;
+use rustix::process::{Resource, getrlimit};
 use sched_core::NodeId;
 use sched_raft::{Bootstrap, Options, RaftError, Replica, Tcp};
 use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
@@ -207,7 +208,8 @@ impl Node {
         }
         entrance.open(shared);
         let plain = api::plain(shared);
-        let listener = Listener::new(listener, shared.keys.tls().with_web(web.clone()), plain.clone());
+        let tls = shared.keys.tls().with_web(web.clone());
+        let listener = Listener::for_clients(handshakes_max(&shared.config), listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
         let disk = tokio::spawn(disk::watch(shared.clone()));
         let upkeep = tokio::spawn(upkeep(shared.clone(), web, plain));
@@ -421,6 +423,12 @@ fn options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     options.election_timeout_ms_max = config.election_timeout_ms_max;
     options.snapshot_entries = config.snapshot_entries;
     options
+}
+
+/// Returns the limit of handshakes on the client port. Callers that have proved nothing get at most a quarter of the open files.
+fn handshakes_max(config: &Config) -> usize {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (files / 4).min(config.connections_max.into()) as usize
 }
 
 fn async_listener(config: &Config, listener: TcpListener) -> Result<tokio::net::TcpListener, StartError> {

@@ -6,7 +6,7 @@
 
 use crate::{Plain, ServerTls};
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
 use std::future::Future;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -14,15 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, Id, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Time until a new connection must have completed its handshake and been taken by the server, or have its plain answer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of these connections. A handshake takes about a millisecond, so this many are hardly ever reached without an attack.
-const HANDSHAKES_MAX: usize = 256;
+/// Smallest limit of these connections. A handshake takes about a millisecond, so a few clients never reach it.
+const HANDSHAKES_MIN: usize = 256;
 /// First byte of a TLS connection: a record of the type "handshake". HTTP begins with a letter.
 const TLS_HANDSHAKE: u8 = 22;
 /// Pause after a failed accept. Usually the process is out of file handles, and an immediate retry only wastes CPU time.
@@ -38,12 +38,19 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts to accept connections. Needs a tokio runtime.
+    /// Starts to accept the connections of a few clients. Needs a tokio runtime.
     pub fn new(listener: TcpListener, tls: ServerTls, plain: Plain) -> Self {
+        Self::for_clients(0, listener, tls, plain)
+    }
+
+    /// The same for so many clients that connect at once, as workers do when their leader has changed. More of them replace each other
+    /// before their handshakes end.
+    pub fn for_clients(clients: usize, listener: TcpListener, tls: ServerTls, plain: Plain) -> Self {
         // One, so that few connections complete their handshake and then wait for a busy server.
         let (sender, ready) = mpsc::channel(1);
         let port = Port { tls, plain, sender };
-        let accepting = tokio::spawn(accept(listener, Arc::new(port)));
+        let handshakes = Handshakes::new(clients.max(HANDSHAKES_MIN));
+        let accepting = tokio::spawn(accept(listener, Arc::new(port), handshakes));
         Self {
             ready,
             _accepting: AbortOnDropHandle::new(accepting),
@@ -64,13 +71,11 @@ struct Port {
     sender: mpsc::Sender<Connection>,
 }
 
-async fn accept(listener: TcpListener, port: Arc<Port>) {
-    let mut handshakes = Handshakes::default();
+async fn accept(listener: TcpListener, port: Arc<Port>, mut handshakes: Handshakes) {
     loop {
         tokio::select! {
             Some(ended) = handshakes.tasks.join_next_with_id() => {
-                let id = ended.map_or_else(|error| error.id(), |(id, ())| id);
-                handshakes.running.retain(|(handle, _)| handle.id() != id);
+                handshakes.remove(ended.map_or_else(|error| error.id(), |(id, ())| id));
             }
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => handshakes.start(from, port.clone().serve(stream, from)),
@@ -83,35 +88,59 @@ async fn accept(listener: TcpListener, port: Arc<Port>) {
     }
 }
 
-/// Connections without a complete handshake, the oldest first.
+/// Connections without a complete handshake.
 #[derive(Default)]
 struct Handshakes {
+    max: usize,
     tasks: JoinSet<()>,
-    running: Vec<(AbortHandle, IpAddr)>,
+    /// Number of the newest one.
+    last: u64,
+    /// The network and number of each task.
+    running: HashMap<Id, (IpAddr, u64)>,
+    /// The tasks of each network, by number.
+    by_network: HashMap<IpAddr, BTreeMap<u64, AbortHandle>>,
+    /// The oldest task of each network, in the order in which they are replaced.
+    surplus: BTreeSet<(Reverse<usize>, u64, IpAddr)>,
 }
 
 impl Handshakes {
-    fn start(&mut self, from: SocketAddr, handshake: impl Future<Output = ()> + Send + 'static) {
-        if self.running.len() >= HANDSHAKES_MAX
-            && let Some(index) = surplus(self.running.iter().map(|(_, network)| *network))
-        {
-            self.running.remove(index).0.abort();
-        }
-        let handle = self.tasks.spawn(handshake);
-        self.running.push((handle, network(from.ip())));
+    fn new(max: usize) -> Self {
+        Self { max, ..Self::default() }
     }
-}
 
-/// Returns the first connection of the network with the most connections.
-fn surplus(networks: impl Iterator<Item = IpAddr>) -> Option<usize> {
-    let mut connections: HashMap<IpAddr, (usize, usize)> = HashMap::new();
-    for (index, network) in networks.enumerate() {
-        connections.entry(network).or_insert((0, index)).0 += 1;
+    fn start(&mut self, from: SocketAddr, handshake: impl Future<Output = ()> + Send + 'static) {
+        if self.running.len() >= self.max
+            && let Some((_, number, network)) = self.surplus.first()
+            && let Some(task) = self.by_network.get(network).and_then(|tasks| tasks.get(number))
+        {
+            task.abort();
+            self.remove(task.id());
+        }
+        self.last += 1;
+        let (network, number, task) = (network(from.ip()), self.last, self.tasks.spawn(handshake));
+        self.running.insert(task.id(), (network, number));
+        self.change(network, |tasks| drop(tasks.insert(number, task)));
     }
-    let most = connections
-        .into_values()
-        .max_by_key(|(count, first)| (*count, Reverse(*first)));
-    most.map(|(_, first)| first)
+
+    fn remove(&mut self, id: Id) {
+        if let Some((network, number)) = self.running.remove(&id) {
+            self.change(network, |tasks| drop(tasks.remove(&number)));
+        }
+    }
+
+    /// Changes the tasks of a network, and its place in the surplus.
+    fn change(&mut self, network: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>)) {
+        let place = |tasks: &BTreeMap<u64, _>| Some((Reverse(tasks.len()), *tasks.keys().next()?, network));
+        let mut tasks = self.by_network.remove(&network).unwrap_or_default();
+        if let Some(before) = place(&tasks) {
+            self.surplus.remove(&before);
+        }
+        change(&mut tasks);
+        if let Some(after) = place(&tasks) {
+            self.surplus.insert(after);
+            self.by_network.insert(network, tasks);
+        }
+    }
 }
 
 /// Returns the part of an address that a client cannot choose: every host has a whole /64 of IPv6 addresses.
@@ -153,33 +182,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn at_the_limit_a_new_connection_replaces_the_oldest() {
-        let mut handshakes = Handshakes::default();
-        let port = |port| SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port);
-        for number in 0..HANDSHAKES_MAX {
-            handshakes.start(port(number as u16), std::future::pending());
+    async fn at_the_limit_a_connection_replaces_the_oldest_of_the_largest_network() {
+        for (addresses, expected) in [
+            (&["10.0.0.1", "10.0.0.2"][..], 0),
+            (&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.2"], 1),
+            (&["10.0.0.1", "2001:db8::1", "2001:db8::2", "2001:db8:0:1::"], 1),
+            (&["10.0.0.1", "::ffff:10.0.0.2", "10.0.0.2"], 1),
+        ] {
+            let mut handshakes = Handshakes::new(addresses.len());
+            let mut ids = Vec::new();
+            for address in addresses.iter().chain(&["10.0.0.9"]) {
+                handshakes.start(SocketAddr::new(address.parse().unwrap(), 1), std::future::pending());
+                let newest = handshakes.running.iter().max_by_key(|(_, (_, number))| *number);
+                ids.extend(newest.map(|(id, _)| *id));
+            }
+            let ended = handshakes.tasks.join_next().await.unwrap().unwrap_err();
+            assert!(ended.is_cancelled() && ended.id() == ids[expected], "{addresses:?}");
+            assert_eq!(handshakes.running.len(), addresses.len());
+            ids.into_iter().for_each(|id| handshakes.remove(id));
+            assert!(handshakes.by_network.is_empty() && handshakes.surplus.is_empty());
         }
-        assert!(handshakes.tasks.try_join_next().is_none());
-        let oldest = handshakes.running[0].0.id();
-        handshakes.start(port(1), std::future::pending());
-        let ended = handshakes.tasks.join_next().await.unwrap().unwrap_err();
-        assert!(ended.is_cancelled() && ended.id() == oldest);
-        assert_eq!(handshakes.running.len(), HANDSHAKES_MAX);
-    }
-
-    #[test]
-    fn a_flood_displaces_itself() {
-        let surplus = |addresses: &[&str]| {
-            let addresses = addresses.iter().map(|address| network(address.parse().unwrap()));
-            super::surplus(addresses)
-        };
-        assert_eq!(surplus(&[]), None);
-        assert_eq!(surplus(&["10.0.0.1", "10.0.0.2"]), Some(0));
-        assert_eq!(surplus(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.2"]), Some(1));
-        assert_eq!(
-            surplus(&["10.0.0.1", "2001:db8::1", "2001:db8::2", "2001:db8:0:1::"]),
-            Some(1)
-        );
-        assert_eq!(surplus(&["10.0.0.1", "::ffff:10.0.0.2", "10.0.0.2"]), Some(1));
     }
 }

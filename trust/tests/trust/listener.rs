@@ -165,19 +165,44 @@ async fn silent_connections_are_closed() {
 }
 
 #[tokio::test]
-async fn a_flood_of_half_open_connections_locks_nobody_out() {
+async fn many_half_open_connections_lock_nobody_out() {
+    // One after the other, because each needs 600 open files.
+    a_flood_replaces_itself().await;
+    a_crowd_within_the_limit_replaces_nobody().await;
+}
+
+async fn half_open(address: SocketAddr) -> Vec<TcpStream> {
+    let mut streams = Vec::new();
+    for _ in 0..300 {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(&HALF_A_HELLO).await.unwrap();
+        streams.push(stream);
+    }
+    streams
+}
+
+async fn a_crowd_within_the_limit_replaces_nobody() {
+    let (cluster, socket) = (Cluster::new(), listen().await);
+    let address = socket.local_addr().unwrap();
+    let plain = Plain::new(&cluster.key, || Ok(String::new()));
+    let mut listener = Listener::for_clients(400, socket, cluster.tls(), plain);
+    let first = TcpStream::connect(address).await.unwrap();
+    let _crowd = half_open(address).await;
+    // All before it are accepted by then.
+    assert!(http(address, "GET /livez").await.ends_with("alive\n"));
+    let trusted = Arc::new(Trusted::Cluster(cluster.key.fingerprint()));
+    Client::default().handshake(first, trusted).await.unwrap();
+    assert!(listener.accept().await.is_some());
+}
+
+async fn a_flood_replaces_itself() {
     let cluster = Cluster::new();
     let (mut listener, address, _) = open(&cluster).await;
     let elsewhere = TcpSocket::new_v4().unwrap();
     elsewhere.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let elsewhere = elsewhere.connect(address).await.unwrap();
 
-    let mut flood = Vec::new();
-    for _ in 0..300 {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(&HALF_A_HELLO).await.unwrap();
-        flood.push(stream);
-    }
+    let mut flood = half_open(address).await;
     closed(flood.remove(0)).await;
     let trusted = Arc::new(Trusted::Cluster(cluster.key.fingerprint()));
     Client::default().handshake(elsewhere, trusted.clone()).await.unwrap();
