@@ -588,5 +588,6 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
         cost = ((gets / TASKS, scans), (started + ended) / TASKS);
         state.now += 1000;
     }
-    assert_eq!(cost, ((5, 0), 16), "(reads of a run, scans of all), writes of a run");
+    // Six writes put and delete the keys of an unfinished run. They cancel out in the write-back buffer.
+    assert_eq!(cost, ((5, 0), 17), "(reads of a run, scans of all), writes of a run");
 }
