@@ -189,8 +189,10 @@ impl Queue {
             return;
         }
         let mut lanes = self.lock();
-        let is_awaited = lanes.in_flight >= self.in_flight_max && !lanes.clients.proposals.is_empty();
+        let was_full = lanes.in_flight >= self.in_flight_max;
         lanes.in_flight -= client_items;
+        // A caller that is no longer polled, like a stream whose replies nobody reads, has not announced its commands.
+        let is_awaited = (was_full || lanes.in_flight == 0) && !lanes.clients.proposals.is_empty();
         drop(lanes);
         if is_awaited {
             self.wake.notify_one();
@@ -379,6 +381,18 @@ mod tests {
             assert_eq!(queue.next().await.client_items, expected);
             drop((first, second.await.unwrap().unwrap()));
         }
+    }
+
+    #[test]
+    fn commands_without_an_announcement_follow_the_last_entry_in_flight() {
+        use futures::FutureExt;
+        let queue = queue(usize::MAX);
+        queue.lock().in_flight = 2;
+        let _answer = push(&queue, CLIENT, 1, 10).unwrap();
+        queue.release(1);
+        assert!(queue.next().now_or_never().is_none());
+        queue.release(1);
+        assert!(queue.next().now_or_never().is_some());
     }
 
     #[test]
