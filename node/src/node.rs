@@ -425,7 +425,7 @@ fn options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     options
 }
 
-/// Returns the limit of handshakes on the client port. Callers that have proved nothing get at most a quarter of the open files.
+/// Returns the limit of handshakes on the client port. Three quarters of the open files are left for callers with a token, and for the tables.
 fn handshakes_max(config: &Config) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     (files / 4).min(config.connections_max.into()) as usize

@@ -358,7 +358,10 @@ fn runs(
         findings.note("scheduler", text, "start it with `schedcli start`");
     } else {
         let mut waiting = Vec::new();
-        for ReadyPlace { due, run: id, .. } in state::first_ready(view)? {
+        let mut oldest = state::first_ready(view)?;
+        oldest.sort_by_key(|place| (place.class, place.due));
+        oldest.dedup_by_key(|place| place.class);
+        for ReadyPlace { due, run: id, .. } in oldest {
             let late = now.millis_since(due);
             if late > READY_MS_MAX {
                 waiting.extend(

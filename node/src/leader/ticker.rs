@@ -190,8 +190,8 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation is
-/// written to the database once, and never read from it, which saves a fifth of the cost. Workers that do not keep up delay the burst by seven pauses
-/// at most: then they are too far behind.
+/// written to the database once, and never read from it, which saves a fifth of the cost. Once the workers are eight rounds behind, the burst goes on
+/// without pauses.
 async fn yield_to_workers(shared: &Shared, wake: &Wake, priority: Option<i8>, ready_before: u64) {
     const ROUND: u64 = ROUND_ITEMS_MAX as u64;
     let until = Instant::now() + YIELD_MAX;

@@ -84,7 +84,7 @@ impl Writes {
         }
     }
 
-    /// Returns the writes in order. If the table was read, it returns only the newest one of each key.
+    /// Returns the writes in order. If there is an index, it returns only the newest one of each key.
     pub(super) fn finish(mut self) -> impl Iterator<Item = Write> {
         if self.index.get_mut().len > 0 {
             drop(self.index());
