@@ -43,8 +43,8 @@ impl Listener {
         Self::for_clients(0, listener, tls, plain)
     }
 
-    /// The same for so many clients that connect at once, as workers do when their leader has changed. More of them replace each other
-    /// before their handshakes end.
+    /// Starts to accept connections, with up to `clients` concurrent handshakes and a limit of at least 256. After a failover, all
+    /// workers connect at once. Needs a tokio runtime.
     pub fn for_clients(clients: usize, listener: TcpListener, tls: ServerTls, plain: Plain) -> Self {
         // One, so that few connections complete their handshake and then wait for a busy server.
         let (sender, ready) = mpsc::channel(1);

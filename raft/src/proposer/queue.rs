@@ -191,7 +191,7 @@ impl Queue {
         let mut lanes = self.lock();
         let was_full = lanes.in_flight >= self.in_flight_max;
         lanes.in_flight -= client_items;
-        // A caller that is no longer polled, like a stream whose replies nobody reads, has not announced its commands.
+        // The last entry wakes the proposer too: a stream under backpressure can stall between `push` and `announce`.
         let is_awaited = (was_full || lanes.in_flight == 0) && !lanes.clients.proposals.is_empty();
         drop(lanes);
         if is_awaited {
