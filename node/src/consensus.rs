@@ -6,7 +6,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -20,6 +20,7 @@ const EVENT_INTERVAL: u32 = 16;
 /// How long single steps have kept the thread. Only processor time counts, so the figures do not depend on the load of the machine.
 #[derive(Default)]
 pub(crate) struct Holds {
+    is_measuring: AtomicBool,
     longest_ns: AtomicU64,
     stalls: AtomicU64,
 }
@@ -56,7 +57,10 @@ impl Holds {
 
     fn end_step(&self) {
         let is_long = BEGAN.get().is_some_and(|began| began.elapsed() > PRECISION);
-        let Some((_, before)) = READING.get().filter(|_| is_long) else {
+        let Some((_, before)) = READING
+            .get()
+            .filter(|_| is_long && self.is_measuring.load(Ordering::Relaxed))
+        else {
             return;
         };
         let used = processor_time().saturating_sub(before);
@@ -99,14 +103,14 @@ impl Consensus {
         })
     }
 
-    /// Forgets the steps so far. Until the replica has started, no peer can wait for this thread, and the start is long: the histograms of
-    /// openraft (base2histogram 0.2) fill 26 MiB of tables when the first one is created.
+    /// Begins to measure steps. Until the replica has started, no peer can wait for this thread, and the start is long: the histograms of
+    /// openraft (base2histogram 0.2) fill 26 MiB of tables when the first one is created, which takes 110 to 260 ms without optimisation.
     pub(crate) async fn measure_from_now(&self) {
         let holds = self.holds.clone();
-        // On the thread itself, so that the step before is counted already. Fails only while the runtime ends.
+        // On the thread itself, so that the step before has ended. Fails only while the runtime ends.
         let _ = self
             .handle
-            .spawn(async move { holds.longest_ns.store(0, Ordering::Relaxed) })
+            .spawn(async move { holds.is_measuring.store(true, Ordering::Relaxed) })
             .await;
     }
 }
@@ -125,7 +129,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_computation_is_a_stall_and_a_wait_is_none() {
+    async fn only_a_computation_after_the_start_is_a_stall() {
         let consensus = Consensus::start().unwrap();
         let step = async |work: fn()| {
             consensus.handle.spawn(async move { work() }).await.unwrap();
@@ -137,13 +141,13 @@ mod tests {
             let (_sender, never) = std::sync::mpsc::channel::<()>();
             never.recv_timeout(STALL + PRECISION).unwrap_err();
         };
-        assert_eq!(step(wait).await, (0, false));
         let compute = || {
             let began = processor_time();
             while processor_time() < began + STALL {}
         };
-        assert_eq!(step(compute).await, (1, true));
+        assert_eq!(step(compute).await, (0, false));
         consensus.measure_from_now().await;
-        assert_eq!(step(wait).await, (1, false));
+        assert_eq!(step(wait).await, (0, false));
+        assert_eq!(step(compute).await, (1, true));
     }
 }
