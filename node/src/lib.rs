@@ -44,6 +44,7 @@ mod leader;
 mod metrics;
 pub mod node;
 mod offload;
+pub mod open_files;
 mod recurrences;
 mod reporter;
 pub mod restore;

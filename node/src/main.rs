@@ -13,7 +13,7 @@ use schednode::config::{self, Config, ConfigError, Settings};
 use schednode::keys::KeyError;
 use schednode::node::{Listeners, Node, StartError};
 use schednode::restore::restore;
-use schednode::{inspect, stateful_set};
+use schednode::{inspect, open_files, stateful_set};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -283,6 +283,7 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
         let mut signals =
             Signals::receive().map_err(|e| Failure(FAILED, format!("signals cannot be received: {e}")))?;
         umask::keep_files_private();
+        open_files::raise_limit();
         tracing::info!(config = config::to_json(&config), "configuration");
         for name in config::unknown_variables(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok())) {
             tracing::warn!(name, "unknown environment variable, ignored");

@@ -6,13 +6,13 @@ use crate::consensus::Consensus;
 use crate::embedded::Embedded;
 use crate::enter::Entrance;
 use crate::keys::{KeyError, Keys, upkeep};
+use crate::open_files::Sockets;
 use crate::services::Services;
 use crate::shared::Shared;
 use crate::stateful_set::StatefulSet;
 use crate::zones::SystemZones;
 use crate::{api, channels, disk};
 use futures::FutureExt;
-use rustix::process::{Resource, getrlimit};
 use sched_core::NodeId;
 use sched_raft::{Bootstrap, Options, RaftError, Replica, Tcp};
 use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
@@ -154,7 +154,9 @@ impl Node {
     ///
     /// # Errors
     /// See [`start`](Self::start).
-    pub async fn start_with(config: Config, listeners: Listeners, supervisor: PathBuf) -> Result<Self, StartError> {
+    pub async fn start_with(mut config: Config, listeners: Listeners, supervisor: PathBuf) -> Result<Self, StartError> {
+        let sockets = Sockets::within_limit(config.connections_max);
+        config.connections_max = sockets.connections_max;
         let storage = StorageOptions {
             disk_reserve_bytes: config.disk_reserve_mib << 20,
             ..StorageOptions::for_memory(config.memory)
@@ -209,7 +211,7 @@ impl Node {
         entrance.open(shared);
         let plain = api::plain(shared);
         let tls = shared.keys.tls().with_web(web.clone());
-        let listener = Listener::for_clients(handshakes_max(&shared.config), listener, tls, plain.clone());
+        let listener = Listener::for_clients(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
         let disk = tokio::spawn(disk::watch(shared.clone()));
         let upkeep = tokio::spawn(upkeep(shared.clone(), web, plain));
@@ -423,12 +425,6 @@ fn options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     options.election_timeout_ms_max = config.election_timeout_ms_max;
     options.snapshot_entries = config.snapshot_entries;
     options
-}
-
-/// Returns the limit of handshakes on the client port. Three quarters of the open files are left for callers with a token, and for the tables.
-fn handshakes_max(config: &Config) -> usize {
-    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    (files / 4).min(config.connections_max.into()) as usize
 }
 
 fn async_listener(config: &Config, listener: TcpListener) -> Result<tokio::net::TcpListener, StartError> {

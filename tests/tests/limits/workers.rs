@@ -4,7 +4,7 @@ use crate::LIMIT;
 use anyhow::{Context, Result, ensure};
 use sched_proto::worker as pb;
 use sched_tests::impostor::{Impostor, hello};
-use sched_tests::{Cluster, Plan, scenario};
+use sched_tests::{Cluster, Fleet, Plan, scenario};
 
 async fn counted(cluster: &Cluster, name: &str) -> Result<u64> {
     cluster.nodes[0].metric(name).await.map(|value| value as u64)
@@ -201,5 +201,16 @@ fn copied_worker_folder_gets_a_new_worker() {
             "{log}"
         );
         Ok(())
+    });
+}
+
+#[test]
+fn more_workers_connect_than_the_soft_limit_of_open_files() {
+    scenario(Plan::nodes(1).not_started(), LIMIT, async |cluster| {
+        let prefix = ["sh", "-c", "ulimit -Sn 128 && exec \"$@\"", "sh"];
+        cluster.nodes[0].set_prefix(prefix.map(str::to_owned).to_vec());
+        cluster.start(0)?;
+        cluster.ready().await?;
+        Fleet::start(cluster, 150, 1).all_connected(LIMIT / 2).await
     });
 }
