@@ -164,7 +164,8 @@ fn cluster(shared: &Shared, page: &mut Page) {
         "Replies kept for repeated calls of the clients",
         meta.requests,
     );
-    let keys = state::most_request_keys(&view).or_stop().map_or(0, |(keys, _)| keys);
+    let keys = state::request_keys(&view).or_stop();
+    let keys = keys.into_iter().map(|(_, keys)| keys).max().unwrap_or(0);
     page.gauge("request_keys", "Request keys of the namespace that has most", keys);
     let most = sched_core::config::Config::read(&view).or_stop().request_keys_max();
     page.gauge("request_keys_max", "Request keys that each namespace may have", most);

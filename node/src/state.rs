@@ -106,15 +106,15 @@ pub(crate) fn sources(view: &impl View) -> Result<Vec<(String, String, SourceSta
     pairs.iter().map(decode).collect()
 }
 
-/// Returns the namespace with most request keys of callers, and their number. Reads as many namespaces as may have rules.
-pub(crate) fn most_request_keys(view: &impl View) -> Result<Option<(u64, String)>, Fault> {
+/// Returns namespaces with the numbers of their callers' request keys, by name. Reads as many namespaces as may have rules.
+pub(crate) fn request_keys(view: &impl View) -> Result<Vec<(String, u64)>, Fault> {
     let (from, to) = Key::key_counts();
-    let mut most = None;
+    let mut counts = Vec::new();
     for (key, value) in view.scan(Table::Requests, &from, &to, NAMESPACES_MAX as usize)? {
         let count = decode_record(Table::Requests, &key, Kind::KeyCount, &value)?;
-        most = most.max(decode_key_count(&key).map(|namespace| (count, namespace.to_owned())));
+        counts.extend(decode_key_count(&key).map(|namespace| (namespace.to_owned(), count)));
     }
-    Ok(most)
+    Ok(counts)
 }
 
 /// Returns the drained workers, at most `DRAINED_WORKERS_MAX`.

@@ -338,7 +338,8 @@ fn workers(shared: &Shared, meta: &Meta, findings: &mut Findings) {
 /// Repeats the alarms that a check does not find by itself.
 fn alarms(view: &impl View, findings: &mut Findings) -> Result<(), Fault> {
     for alarm in leader::alarms::current(view)? {
-        if leader::alarms::NOT_CHECKED.contains(&&*alarm.name) {
+        let kind = alarm.name.split(':').next().unwrap_or_default();
+        if leader::alarms::NOT_CHECKED.contains(&kind) {
             let text = format!("{} (since {})", alarm.text, alarm.since);
             findings.error("alarms", text, &alarm.advice);
         }
@@ -372,6 +373,7 @@ fn runs(
             }
         }
         waiting.sort_by_key(|(late, _)| -late);
+        let more = waiting.len().saturating_sub(FINDINGS_PER_AREA_MAX);
         for (late, run) in waiting.into_iter().take(FINDINGS_PER_AREA_MAX) {
             let id = run.id;
             let text = format!(
@@ -380,6 +382,13 @@ fn runs(
                 demands(&run)
             );
             findings.warn("runs", text, "`schedcli workers` shows free slots and labels");
+        }
+        if more > 0 {
+            findings.warn(
+                "runs",
+                format!("runs with {more} other demands wait for a worker too"),
+                "",
+            );
         }
     }
     let sees_all = access.rights.namespaces.is_any();

@@ -37,9 +37,10 @@ const MOMENT: Duration = Duration::from_secs(60);
 const BEHIND_ENTRIES: u64 = 20_000;
 /// Age at which a ready run that no connected worker can take is reported.
 const WAITING_MS_MAX: i64 = 10 * 60_000;
-/// Maximum number of alarms about sources of calendars. One server can be behind all sources, and would leave no room for other alarms.
-const SOURCES_MAX: usize = 20;
-/// Alarms that `schedcli check` repeats. It finds the others by itself.
+/// Maximum number of alarms about sources of calendars, and about request keys. One cause can be behind all of a kind, and would leave no
+/// room for other alarms.
+const OF_A_KIND_MAX: usize = 20;
+/// Kinds of alarms that `schedcli check` repeats: their names up to a colon. It finds the others by itself.
 pub(crate) const NOT_CHECKED: [&str; 3] = [REPLICAS, NOTIFICATIONS, REQUEST_KEYS];
 const REQUEST_KEYS: &str = "request_keys";
 const REPLICAS: &str = "replicas";
@@ -300,15 +301,19 @@ fn waiting(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Probl
     Ok(None)
 }
 
-/// Finds a namespace that has used four fifths of its request keys.
-fn request_keys(view: &impl View) -> Result<Option<Problem>, Fault> {
+/// Finds namespaces that have used four fifths of their request keys.
+fn request_keys(view: &impl View) -> Result<Vec<Problem>, Fault> {
     let most = Config::read(view)?.request_keys_max();
-    let nearly_full = state::most_request_keys(view)?.filter(|(keys, _)| *keys >= most - most / 5);
-    Ok(nearly_full.map(|(keys, namespace)| {
-        let text = format!("namespace {namespace:?} has used {keys} of its {most} request keys; at the limit, calls with new keys are refused");
+    let mut nearly_full = state::request_keys(view)?;
+    nearly_full.retain(|(_, keys)| *keys >= most - most / 5);
+    let problem = |(namespace, keys): (String, u64)| {
+        let text = format!(
+            "namespace {namespace:?} has used {keys} of its {most} request keys; at the limit, calls with new keys are refused"
+        );
         let advice = "raise the limit with `schedcli config set request_keys_max=N`";
-        Problem::new(REQUEST_KEYS, Duration::ZERO, text, advice)
-    }))
+        Problem::new(format!("{REQUEST_KEYS}:{namespace}"), Duration::ZERO, text, advice)
+    };
+    Ok(nearly_full.into_iter().take(OF_A_KIND_MAX).map(problem).collect())
 }
 
 /// Finds calendars that have not followed their sources for a while.
@@ -325,7 +330,7 @@ fn sources(view: &impl View) -> Result<Vec<Problem>, Fault> {
             UNREAD_ADVICE,
         )
     };
-    Ok(failing.into_iter().take(SOURCES_MAX).map(problem).collect())
+    Ok(failing.into_iter().take(OF_A_KIND_MAX).map(problem).collect())
 }
 
 /// What to do about a source that cannot be read.

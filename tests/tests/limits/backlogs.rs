@@ -111,3 +111,25 @@ fn a_run_costs_two_entries_alone_and_one_in_a_backlog() {
         costs(cluster, 300.0, backlog).await
     });
 }
+
+#[test]
+fn each_namespace_without_request_keys_has_an_alarm() {
+    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+        cluster.cli(&["config", "set", "request_keys_max=1"]).await?.done()?;
+        let task = json!({"action": {"sample": "ok"}}).to_string();
+        for namespace in ["a", "b"] {
+            let path = format!("/v1/tasks?namespace={namespace}");
+            for (key, status) in [("Idempotency-Key: first", 201), ("Idempotency-Key: second", 429)] {
+                let answer = cluster.nodes[0].http(("POST", &path), &[key], &task).await?;
+                ensure!(answer.status == status, "{answer:?}");
+            }
+        }
+        eventually("two alarms", Duration::from_secs(45), async || {
+            let said = cluster.cli(&["check"]).await?.stdout;
+            let names = |name: &str| said.contains(&format!("namespace {name:?} has used 1 of its 1"));
+            ensure!(names("a") && names("b"), "{said}");
+            Ok(())
+        })
+        .await
+    });
+}
