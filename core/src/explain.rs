@@ -147,7 +147,7 @@ fn blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> R
             pause.since
         ));
         if !status.live.is_empty() {
-            lines.push("Attempts that have started continue. No other starts before then.".to_owned());
+            lines.push("Attempts that are with a worker continue. No other starts before then.".to_owned());
         }
     }
     if !status.waits_for.is_empty() {
