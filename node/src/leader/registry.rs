@@ -29,6 +29,8 @@ pub(crate) const LEASE: Duration = Duration::from_millis(lease::SESSION_MS);
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 /// Lease as the leader counts it: longer, to allow for clocks that differ in rate by up to 1 %, plus a margin.
 const LEASE_COUNTED: Duration = Duration::from_millis(lease::counted_ms(lease::SESSION_MS));
+/// Time for each session that is added to all leases when all workers connect at once. A leader needs about half of it for a connection.
+const RECONNECT: Duration = Duration::from_millis(2);
 /// A worker has missed a heartbeat after this time.
 const OVERDUE: Duration = Duration::from_millis(2500);
 /// Longest time between two confirmations of the quorum that counts as silence. During a longer one, this node was frozen or had no quorum.
@@ -133,6 +135,15 @@ impl Lease {
         }
     }
 
+    /// Returns a full lease that also covers the wait behind the other sessions.
+    fn reconnecting(since: Duration, sessions: usize) -> Self {
+        let wait = RECONNECT.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
+        Self {
+            due: LEASE_COUNTED.saturating_add(wait),
+            ..Self::full(since)
+        }
+    }
+
     /// Continues the count of an earlier leader.
     fn continued(since: Duration, silence: Silence) -> Self {
         let before = Duration::from_millis(silence.ms);
@@ -201,10 +212,10 @@ impl Registry {
             drained: names_of_drained(view)?,
             ..State::default()
         };
-        for (id, session) in state::sessions(view)? {
-            let lease = session
-                .silence
-                .map_or(Lease::full(now), |silence| Lease::continued(now, silence));
+        let sessions = state::sessions(view)?;
+        let full = Lease::reconnecting(now, sessions.len());
+        for (id, session) in sessions {
+            let lease = session.silence.map_or(full, |silence| Lease::continued(now, silence));
             let opened = Opened {
                 worker: session.worker,
                 journal: session.journal,
@@ -444,7 +455,7 @@ impl Registry {
             let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired) else {
                 continue;
             };
-            entry.lease.since = entry.lease.since.max(beat.received);
+            entry.lease = Lease::full(entry.lease.since.max(beat.received));
             let heartbeat_ack = Some(HeartbeatAck { seq: beat.seq });
             beat.link.send(ToWorker {
                 heartbeat_ack,
@@ -506,11 +517,13 @@ impl State {
         if now.saturating_sub(last) <= QUORUM_GAP_MAX {
             return;
         }
+        let full = Lease::reconnecting(now, self.sessions.len());
         for lease in self.sessions.values_mut().map(|entry| &mut entry.lease) {
             if lease.expired {
-                lease.before = lease.silence(last);
+                (lease.before, lease.since) = (lease.silence(last), now);
+            } else {
+                *lease = full;
             }
-            lease.since = now;
         }
     }
 

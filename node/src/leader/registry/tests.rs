@@ -219,6 +219,26 @@ fn time_without_a_quorum_is_no_silence() {
     assert_eq!((after, third.silence.as_secs()), (2, 18));
 }
 
+#[test]
+fn a_large_fleet_gets_time_to_reconnect() {
+    let (registry, (link, _rx)) = (registry(), Link::new());
+    for index in 1..=5000 {
+        connect(&registry, index, opened(&index.to_string(), 1), &link);
+    }
+    let back = registry.clock.boot() + Duration::from_secs(120);
+    assert!(registry.expired(back).is_empty());
+    registry.heartbeat(session(7), &link, 1);
+    registry.confirm(registry.take_beats());
+    let (after, expiry) = first_expiry(&registry, back);
+    assert_eq!(
+        (after, expiry.session),
+        (11, session(7)),
+        "it was back, and fell silent"
+    );
+    registry.remove(session(7), "");
+    assert_eq!(first_expiry(&registry, back + Duration::from_secs(11)).0, 10);
+}
+
 #[tokio::test]
 async fn end_of_term_redirects_workers_and_rejects_new_links() {
     let registry = registry();
