@@ -6,8 +6,8 @@ use sched_tests::{Cluster, Fleet, Plan, eventually, procfs};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Connections, and the workers that share each.
-const GROUPS: (usize, usize) = (200, 50);
+/// Workers, with a connection each.
+const WORKERS: usize = 10_000;
 /// Longest wait for all workers.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// More than a lease: by then, every session has been renewed or has expired.
@@ -15,7 +15,7 @@ const LEASE_OVER: Duration = Duration::from_secs(12);
 
 pub(super) async fn rows() -> Result<Vec<Row>> {
     let mut cluster = Cluster::new(Plan::nodes(3).with("--slots").with("0")).await?;
-    let mut fleet = Fleet::sharing(&cluster, GROUPS.0, GROUPS.1)?;
+    let mut fleet = Fleet::start(&cluster, WORKERS, 1);
     fleet.all_connected(TIMEOUT).await?;
     sleep(LEASE_OVER).await;
     fleet.all_connected(TIMEOUT).await?;
@@ -37,9 +37,5 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
         ),
         Figure::new("RSS of the leader", procfs::resident_mib(leader.pid()?)?, " MiB"),
     ];
-    Ok(vec![Row::plain(
-        "failover",
-        "10,000 idle workers on 200 connections",
-        figures,
-    )])
+    Ok(vec![Row::plain("failover", "10,000 idle workers", figures)])
 }

@@ -1,27 +1,27 @@
 //! Many workers in one process. Their runs only take time.
 
-use crate::{Cluster, Node, keys};
+use crate::{Cluster, keys};
 use anyhow::{Result, bail};
 use futures::future::{BoxFuture, FutureExt as _, pending, ready};
-use futures::{StreamExt as _, TryStreamExt as _};
 use rand::Rng;
 use sched_client::worker::WorkerClock;
 use sched_client::worker::driver::{Host, drive, no_output};
-use sched_client::worker::link::{Connection, Dial, Link};
+use sched_client::worker::link::{Connection, Dial, Grpc};
 use sched_client::worker::memory::Memory;
 use sched_core::Token;
 use sched_core::run::{RunResult, Verdict};
 use sched_engine::{Engine, Event, Identity, Order, Record, Recovered};
 use sched_proto::action::Action;
 use sched_proto::worker as pb;
-use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
+
+/// Handshakes of a fleet at once. Its workers share one process: if thousands of them compute in turns, none finishes before its timeout.
+const HANDSHAKES_MAX: usize = 64;
 
 /// Observations of the workers.
 #[derive(Clone, Debug, Default)]
@@ -47,32 +47,13 @@ pub struct Fleet {
 impl Fleet {
     /// Starts `workers` workers with `slots` slots and a connection each, for all nodes of the cluster. Must be called within a runtime.
     pub fn start(cluster: &Cluster, workers: usize, slots: u32) -> Self {
-        let dialers = (0..workers).map(|_| keys::dialer(cluster.keys.admin()));
-        Self::dialling(cluster, dialers, slots)
-    }
-
-    /// Starts `groups` groups of `size` workers with one slot. Each group shares its connections, because one process cannot make ten
-    /// thousand handshakes within a lease.
-    ///
-    /// # Errors
-    /// A node has an invalid address.
-    pub fn sharing(cluster: &Cluster, groups: usize, size: usize) -> Result<Self> {
-        let mut dialers = Vec::new();
-        for _ in 0..groups {
-            let link = |node: &Node| Ok((node.client.clone(), node.dial(cluster.keys.admin())?));
-            let group = Group(cluster.nodes.iter().map(link).collect::<Result<_>>()?);
-            dialers.extend(std::iter::repeat_n(group, size));
-        }
-        Ok(Self::dialling(cluster, dialers.into_iter(), 1))
-    }
-
-    fn dialling(cluster: &Cluster, dialers: impl Iterator<Item = impl Dial + 'static>, slots: u32) -> Self {
         let seen = Arc::new(Mutex::new(Seen::default()));
         let (count, connected) = watch::channel(0);
         let count = Arc::new(count);
-        let workers = dialers
-            .enumerate()
-            .map(|(number, dialer)| {
+        let turns = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        let workers = (0..workers)
+            .map(|number| {
+                let dialer = InTurns(keys::dialer(cluster.keys.admin()), turns.clone());
                 let machine = Machine {
                     name: format!("fleet-{number:03}"),
                     clock: WorkerClock::system(),
@@ -132,34 +113,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The connections of some workers, by the addresses of the nodes.
-#[derive(Clone)]
-struct Group(BTreeMap<String, keys::Link>);
+/// Dials once it has a turn.
+struct InTurns(Grpc, Arc<Semaphore>);
 
-impl Dial for Group {
+impl Dial for InTurns {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
-        let link = self
-            .0
-            .get(address)
-            .cloned()
-            .ok_or_else(|| format!("{address} is no node"));
-        ready(link.map(|link| Box::new(Shared(link)) as Box<dyn Connection>)).boxed()
-    }
-}
-
-struct Shared(keys::Link);
-
-impl Connection for Shared {
-    fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
+        let (connection, turns) = (self.0.dial(address), self.1.clone());
         async move {
-            let (tx, rx) = mpsc::channel(16);
-            tx.try_send(hello).map_err(|e| e.to_string())?;
-            let opened = WorkerGatewayClient::new(self.0).connect(ReceiverStream::new(rx)).await;
-            let rx = opened
-                .map_err(|e| e.to_string())?
-                .into_inner()
-                .map_err(|e| e.to_string());
-            Ok(Link { tx, rx: rx.boxed() })
+            let _turn = turns.acquire().await;
+            connection.await
         }
         .boxed()
     }
