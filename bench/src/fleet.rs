@@ -2,6 +2,7 @@
 
 use super::{Figure, Row};
 use anyhow::Result;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use sched_tests::{Cluster, Fleet, Plan, eventually, procfs};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -15,6 +16,9 @@ const LEASE_OVER: Duration = Duration::from_secs(12);
 
 pub(super) async fn rows() -> Result<Vec<Row>> {
     let mut cluster = Cluster::new(Plan::nodes(3).with("--slots").with("0")).await?;
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files)?;
     let mut fleet = Fleet::start(&cluster, WORKERS, 1);
     fleet.all_connected(TIMEOUT).await?;
     sleep(LEASE_OVER).await;
