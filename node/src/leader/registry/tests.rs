@@ -202,21 +202,21 @@ fn time_without_a_quorum_is_no_silence() {
     let outage = Duration::from_secs(120);
     let back = registry.clock.boot() + outage;
     let (after, first) = first_expiry(&registry, back);
-    assert_eq!((after, first.silence.as_secs(), first.is_first), (11, 11, true));
+    assert_eq!((after, first.silence.as_secs(), first.is_first), (12, 12, true));
     let silence = |ms, next_ms| Silence {
         since: sched_core::Timestamp::EPOCH,
         ms,
         next_ms,
         resume: None,
     };
-    registry.stays_silent(session(1), first.bound, silence(11_000, 18_000));
+    registry.stays_silent(session(1), first.bound, silence(12_000, 19_000));
     assert!(rx.try_recv().unwrap().unwrap().refused.is_some());
     let back = back + first.silence + outage;
     let (after, second) = first_expiry(&registry, back);
-    assert_eq!((after, second.silence.as_secs(), second.is_first), (5, 16, false));
-    registry.stays_silent(session(1), first.bound, silence(16_000, 18_000));
+    assert_eq!((after, second.silence.as_secs(), second.is_first), (5, 17, false));
+    registry.stays_silent(session(1), first.bound, silence(17_000, 19_000));
     let (after, third) = first_expiry(&registry, back + RECORD_EVERY);
-    assert_eq!((after, third.silence.as_secs()), (2, 18));
+    assert_eq!((after, third.silence.as_secs()), (2, 19));
 }
 
 #[test]
