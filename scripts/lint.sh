@@ -5,6 +5,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 
 # RustSec's advisories from a fixed archive, so that the result does not depend on the machine or the day.
 ADVISORIES=${ADVISORIES:-../shared/advisory-db.tar.gz}
+ADVISORIES_GIT=${ADVISORIES_GIT:-https://github.com/RustSec/advisory-db.git}
 failed=()
 
 stage() {
@@ -15,8 +16,8 @@ stage() {
 
 advisories() {
     if [ ! -f "$ADVISORIES" ]; then
-        echo "lint: advisories not checked: $ADVISORIES is missing (set ADVISORIES to use another archive)"
-        return 0
+        fetched_advisories
+        return
     fi
     local db
     db=$(mktemp -d)
@@ -24,6 +25,18 @@ advisories() {
     local status=$?
     rm -rf "$db"
     return $status
+}
+
+# Without the archive, fetches today's advisories. Only a machine that is not CI may do without them.
+fetched_advisories() {
+    local db=.tools/advisory-db
+    rm -rf $db
+    if timeout 120 git clone --quiet --depth 1 "$ADVISORIES_GIT" $db; then
+        .tools/bin/cargo-audit audit --no-fetch --stale --deny warnings --db $db
+    else
+        echo "lint: advisories not checked: $ADVISORIES is missing, and $ADVISORIES_GIT cannot be fetched" >&2
+        [ -z "${CI:-}" ]
+    fi
 }
 
 scripts_parse() {

@@ -13,7 +13,11 @@ env:
   IMAGE: ghcr.io/${{ github.repository }}
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
   build:
+    needs: ci
     strategy:
       matrix:
         include:
