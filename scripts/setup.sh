@@ -2,9 +2,9 @@
 # Installs missing tools and libraries. Safe to run again: a second run changes nothing.
 #
 #   scripts/setup.sh build   C++ compilers, libclang and jemalloc: what `cargo build` needs
-#   scripts/setup.sh lint    cargo-deny and cargo-audit, compiled into .tools/
-#   scripts/setup.sh test    python-dateutil and the Python client's dependencies in .tools/; Chromium and its driver for the dashboard;
-#                            curl and openssl for the commands in docs/
+#   scripts/setup.sh lint    cargo-deny and cargo-audit in .tools/
+#   scripts/setup.sh test    cargo-nextest, python-dateutil and the Python client's dependencies in .tools/; Chromium and its driver for
+#                            the dashboard; curl and openssl for the commands in docs/
 #   scripts/setup.sh prove   docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for the deployment tests,
 #                            systemd-nspawn and QEMU for the tests under systemd,
 #                            iptables, iproute2 and xfsprogs for the fault tests, schemathesis in .tools/ for the HTTP API
@@ -22,8 +22,10 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 TOOLS=$PWD/.tools
 # The last wheel with the library for both x86-64 and arm64.
 LIBCLANG_WHEEL=libclang==18.1.1
-CARGO_DENY=0.20.2
-CARGO_AUDIT=0.22.2
+# These three are in conda-forge, too.
+CARGO_DENY=0.19.0
+CARGO_AUDIT=0.22.1
+CARGO_NEXTEST=0.9.132
 CARGO_DEB=3.7.0
 CARGO_CYCLONEDX=0.5.9
 MDBOOK=0.5.4
@@ -111,10 +113,27 @@ cargo_tool() {
         cargo install --quiet --locked --debug --root "$TOOLS" "$name" --version "$version" "$@"
 }
 
+# Installs a cargo subcommand from conda-forge if this machine has micromamba, which saves minutes. Otherwise compiles it.
+prebuilt_tool() {
+    local name=$1 version=$2 prefix=$TOOLS/conda/$1
+    "$TOOLS/bin/$name" --version 2>/dev/null | grep -qF " $version" && return
+    mkdir -p "$TOOLS/bin"
+    rm -f "$TOOLS/bin/$name"
+    if command -v micromamba >/dev/null && micromamba create -q -y -p "$prefix" -c conda-forge "$name=$version" >&2; then
+        ln -s "../conda/$name/bin/$name" "$TOOLS/bin/$name"
+    else
+        cargo_tool "$@"
+    fi
+}
+
 lint() {
-    mkdir -p "$TOOLS"
-    cargo_tool cargo-audit "$CARGO_AUDIT" --no-default-features
-    cargo_tool cargo-deny "$CARGO_DENY"
+    prebuilt_tool cargo-audit "$CARGO_AUDIT" --no-default-features
+    prebuilt_tool cargo-deny "$CARGO_DENY"
+    rm -rf "$TOOLS/target"
+}
+
+nextest() {
+    prebuilt_tool cargo-nextest "$CARGO_NEXTEST" --no-default-features --features default-no-update
     rm -rf "$TOOLS/target"
 }
 
@@ -301,7 +320,7 @@ for part in "${@:-build}"; do
     case $part in
         build) build ;;
         lint) lint ;;
-        test) docs_needs; venv; dateutil; python_client; browser ;;
+        test) nextest; docs_needs; venv; dateutil; python_client; browser ;;
         prove) prove_needs; promtool; qemu; venv; helm; schemathesis; package ;;
         package) package ;;
         sbom) sbom ;;
