@@ -43,7 +43,7 @@ pages! {
     observability: "docs/observability.md", 1;
     operations: "docs/operations.md", 3;
     remote_workers: "docs/remote-workers.md", 1;
-    runbook: "docs/runbook.md", 1;
+    runbook: "docs/runbook.md", 3;
     schedules: "docs/schedules.md", 1;
     security: "docs/security.md", 1;
     start: "docs/start.md", 0;

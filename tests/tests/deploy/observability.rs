@@ -51,7 +51,9 @@ async fn prometheus_accepts_the_rules_and_they_raise_the_right_alarms() -> Resul
 #[test]
 fn each_alert_has_a_test_and_a_section_in_the_runbook() -> Result<()> {
     let runbook = read("docs/runbook.md")?;
-    let sections: BTreeSet<_> = runbook.lines().filter_map(|line| line.strip_prefix("## ")).collect();
+    let headings = runbook.lines().filter_map(|line| line.strip_prefix("## "));
+    // The other sections are incidents without an alert.
+    let sections: BTreeSet<_> = headings.filter(|heading| heading.starts_with("Sched")).collect();
     let tests = read(&format!("{FOLDER}/rules-test.yaml"))?;
     let mut alerts = BTreeSet::new();
     let rules = rules()?;
