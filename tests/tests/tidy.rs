@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Folders to check; build output is elsewhere.
-const FOLDERS: [&str; 22] = [
-    "core", "storage", "proto", "trust", "raft", "client", "clients", "document", "import", "worker", "node", "cli",
-    "deploy", "tests", "bench", "fuzz", "sim", "scripts", "findings", "docs", ".ci", ".github",
+const FOLDERS: [&str; 21] = [
+    "core", "storage", "proto", "trust", "raft", "clients", "document", "import", "worker", "node", "cli", "deploy",
+    "tests", "bench", "fuzz", "sim", "scripts", "findings", "docs", ".ci", ".github",
 ];
 
 /// A text file of the repository.
@@ -173,13 +173,13 @@ fn engine_has_no_clock_randomness_or_io() {
         "async",
     ];
     banned("the engine depends only on its inputs", &words, |path| {
-        path.starts_with("worker/engine/src/")
+        path.starts_with("clients/engine/src/")
     });
 }
 
 #[test]
 fn only_one_file_reads_the_wall_clock() {
-    let rule = "only node/src/clock.rs reads the wall clock, and client/src/clock.rs for workers";
+    let rule = "only node/src/clock.rs reads the wall clock, and clients/rust/src/clock.rs for workers";
     banned(
         rule,
         &[
@@ -233,9 +233,9 @@ fn allowed() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
             "raft",
             BTreeSet::from(["sched-core", "sched-storage", "sched-proto", "sched-trust"]),
         ),
-        ("worker/engine", BTreeSet::from(["sched-core", "sched-proto"])),
+        ("clients/engine", BTreeSet::from(["sched-core", "sched-proto"])),
         (
-            "client",
+            "clients/rust",
             BTreeSet::from(["sched-core", "sched-proto", "sched-engine", "sched-trust"]),
         ),
         ("worker/supervisor", BTreeSet::from([])),

@@ -1,6 +1,6 @@
 """The worker's side of the protocol as a state machine: no clock, no network, no threads.
 
-It decides what the engine of ``worker/engine`` decides for a worker that has no journal on disk, and runs the same scripts. Times are
+It decides what the engine of ``clients/engine`` decides for a worker that has no journal on disk, and runs the same scripts. Times are
 milliseconds since boot.
 """
 

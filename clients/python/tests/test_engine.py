@@ -1,6 +1,6 @@
-"""The engine runs the scripts of worker/engine/testscripts whose worker has no journal on disk, and must print what the Rust engine prints.
+"""The engine runs the scripts of clients/engine/testscripts whose worker has no journal on disk, and must print what the Rust engine prints.
 
-worker/engine/tests/golden.rs describes the commands.
+clients/engine/tests/golden.rs describes the commands.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from sched_client._proto.task_pb2 import RunId
 from sched_client.engine import CONTACT_LOST, LEAVING, Engine, token_of
 from sched_client.job import Token
 
-SCRIPTS = sorted((REPOSITORY / "worker" / "engine" / "testscripts").glob("*.txt"))
+SCRIPTS = sorted((REPOSITORY / "clients" / "engine" / "testscripts").glob("*.txt"))
 CAUSES = {CONTACT_LOST: "contact lost", LEAVING: "leaving"}
 
 
