@@ -4,10 +4,10 @@
 //! the [`Principal`] of the command. `apply` then decides at the command's place in the log. So a revocation holds for every later command,
 //! whichever node has forwarded it. Reads are decided by the same [`Access`], on the view that they read.
 //!
-//! [`Call::permission`](crate::command::Call::permission) is the one table of what each call needs. Records of other namespaces look like
+//! [`Call::permission`](crate::call::Call::permission) is the one table of what each call needs. Records of other namespaces look like
 //! records that do not exist.
 //!
-//! The API layer needs three things. [`Call::of`](crate::command::Call::of) finds the call by its name. [`Access::read`] says what a token
+//! The API layer needs three things. [`Call::of`](crate::call::Call::of) finds the call by its name. [`Access::read`] says what a token
 //! may do, and [`Access::allows`] whether that includes the call; for each record that a reply contains, [`Access::sees`] decides. Before a
 //! task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!
@@ -25,8 +25,8 @@ mod token;
 mod trust;
 
 pub use allow_list::AllowList;
-pub use audit::{AuditHead, AuditLine, AuditLog, AuditOutcome, first_since, follow};
-pub use namespace::{Activity, DEFAULT_NAMESPACE, KINDS, Namespace, NamespaceRules};
+pub use audit::{AuditLine, AuditOutcome, first_since, follow};
+pub use namespace::{Activity, KINDS, Namespace, NamespaceRules};
 pub use permission::Permission;
 pub use refusals::{Refusal, Refusals};
 pub use rights::{Rights, Role};
@@ -34,12 +34,12 @@ pub use secret::{SealedValue, Secret};
 pub use token::{AccessToken, Exchange, NewToken};
 pub use trust::Trust;
 
-use crate::apply::read_record;
 use crate::calendar::CalendarSource;
+use crate::call::Call;
 use crate::codec::Kind;
-use crate::command::{Call, Fault, Reject};
+use crate::error::{Fault, Reject};
 use crate::session::Session;
-use crate::tables::{Key, Meta, View};
+use crate::tables::{Key, Meta, View, read_record};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

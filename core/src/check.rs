@@ -4,16 +4,17 @@ mod access;
 
 pub use access::check_audit;
 
-use crate::apply::{decode_record, expiry_of_task, index_of_run, index_of_task, times_in_lists};
+use crate::apply::{expiry_of_task, index_of_run, index_of_task, times_in_lists};
 use crate::calendar::{Calendar, SourceStatus, used_by};
 use crate::codec::Kind;
-use crate::command::{Fault, SpoolOp};
+use crate::command::SpoolOp;
+use crate::error::Fault;
 use crate::ids::{RunId, TaskId};
 use crate::minute::Minute;
 use crate::run::{Run, RunState};
 use crate::session::Session;
 use crate::tables::{
-    Change, GroupCapacity, Key, Meta, Table, TaskList, View, decode_calendar, decode_minute, decode_run,
+    Change, GroupCapacity, Key, Meta, Table, TaskList, View, decode_calendar, decode_minute, decode_record, decode_run,
     decode_session, decode_task, decode_u64,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};

@@ -6,7 +6,6 @@
 //!
 //! The body is positional: never edit a struct that was released under a (kind, version); supersede it.
 
-use crate::command::Item;
 use crate::limits::RECORD_BYTES_MAX;
 use crate::time::Timestamp;
 use serde::Serialize;
@@ -186,8 +185,8 @@ fn seal(bytes: &mut Vec<u8>) {
 pub struct EncodedItem(Vec<u8>);
 
 impl EncodedItem {
-    /// Encodes a command.
-    pub fn new(item: &Item) -> Self {
+    /// Encodes a command, for [`Item::encoded`](crate::Item::encoded).
+    pub(crate) fn new(item: &impl Serialize) -> Self {
         Self(written(|bytes| append(item, bytes)))
     }
 

@@ -1,14 +1,12 @@
 //! Commands, replies and rejects.
 
 mod access;
-mod call;
 mod effect;
 mod items;
 mod resolution;
 mod spool;
 
 pub use access::AccessChange;
-pub use call::{Call, Remembered};
 pub use effect::{Effect, Outcome};
 pub use items::{AssignItem, ClosedRange, FireItem, MissedRange};
 pub use resolution::Resolution;
@@ -16,13 +14,16 @@ pub use spool::{DrainItem, SpoolAction, SpoolOp};
 
 use crate::access::Principal;
 use crate::calendar::CalendarSpec;
+use crate::call::Call;
+use crate::codec::EncodedItem;
 use crate::config::Config;
-use crate::ids::{NodeId, RequestKey, RunId, SessionId, TaskId, Token};
+use crate::error::Reject;
+use crate::ids::{NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef, Token};
 use crate::notice::Alarm;
 use crate::run::RunResult;
 use crate::schedule::Schedule;
 use crate::session::{Disposition, JournalPosition};
-use crate::task::{NextRun, Policy, TaskRef, TaskSpec, TaskState};
+use crate::task::{NextRun, Policy, TaskSpec, TaskState};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use core::net::IpAddr;
@@ -59,6 +60,11 @@ pub struct Item {
 }
 
 impl Item {
+    /// Returns the item as it is encoded inside an entry.
+    pub fn encoded(&self) -> EncodedItem {
+        EncodedItem::new(self)
+    }
+
     /// Returns a command of the leader itself.
     pub fn internal(command: Command) -> Self {
         Self {
@@ -418,6 +424,58 @@ pub enum Command {
     },
 }
 
+impl Command {
+    /// Returns the client call that the command carries out.
+    pub fn call(&self) -> Call {
+        match self {
+            Command::Submit { .. } => Call::Submit,
+            Command::Dequeue { .. } => Call::Dequeue,
+            Command::Move { .. } => Call::Move,
+            Command::Trigger { .. } => Call::Trigger,
+            Command::Retry { .. } => Call::Retry,
+            Command::Cancel { .. } => Call::Cancel,
+            Command::Pause { .. } => Call::Pause,
+            Command::Resume { .. } => Call::Resume,
+            Command::ClearSpool { .. } => Call::ClearSpool,
+            Command::Shutdown { .. } => Call::Shutdown,
+            Command::Start => Call::Start,
+            Command::Backfill { .. } => Call::Backfill,
+            Command::Update { .. } => Call::Update,
+            Command::Configure { .. } => Call::SetConfig,
+            Command::DeleteHistory { .. } => Call::DeleteHistory,
+            Command::SetCalendar { .. } => Call::SetCalendar,
+            Command::DeleteCalendar { .. } => Call::DeleteCalendar,
+            Command::DrainWorker { .. } => Call::DrainWorker,
+            Command::UndrainWorker { .. } => Call::UndrainWorker,
+            Command::Resolve { .. } => Call::Resolve,
+            Command::ResetClock { .. } => Call::ResetClock,
+            Command::SessionOpen { .. }
+            | Command::SessionClose { .. }
+            | Command::Grant { .. }
+            | Command::Complete { .. }
+            | Command::Nack { .. }
+            | Command::NotStarted { .. } => Call::Connect,
+            Command::Upgrade { .. } => Call::Upgrade,
+            Command::Access(change) => change.call(),
+            Command::Drain { .. }
+            | Command::Fire { .. }
+            | Command::Due { .. }
+            | Command::Assign { .. }
+            | Command::AssignSubmitted { .. }
+            | Command::SessionExpire { .. }
+            | Command::Retain { .. }
+            | Command::SearchedAgain { .. }
+            | Command::SetZoneData { .. }
+            | Command::Beat
+            | Command::Burst { .. }
+            | Command::NoticesDone { .. }
+            | Command::Alarms { .. }
+            | Command::Restored { .. }
+            | Command::SourceRead { .. } => Call::Internal,
+        }
+    }
+}
+
 /// The reply to an accepted command.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Reply {
@@ -502,192 +560,31 @@ pub enum Reply {
     },
 }
 
-/// A refusal. It is the same on every replica and changes nothing.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum Reject {
-    /// The task, run, calendar or worker does not exist.
-    #[error("{what} does not exist")]
-    NotFound {
-        /// What is missing, for example `task 42`.
-        what: String,
-    },
-    /// The name belongs to another task.
-    #[error("name {name:?} is taken by task {by}; choose another name, or dequeue that task first")]
-    NameTaken {
-        /// Requested name.
-        name: String,
-        /// Task that has the name.
-        by: TaskId,
-    },
-    /// The state does not allow the command.
-    #[error("{what} is {state}; {expected}")]
-    WrongState {
-        /// Subject, for example `task 42`.
-        what: String,
-        /// Its state.
-        state: String,
-        /// What is expected instead.
-        expected: String,
-    },
-    /// The task has changed since the caller read it.
-    #[error("task {task} is at generation {actual}, not {expected}; read it again and repeat")]
-    Conflict {
-        /// Task.
-        task: TaskId,
-        /// Generation that the caller named.
-        expected: u64,
-        /// Current generation.
-        actual: u64,
-    },
-    /// The request has an invalid field.
-    #[error("{field}: {problem}")]
-    Invalid {
-        /// Field name.
-        field: String,
-        /// What is wrong and what is accepted.
-        problem: String,
-    },
-    /// The request expired before it was applied, so it was not carried out.
-    #[error("the request expired at {expired_at}, now is {now}; if its outcome is unknown, check before you repeat it")]
-    RequestExpired {
-        /// When the request expired.
-        expired_at: Timestamp,
-        /// Leader time.
-        now: Timestamp,
-    },
-    /// A limit is reached; the caller can retry later.
-    #[error("{what}; try again in {retry_after_ms} ms")]
-    Overloaded {
-        /// Exceeded limit.
-        what: String,
-        /// Delay before the next try, in milliseconds.
-        retry_after_ms: u64,
-    },
-    /// The token is not the current one of the run.
-    #[error("attempt {token} of run {run} is not current")]
-    StaleAttempt {
-        /// Run.
-        run: RunId,
-        /// Token that the caller named.
-        token: Token,
-    },
-    /// The session does not exist or is closing.
-    #[error("session {session} is not live; open a new one")]
-    NoSession {
-        /// Session.
-        session: SessionId,
-    },
-    /// The worker's journal contradicts the one that its session knows: it was restored or copied.
-    #[error(
-        "the journal of worker {worker:?} {problem}: it was restored or copied, and cannot be used; join with a new journal"
-    )]
-    OtherJournal {
-        /// Worker name.
-        worker: String,
-        /// The contradiction.
-        problem: String,
-    },
-    /// The attempt was assigned to another worker.
-    #[error("attempt {token} of run {run} was never assigned to worker {worker:?}; only its own worker can report it")]
-    NotYours {
-        /// Run.
-        run: RunId,
-        /// Token that the caller named.
-        token: Token,
-        /// Name of the calling worker.
-        worker: String,
-    },
-    /// The leader of an earlier term proposed the entry. Nothing was done; retry with the same request id.
-    #[error("proposed in term {proposed}, committed in term {committed}")]
-    WrongTerm {
-        /// Term of the proposer.
-        proposed: u64,
-        /// Term of the log entry.
-        committed: u64,
-    },
-    /// A record other than a task has changed since the caller read it.
-    #[error("{what} is at generation {actual}, not {expected}; read it again and repeat")]
-    Changed {
-        /// Subject, for example `calendar "holidays"`.
-        what: String,
-        /// Generation that the caller named; 0 if it expected none.
-        expected: u64,
-        /// Current generation; 0 if it does not exist.
-        actual: u64,
-    },
-    /// The caller's token is not valid.
-    #[error("{problem}")]
-    Unauthenticated {
-        /// What is wrong, and what to do.
-        problem: String,
-    },
-    /// The caller, or the namespace, may not do this.
-    #[error("{problem}")]
-    Denied {
-        /// What is missing.
-        problem: String,
-    },
+/// A reply stored under a request key.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Remembered {
+    /// Call that was answered.
+    pub call: Call,
+    /// [`Item::content`] of the answered request.
+    pub content: u64,
+    /// Stored reply.
+    pub reply: Reply,
 }
 
-impl Reject {
-    /// Returns the refusal of an invalid field.
-    pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {
-        Reject::Invalid {
-            field: field.into(),
-            problem: problem.into(),
-        }
+impl Remembered {
+    /// Returns the reply if it belongs to the given call with the given content.
+    ///
+    /// # Errors
+    /// When the key was used for another request, whose reply would be misleading.
+    pub fn for_request(self, call: Call, content: u64) -> Result<Reply, Reject> {
+        let used_for = match (self.call == call, self.content == content) {
+            (true, true) => return Ok(self.reply),
+            (true, false) => "the same call with other content",
+            (false, _) => "another call",
+        };
+        Err(Reject::invalid(
+            "request",
+            format!("this request key was used for {used_for}; use a new one"),
+        ))
     }
-
-    /// Returns the refusal of a subject that does not exist.
-    pub fn not_found(what: impl Into<String>) -> Self {
-        Reject::NotFound { what: what.into() }
-    }
-
-    /// Returns the refusal of a subject that is in the wrong state.
-    pub fn wrong_state(what: impl Into<String>, state: impl Into<String>, expected: impl Into<String>) -> Self {
-        Reject::WrongState {
-            what: what.into(),
-            state: state.into(),
-            expected: expected.into(),
-        }
-    }
-
-    /// Returns the refusal of a call that exceeds a limit for now.
-    pub fn overloaded(what: impl Into<String>, retry_after_ms: u64) -> Self {
-        Reject::Overloaded {
-            what: what.into(),
-            retry_after_ms,
-        }
-    }
-}
-
-/// Damaged data or a disk error below `apply`. It stops the node and is never a replicated reply.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Fault {
-    /// The tables cannot be read or written.
-    #[error("state tables: {0}")]
-    Storage(String),
-    /// A record cannot be decoded.
-    #[error("state table {table}, key {key}: {problem}")]
-    Damaged {
-        /// Table name.
-        table: &'static str,
-        /// Key, in hex.
-        key: String,
-        /// Decoding error.
-        problem: String,
-    },
-    /// Records contradict each other.
-    #[error("state tables are inconsistent: {0}")]
-    Inconsistent(String),
-    /// The cluster uses features that this release does not know.
-    #[error(
-        "the cluster was upgraded to feature level {used}, this release knows level {known}: start the newer release on this node"
-    )]
-    Release {
-        /// Level that the cluster uses.
-        used: u32,
-        /// Highest level of this release.
-        known: u32,
-    },
 }

@@ -2,11 +2,10 @@
 //!
 //! Defaults are settled when a task is accepted: a changed default changes no existing task.
 
-use crate::apply::read_record;
 use crate::codec::Kind;
-use crate::command::{Fault, Reject};
+use crate::error::{Fault, Reject};
 use crate::limits;
-use crate::tables::{Key, View};
+use crate::tables::{Key, View, read_record};
 use crate::task::{NotifyTo, POLICIES, Policy, PolicyField, PolicySpec};
 use crate::text::{nearest, shortened};
 use serde::{Deserialize, Serialize};

@@ -1,16 +1,15 @@
 //! Explains in sentences why a task or run is in its state, what comes next, and what could prevent it. Reads only the state tables.
 
-use crate::apply::{decode_record, read_record};
 use crate::calendar::CALENDAR_ENDS_MS;
 use crate::codec::Kind;
-use crate::command::Fault;
+use crate::error::Fault;
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::plan::{next_after_pause, next_run};
 use crate::run::{AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunState};
 use crate::schedule::{Occurrences, roughly};
 use crate::session::{Drained, KIND_QUEUE, Session, serves};
-use crate::tables::{GroupCapacity, Key, Meta, Table, TaskOutcome, View, decode_session, decode_u64};
-use crate::task::{NextRun, Overlap, ScheduleKind, Task, TaskState, TaskStatus};
+use crate::tables::{GroupCapacity, Key, Meta, Table, View, decode_record, decode_session, decode_u64, read_record};
+use crate::task::{NextRun, Overlap, ScheduleKind, Task, TaskOutcome, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Maximum number of runs and ledger lines to describe.

@@ -15,6 +15,47 @@ impl fmt::Display for TaskId {
     }
 }
 
+/// The namespace of tasks that name none. Namespaces without a record follow its rules.
+pub const DEFAULT_NAMESPACE: &str = "default";
+
+/// How a caller names a task.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TaskRef {
+    /// By its serial number.
+    Id(TaskId),
+    /// By its unique name.
+    Name {
+        /// The namespace; `default` if none is given.
+        namespace: String,
+        /// The name.
+        name: String,
+    },
+}
+
+impl TaskRef {
+    /// Reads a task as people write it: digits are an id, everything else is a name.
+    pub fn read(word: &str, namespace: &str) -> Self {
+        match word.parse() {
+            Ok(id) => TaskRef::Id(TaskId(id)),
+            Err(_) => TaskRef::Name {
+                namespace: namespace.to_owned(),
+                name: word.to_owned(),
+            },
+        }
+    }
+}
+
+/// The id, or the name; the namespace only when it is not the default one.
+impl fmt::Display for TaskRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TaskRef::Id(id) => write!(f, "{id}"),
+            TaskRef::Name { namespace, name } if namespace == "default" => f.write_str(name),
+            TaskRef::Name { namespace, name } => write!(f, "{namespace}/{name}"),
+        }
+    }
+}
+
 /// A run of a task, written `task:number`; numbers start at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RunId {

@@ -6,10 +6,12 @@
 pub mod access;
 pub mod apply;
 pub mod calendar;
+pub mod call;
 pub mod check;
 pub mod codec;
 pub mod command;
 pub mod config;
+mod error;
 pub mod explain;
 pub mod hash;
 pub mod ids;
@@ -30,6 +32,7 @@ pub mod time;
 pub mod trace;
 pub mod validate;
 
-pub use command::{Command, Effect, Entry, Fault, Item, Outcome, Reject, Reply};
+pub use command::{Command, Effect, Entry, Item, Outcome, Reply};
+pub use error::{Fault, Reject};
 pub use ids::{NodeId, RequestKey, RunId, SessionId, TaskId, Token};
 pub use time::Timestamp;

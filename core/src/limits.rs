@@ -177,3 +177,6 @@ pub const AUDIT_AGE_MS_MAX: i64 = 400 * 86_400_000;
 pub const MINUTES_DELETED_MAX: usize = 64;
 /// Distinct pairs of caller and call in the refusals of a minute.
 pub const REFUSALS_MAX: usize = 100;
+
+/// Maximum number of occurrences that `missed = all` runs at once, regardless of the task's own limit.
+pub const CATCH_UP_MAX: u32 = 1000;

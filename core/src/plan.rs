@@ -4,11 +4,11 @@ mod demands;
 
 pub use demands::Demands;
 
-use crate::calendar::{Calendars, Interval};
-use crate::command::{ClosedRange, FireItem, MissedRange, Reject};
+use crate::command::{ClosedRange, FireItem, MissedRange};
+use crate::error::Reject;
 use crate::ids::TaskId;
-use crate::limits::{BACKFILL_MAX, FIRE_RUNS_MAX, LATE_NOT_MISSED_MS};
-use crate::schedule::{Next, Occurrences, Recurrence, Schedule, format_duration, roughly};
+use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, FIRE_RUNS_MAX, LATE_NOT_MISSED_MS};
+use crate::schedule::{Calendars, Interval, Next, Occurrences, Recurrence, Schedule, format_duration, roughly};
 use crate::task::{Missed, NextRun, Policy, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 
@@ -20,9 +20,6 @@ const SEARCH_AGAIN_MS: i64 = 60 * 60 * 1000;
 const MISSED_COUNT_MAX: u64 = 10_000;
 /// Maximum number of closed occurrences in one `Fire`. The next one continues the same ledger line.
 const CLOSED_COUNT_MAX: u64 = 1000;
-/// Maximum number of occurrences that `missed = all` runs at once, regardless of the task's own limit.
-pub const CATCH_UP_MAX: u32 = 1000;
-
 /// Computes the first run time of a new task.
 ///
 /// # Errors

@@ -4,7 +4,7 @@
 //! credentials. Host names prove nothing, because their owner decides what they resolve to. So the check takes addresses: of the URL
 //! itself, and each one that a name resolves to, just before it is dialled.
 
-use crate::command::Reject;
+use crate::error::Reject;
 use crate::limits;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,7 @@
 //! Runs: single occurrences of tasks, with their states, attempts and results.
 
-use crate::access::DEFAULT_NAMESPACE;
 use crate::hash::Fnv;
-use crate::ids::{RequestKey, RunId, SessionId, Token};
+use crate::ids::{DEFAULT_NAMESPACE, RequestKey, RunId, SessionId, Token};
 use crate::limits;
 use crate::task::{Delivery, RunPolicy, TaskStatus};
 use crate::time::Timestamp;

@@ -1,7 +1,6 @@
 //! Tasks: their definition, and their run-time state.
 
 mod action;
-mod bounds;
 mod notify;
 mod placement;
 mod policy;
@@ -10,57 +9,18 @@ mod status;
 mod value;
 
 pub use action::{EncodedAction, Site};
-pub use bounds::{Bounds, Jitter, OnClosed};
 pub use notify::{Notify, NotifyOn, NotifyTo};
 pub use placement::{Group, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicyForm, PolicySpec, RunPolicy};
 pub use recent::{Mark, Recent, Strip};
-pub use status::{Oldest, Pause};
+pub use status::{Oldest, Pause, TaskOutcome};
 
 use crate::ids::TaskId;
-use crate::schedule::Schedule;
+use crate::schedule::{Bounds, Ending, Schedule};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// How a caller names a task.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum TaskRef {
-    /// By its serial number.
-    Id(TaskId),
-    /// By its unique name.
-    Name {
-        /// The namespace; `default` if none is given.
-        namespace: String,
-        /// The name.
-        name: String,
-    },
-}
-
-impl TaskRef {
-    /// Reads a task as people write it: digits are an id, everything else is a name.
-    pub fn read(word: &str, namespace: &str) -> Self {
-        match word.parse() {
-            Ok(id) => TaskRef::Id(TaskId(id)),
-            Err(_) => TaskRef::Name {
-                namespace: namespace.to_owned(),
-                name: word.to_owned(),
-            },
-        }
-    }
-}
-
-/// The id, or the name; the namespace only when it is not the default one.
-impl std::fmt::Display for TaskRef {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            TaskRef::Id(id) => write!(f, "{id}"),
-            TaskRef::Name { namespace, name } if namespace == "default" => f.write_str(name),
-            TaskRef::Name { namespace, name } => write!(f, "{namespace}/{name}"),
-        }
-    }
-}
 
 /// A task's definition: the part of a task that only `update` and `move` change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -109,38 +69,6 @@ impl TaskSpec {
         match &self.schedule {
             Schedule::Cron { zone, .. } | Schedule::Rrule { zone, .. } => Some(zone),
             _ => self.zone.as_deref(),
-        }
-    }
-}
-
-/// Required ending of a task that others wait for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Ending {
-    /// Finished.
-    #[default]
-    Success,
-    /// Failed, missed or cancelled.
-    Failure,
-    /// Either.
-    Any,
-}
-
-impl Ending {
-    /// Returns the word used by API, command line and docs.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Ending::Success => "success",
-            Ending::Failure => "failure",
-            Ending::Any => "any",
-        }
-    }
-
-    /// Whether a successful or unsuccessful end is the required one.
-    pub fn is_met_by(self, success: bool) -> bool {
-        match self {
-            Ending::Success => success,
-            Ending::Failure => !success,
-            Ending::Any => true,
         }
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! Fields of a task have the names that they have in a task document, so that every client can use its own words for them.
 
-use crate::calendar::{CalendarSource, CalendarSpec, DAYS, Interval};
-use crate::command::Reject;
+use crate::calendar::{CalendarSource, CalendarSpec, DAYS};
+use crate::error::Reject;
 use crate::limits;
-use crate::schedule::{Schedule, format_duration};
-use crate::task::{Bounds, OnClosed, Policy, ScheduleKind, TaskSpec};
+use crate::schedule::{Bounds, Interval, OnClosed, Schedule, format_duration};
+use crate::task::{Policy, ScheduleKind, TaskSpec};
 use crate::text::{is_http_url, shortened};
 use crate::time::Timestamp;
 

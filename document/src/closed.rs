@@ -3,8 +3,7 @@
 use crate::instant;
 use crate::view::day_of;
 use jiff::tz::TimeZone;
-use sched_core::calendar::Interval;
-use sched_core::schedule::{Zones, day_bounds};
+use sched_core::schedule::{Interval, Zones, day_bounds};
 use std::ops::RangeInclusive;
 
 /// Maximum number of days in a range. It is more than a calendar can hold, and limits the memory for a wrong range.

@@ -2,8 +2,8 @@
 //! count as a difference, even if the defaults have changed.
 
 use sched_core::Timestamp;
-use sched_core::schedule::Schedule;
-use sched_core::task::{Bounds, TaskSpec};
+use sched_core::schedule::{Bounds, Schedule};
+use sched_core::task::TaskSpec;
 
 /// How far the leader's clock may have moved between computing a relative start and accepting the task.
 const RESOLVED_WITHIN_MS: i64 = 60_000;

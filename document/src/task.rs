@@ -5,8 +5,9 @@ use crate::field::{ACTIONS, Field, NOW, SCHEDULES, fields};
 use crate::instant::instant;
 use crate::secret;
 use jiff::tz::TimeZone;
-use sched_core::schedule::{DstPolicy, Recurrence, Schedule, Zones, parse_duration};
-use sched_core::task::{Bounds, Ending, Jitter, OnClosed, Policy, PolicySpec, TaskRef, TaskSpec};
+use sched_core::ids::TaskRef;
+use sched_core::schedule::{Bounds, DstPolicy, Ending, Jitter, OnClosed, Recurrence, Schedule, Zones, parse_duration};
+use sched_core::task::{Policy, PolicySpec, TaskSpec};
 use sched_core::text::shortened;
 use sched_core::{Reject, Timestamp, validate};
 use sched_proto::action::{

@@ -4,8 +4,9 @@ use crate::document::Document;
 use crate::field::{Form, field};
 use crate::secret;
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, Schedule, format_duration};
-use sched_core::task::{Bounds, Ending, OnClosed, TaskRef, TaskSpec};
+use sched_core::ids::TaskRef;
+use sched_core::schedule::{Bounds, DstPolicy, Ending, OnClosed, Schedule, format_duration};
+use sched_core::task::TaskSpec;
 use sched_proto::action::{Action, ContainerAction, Header, PullPolicy, SecretRef};
 use std::collections::BTreeMap;
 

@@ -3,8 +3,8 @@
 use crate::Dialect;
 use crate::expression::{Context, Expression, Problem, other};
 use crate::plan::{Draft, File, Job, with_unique_names};
-use sched_core::schedule::Schedule;
-use sched_core::task::{Ending, TaskRef};
+use sched_core::ids::TaskRef;
+use sched_core::schedule::{Ending, Schedule};
 use sched_proto::action::{Action, CommandAction, Header, HttpAction};
 use serde::Deserialize;
 use std::collections::BTreeMap;

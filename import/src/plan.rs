@@ -2,8 +2,8 @@
 
 use crate::expression::{Context, Expression, Problem, runs};
 use sched_core::Timestamp;
-use sched_core::schedule::{Recurrence, Schedule, explain};
-use sched_core::task::{Bounds, Jitter, PolicySpec, TaskSpec};
+use sched_core::schedule::{Bounds, Jitter, Recurrence, Schedule, explain};
+use sched_core::task::{PolicySpec, TaskSpec};
 use sched_proto::action::Action;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! iCalendar files: the closed times that they lead to, and what is left out or refused.
 
 use sched_core::Timestamp;
-use sched_core::calendar::{ClosedTimes, Interval};
+use sched_core::schedule::{ClosedTimes, Interval};
 use sched_import::calendar::{self, Effect, Events, Options, STEPS_MAX};
 use std::path::Path;
 use zones::Bundled;

@@ -2,12 +2,11 @@
 
 use crate::recurrences::guarded;
 use crate::state;
-use sched_core::apply::read_record;
-use sched_core::calendar::{Calendar, CalendarSpec, Calendars, ClosedTimes};
+use sched_core::Fault;
+use sched_core::calendar::{Calendar, CalendarSpec};
 use sched_core::codec::Kind;
-use sched_core::command::Fault;
-use sched_core::schedule::Zones;
-use sched_core::tables::{Key, View};
+use sched_core::schedule::{Calendars, ClosedTimes, Zones};
+use sched_core::tables::{Key, View, read_record};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -4,8 +4,8 @@
 //! whenever one is sent.
 
 use reqwest::Url;
+use sched_core::Reject;
 use sched_core::access::NamespaceRules;
-use sched_core::command::Reject;
 use sched_core::task::{NotifyTo, Policy, TaskSpec};
 use sched_proto::action::{Action, activity};
 use sched_proto::hidden;

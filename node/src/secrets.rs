@@ -5,8 +5,8 @@
 
 use crate::keys::Keys;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use sched_core::Reject;
 use sched_core::access::{SealedValue, Trust};
-use sched_core::command::Reject;
 use sched_trust::ClusterKey;
 use std::sync::Arc;
 use zeroize::Zeroizing;

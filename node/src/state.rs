@@ -1,19 +1,19 @@
 //! Typed reads of records from a view of the tables.
 
+use sched_core::Fault;
 use sched_core::access::{AccessToken, Trust};
-use sched_core::apply::{decode_record, read_record};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
-use sched_core::command::{Fault, SpoolOp};
-use sched_core::ids::{RunId, SessionId, TaskId};
+use sched_core::command::SpoolOp;
+use sched_core::ids::{RunId, SessionId, TaskId, TaskRef};
 use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX};
 use sched_core::run::Run;
 use sched_core::session::{Drained, Session};
 use sched_core::tables::{
-    Key, Meta, ReadyPlace, Table, View, decode_key_count, decode_ready, decode_run, decode_session,
-    decode_source_status,
+    Key, Meta, ReadyPlace, Table, View, decode_key_count, decode_ready, decode_record, decode_run, decode_session,
+    decode_source_status, read_record,
 };
-use sched_core::task::{Task, TaskRef, TaskStatus};
+use sched_core::task::{Task, TaskStatus};
 
 /// Greater than every key: the end of a full table scan.
 pub(crate) const END: [u8; 33] = [0xff; 33];

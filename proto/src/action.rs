@@ -15,12 +15,11 @@ use crate::pattern::pattern;
 use crate::v1;
 use prost::Message as _;
 use sched_core::access::Activity;
-use sched_core::command::Reject;
-use sched_core::limits;
 use sched_core::session::KIND_QUEUE;
 use sched_core::task::{Delivery, EncodedAction, Site};
 use sched_core::text::{is_http_url, is_mail_address, shortened};
 use sched_core::validate::{duration, name};
+use sched_core::{Reject, limits};
 use std::collections::{BTreeMap, BTreeSet};
 use url::Url;
 

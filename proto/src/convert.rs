@@ -17,7 +17,7 @@ use crate::metadata;
 use crate::v1::{Failure, FailureKind};
 use http::StatusCode;
 use prost::Message as _;
-use sched_core::command::Reject;
+use sched_core::Reject;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 

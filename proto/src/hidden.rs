@@ -5,7 +5,7 @@
 use crate::action::Action;
 use crate::v1;
 use bytes::Bytes;
-use sched_core::command::Reject;
+use sched_core::Reject;
 use sched_core::task::PolicySpec;
 use sched_core::text::{MASK, is_http_url, without_passwords};
 

@@ -3,11 +3,11 @@
 use crate::enter::KeyHolder;
 use crate::error::{Fatal, RaftError};
 use crate::transport::Network;
-use sched_core::Timestamp;
 use sched_core::apply::{Position, apply_entry};
-use sched_core::command::{Entry, Fault, Outcome};
+use sched_core::command::{Entry, Outcome};
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::tables::Staged;
+use sched_core::{Fault, Timestamp};
 use sched_storage::StateView;
 use std::collections::hash_map::RandomState;
 use std::fmt;

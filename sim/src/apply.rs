@@ -2,12 +2,13 @@
 
 use crate::environment::env;
 use crate::mutants::Mutant;
-use sched_core::apply::{Position, apply_entry, read_record};
+use sched_core::Fault;
+use sched_core::apply::{Position, apply_entry};
 use sched_core::codec::{Kind, encode};
-use sched_core::command::{Command, Entry, Fault, Item, Outcome};
+use sched_core::command::{Command, Entry, Item, Outcome};
 use sched_core::ids::{RunId, TaskId, Token};
 use sched_core::run::Run;
-use sched_core::tables::{Key, Meta, Staged, Table, View, Waiting};
+use sched_core::tables::{Key, Meta, Staged, Table, View, Waiting, read_record};
 use sched_core::task::{NextRun, TaskStatus};
 
 /// Operations of the spool that are reversed at once.

@@ -4,7 +4,7 @@ use crate::{Cluster, Recorder, Start, tasks};
 use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use sched_client::{Client, Options, Page, RunFilter, TaskFilter};
-use sched_core::task::TaskRef;
+use sched_core::ids::TaskRef;
 use sched_proto::v1;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -23,16 +23,15 @@ use crate::umask;
 use rulesets::Rulesets;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
-use sched_core::access::DEFAULT_NAMESPACE;
+use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_supervisor::birth::Credentials;
 use sched_supervisor::{Confinement as Kept, Rules, Ruleset, Spec, View, try_out};
 use sched_trust::paths;
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 /// Only the owner may read what a confined command writes.
 const UMASK: u32 = 0o077;

@@ -9,8 +9,8 @@ use crate::view::time::{length, now, on_the_clock};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::Timestamp;
-use sched_core::ids::TaskId;
-use sched_core::task::{TaskRef, TaskSpec};
+use sched_core::ids::{TaskId, TaskRef};
+use sched_core::task::TaskSpec;
 use sched_document::Document;
 use sched_document::view::{Handle, task_state};
 

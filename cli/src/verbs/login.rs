@@ -7,7 +7,7 @@ use crate::args::access::Login;
 use crate::error::CliError;
 use crate::{input, output};
 use sched_client::{Client, ClientError, v1};
-use sched_core::access::DEFAULT_NAMESPACE;
+use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::validate;
 use sched_trust::{Context, Credentials, CredentialsError, Token};
 use std::path::Path;

@@ -1,7 +1,8 @@
 //! The order of tasks that follow each other: a task is accepted only if those that it follows exist.
 
+use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
-use sched_core::task::{TaskRef, TaskSpec};
+use sched_core::task::TaskSpec;
 use std::collections::BTreeMap;
 
 /// Returns the places of the tasks in an order in which each one comes after the tasks that it follows, if those are in the list. Apart
@@ -61,7 +62,8 @@ pub(super) fn parents_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::task::{EncodedAction, Ending};
+    use sched_core::schedule::Ending;
+    use sched_core::task::EncodedAction;
 
     /// Reads `b:a` as a task `b` that follows `a`.
     fn order(tasks: &str) -> Result<String, String> {

@@ -11,8 +11,7 @@ use crate::view::{self, time::in_text};
 use futures::StreamExt as _;
 use sched_client::{Ended, LogsOf, RunFilter, Waited, v1};
 use sched_core::command::Resolution;
-use sched_core::ids::{RunId, TaskId};
-use sched_core::task::TaskRef;
+use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_document::view::{Deleted, RunHandle, RunView, TaskView, run_id, run_state, spec_of, task_state};
 use std::time::Duration;
 

@@ -8,7 +8,8 @@ use crate::table::printable;
 use crate::view::{self, time::in_text};
 use sched_client::{MoveTo, RunFilter, Start, TaskFilter, v1};
 use sched_core::TaskId;
-use sched_core::task::{TaskRef, TaskState};
+use sched_core::ids::TaskRef;
+use sched_core::task::TaskState;
 use sched_document::view::{Handle, RunDetails, RunView, TaskDetails, TaskView, occurrences, spec_of, task_state};
 
 /// A ledger that keeps changing while it is read is shown as it was read last.

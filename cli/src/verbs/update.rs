@@ -7,8 +7,7 @@ use crate::flags::{usage, with_files};
 use crate::{output, view};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, v1};
-use sched_core::ids::TaskId;
-use sched_core::task::TaskRef;
+use sched_core::ids::{TaskId, TaskRef};
 use sched_document::changed;
 use sched_document::view::spec_of;
 

@@ -83,7 +83,7 @@ async fn an_update_changes_what_is_given_and_nothing_else() {
         now.schedule.to_string(),
         Schedule::At("2027-03-01T08:00:00Z".parse().expect("an instant")).to_string()
     );
-    assert_eq!(now.bounds, sched_core::task::Bounds::default());
+    assert_eq!(now.bounds, sched_core::schedule::Bounds::default());
     // Another kind of action begins from nothing.
     let now = update(
         &cluster,

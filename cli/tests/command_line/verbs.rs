@@ -4,8 +4,8 @@ use crate::support::{T, full_cluster, full_run, run, run_at};
 use sched_client::testing::FakeCluster;
 use sched_client::v1;
 use sched_core::Timestamp;
-use sched_core::schedule::Schedule;
-use sched_core::task::{OnClosed, TaskSpec};
+use sched_core::schedule::{OnClosed, Schedule};
+use sched_core::task::TaskSpec;
 use sched_proto::action::{Action, Header, MailAction, SampleAction, WorkerAction};
 use sched_proto::convert::from_wire;
 

@@ -1,6 +1,6 @@
 //! Errors of calls.
 
-use sched_core::command::Reject;
+use sched_core::Reject;
 use sched_proto::v1::{Failure, FailureKind};
 use sched_trust::{CredentialsError, TrustError, Untrusted};
 use std::fmt;

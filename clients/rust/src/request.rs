@@ -1,10 +1,10 @@
 //! Arguments of calls.
 
 use rand::Rng as _;
-use sched_core::ids::{RequestKey, RunId};
+use sched_core::ids::{RequestKey, RunId, TaskRef};
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::schedule::Schedule;
-use sched_core::task::{Policy, TaskRef, TaskSpec, TaskState};
+use sched_core::task::{Policy, TaskSpec, TaskState};
 use sched_core::{Timestamp, validate};
 use sched_proto::action::Action;
 use sched_proto::convert::to_wire;

@@ -3,9 +3,8 @@
 use futures::StreamExt as _;
 use sched_client::testing::{FakeCluster, Fault, credentials};
 use sched_client::{Client, ClientError, LogsOf, Options, Submission, task, v1};
-use sched_core::ids::{RunId, TaskId};
+use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::schedule::Schedule;
-use sched_core::task::TaskRef;
 use sched_proto::action::{Action, SampleAction};
 use sched_proto::convert::failure;
 use std::time::Duration;

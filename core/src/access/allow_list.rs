@@ -1,6 +1,6 @@
 //! Allow lists.
 
-use crate::command::Reject;
+use crate::error::Reject;
 use crate::{limits, validate};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

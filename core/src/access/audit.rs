@@ -6,26 +6,15 @@
 //! Each line contains the hash of the previous one. So an exported log shows whether lines were changed or removed.
 
 use super::{Principal, Role};
-use crate::apply::read_record;
+use crate::call::Call;
 use crate::codec::Kind;
-use crate::command::{Call, Fault};
-use crate::tables::{Key, View};
+use crate::error::Fault;
+use crate::tables::{AuditHead, AuditLog, Key, View, read_record};
 use crate::time::Timestamp;
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
-
-/// The two parts of the audit log. Each is limited by itself, so that a flood of tasks cannot push out the record of a token's creation.
-/// The numbers are part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[repr(u8)]
-pub enum AuditLog {
-    /// Changes that need the role `operator` or `admin`, and the use of tokens that work only once.
-    Cluster = 0,
-    /// Everything else: tasks, runs, calendars, workers that connect, and refused calls.
-    Tasks = 1,
-}
 
 impl AuditLog {
     /// Both parts.
@@ -97,17 +86,6 @@ impl AuditLine {
             .finalize()
             .into()
     }
-}
-
-/// Position of one part of the audit log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct AuditHead {
-    /// Number of the oldest line.
-    pub first: u64,
-    /// Number of the next line.
-    pub next: u64,
-    /// Hash of the newest line.
-    pub hash: [u8; 32],
 }
 
 /// Checks that lines follow each other unchanged and without gaps. `previous` is the hash before the first one: zeros, or the result of the

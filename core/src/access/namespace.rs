@@ -3,18 +3,15 @@
 //! The leader checks a task when it is submitted. Leader and worker check it again at each start, because the rules may be newer.
 
 use super::{AllowList, denied, image};
-use crate::apply::read_record;
 use crate::codec::Kind;
-use crate::command::{Fault, Reject};
+use crate::error::{Fault, Reject};
+use crate::ids::DEFAULT_NAMESPACE;
 use crate::reach::Reach;
-use crate::tables::{Key, View};
+use crate::tables::{Key, View, read_record};
 use serde::{Deserialize, Serialize};
 
 /// Kinds of actions that rules can name.
 pub const KINDS: [&str; 7] = ["command", "http", "mail", "sample", "worker", "container", "kubernetes"];
-
-/// The namespace of tasks that name none. Namespaces without a record follow its rules.
-pub const DEFAULT_NAMESPACE: &str = "default";
 
 /// What a task does, as far as the rules of its namespace concern it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

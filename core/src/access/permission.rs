@@ -1,7 +1,7 @@
 //! The table of permissions.
 
 use super::Role;
-use crate::command::Call;
+use crate::call::Call;
 
 /// What a call needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,7 +1,7 @@
 //! Counts refused calls, so that an attack leaves a few lines in the audit log instead of millions.
 
 use super::Principal;
-use crate::command::{AccessChange, Call};
+use crate::call::Call;
 use crate::limits;
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ pub struct Refusal {
 
 /// Refused calls since the last report. The leader keeps them in memory, and reports them every minute.
 #[derive(Default)]
-pub struct Refusals(BTreeMap<(Option<Principal>, Call), Refusal>);
+pub struct Refusals(pub(crate) BTreeMap<(Option<Principal>, Call), Refusal>);
 
 impl Refusals {
     /// Counts a refused call. Beyond the maximum of callers, further ones are counted as unauthenticated.
@@ -37,11 +37,5 @@ impl Refusals {
         });
         refusal.address = address;
         refusal.times += 1;
-    }
-
-    /// Returns the report, unless no call was refused, and begins the next one.
-    pub fn take(&mut self) -> Option<AccessChange> {
-        let refusals: Vec<Refusal> = std::mem::take(&mut self.0).into_values().collect();
-        (!refusals.is_empty()).then_some(AccessChange::CallsRefused(refusals))
     }
 }

@@ -1,7 +1,7 @@
 //! Roles and rights.
 
 use super::AllowList;
-use crate::command::Reject;
+use crate::error::Reject;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;

@@ -1,7 +1,7 @@
 //! Records of access tokens.
 
 use super::{ADMIN, LEADER, Rights, Role};
-use crate::command::Reject;
+use crate::error::Reject;
 use crate::time::Timestamp;
 use crate::{limits, validate};
 use serde::{Deserialize, Serialize};

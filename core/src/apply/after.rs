@@ -5,11 +5,12 @@
 //! steps.
 
 use super::ctx::{Ctx, Stop};
-use crate::command::{Fault, Reject};
-use crate::ids::TaskId;
+use crate::error::{Fault, Reject};
+use crate::ids::{TaskId, TaskRef};
 use crate::limits;
+use crate::schedule::Ending;
 use crate::tables::{Key, Table, View, decode_label_task};
-use crate::task::{Ending, NextRun, ScheduleKind, TaskRef, TaskState, TaskStatus};
+use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
 impl<V: View> Ctx<'_, V> {
     /// Finds the parents of a new task. The caller writes `status`.

@@ -1,11 +1,13 @@
 //! Writes the audit log. Changes of one caller in one entry share a line.
 
 use super::ctx::Ctx;
-use crate::access::{AuditHead, AuditLine, AuditLog, AuditOutcome, Principal, Refusal};
+use crate::access::{AuditLine, AuditOutcome, Principal, Refusal};
+use crate::call::Call;
 use crate::codec::{Kind, encode};
-use crate::command::{Call, Command, Fault, Item, Reply};
+use crate::command::{Command, Item, Reply};
+use crate::error::Fault;
 use crate::limits;
-use crate::tables::{Key, View};
+use crate::tables::{AuditHead, AuditLog, Key, View};
 use crate::time::Timestamp;
 use core::net::IpAddr;
 use std::collections::BTreeMap;

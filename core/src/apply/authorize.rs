@@ -5,7 +5,9 @@
 
 use super::ctx::{Ctx, Stop};
 use crate::access::{Access, Principal};
-use crate::command::{AccessChange, Call, Command, Item, Reject};
+use crate::call::Call;
+use crate::command::{AccessChange, Command, Item};
+use crate::error::Reject;
 use crate::session::NODE_QUEUE;
 use crate::tables::View;
 use std::rc::Rc;

@@ -3,11 +3,13 @@
 use super::ctx::{Ctx, Stop, require_generation, wrong_task};
 use super::runs::{NewRun, Place};
 use super::spool::shut_down;
-use crate::command::{Item, Reject, Reply};
+use crate::command::{Item, Reply};
+use crate::error::Reject;
+use crate::ids::TaskRef;
 use crate::limits;
 use crate::run::Occurrence;
 use crate::tables::View;
-use crate::task::{ScheduleKind, TaskRef, TaskState};
+use crate::task::{ScheduleKind, TaskState};
 use crate::time::Timestamp;
 
 pub(super) fn backfill<V: View>(

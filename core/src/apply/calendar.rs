@@ -3,10 +3,11 @@
 use super::ctx::{Ctx, Stop};
 use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many};
 use crate::codec::Kind;
-use crate::command::{Fault, Reject, Reply};
+use crate::command::Reply;
+use crate::error::{Fault, Reject};
 use crate::limits;
+use crate::schedule::Bounds;
 use crate::tables::{Key, Table, View, decode_label_task};
-use crate::task::Bounds;
 
 pub(super) fn set<V: View>(
     ctx: &mut Ctx<'_, V>,

@@ -1,7 +1,8 @@
 //! `ResetClock`: sets the time of the state back after a wrong clock moved it far ahead.
 
 use super::ctx::{Ctx, Stop};
-use crate::command::{Reject, Reply};
+use crate::command::Reply;
+use crate::error::Reject;
 use crate::minute::minute_of;
 use crate::tables::{ClockReset, Key, Table, View};
 use crate::time::Timestamp;

@@ -3,7 +3,8 @@
 use super::ctx::{Ctx, Stop};
 use super::runs::end_attempt;
 use super::session::reporter;
-use crate::command::{Fault, Reject, Reply};
+use crate::command::Reply;
+use crate::error::{Fault, Reject};
 use crate::ids::{RunId, SessionId, Token};
 use crate::limits;
 use crate::run::{Attempt, AttemptEnd, LedgerFact, Run, RunResult, RunState, Verdict, cut};

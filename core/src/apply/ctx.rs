@@ -1,24 +1,32 @@
 //! The context of a handler: reads and writes records, counters and effects. `index.rs` maintains the indexes of tasks and runs.
 
-use super::Position;
 use super::audit::Lines;
 use crate::access::{Access, Principal};
-use crate::codec::{Kind, decode, encode};
-use crate::command::{Effect, Fault, Reject};
-use crate::ids::{RunId, TaskId, Token};
+use crate::codec::{Kind, encode};
+use crate::command::Effect;
+use crate::error::{Fault, Reject};
+use crate::ids::{RunId, TaskId, TaskRef, Token};
 use crate::level::LEVEL;
 use crate::limits;
 use crate::minute::{self, minute_of};
 use crate::run::{LedgerFact, LedgerLine, Run};
-use crate::tables::{Key, Meta, Staged, Table, View};
-use crate::task::{Mark, Task, TaskRef, TaskStatus};
-use crate::text::hex;
+use crate::tables::{Key, Meta, Staged, Table, View, read_record};
+use crate::task::{Mark, Task, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+
+/// Position of an entry in the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Position {
+    /// Log index.
+    pub index: u64,
+    /// Term in which the entry was committed.
+    pub term: u64,
+}
 
 /// Why a handler stopped: a replicated reply, or a fault of this node.
 pub(super) enum Stop {
@@ -310,33 +318,5 @@ pub(super) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64)
             expected,
             actual,
         }),
-    }
-}
-
-/// Reads and decodes a record.
-///
-/// # Errors
-/// When the table cannot be read or the record cannot be decoded. The fault names table and key.
-pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>, kind: Kind) -> Result<Option<T>, Fault> {
-    let (table, bytes) = (key.table(), key.encode());
-    match view.get(table, &bytes)? {
-        Some(value) => decode_record(table, &bytes, kind, &value).map(Some),
-        None => Ok(None),
-    }
-}
-
-/// Decodes the value of a record.
-///
-/// # Errors
-/// When the value cannot be decoded. The fault names table and key.
-pub fn decode_record<T: DeserializeOwned>(table: Table, key: &[u8], kind: Kind, value: &[u8]) -> Result<T, Fault> {
-    decode(kind, value).map_err(|e| damaged(table, key, e.to_string()))
-}
-
-fn damaged(table: Table, key: &[u8], problem: String) -> Fault {
-    Fault::Damaged {
-        table: table.name(),
-        key: hex(key),
-        problem,
     }
 }

@@ -2,11 +2,12 @@
 
 use super::ctx::{Ctx, Stop, wrong_task};
 use super::submit::reply;
-use crate::command::{Reject, Reply, SpoolAction};
-use crate::ids::TaskId;
+use crate::command::{Reply, SpoolAction};
+use crate::error::Reject;
+use crate::ids::{TaskId, TaskRef};
 use crate::run::RunState;
 use crate::tables::{Key, View};
-use crate::task::{NextRun, TaskRef, TaskState, TaskStatus};
+use crate::task::{NextRun, TaskState, TaskStatus};
 
 pub(super) fn dequeue<V: View>(
     ctx: &mut Ctx<'_, V>,

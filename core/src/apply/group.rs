@@ -4,7 +4,7 @@
 
 use super::ctx::Ctx;
 use crate::codec::Kind;
-use crate::command::Fault;
+use crate::error::Fault;
 use crate::limits;
 use crate::run::{Run, RunState};
 use crate::tables::{GroupCapacity, Key, Table, View, decode_run};

@@ -4,11 +4,10 @@
 use super::ctx::{Ctx, Stop};
 use crate::codec::Kind;
 use crate::command::Reply;
-use crate::ids::{RunId, TaskId};
+use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
 use crate::run::LedgerLine;
 use crate::tables::{Key, Table, View};
-use crate::task::TaskRef;
 use crate::time::Timestamp;
 
 pub(super) fn delete<V: View>(
@@ -43,7 +42,7 @@ fn delete_lines<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, before: Timestamp) ->
     let most = usize::try_from(limits::LEDGER_LINES_MAX).unwrap_or(usize::MAX);
     let mut count = 0;
     for (key, value) in ctx.staged.scan(Table::Ledger, &from, &to, most)? {
-        let line: LedgerLine = super::decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
+        let line: LedgerLine = crate::tables::decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
         if line.at < before {
             ctx.staged.delete(Table::Ledger, key);
             count += 1;

@@ -4,11 +4,12 @@ use super::ctx::Ctx;
 use super::due::due_at;
 use crate::calendar::used_by;
 use crate::codec::Kind;
-use crate::command::{Effect, Fault};
+use crate::command::Effect;
+use crate::error::Fault;
 use crate::ids::{RunId, TaskId};
 use crate::run::{Run, RunState};
-use crate::tables::{Key, ReadyPlace, TaskList, TaskOutcome, View, Waiting};
-use crate::task::{NextRun, TaskState, TaskStatus};
+use crate::tables::{Key, ReadyPlace, TaskList, View, Waiting};
+use crate::task::{NextRun, TaskOutcome, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Returns the index entry of a task: in the waiting queue by due time, or among the ended tasks by end time.

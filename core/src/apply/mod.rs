@@ -39,23 +39,16 @@ mod update;
 mod upgrade;
 mod worker;
 
-use crate::command::{Command, Entry, Fault, Item, Outcome, Reject, Reply};
+use crate::command::{Command, Entry, Item, Outcome, Reply};
+use crate::error::{Fault, Reject};
 use crate::ids::{RunId, SessionId, TaskId, Token};
 use crate::session::JournalPosition;
-use crate::tables::{Staged, View};
+use crate::tables::{MemTables, Staged, View};
+use crate::time::Timestamp;
+pub use ctx::Position;
 use ctx::{Ctx, Stop};
 
-pub use ctx::{decode_record, read_record};
 pub(crate) use index::{expiry_of_task, index_of_run, index_of_task, times_in_lists};
-
-/// Position of an entry in the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Position {
-    /// Log index.
-    pub index: u64,
-    /// Term in which the entry was committed.
-    pub term: u64,
-}
 
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
 ///
@@ -82,6 +75,21 @@ pub fn apply_entry<V: View>(staged: &mut Staged<V>, at: Position, entry: &Entry)
     }
     ctx.finish();
     Ok(outcomes)
+}
+
+impl MemTables {
+    /// Applies an entry of the first term.
+    ///
+    /// # Errors
+    /// As [`apply_entry`].
+    pub fn apply(&mut self, index: u64, now: Timestamp, items: Vec<Item>) -> Result<Vec<Outcome>, Fault> {
+        let entry = Entry { term: 1, now, items };
+        let mut staged = Staged::new(&*self);
+        let outcomes = apply_entry(&mut staged, Position { index, term: 1 }, &entry)?;
+        let changes = staged.into_changes();
+        self.write(changes);
+        Ok(outcomes)
+    }
 }
 
 fn apply_item<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Outcome, Fault> {

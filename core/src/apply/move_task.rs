@@ -3,11 +3,12 @@
 use super::ctx::{Ctx, Stop, require_generation, wrong_task};
 use super::submit::{queue, reply};
 use crate::codec::Kind;
-use crate::command::{Fault, Reject, Reply};
-use crate::ids::TaskId;
-use crate::schedule::Schedule;
+use crate::command::Reply;
+use crate::error::{Fault, Reject};
+use crate::ids::{TaskId, TaskRef};
+use crate::schedule::{Ending, Schedule};
 use crate::tables::{Key, View};
-use crate::task::{Ending, NextRun, ScheduleKind, TaskRef, TaskState, TaskStatus};
+use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
 pub(super) fn move_task<V: View>(
     ctx: &mut Ctx<'_, V>,

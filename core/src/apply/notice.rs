@@ -2,8 +2,9 @@
 
 use super::ctx::{Ctx, Stop};
 use crate::codec::Kind;
-use crate::command::{Effect, Reject, Reply};
+use crate::command::{Effect, Reply};
 use crate::config::Config;
+use crate::error::Reject;
 use crate::ids::TaskId;
 use crate::limits;
 use crate::notice::{Alarm, Event, Notice};

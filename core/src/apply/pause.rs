@@ -2,12 +2,13 @@
 
 use super::ctx::{Ctx, Stop, require_generation, wrong_task};
 use super::submit::{queue, reply};
-use crate::command::{MissedRange, Reject, Reply};
-use crate::ids::{RunId, TaskId};
+use crate::command::{MissedRange, Reply};
+use crate::error::Reject;
+use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::RunState;
 use crate::schedule::Schedule;
 use crate::tables::View;
-use crate::task::{NextRun, Pause, ScheduleKind, TaskRef, TaskState, TaskStatus};
+use crate::task::{NextRun, Pause, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 pub(super) fn pause<V: View>(

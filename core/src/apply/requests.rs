@@ -2,8 +2,9 @@
 
 use super::ctx::{Ctx, Stop};
 use crate::codec::Kind;
-use crate::command::{Fault, Item, Reject, Remembered, Reply};
+use crate::command::{Item, Remembered, Reply};
 use crate::config::Config;
+use crate::error::{Fault, Reject};
 use crate::ids::RequestKey;
 use crate::limits;
 use crate::schedule::format_duration;

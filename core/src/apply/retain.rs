@@ -1,15 +1,16 @@
 //! `Retain`: applies the retention rules, in bounded steps.
 
-use super::ctx::{Ctx, Stop, decode_record};
+use super::ctx::{Ctx, Stop};
 use super::requests::count_keys;
 use crate::codec::Kind;
-use crate::command::{Fault, Reply};
+use crate::command::Reply;
 use crate::config::Config;
+use crate::error::Fault;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::RunState;
-use crate::tables::{Key, Table, TaskOutcome, View};
-use crate::task::{Oldest, TaskStatus};
+use crate::tables::{Key, Table, View, decode_record};
+use crate::task::{Oldest, TaskOutcome, TaskStatus};
 use crate::time::Timestamp;
 
 /// Ended runs per read of their index. Usually one has expired.

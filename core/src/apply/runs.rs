@@ -3,14 +3,17 @@
 use super::ctx::{Ctx, Stop};
 use super::index::outcome_of;
 use crate::codec::Kind;
-use crate::command::{ClosedRange, Effect, Fault, MissedRange, Reject};
+use crate::command::{ClosedRange, Effect, MissedRange};
+use crate::error::{Fault, Reject};
 use crate::ids::{RunId, TaskId, Token};
 use crate::limits;
 use crate::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunState};
 use crate::schedule::format_duration;
 use crate::session::Session;
-use crate::tables::{Key, Table, TaskOutcome, View, decode_u64};
-use crate::task::{Delivery, Mark, NextRun, Oldest, Overlap, Policy, ScheduleKind, Site, TaskState, TaskStatus};
+use crate::tables::{Key, Table, View, decode_u64};
+use crate::task::{
+    Delivery, Mark, NextRun, Oldest, Overlap, Policy, ScheduleKind, Site, TaskOutcome, TaskState, TaskStatus,
+};
 use crate::time::Timestamp;
 
 /// Properties of a new run.

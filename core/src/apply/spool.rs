@@ -3,7 +3,8 @@
 use super::ctx::{Ctx, Stop};
 use super::{dequeue, submit, trigger};
 use crate::codec::Kind;
-use crate::command::{DrainItem, Effect, Reject, Reply, SpoolAction, SpoolOp};
+use crate::command::{DrainItem, Effect, Reply, SpoolAction, SpoolOp};
+use crate::error::Reject;
 use crate::ids::TaskId;
 use crate::limits;
 use crate::run::LedgerFact;

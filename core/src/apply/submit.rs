@@ -3,12 +3,13 @@
 use super::ctx::{Ctx, Stop};
 use super::runs::{NewRun, Place};
 use crate::codec::Kind;
-use crate::command::{Effect, Fault, Reject, Reply, SpoolAction};
+use crate::command::{Effect, Reply, SpoolAction};
+use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
 use crate::run::Occurrence;
-use crate::schedule::Schedule;
+use crate::schedule::{Ending, Schedule};
 use crate::tables::{Key, View};
-use crate::task::{Ending, NextRun, Policy, Recent, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::task::{NextRun, Policy, Recent, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;

@@ -1,7 +1,8 @@
 //! `Shutdown` and `Start` of the whole scheduler.
 
 use super::ctx::{Ctx, Stop};
-use crate::command::{Effect, Reject, Reply};
+use crate::command::{Effect, Reply};
+use crate::error::Reject;
 use crate::tables::View;
 
 /// Stops firing tasks. Runs that have started continue, and new operations stay in the spool.

@@ -1,19 +1,20 @@
 //! Commands that would change very many records in one entry do a part of it, and later entries the rest.
 
-use super::{Position, apply_entry, read_record};
+use super::{Position, apply_entry};
 use crate::check::check;
 use crate::codec::Kind;
-use crate::command::{AssignItem, Command, DrainItem, Entry, Fault, FireItem, Item, Reject, Reply};
-use crate::ids::{RequestKey, RunId, SessionId, TaskId, Token};
+use crate::command::{AssignItem, Command, DrainItem, Entry, FireItem, Item, Reply};
+use crate::error::{Fault, Reject};
+use crate::ids::{RequestKey, RunId, SessionId, TaskId, TaskRef, Token};
 use crate::limits::{
     DEPENDENTS_MAX, ENTRY_CHANGES_MAX, EXPIRE_RUNS_MAX, FIRE_RUNS_MAX, LIVE_RUNS_MAX, ROUND_CHANGES_MAX,
     ROUND_ITEMS_MAX,
 };
 use crate::run::{RunResult, Verdict};
-use crate::schedule::Schedule;
+use crate::schedule::{Ending, Schedule};
 use crate::session::Disposition;
-use crate::tables::{Change, Key, MemTables, Meta, Pair, Staged, Table, View};
-use crate::task::{EncodedAction, Ending, NextRun, Overlap, Policy, TaskRef, TaskSpec};
+use crate::tables::{Change, Key, MemTables, Meta, Pair, Staged, Table, View, read_record};
+use crate::task::{EncodedAction, NextRun, Overlap, Policy, TaskSpec};
 use crate::time::Timestamp;
 use std::cell::Cell;
 

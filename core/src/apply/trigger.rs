@@ -2,11 +2,12 @@
 
 use super::ctx::{Ctx, Stop, wrong_task};
 use super::runs::NewRun;
-use crate::command::{Item, Reject, Reply, SpoolAction};
-use crate::ids::{RequestKey, TaskId};
+use crate::command::{Item, Reply, SpoolAction};
+use crate::error::Reject;
+use crate::ids::{RequestKey, TaskId, TaskRef};
 use crate::run::Occurrence;
 use crate::tables::View;
-use crate::task::{Overlap, TaskRef, TaskState, TaskStatus};
+use crate::task::{Overlap, TaskState, TaskStatus};
 
 pub(super) fn trigger<V: View>(
     ctx: &mut Ctx<'_, V>,

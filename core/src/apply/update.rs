@@ -7,13 +7,14 @@ use super::ctx::{Ctx, Stop, require_generation, wrong_task};
 use super::move_task::reschedule;
 use super::submit::reply;
 use crate::codec::Kind;
-use crate::command::{Fault, Reject, Reply};
-use crate::ids::{RunId, TaskId};
+use crate::command::Reply;
+use crate::error::{Fault, Reject};
+use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
 use crate::run::RunState;
-use crate::schedule::Schedule;
+use crate::schedule::{Ending, Schedule};
 use crate::tables::{Key, View};
-use crate::task::{Ending, NextRun, Policy, ScheduleKind, Task, TaskRef, TaskSpec, TaskState, TaskStatus};
+use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 use std::collections::BTreeSet;
 
 pub(super) fn update<V: View>(

@@ -1,7 +1,8 @@
 //! `Upgrade` and `Restored`: the feature level of the cluster, and the beginning of a restored one.
 
 use super::ctx::{Ctx, Stop};
-use crate::command::{Reject, Reply};
+use crate::command::Reply;
+use crate::error::Reject;
 use crate::level::LEVEL;
 use crate::tables::View;
 

@@ -2,7 +2,8 @@
 
 use super::ctx::{Ctx, Stop};
 use crate::codec::Kind;
-use crate::command::{Effect, Fault, Reject, Reply};
+use crate::command::{Effect, Reply};
+use crate::error::{Fault, Reject};
 use crate::ids::SessionId;
 use crate::limits;
 use crate::session::Drained;

@@ -1,11 +1,10 @@
 //! Invariants of access records and of the audit log.
 
 use super::{Location, State, is_within};
-use crate::access::{AccessToken, AuditLine, AuditLog, Namespace, Secret, Trust};
-use crate::apply::{decode_record, read_record};
+use crate::access::{AccessToken, AuditLine, Namespace, Secret, Trust};
 use crate::codec::Kind;
-use crate::command::Fault;
-use crate::tables::{Key, Meta, Table, View, decode_access_token};
+use crate::error::Fault;
+use crate::tables::{AuditLog, Key, Meta, Table, View, decode_access_token, decode_record, read_record};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Access records, as far as other records depend on them.

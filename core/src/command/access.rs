@@ -1,7 +1,8 @@
 //! Changes of access records.
 
-use super::{Call, Reply};
-use crate::access::{AllowList, NamespaceRules, NewToken, Refusal, SealedValue};
+use super::Reply;
+use crate::access::{AllowList, NamespaceRules, NewToken, Refusal, Refusals, SealedValue};
+use crate::call::Call;
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -131,5 +132,13 @@ impl AccessChange {
             (AccessChange::AddKey { .. }, _) => "cluster key".to_owned(),
             _ => return None,
         })
+    }
+}
+
+impl Refusals {
+    /// Returns the report, unless no call was refused, and begins the next one.
+    pub fn take(&mut self) -> Option<AccessChange> {
+        let refusals: Vec<Refusal> = std::mem::take(&mut self.0).into_values().collect();
+        (!refusals.is_empty()).then_some(AccessChange::CallsRefused(refusals))
     }
 }

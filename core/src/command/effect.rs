@@ -1,6 +1,7 @@
 //! Outcomes of commands, for the proposer and the leader's duties.
 
-use super::{Reject, Reply};
+use super::Reply;
+use crate::error::Reject;
 use crate::ids::{RunId, SessionId, TaskId, Token};
 use crate::run::RunState;
 use crate::tables::ReadyPlace;

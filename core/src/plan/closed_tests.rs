@@ -2,8 +2,8 @@
 
 use super::tests::{NoZones, every, seconds, status, t};
 use super::*;
-use crate::calendar::{CalendarSpec, ClosedTimes};
-use crate::schedule::DstPolicy;
+use crate::calendar::CalendarSpec;
+use crate::schedule::{ClosedTimes, DstPolicy};
 use std::sync::Arc;
 
 /// Builds one calendar per list of `from..to`, in seconds.

@@ -1,6 +1,6 @@
 use super::*;
-use crate::schedule::Zones;
-use crate::task::{Bounds, Ending, Jitter, Policy, Recent, ScheduleKind, TaskState};
+use crate::schedule::{Bounds, Ending, Jitter, Zones};
+use crate::task::{Policy, Recent, ScheduleKind, TaskState};
 
 pub(super) struct NoZones;
 impl Zones for NoZones {

@@ -3,6 +3,7 @@
 //! Each part is described separately, in the order: frequency, times, days, BYSETPOS, end. Long rules therefore read like a list, but the
 //! text is always accurate.
 
+use super::bounds::Ending;
 use super::civil::{self, DAY_S};
 use super::cron::{Cron, DayRule, Fields};
 use super::error::ScheduleError;
@@ -12,7 +13,6 @@ use super::times::{HOURS, SIXTY};
 use super::words::{self, counted, every, list, ordinal};
 use super::zone::Zone;
 use super::{Recurrence, Schedule, Zones, format_duration, seconds};
-use crate::task::Ending;
 use crate::time::Timestamp;
 
 /// Note for rules that select only a fifth weekday.

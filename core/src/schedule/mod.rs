@@ -4,9 +4,11 @@
 //! long ago the schedule began. Zone data comes from the caller through [`Zones`]; nothing here reads a clock, a file or the environment.
 //! `apply` must not use this module, because zone data differs between hosts.
 
+mod bounds;
 mod calendar;
 mod changes;
 mod civil;
+mod closed;
 mod cron;
 mod days;
 mod dst;
@@ -26,17 +28,20 @@ mod words;
 mod yearly;
 mod zone;
 
+pub use bounds::{Bounds, Ending, Jitter, OnClosed};
 pub use changes::{Clock, ClockChange};
+pub(crate) use closed::joined;
+pub use closed::{Calendars, ClosedTimes, Interval};
 pub use dst::{DstPolicy, Fold, Gap};
 pub use duration::{format_duration, parse_duration, roughly};
 pub use error::ScheduleError;
 pub use explain::explain;
 pub use short_months::skipped_months;
 pub use within::{DECISION_STEPS_MAX, Occurrences};
-pub use zone::day_bounds;
+pub use zone::{Zones, day_bounds};
 
 use crate::hash::mix;
-use crate::task::{Bounds, Ending, Jitter, OnClosed, TaskRef};
+use crate::ids::TaskRef;
 use crate::time::Timestamp;
 use cron::Cron;
 use open_days::OpenDays;
@@ -120,12 +125,6 @@ pub enum Schedule {
         /// Time between the run and the event, in milliseconds.
         before_ms: u64,
     },
-}
-
-/// Time zone data, supplied by the node.
-pub trait Zones {
-    /// Returns the zone with an IANA name, if it exists.
-    fn zone(&self, name: &str) -> Option<jiff::tz::TimeZone>;
 }
 
 /// The result of a search for an occurrence.
@@ -338,7 +337,7 @@ impl Recurrence {
 
     /// Moves occurrences on closed days to open ones, if the task's bounds ask for it.
     #[must_use]
-    pub(crate) fn with_calendars(mut self, calendars: &crate::calendar::Calendars) -> Self {
+    pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
         self.open_days = (self.on_closed != OnClosed::Skip && !calendars.is_empty()).then(|| OpenDays {
             on_closed: self.on_closed,
             calendars: Arc::new(calendars.clone()),

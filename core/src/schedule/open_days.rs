@@ -4,12 +4,12 @@
 //! on the nearest open day before or after it. With at most one occurrence a day, occurrences keep their order, so the first one that moves
 //! past an instant is the next one.
 
+use super::bounds::OnClosed;
 use super::civil::DAY_S;
+use super::closed::Calendars;
 use super::within::Budget;
 use super::zone::Zone;
 use super::{DstPolicy, Kind, Next, Recurrence, seconds};
-use crate::calendar::Calendars;
-use crate::task::OnClosed;
 use crate::time::Timestamp;
 use std::sync::Arc;
 

@@ -3,10 +3,10 @@
 //! Each search has its own limit. But a decision about a time without a leader takes up to some hundred searches, and a count up to some
 //! ten thousand. With a costly rule they could take minutes, and no other task would be fired meanwhile.
 
+use super::bounds::OnClosed;
+use super::closed::Calendars;
 use super::search::Steps;
 use super::{Next, Recurrence};
-use crate::calendar::Calendars;
-use crate::task::OnClosed;
 use crate::time::Timestamp;
 use std::cell::Cell;
 

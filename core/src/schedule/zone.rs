@@ -1,13 +1,19 @@
 //! Conversion between instants and the local time of a zone.
 
 use super::civil::{DAY_S, FIRST_DAY, LAST_DAY};
+use super::dst::{DstPolicy, Fold, Gap};
 use super::error::{ScheduleError, quoted};
-use super::{DstPolicy, Fold, Gap, Zones};
 use crate::time::Timestamp;
 use jiff::tz::TimeZone;
 
 /// Upper limit of all offsets, in seconds: the limit of jiff, far above any real offset.
 const OFFSET_MAX: i64 = 26 * 3600;
+
+/// Time zone data, supplied by the node.
+pub trait Zones {
+    /// Returns the zone with an IANA name, if it exists.
+    fn zone(&self, name: &str) -> Option<jiff::tz::TimeZone>;
+}
 
 /// A time zone. UTC is separate because it needs no lookup.
 #[derive(Clone, Debug)]

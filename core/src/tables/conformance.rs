@@ -3,7 +3,7 @@
 //! Each rule for stores is a case here. A failed case panics with a message; faults of the store are returned.
 
 use super::{Change, Changes, MemTables, Pair, Staged, Table, View};
-use crate::command::Fault;
+use crate::error::Fault;
 
 /// A store under test.
 pub trait Store {

@@ -1,9 +1,9 @@
 //! Keys of the tables. Only this module knows their bytes.
 
-use super::{Pair, Table, View};
-use crate::access::AuditLog;
-use crate::command::Fault;
+use super::{AuditLog, Pair, Table, View};
+use crate::error::Fault;
 use crate::ids::{RequestKey, RunId, SessionId, TaskId, Token};
+use crate::task::TaskOutcome;
 use crate::time::Timestamp;
 
 /// An entry of the waiting queue.
@@ -26,16 +26,6 @@ pub struct ReadyPlace {
     pub due: Timestamp,
     /// Run.
     pub run: RunId,
-}
-
-/// The index of ended runs that a run belongs to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u8)]
-pub enum TaskOutcome {
-    /// Finished runs.
-    Finished = 1,
-    /// Failed and terminated runs.
-    Failed = 2,
 }
 
 /// A list of tasks by time.

@@ -1,9 +1,7 @@
 //! Tables in memory: the store of the simulation, and the model that RocksDB is tested against.
 
-use super::{Change, Changes, Pair, Staged, Table, View};
-use crate::apply::{Position, apply_entry};
-use crate::command::{Entry, Fault, Item, Outcome};
-use crate::time::Timestamp;
+use super::{Change, Changes, Pair, Table, View};
+use crate::error::Fault;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -38,19 +36,6 @@ impl MemTables {
                 }
             }
         }
-    }
-
-    /// Applies an entry of the first term.
-    ///
-    /// # Errors
-    /// As [`apply_entry`].
-    pub fn apply(&mut self, index: u64, now: Timestamp, items: Vec<Item>) -> Result<Vec<Outcome>, Fault> {
-        let entry = Entry { term: 1, now, items };
-        let mut staged = Staged::new(&*self);
-        let outcomes = apply_entry(&mut staged, Position { index, term: 1 }, &entry)?;
-        let changes = staged.into_changes();
-        self.write(changes);
-        Ok(outcomes)
     }
 
     fn pairs(&mut self, table: Table) -> &mut Pairs {

@@ -2,27 +2,28 @@
 //!
 //! `core` defines the contents. [`View`] hides the storage: memory in tests, RocksDB in a node.
 
+mod audit;
 pub mod conformance;
 mod inline_key;
 mod key;
 mod memory;
+mod record;
 mod staged;
 
+pub use audit::{AuditHead, AuditLog};
 pub use inline_key::InlineKey;
 pub use key::{
-    Key, ReadyPlace, TaskList, TaskOutcome, Waiting, decode_calendar, decode_due, decode_ended, decode_group,
-    decode_label, decode_label_task, decode_listed, decode_minute, decode_ready, decode_run, decode_task, decode_u64,
-};
-pub use key::{
-    decode_access_token, decode_key_count, decode_namespace, decode_notice, decode_secret, decode_session,
-    decode_source_status, decode_waiting, scan_waiting,
+    Key, ReadyPlace, TaskList, Waiting, decode_access_token, decode_calendar, decode_due, decode_ended, decode_group,
+    decode_key_count, decode_label, decode_label_task, decode_listed, decode_minute, decode_namespace, decode_notice,
+    decode_ready, decode_run, decode_secret, decode_session, decode_source_status, decode_task, decode_u64,
+    decode_waiting, scan_waiting,
 };
 pub use memory::MemTables;
+pub use record::{decode_record, read_record};
 pub use staged::{Change, Changes, Staged};
 
-use crate::access::AuditHead;
 use crate::codec::{Kind, encode};
-use crate::command::Fault;
+use crate::error::Fault;
 use crate::hash::Fnv;
 use crate::limits::{BURST_WAIT_MS_MAX, COMPARE_ENTRIES, COMPARE_POINTS, LATE_NOT_MISSED_MS};
 use crate::minute::Minute;
@@ -208,7 +209,7 @@ pub struct Meta {
     pub namespaces: u64,
     /// Secrets in the tables.
     pub secrets: u64,
-    /// Positions of the parts of the audit log, in the order of [`crate::access::AuditLog`].
+    /// Positions of the parts of the audit log, in the order of [`super::AuditLog`].
     pub audit: [AuditHead; 2],
     /// Sessions of workers.
     pub sessions: u64,

@@ -3,7 +3,7 @@
 mod writes;
 
 use super::{Pair, Table, View};
-use crate::command::Fault;
+use crate::error::Fault;
 use crate::hash::mix;
 use std::collections::BTreeMap;
 use writes::Writes;
@@ -246,11 +246,11 @@ impl<V: View> View for Staged<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::{Position, apply_entry, read_record};
+    use crate::apply::{Position, apply_entry};
     use crate::codec::Kind;
     use crate::command::{Command, Entry, Item};
     use crate::limits::COMPARE_ENTRIES;
-    use crate::tables::{Key, MemTables, Meta};
+    use crate::tables::{Key, MemTables, Meta, read_record};
     use crate::time::Timestamp;
 
     fn entry(message: &str) -> Entry {

@@ -8,7 +8,7 @@
 
 use super::value::Value;
 use super::{Delivery, Group, Missed, Notify, Overlap, Placement, Retention, Site, TaskSpec, Tries};
-use crate::command::Reject;
+use crate::error::Reject;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
 use crate::text::{nearest, shortened};
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,6 @@
 
 use super::{NextRun, Overlap, ScheduleKind, Site, TaskState, TaskStatus};
 use crate::lease;
-use crate::tables::TaskOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -101,4 +100,14 @@ impl TaskStatus {
     pub fn is_busy(&self) -> bool {
         !self.deferred.is_empty() || !self.live.is_empty()
     }
+}
+
+/// The index of ended runs that a run belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum TaskOutcome {
+    /// Finished runs.
+    Finished = 1,
+    /// Failed and terminated runs.
+    Failed = 2,
 }

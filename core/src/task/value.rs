@@ -2,8 +2,7 @@
 
 use super::{Delivery, Group, Missed, Notify, NotifyOn, NotifyTo, Overlap, PolicyForm};
 use crate::lease;
-use crate::limits::{DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_MAX, NOTIFY_URL_BYTES_MAX};
-use crate::plan::CATCH_UP_MAX;
+use crate::limits::{CATCH_UP_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_MAX, NOTIFY_URL_BYTES_MAX};
 use crate::schedule::{format_duration, parse_duration};
 use crate::text::{is_http_url, is_mail_address, is_name, shortened};
 use std::collections::BTreeMap;

@@ -2,13 +2,12 @@
 
 use super::commands::submit;
 use super::{KEY, State};
-use sched_core::access::{AuditHead, AuditLine, AuditLog, AuditOutcome, Principal, first_since, follow};
-use sched_core::apply::read_record;
+use sched_core::access::{AuditLine, AuditOutcome, Principal, first_since, follow};
+use sched_core::call::Call;
 use sched_core::check::check_audit;
 use sched_core::codec::{Kind, decode, encode};
-use sched_core::command::Call;
 use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
-use sched_core::tables::{Change, Key, Meta, Table, View};
+use sched_core::tables::{AuditHead, AuditLog, Change, Key, Meta, Table, View, read_record};
 use sched_core::{Command, Item, Timestamp};
 
 fn log(state: &State) -> (Vec<AuditLine>, AuditHead) {

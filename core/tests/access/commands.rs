@@ -2,10 +2,12 @@
 
 use sched_core::access::{AllowList, Exchange, NamespaceRules, NewToken, Rights, Role, SealedValue};
 use sched_core::calendar::CalendarSpec;
-use sched_core::command::{AccessChange, Call, Resolution};
+use sched_core::call::Call;
+use sched_core::command::{AccessChange, Resolution};
 use sched_core::config::Config;
+use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
-use sched_core::task::{EncodedAction, NextRun, TaskRef, TaskSpec};
+use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 use sched_core::{Command, NodeId, RunId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 

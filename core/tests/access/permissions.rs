@@ -3,8 +3,9 @@
 use super::commands::{command, submit};
 use super::{KEY, State};
 use sched_core::access::{Access, AllowList, Principal, Role};
-use sched_core::command::{AccessChange, Call};
-use sched_core::task::TaskRef;
+use sched_core::call::Call;
+use sched_core::command::AccessChange;
+use sched_core::ids::TaskRef;
 use sched_core::{Command, Reject, Reply, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -6,29 +6,32 @@
     reason = "these bans apply to the state machine, not to its tests"
 )]
 
-use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, Interval, SourceStatus};
+use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
+use sched_core::schedule::Interval;
 mod commands;
 
 use commands::commands;
 use sched_core::access::{
-    AccessToken, AllowList, AuditHead, AuditLine, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken,
-    Principal, Refusal, Rights, Role, SealedValue, Secret, Trust,
+    AccessToken, AllowList, AuditLine, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken, Principal, Refusal,
+    Rights, Role, SealedValue, Secret, Trust,
 };
+use sched_core::call::Call;
 use sched_core::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::command::{
-    AccessChange, AssignItem, Call, ClosedRange, DrainItem, FireItem, MissedRange, Remembered, Reply, Resolution,
+    AccessChange, AssignItem, ClosedRange, DrainItem, FireItem, MissedRange, Remembered, Reply, Resolution,
     SpoolAction, SpoolOp,
 };
 use sched_core::config::Config;
+use sched_core::ids::TaskRef;
 use sched_core::minute::Minute;
 use sched_core::notice::{Alarm, Event, Notice};
 use sched_core::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunResult, RunState, Verdict};
-use sched_core::schedule::{DstPolicy, Schedule};
+use sched_core::schedule::{Bounds, DstPolicy, Ending, Jitter, OnClosed, Schedule};
 use sched_core::session::{Disposition, Drained, JournalPosition, Session};
-use sched_core::tables::{Burst, ClockReset, GroupCapacity, Meta};
+use sched_core::tables::{AuditHead, Burst, ClockReset, GroupCapacity, Meta};
 use sched_core::task::{
-    Bounds, Delivery, EncodedAction, Ending, Jitter, Mark, NextRun, NotifyOn, NotifyTo, OnClosed, Pause, Policy,
-    PolicySpec, Recent, ScheduleKind, Site, Strip, Task, TaskRef, TaskSpec, TaskState, TaskStatus,
+    Delivery, EncodedAction, Mark, NextRun, NotifyOn, NotifyTo, Pause, Policy, PolicySpec, Recent, ScheduleKind, Site,
+    Strip, Task, TaskSpec, TaskState, TaskStatus,
 };
 use sched_core::trace::TraceContext;
 use sched_core::{Command, Entry, Item, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp, Token};
@@ -352,7 +355,7 @@ fn encodings_match_the_golden_files() {
         items,
     };
     golden(Kind::Entry, &entry);
-    let items: Vec<EncodedItem> = entry.items.iter().map(EncodedItem::new).collect();
+    let items: Vec<EncodedItem> = entry.items.iter().map(Item::encoded).collect();
     assert_eq!(
         encode_entry(entry.term, entry.now, &items),
         encode(Kind::Entry, &entry),

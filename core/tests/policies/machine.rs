@@ -1,14 +1,12 @@
 //! The real scheduler: the leader's plan and `apply` on tables in memory, and a worker with enough slots for all runs.
 
 use crate::{GRACE, INTERVAL, Outcome, World};
-use sched_core::apply::read_record;
-use sched_core::calendar::Calendars;
 use sched_core::codec::{Kind, decode};
 use sched_core::command::AssignItem;
 use sched_core::plan::plan_fire;
 use sched_core::run::{LedgerFact, LedgerLine, Run, RunResult, RunState, Verdict};
-use sched_core::schedule::{Occurrences, Recurrence, Schedule, Zones};
-use sched_core::tables::{Key, MemTables, Table, View};
+use sched_core::schedule::{Calendars, Occurrences, Recurrence, Schedule, Zones};
+use sched_core::tables::{Key, MemTables, Table, View, read_record};
 use sched_core::task::{EncodedAction, Missed, NextRun, Overlap, Policy, TaskSpec, TaskStatus};
 use sched_core::{Command, Effect, Item, Reply, RunId, SessionId, TaskId, Timestamp, Token};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,10 +4,10 @@ use super::World;
 use sched_core::access::{
     AllowList, Exchange, NamespaceRules, NewToken, Principal, Refusal, Rights, Role, SealedValue, Trust,
 };
-use sched_core::apply::read_record;
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{AccessChange, Call};
-use sched_core::tables::Key;
+use sched_core::command::AccessChange;
+use sched_core::tables::{Key, read_record};
 use sched_core::{Command, Item, NodeId, Outcome, Reject};
 
 impl World {

@@ -1,10 +1,9 @@
 //! Random commands about calendars and searches.
 
 use super::World;
-use sched_core::apply::read_record;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::codec::Kind;
-use sched_core::tables::{Key, Meta};
+use sched_core::tables::{Key, Meta, read_record};
 use sched_core::{Command, TaskId};
 
 impl World {

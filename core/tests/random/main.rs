@@ -14,17 +14,16 @@ mod rng;
 mod workers;
 
 use rng::Rng;
-use sched_core::apply::{Position, apply_entry, read_record};
+use sched_core::apply::{Position, apply_entry};
 use sched_core::check::Checker;
 use sched_core::codec::{Kind, decode, encode};
 use sched_core::command::{AssignItem, ClosedRange, DrainItem, FireItem, MissedRange, Resolution, SpoolOp};
 use sched_core::config::Config;
+use sched_core::ids::TaskRef;
 use sched_core::run::Run;
-use sched_core::schedule::{Schedule, parse_duration};
-use sched_core::tables::{Key, MemTables, Meta, Staged, Table, View, decode_run, decode_task, decode_u64};
-use sched_core::task::{
-    Bounds, EncodedAction, Ending, NextRun, POLICIES, Policy, PolicySpec, Site, TaskRef, TaskSpec, TaskStatus,
-};
+use sched_core::schedule::{Bounds, Ending, Schedule, parse_duration};
+use sched_core::tables::{Key, MemTables, Meta, Staged, Table, View, decode_run, decode_task, decode_u64, read_record};
+use sched_core::task::{EncodedAction, NextRun, POLICIES, Policy, PolicySpec, Site, TaskSpec, TaskStatus};
 use sched_core::{Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,12 +2,11 @@
 
 use super::World;
 use crate::rng::Rng;
-use sched_core::apply::read_record;
 use sched_core::codec::Kind;
 use sched_core::command::Command;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::{JournalPosition, Session};
-use sched_core::tables::Key;
+use sched_core::tables::{Key, read_record};
 use sched_core::{RunId, SessionId, Timestamp, Token};
 use std::collections::BTreeMap;
 

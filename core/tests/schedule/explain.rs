@@ -2,9 +2,8 @@
 
 use crate::support::{Bundled, compile, compiled, cron, cron_in, rrule, rrule_in, t};
 use sched_core::Timestamp;
-use sched_core::ids::TaskId;
-use sched_core::schedule::{Clock, DstPolicy, Fold, Gap, Schedule, explain, skipped_months};
-use sched_core::task::{Ending, TaskRef};
+use sched_core::ids::{TaskId, TaskRef};
+use sched_core::schedule::{Clock, DstPolicy, Ending, Fold, Gap, Schedule, explain, skipped_months};
 
 /// A Thursday.
 const START: &str = "2026-01-15T10:30:40Z";

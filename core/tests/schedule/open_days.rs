@@ -2,9 +2,10 @@
 
 use crate::support::Bundled;
 use sched_core::Timestamp;
-use sched_core::calendar::{CalendarSpec, Calendars, ClosedTimes};
-use sched_core::schedule::{DstPolicy, Next, Occurrences, Recurrence, Schedule};
-use sched_core::task::{Bounds, OnClosed};
+use sched_core::calendar::CalendarSpec;
+use sched_core::schedule::{
+    Bounds, Calendars, ClosedTimes, DstPolicy, Next, Occurrences, OnClosed, Recurrence, Schedule,
+};
 use std::sync::Arc;
 
 /// Converts a day of March 2027 to days since 1970-01-01.

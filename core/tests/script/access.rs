@@ -2,13 +2,15 @@
 
 use super::words::Line;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditLog, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken,
-    Principal, Refusal, Rights, Role, SealedValue, Secret, Trust,
+    AccessToken, AllowList, AuditLine, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken, Principal, Refusal,
+    Rights, Role, SealedValue, Secret, Trust,
 };
-use sched_core::apply::read_record;
+use sched_core::call::Call;
 use sched_core::codec::{Kind, decode};
-use sched_core::command::{AccessChange, Call};
-use sched_core::tables::{Key, MemTables, Table, View, decode_access_token, decode_namespace, decode_secret};
+use sched_core::command::AccessChange;
+use sched_core::tables::{
+    AuditLog, Key, MemTables, Table, View, decode_access_token, decode_namespace, decode_secret, read_record,
+};
 use sched_core::{Command, NodeId};
 use std::fmt::Write;
 

@@ -7,7 +7,7 @@ mod recent;
 mod show;
 mod words;
 
-use sched_core::apply::{Position, apply_entry, read_record};
+use sched_core::apply::{Position, apply_entry};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::{AssignItem, Resolution};
@@ -15,6 +15,7 @@ use sched_core::config::{Config, settings};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::tables::{
     Key, MemTables, Meta, ReadyPlace, Staged, Table, View, decode_ready, decode_run, decode_source_status, decode_task,
+    read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 use sched_core::{Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp, Token};

@@ -1,11 +1,12 @@
 //! Parses the lines of a script.
 
-use sched_core::calendar::{CalendarSource, CalendarSpec, Interval};
+use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::command::{ClosedRange, DrainItem, FireItem, MissedRange};
 use sched_core::config::Config;
-use sched_core::schedule::Schedule;
+use sched_core::ids::TaskRef;
+use sched_core::schedule::{Bounds, Ending, Interval, Schedule};
 use sched_core::session::JournalPosition;
-use sched_core::task::{Bounds, EncodedAction, Ending, NextRun, Policy, PolicyField, PolicySpec, TaskRef, TaskSpec};
+use sched_core::task::{EncodedAction, NextRun, Policy, PolicyField, PolicySpec, TaskSpec};
 use sched_core::{Command, RunId, TaskId, Timestamp, Token};
 use std::collections::BTreeMap;
 

@@ -1,12 +1,13 @@
 //! One command of each kind, and a state to which they apply.
 
 use sched_core::apply::{Position, apply_entry};
-use sched_core::calendar::{CalendarSpec, Interval};
+use sched_core::calendar::CalendarSpec;
 use sched_core::command::{AssignItem, DrainItem, FireItem, MissedRange, Resolution};
+use sched_core::ids::TaskRef;
 use sched_core::run::{RunResult, Verdict};
-use sched_core::schedule::Schedule;
+use sched_core::schedule::{Interval, Schedule};
 use sched_core::tables::{MemTables, Staged};
-use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskRef, TaskSpec};
+use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
 use sched_core::{Command, Entry, Item, RunId, SessionId, TaskId, Timestamp, Token};
 use std::collections::{BTreeMap, BTreeSet};
 

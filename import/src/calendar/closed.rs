@@ -2,9 +2,9 @@
 
 use super::{DAY_MS, Events, day_of};
 use sched_core::Timestamp;
-use sched_core::calendar::{CalendarSpec, Interval};
+use sched_core::calendar::CalendarSpec;
 use sched_core::limits::CALENDAR_ENTRIES_MAX;
-use sched_core::schedule::{Zones, day_bounds};
+use sched_core::schedule::{Interval, Zones, day_bounds};
 
 /// Longest row of days that is stored as days. A longer one is stored as an interval, which is a single entry.
 const DAY_RUN_MAX: i32 = 100;

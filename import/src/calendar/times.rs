@@ -4,8 +4,9 @@ use super::line::{Form, Line, Moment, Problem};
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
-use sched_core::calendar::Calendars;
-use sched_core::schedule::{DstPolicy, Fold, Gap, Next, Occurrences, Recurrence, Schedule, ScheduleError, Zones};
+use sched_core::schedule::{
+    Calendars, DstPolicy, Fold, Gap, Next, Occurrences, Recurrence, Schedule, ScheduleError, Zones,
+};
 use std::cell::Cell;
 
 /// Times of one file: far more than a calendar can hold, because many of them overlap.

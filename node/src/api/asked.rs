@@ -3,10 +3,10 @@
 use super::gate::Caller;
 use prost::Message;
 use sched_core::access::Principal;
-use sched_core::command::{Command, Item, Reject};
-use sched_core::hash;
+use sched_core::command::{Command, Item};
 use sched_core::ids::RequestKey;
 use sched_core::trace::TraceContext;
+use sched_core::{Reject, hash};
 use sched_proto::convert::from_wire;
 use sched_proto::v1;
 use std::net::IpAddr;

@@ -11,13 +11,14 @@ use crate::leader::disk_guard;
 use crate::shared::{OrStop, Shared};
 use crate::sources::{self, Reading};
 use sched_core::access::{Access, NamespaceRules};
-use sched_core::apply::{decode_record, read_record};
-use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, ClosedTimes, SourceStatus};
+use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{Call, Command, Reject, Reply};
+use sched_core::command::{Command, Reply};
 use sched_core::limits::CALENDARS_MAX;
-use sched_core::tables::{Key, Table, View, decode_calendar, decode_label_task};
-use sched_core::validate;
+use sched_core::schedule::ClosedTimes;
+use sched_core::tables::{Key, Table, View, decode_calendar, decode_label_task, decode_record, read_record};
+use sched_core::{Reject, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::{
     self, DeleteCalendarReply, DeleteCalendarRequest, GetCalendarReply, GetCalendarRequest, ListCalendarsReply,

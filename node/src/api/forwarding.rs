@@ -8,7 +8,7 @@ use super::gate::Caller;
 use super::origin::{self, Source};
 use crate::shared::Shared;
 use http::{HeaderValue, Request, Response};
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_proto::convert;
 use sched_proto::metadata::{FORWARDED_FOR, HERE, LEADER, ORIGIN, UNCONFIRMED};
 use sched_proto::v1::FailureKind;

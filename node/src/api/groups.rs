@@ -5,11 +5,11 @@ use super::lists::{Page, page_size};
 use super::reads::barrier;
 use super::task_lists::{cursor_of, position_in};
 use crate::shared::{OrStop, Shared};
+use sched_core::Fault;
 use sched_core::access::Access;
-use sched_core::apply::decode_record;
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{Call, Fault};
-use sched_core::tables::{GroupCapacity, Key, Table, View, decode_group};
+use sched_core::tables::{GroupCapacity, Key, Table, View, decode_group, decode_record};
 use sched_proto::v1::{Group, ListGroupsReply, ListGroupsRequest};
 use tonic::Status;
 

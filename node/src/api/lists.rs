@@ -8,10 +8,11 @@ use crate::clock::Clock;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, run_in};
 use sched_core::access::Access;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::Run;
-use sched_core::tables::{Key, Table, TaskOutcome, View};
+use sched_core::tables::{Key, Table, View};
+use sched_core::task::TaskOutcome;
 use sched_core::{Fault, Timestamp};
 use sched_proto::convert::to_wire::OfTask;
 use sched_proto::convert::{from_wire, to_wire};
@@ -448,9 +449,10 @@ pub(super) mod tests {
     use super::*;
     use sched_core::access::{AllowList, Principal, Rights, Role};
     use sched_core::command::{AssignItem, Command};
+    use sched_core::ids::TaskRef;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
-    use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskRef, TaskSpec};
+    use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
     use sched_core::{Item, SessionId, Timestamp, Token};
 
     /// Returns a limit that is over as soon as possible.

@@ -8,7 +8,7 @@ use crate::shared::Shared;
 use bytes::Bytes;
 use futures::Stream;
 use sched_core::access::Access;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_core::ids::RunId;
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use sched_core::run::Run;

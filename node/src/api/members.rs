@@ -4,8 +4,8 @@
 use super::errors;
 use super::gate::Caller;
 use crate::shared::Shared;
-use sched_core::NodeId;
-use sched_core::command::{Call, Reject};
+use sched_core::call::Call;
+use sched_core::{NodeId, Reject};
 use sched_proto::convert;
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{ChangeMembersRequest, FailureKind, HandOver, ReplaceMember};

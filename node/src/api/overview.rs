@@ -8,7 +8,7 @@ use crate::channels::Channel;
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;
 use sched_core::access::Access;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_core::level::LEVEL;
 use sched_core::tables::{self, Meta, View};
 use sched_proto::metadata::{ADDRESS, is_forwarded, set_forwarded_for};

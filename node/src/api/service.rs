@@ -1,11 +1,13 @@
 //! The gRPC service for clients. Each call delegates to a function in a neighbouring module.
 
 use super::gate::{split, until_revoked};
-use super::{calendars, changes, check, definitions, errors, lists, logs, members, minutes, overview, reads, submit};
-use super::{groups, task_lists, timeline, watch, workers};
+use super::{
+    calendars, changes, check, definitions, errors, groups, lists, logs, members, minutes, overview, reads, submit,
+    task_lists, timeline, watch, workers,
+};
 use crate::shared::Shared;
 use futures::Stream;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_proto::metadata::FORWARDED_FOR;
 use sched_proto::v1::scheduler_server::Scheduler;
 use sched_proto::v1::*;

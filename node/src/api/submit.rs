@@ -11,14 +11,15 @@ use crate::shared::{OrStop, Shared};
 use crate::zones::SystemZones;
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::NamespaceRules;
-use sched_core::command::{Call, Command, Item, Reject, Reply};
+use sched_core::call::Call;
+use sched_core::command::{Command, Item, Reply};
 use sched_core::config::Config;
 use sched_core::ids::RequestKey;
 use sched_core::plan::{Demands, first_run};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::View;
 use sched_core::task::Policy;
-use sched_core::{Timestamp, validate};
+use sched_core::{Reject, Timestamp, validate};
 use sched_proto::convert::{self, from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::{

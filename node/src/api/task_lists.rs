@@ -10,19 +10,19 @@ use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, END, run_in};
 use crate::zones::SystemZones;
 use data_encoding::BASE64URL_NOPAD;
-use sched_core::Timestamp;
 use sched_core::access::Access;
-use sched_core::apply::decode_record;
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{Call, Fault, SpoolAction, SpoolOp};
+use sched_core::command::{SpoolAction, SpoolOp};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{
-    Key, Pair, Table, TaskList, TaskOutcome, View, Waiting, decode_label_task, decode_listed, decode_task, decode_u64,
-    decode_waiting, scan_waiting,
+    Key, Pair, Table, TaskList, View, Waiting, decode_label_task, decode_listed, decode_record, decode_task,
+    decode_u64, decode_waiting, scan_waiting,
 };
-use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
+use sched_core::task::{NextRun, Task, TaskOutcome, TaskState, TaskStatus};
+use sched_core::{Fault, Timestamp};
 use sched_proto::convert::to_wire::OfTask;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::CURSOR_BYTES_MAX;
@@ -531,9 +531,10 @@ mod tests {
     use crate::api::lists::tests::{access, apply, no_time, submit};
     use sched_core::access::AllowList;
     use sched_core::command::{Command, FireItem};
+    use sched_core::ids::TaskRef;
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
-    use sched_core::task::{EncodedAction, NextRun, TaskRef, TaskSpec};
+    use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 
     /// Returns the ids on all pages of a list.
     fn listed(tables: &MemTables, access: &Access, wanted: &Wanted, limit: usize) -> Vec<u64> {

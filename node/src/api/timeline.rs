@@ -10,20 +10,18 @@ use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
-use sched_core::Timestamp;
 use sched_core::access::Access;
-use sched_core::apply::decode_record;
-use sched_core::calendar::Calendars;
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{Call, Fault};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::next_after_pause;
 use sched_core::run::{self, Run};
-use sched_core::schedule::{Next, Occurrences, Recurrence};
+use sched_core::schedule::{Calendars, Next, Occurrences, Recurrence};
 use sched_core::tables::{
-    Key, Table, TaskOutcome, View, Waiting, decode_due, decode_ended, decode_run, decode_waiting, scan_waiting,
+    Key, Table, View, Waiting, decode_due, decode_ended, decode_record, decode_run, decode_waiting, scan_waiting,
 };
-use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus};
+use sched_core::task::{NextRun, ScheduleKind, Task, TaskOutcome, TaskStatus};
+use sched_core::{Fault, Timestamp};
 use sched_proto::convert::from_wire;
 use sched_proto::v1::{RunState, TimelineReply, TimelineRequest, TimelineRun, TimelineTask};
 use std::collections::{HashMap, HashSet};

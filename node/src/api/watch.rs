@@ -3,21 +3,19 @@
 //! An event names what has changed, and the record is read when the event is sent. So a watcher always gets the newest state, and several
 //! changes of one record may show the same.
 
-use super::errors;
 use super::gate::Caller;
 use super::reads::{find_run, on_wire, resolve, run_on_wire};
-use super::task_lists;
+use super::{errors, task_lists};
 use crate::events::{Change, Place};
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
-use sched_core::apply::read_record;
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::Call;
 use sched_core::ids::TaskId;
 use sched_core::run::LedgerLine;
-use sched_core::tables::{Key, View};
+use sched_core::tables::{Key, View, read_record};
 use sched_core::text::shortened;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::watch_event::Event;

@@ -7,7 +7,7 @@ use super::reads::barrier;
 use crate::leader::registry::SessionContact;
 use crate::shared::{OrStop, Shared};
 use crate::state;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_core::ids::SessionId;
 use sched_core::session::{Drained, NODE_QUEUE, Session};
 use sched_proto::limits::CURSOR_BYTES_MAX;

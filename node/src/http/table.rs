@@ -8,7 +8,7 @@ use super::wait::WAIT;
 use super::{cluster, openapi, output, runs, tasks, upcoming, watch};
 use axum::http::Method;
 use futures::FutureExt;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_document::Explained;
 use sched_document::view::{
     Applied, AuditLineView, CalendarHandle, CalendarSummary, CalendarView, CheckView, Cleared, ClockView, Deleted,

@@ -6,12 +6,12 @@ use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
-use sched_core::Timestamp;
-use sched_core::command::{Command, DrainItem, Fault, SpoolAction};
+use sched_core::command::{Command, DrainItem, SpoolAction};
 use sched_core::ids::TaskId;
 use sched_core::plan::run_time_anew;
 use sched_core::tables::View;
 use sched_core::task::NextRun;
+use sched_core::{Fault, Timestamp};
 use std::sync::Arc;
 
 /// Operations per step. Each may need a search for the next run time.

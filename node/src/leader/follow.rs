@@ -9,14 +9,13 @@
 use super::{Term, propose_one};
 use crate::shared::{OrStop, Shared};
 use crate::{sources, state};
-use sched_core::Timestamp;
 use sched_core::access::NamespaceRules;
-use sched_core::apply::read_record;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec};
 use sched_core::codec::Kind;
-use sched_core::command::{Command, Fault};
+use sched_core::command::Command;
 use sched_core::limits::SOURCE_PROBLEM_CHARS_MAX;
-use sched_core::tables::{Key, View};
+use sched_core::tables::{Key, View, read_record};
+use sched_core::{Fault, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -5,12 +5,12 @@
 use super::propose_one;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
-use sched_core::Timestamp;
-use sched_core::command::{Command, Fault, Reply};
+use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
 use sched_core::ids::TaskId;
 use sched_core::limits::ROUND_ITEMS_MAX;
 use sched_core::tables::{Key, Table, View, decode_label_task};
+use sched_core::{Fault, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

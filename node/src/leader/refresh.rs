@@ -9,13 +9,14 @@ use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, END};
 use crate::zones::SystemZones;
-use sched_core::command::{Command, Fault};
-use sched_core::ids::{RunId, TaskId};
+use sched_core::Fault;
+use sched_core::command::Command;
+use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::ROUND_ITEMS_MAX;
 use sched_core::plan::{next_after_reset, next_anew};
-use sched_core::schedule::{Occurrences, Schedule};
+use sched_core::schedule::{Occurrences, OnClosed, Schedule};
 use sched_core::tables::{Key, Table, View, Waiting, decode_label_task, decode_task, decode_waiting, scan_waiting};
-use sched_core::task::{NextRun, OnClosed, ScheduleKind, Task, TaskRef, TaskStatus};
+use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -11,21 +11,20 @@ use super::{Term, propose_item};
 use crate::api::gate::{self, Caller};
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;
-use sched_core::NodeId;
 use sched_core::access::Principal;
-use sched_core::command::{Call, Command, Item, Reject, Reply};
+use sched_core::call::Call;
+use sched_core::command::{Command, Item, Reply};
 use sched_core::ids::{RunId, SessionId, Token};
 use sched_core::limits::HELD_TOKENS_MAX;
 use sched_core::run::cut;
 use sched_core::session::{Disposition, JournalPosition};
-use sched_core::validate;
+use sched_core::{NodeId, Reject, validate};
 use sched_proto::convert::worker::{
     attempt_from_wire, attempt_to_wire, position_from_wire, result_from_wire, session_open_from_wire, session_to_wire,
 };
-use sched_proto::v1;
-use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_server::WorkerGateway;
 use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, Refused, ToWorker, Welcome};
+use sched_proto::{v1, worker as pb};
 use sched_raft::ProposeError;
 use std::collections::{BTreeSet, HashSet};
 use std::pin::pin;

@@ -3,20 +3,19 @@
 //! The rules may be newer than the task, so they are checked again. An attempt that they forbid ends without a start, and the reason names the
 //! rule. Secrets are decrypted only here, for the worker that has the attempt.
 
-use super::Term;
 use super::reports::{Kind, Report};
-use super::traces;
+use super::{Term, traces};
 use crate::secrets::{self as sealed, Place};
 use crate::shared::Shared;
 use crate::state;
 use bytes::Bytes;
+use sched_core::Fault;
 use sched_core::access::{Activity, NamespaceRules, Secret};
-use sched_core::apply::read_record;
 use sched_core::codec::Kind as Record;
-use sched_core::command::{Command, Fault, Item};
+use sched_core::command::{Command, Item};
 use sched_core::ids::{RunId, SessionId, Token};
 use sched_core::run::{RunResult, Verdict};
-use sched_core::tables::{Key, View};
+use sched_core::tables::{Key, View, read_record};
 use sched_core::task::Delivery;
 use sched_proto::action::{Action, activity, secrets};
 use sched_proto::convert::access::rules_to_wire;

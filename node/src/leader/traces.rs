@@ -6,12 +6,11 @@
 use super::Term;
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;
-use sched_core::Effect;
-use sched_core::command::Fault;
 use sched_core::ids::RunId;
 use sched_core::run::{Run, RunState};
 use sched_core::task::{ScheduleKind, Task};
 use sched_core::trace::TraceContext;
+use sched_core::{Effect, Fault};
 use sched_worker::traces::{KeyValue, Span, SpanKind};
 use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
@@ -147,10 +146,10 @@ mod tests {
     use super::*;
     use sched_core::Timestamp;
     use sched_core::command::{Command, Item};
-    use sched_core::ids::TaskId;
+    use sched_core::ids::{TaskId, TaskRef};
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
-    use sched_core::task::{EncodedAction, NextRun, Policy, TaskRef, TaskSpec};
+    use sched_core::task::{EncodedAction, NextRun, Policy, TaskSpec};
 
     /// Submits a task, triggers it if it does not run by itself, and cancels its run.
     fn ended(schedule: Schedule, submitted: Option<TraceContext>, triggered: Option<TraceContext>) -> (Run, Task) {

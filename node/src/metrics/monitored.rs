@@ -6,7 +6,7 @@
 use super::{Labels, Page};
 use crate::shared::{OrStop, Shared};
 use crate::state::{self, END};
-use sched_core::command::Fault;
+use sched_core::Fault;
 use sched_core::ids::TaskId;
 use sched_core::schedule::parse_duration;
 use sched_core::tables::{Key, Table, View, decode_label};

@@ -5,7 +5,7 @@ use super::visit::{Content, Visit};
 use super::words::{Clock, count, escape, length, number};
 use crate::http::errors::Problem;
 use askama::Template;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_proto::v1::{self, FailureKind, NodeRole, Severity, WorkerState};
 
 /// Rows of each table. The command line has the rest.

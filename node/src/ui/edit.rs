@@ -16,7 +16,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_core::schedule::{Next, Occurrences, explain};
 use sched_core::{Reject, Timestamp};
 use sched_document::view::spec_of;

@@ -4,7 +4,7 @@ use super::charts::strip;
 use super::visit::Visit;
 use super::words::{escape, length};
 use crate::recurrences::guarded;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_core::schedule::explain;
 use sched_document::view::{run_id, run_state, spec_of, task_state};
 use sched_proto::v1::{self, Mark, RunState, TaskState, next_run::Next};

@@ -10,7 +10,7 @@ use axum::http::HeaderValue;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;

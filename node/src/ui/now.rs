@@ -7,7 +7,7 @@ use super::visit::{Content, Visit};
 use super::words::{Clock, count, escape, length, number};
 use crate::http::errors::Problem;
 use askama::Template;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_document::view::run_id;
 use sched_proto::v1::{self, RunState, TaskOrder};
 

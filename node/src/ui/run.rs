@@ -8,7 +8,7 @@ use super::visit::{Content, Visit};
 use super::words::{count, escape, length, link};
 use crate::http::errors::Problem;
 use askama::Template;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_document::view::{run_id, run_state};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};

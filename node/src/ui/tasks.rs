@@ -7,7 +7,7 @@ use super::visit::{Content, Visit};
 use super::words::{count, link, number};
 use crate::http::errors::Problem;
 use askama::Template;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, TaskOrder, TaskState};
 

@@ -8,7 +8,7 @@ use super::visit::{Content, Visit};
 use super::words::{Clock, count, length, link};
 use crate::http::errors::Problem;
 use askama::Template;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_document::instant;
 use sched_proto::v1;
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use jiff::tz::TimeZone;
 use sched_core::access::Access;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_core::schedule::Zones;
 use sched_proto::metadata::{UNCONFIRMED, set_here};
 use sched_proto::v1::FailureKind;

@@ -1,9 +1,8 @@
 //! Checks of containers.
 
 use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, secret_refs, variable};
-use sched_core::command::Reject;
-use sched_core::limits;
 use sched_core::text::shortened;
+use sched_core::{Reject, limits};
 
 /// The network of the worker's machine itself.
 pub const HOST_NETWORK: &str = "host";

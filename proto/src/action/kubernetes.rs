@@ -4,7 +4,7 @@
 
 use super::KubernetesAction;
 use super::container::image;
-use sched_core::command::Reject;
+use sched_core::Reject;
 use serde_json::Value;
 
 const FIELD: &str = "action.kubernetes";

@@ -3,12 +3,13 @@
 use crate::v1;
 use bytes::Bytes;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditLog, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken,
-    Principal, Refusal, Rights, Role, Secret,
+    AccessToken, AllowList, AuditLine, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken, Principal, Refusal,
+    Rights, Role, Secret,
 };
-use sched_core::command::{Call, Reject};
+use sched_core::call::Call;
 use sched_core::reach::Reach;
-use sched_core::{Timestamp, limits};
+use sched_core::tables::AuditLog;
+use sched_core::{Reject, Timestamp, limits};
 
 /// Returns the wire form of an allow list.
 pub fn allow_list_to_wire(list: &AllowList) -> Option<v1::AllowList> {

@@ -1,14 +1,14 @@
 //! From the wire to `sched-core`. Input is untrusted: an invalid value is refused with the name of its field.
 
 use crate::v1;
-use sched_core::Timestamp;
-use sched_core::calendar::{CalendarSource, CalendarSpec, Interval};
-use sched_core::command::{Reject, Resolution};
+use sched_core::calendar::{CalendarSource, CalendarSpec};
+use sched_core::command::Resolution;
 use sched_core::config::{Config, known};
-use sched_core::ids::{RequestKey, RunId, TaskId};
+use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::limits::NAME_BYTES_MAX;
-use sched_core::schedule::{DstPolicy, Schedule};
-use sched_core::task::{Bounds, Ending, Jitter, NextRun, OnClosed, PolicySpec, TaskRef, TaskSpec, TaskState};
+use sched_core::schedule::{Bounds, DstPolicy, Ending, Interval, Jitter, OnClosed, Schedule};
+use sched_core::task::{NextRun, PolicySpec, TaskSpec, TaskState};
+use sched_core::{Reject, Timestamp};
 
 /// The namespace and the zone that an empty text stands for.
 const NAMESPACE_DEFAULT: &str = "default";

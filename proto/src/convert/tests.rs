@@ -5,11 +5,11 @@ use crate::action::{
 };
 use crate::v1;
 use sched_core::Timestamp;
-use sched_core::calendar::{CalendarSource, CalendarSpec, Interval, SourceStatus};
+use sched_core::calendar::{CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::Resolution;
-use sched_core::ids::{RequestKey, RunId, TaskId};
-use sched_core::schedule::{DstPolicy, Schedule};
-use sched_core::task::{Bounds, Ending, Jitter, NextRun, OnClosed, POLICIES, Policy, PolicySpec, TaskRef, TaskSpec};
+use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
+use sched_core::schedule::{Bounds, DstPolicy, Ending, Interval, Jitter, OnClosed, Schedule};
+use sched_core::task::{NextRun, POLICIES, Policy, PolicySpec, TaskSpec};
 use std::collections::BTreeMap;
 
 mod refusals;

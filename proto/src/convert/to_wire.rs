@@ -9,15 +9,12 @@ pub use replies::*;
 use crate::action::Action;
 use crate::v1;
 use sched_core::Timestamp;
-use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, Interval, SourceStatus};
+use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::{Resolution, SpoolOp};
-use sched_core::ids::{RequestKey, RunId, TaskId};
+use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::run::{Attempt, AttemptEnd, Occurrence, Run, RunState};
-use sched_core::schedule::{DstPolicy, Fold, Gap, Schedule};
-use sched_core::task::{
-    Bounds, Ending, Mark, NextRun, OnClosed, Policy, PolicyField, ScheduleKind, Task, TaskRef, TaskSpec, TaskState,
-    TaskStatus,
-};
+use sched_core::schedule::{Bounds, DstPolicy, Ending, Fold, Gap, Interval, OnClosed, Schedule};
+use sched_core::task::{Mark, NextRun, Policy, PolicyField, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 /// A task's definition. An action that only a newer release knows is left out.
 pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {

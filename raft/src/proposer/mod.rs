@@ -110,7 +110,7 @@ enum Part {
 fn split(items: Vec<Item>, part_items_max: usize) -> Vec<(Vec<EncodedItem>, usize)> {
     let mut parts: Vec<(Vec<EncodedItem>, usize)> = Vec::new();
     for item in items {
-        let item = EncodedItem::new(&item);
+        let item = item.encoded();
         let bytes = item.len();
         match parts.last_mut() {
             Some((part, sum)) if part.len() < part_items_max && *sum + bytes <= ENTRY_BYTES_MAX => {

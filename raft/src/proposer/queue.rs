@@ -332,7 +332,7 @@ mod tests {
         bytes: usize,
     ) -> Result<oneshot::Receiver<Vec<Answer>>, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        let items = vec![EncodedItem::new(&Item::internal(Command::Start)); items];
+        let items = vec![Item::internal(Command::Start).encoded(); items];
         queue.push(lane, Proposal { items, bytes, reply }).map(|_| answer)
     }
 
@@ -537,7 +537,7 @@ mod tests {
         let queue = queue(10);
         let proposal = |items: usize| {
             let (reply, answer) = oneshot::channel();
-            let items = vec![EncodedItem::new(&Item::internal(Command::Start)); items];
+            let items = vec![Item::internal(Command::Start).encoded(); items];
             (Proposal { items, bytes: 1, reply }, answer)
         };
         let (first, _first) = proposal(10);

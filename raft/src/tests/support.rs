@@ -3,11 +3,10 @@
 use crate::role::Role;
 use crate::{Channel, Fatal, Identity, Network, Options, Origin, ProposeError, Replica, Tcp};
 use sched_core::access::Principal;
-use sched_core::apply::read_record;
 use sched_core::codec::Kind;
 use sched_core::command::{Command, Item, Reply};
 use sched_core::schedule::Schedule;
-use sched_core::tables::{Key, Meta, View};
+use sched_core::tables::{Key, Meta, View, read_record};
 use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 use sched_core::{NodeId, RequestKey, TaskId, Timestamp};
 use sched_proto::peer::peer_client::PeerClient;

@@ -2,10 +2,9 @@
 
 use crate::actor::{Actor, QUEUE};
 use crate::recorder::Recorder;
-use sched_core::apply::read_record;
 use sched_core::codec::Kind;
 use sched_core::limits::ROUND_ITEMS_MAX;
-use sched_core::tables::{Key, Meta};
+use sched_core::tables::{Key, Meta, read_record};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form};
 use sched_sim::{Environment, Host, Port, Setup, client_address, env};

@@ -3,16 +3,15 @@
 use crate::actor::Actor;
 use crate::client::{Answers, Told};
 use crate::recorder::Recorder;
-use sched_core::Timestamp;
-use sched_core::apply::{decode_record, read_record};
 use sched_core::codec::Kind;
-use sched_core::command::Fault;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::{LedgerFact, LedgerLine, Run, RunState};
 use sched_core::tables::{
-    Key, Meta, Pair, ReadyPlace, Table, View, decode_ready, decode_task, decode_waiting, scan_waiting,
+    Key, Meta, Pair, ReadyPlace, Table, View, decode_ready, decode_record, decode_task, decode_waiting, read_record,
+    scan_waiting,
 };
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
+use sched_core::{Fault, Timestamp};
 use sched_sim::{Environment, Host};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::base::{Base, Reach};
 use super::buffer::{Batch, Buffer, Hidden, Query};
 use crate::error::Result;
-use sched_core::command::Fault;
+use sched_core::Fault;
 use sched_core::tables::{Pair, Table, View};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

@@ -1,7 +1,7 @@
 //! The tables on disk: the conformance suite shared with the in-memory tables, and reopening.
 
 use crate::support::*;
-use sched_core::command::Fault;
+use sched_core::Fault;
 use sched_core::tables::{Changes, Table, View, conformance};
 use sched_storage::{Applied, DataDir, StateView};
 use std::sync::Arc;

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sched_client::{Client, ClientError, MoveTo, Options, Start};
 use sched_core::Timestamp;
-use sched_core::task::TaskRef;
+use sched_core::ids::TaskRef;
 use sched_proto::v1;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};

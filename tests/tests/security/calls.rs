@@ -3,7 +3,7 @@
 use crate::{LIMIT, SOON, has_no_tasks, only, revoke, token};
 use anyhow::{Context, Result, ensure};
 use sched_core::access::Role;
-use sched_core::command::Call;
+use sched_core::call::Call;
 use sched_proto::v1;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::keys::{self, Bearer, Link};

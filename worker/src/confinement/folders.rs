@@ -1,6 +1,6 @@
 //! The folders in which commands start: one for each namespace.
 
-use sched_core::access::DEFAULT_NAMESPACE;
+use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::text::hex;
 use sched_supervisor::birth::Credentials;
 use sha2::{Digest, Sha256};

@@ -4,7 +4,7 @@ use super::Client;
 use crate::error::ClientError;
 use crate::request::{Ended, Update, caller_key, fresh_key};
 use sched_core::Timestamp;
-use sched_core::task::TaskRef;
+use sched_core::ids::TaskRef;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 

@@ -3,7 +3,8 @@
 use crate::access::Trust;
 use crate::apply::ctx::{Ctx, Stop};
 use crate::codec::Kind;
-use crate::command::{Reject, Reply};
+use crate::command::Reply;
+use crate::error::Reject;
 use crate::limits;
 use crate::tables::{Key, View};
 

@@ -2,7 +2,8 @@
 
 use crate::access::Refusal;
 use crate::apply::ctx::{Ctx, Stop};
-use crate::command::{Call, Reply};
+use crate::call::Call;
+use crate::command::Reply;
 use crate::limits;
 use crate::tables::View;
 

@@ -15,7 +15,8 @@ mod tokens_used;
 use super::ctx::{Ctx, Stop};
 use crate::access::{AccessToken, Exchange, Principal, unauthenticated};
 use crate::codec::Kind;
-use crate::command::{AccessChange, Effect, Fault, Reject, Reply};
+use crate::command::{AccessChange, Effect, Reply};
+use crate::error::{Fault, Reject};
 use crate::limits;
 use crate::tables::{Key, Table, View, decode_access_token};
 

@@ -3,7 +3,8 @@
 use crate::access::{Namespace, NamespaceRules};
 use crate::apply::ctx::{Ctx, Stop};
 use crate::codec::Kind;
-use crate::command::{Fault, Reject, Reply};
+use crate::command::Reply;
+use crate::error::{Fault, Reject};
 use crate::tables::{Key, View};
 use crate::task::TaskStatus;
 use crate::{limits, validate};

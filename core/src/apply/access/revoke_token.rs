@@ -1,7 +1,8 @@
 //! Revokes a token. Its record is deleted, so no later command under it has an effect. Workers that use it get no new runs.
 
 use crate::apply::ctx::{Ctx, Stop};
-use crate::command::{Reject, Reply};
+use crate::command::Reply;
+use crate::error::Reject;
 use crate::tables::View;
 
 pub(super) fn revoke<V: View>(ctx: &mut Ctx<'_, V>, id: u64) -> Result<Reply, Stop> {

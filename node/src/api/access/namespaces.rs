@@ -6,11 +6,11 @@ use crate::api::gate::Caller;
 use crate::api::reads::barrier;
 use crate::shared::{OrStop, Shared};
 use sched_core::access::Namespace;
-use sched_core::apply::{decode_record, read_record};
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{AccessChange, Call, Command};
+use sched_core::command::{AccessChange, Command};
 use sched_core::limits::NAMESPACES_MAX;
-use sched_core::tables::{Key, Table, View, decode_namespace};
+use sched_core::tables::{Key, Table, View, decode_namespace, decode_record, read_record};
 use sched_proto::convert::access::{namespace_to_wire, rules_from_wire};
 use sched_proto::v1::{
     DeleteNamespaceReply, DeleteNamespaceRequest, ListNamespacesReply, ListNamespacesRequest, SetNamespaceReply,

@@ -9,13 +9,14 @@ use crate::secrets::{Place, key_of, newest_key, seal};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use bytes::Bytes;
-use sched_core::access::{Access, AllowList, DEFAULT_NAMESPACE, Secret};
-use sched_core::apply::{decode_record, read_record};
+use sched_core::access::{Access, AllowList, Secret};
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{AccessChange, Call, Command, Fault, Reject};
+use sched_core::command::{AccessChange, Command};
+use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
-use sched_core::tables::{Key, Table, View, decode_secret};
-use sched_core::{hash, validate};
+use sched_core::tables::{Key, Table, View, decode_record, decode_secret, read_record};
+use sched_core::{Fault, Reject, hash, validate};
 use sched_proto::convert::access::{allow_list_from_wire, secret_to_wire};
 use sched_proto::v1::{
     DeleteSecretReply, DeleteSecretRequest, ListSecretsReply, ListSecretsRequest, SecretInfo, SetSecretReply,

@@ -9,10 +9,11 @@ use crate::api::reads::barrier;
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use sched_core::access::{AccessToken, Principal};
-use sched_core::apply::decode_record;
+use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{AccessChange, Call, Command, Fault, Reject, Reply};
-use sched_core::tables::{Key, Table, View, decode_access_token};
+use sched_core::command::{AccessChange, Command, Reply};
+use sched_core::tables::{Key, Table, View, decode_access_token, decode_record};
+use sched_core::{Fault, Reject};
 use sched_proto::convert::access::{new_token_from_wire, secret_hash_from_wire, token_to_wire};
 use sched_proto::v1::{
     CreateTokenReply, CreateTokenRequest, ListTokensReply, ListTokensRequest, LoginReply, LoginRequest, LogoutReply,

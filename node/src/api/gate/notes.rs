@@ -2,7 +2,8 @@
 
 use sched_core::Timestamp;
 use sched_core::access::{AccessToken, Principal, Refusal, Refusals};
-use sched_core::command::{AccessChange, Call};
+use sched_core::call::Call;
+use sched_core::command::AccessChange;
 use sched_core::limits::ROUND_ITEMS_MAX;
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,6 +1,6 @@
 //! Limits the calls of a token per second. The leader counts them in its memory, so a new leader begins anew.
 
-use sched_core::command::Reject;
+use sched_core::Reject;
 use std::collections::HashMap;
 use std::time::Duration;
 

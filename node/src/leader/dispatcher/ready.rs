@@ -5,12 +5,12 @@
 
 use crate::leader::registry::Slots;
 use crate::state::{self, END};
-use sched_core::Timestamp;
-use sched_core::command::{AssignItem, Fault};
+use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::ROUND_ITEMS_MAX;
 use sched_core::plan::Demands;
 use sched_core::tables::{Key, ReadyPlace, Table, View, decode_ready};
+use sched_core::{Fault, Timestamp};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 

@@ -2,14 +2,13 @@
 
 use crate::state;
 use reqwest::Url;
-use sched_core::Timestamp;
 use sched_core::access::NamespaceRules;
-use sched_core::command::Fault;
 use sched_core::ids::RunId;
 use sched_core::reach::Reach;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
 use sched_core::trace::TraceContext;
+use sched_core::{Fault, Timestamp};
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum number of signals that wait or are in flight. Further ones are dropped.

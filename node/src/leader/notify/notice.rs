@@ -1,16 +1,13 @@
 //! Content of notifications, as receivers get it.
 
 use crate::state;
-use sched_core::Timestamp;
-use sched_core::apply::{decode_record, read_record};
 use sched_core::codec::Kind;
-use sched_core::command::Fault;
-use sched_core::hash;
 use sched_core::ids::TaskId;
 use sched_core::notice::{self, Event};
 use sched_core::run::RunState;
-use sched_core::tables::{Key, Table, View, decode_notice};
+use sched_core::tables::{Key, Table, View, decode_notice, decode_record, read_record};
 use sched_core::task::{NotifyOn, NotifyTo};
+use sched_core::{Fault, Timestamp, hash};
 use serde_json::{Value, json};
 
 /// Notifications read at once.

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use data_encoding::{BASE64, BASE64_NOPAD};
 use reqwest::Url;
 use ring::hmac;
-use sched_core::access::DEFAULT_NAMESPACE;
-use sched_core::command::Fault;
+use sched_core::Fault;
+use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::tables::View;
 use sched_core::task::NotifyTo;
 

@@ -1,9 +1,9 @@
 use super::*;
 use futures::FutureExt;
-use sched_core::calendar::{CalendarSpec, Interval};
-use sched_core::schedule::{DstPolicy, Schedule};
+use sched_core::calendar::CalendarSpec;
+use sched_core::schedule::{Bounds, DstPolicy, Interval, Schedule};
 use sched_core::tables::MemTables;
-use sched_core::task::{Bounds, EncodedAction, Missed, Policy, TaskSpec};
+use sched_core::task::{EncodedAction, Missed, Policy, TaskSpec};
 use std::sync::atomic::AtomicI64;
 
 /// Tables that change by applying commands.

@@ -4,10 +4,10 @@ use crate::leader::registry::{Opened, Registry};
 use sched_core::Effect;
 use sched_core::access::AllowList;
 use sched_core::command::{Command, Item};
-use sched_core::ids::{SessionId, Token};
+use sched_core::ids::{SessionId, TaskRef, Token};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{MemTables, Pair};
-use sched_core::task::{Delivery, EncodedAction, NextRun, Policy, TaskRef, TaskSpec};
+use sched_core::task::{Delivery, EncodedAction, NextRun, Policy, TaskSpec};
 use std::cell::Cell;
 use std::sync::Arc;
 

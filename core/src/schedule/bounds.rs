@@ -53,3 +53,35 @@ pub struct Jitter {
     /// Distinguishes tasks: a hash of the task's name, or of the request that submitted it.
     pub seed: u64,
 }
+
+/// Required ending of a task that others wait for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Ending {
+    /// Finished.
+    #[default]
+    Success,
+    /// Failed, missed or cancelled.
+    Failure,
+    /// Either.
+    Any,
+}
+
+impl Ending {
+    /// Returns the word used by API, command line and docs.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Ending::Success => "success",
+            Ending::Failure => "failure",
+            Ending::Any => "any",
+        }
+    }
+
+    /// Whether a successful or unsuccessful end is the required one.
+    pub fn is_met_by(self, success: bool) -> bool {
+        match self {
+            Ending::Success => success,
+            Ending::Failure => !success,
+            Ending::Any => true,
+        }
+    }
+}

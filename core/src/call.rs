@@ -1,6 +1,5 @@
-//! Calls, and the stored replies that make retries safe.
+//! Calls.
 
-use super::{Command, Reject, Reply};
 use serde::{Deserialize, Serialize};
 
 /// Defines the calls, with the names that they have in the `.proto` files.
@@ -155,86 +154,5 @@ impl Call {
             Enter => "join as a node",
             Report | Internal => "act for the cluster",
         }
-    }
-}
-
-impl Command {
-    /// Returns the client call that the command carries out.
-    pub fn call(&self) -> Call {
-        match self {
-            Command::Submit { .. } => Call::Submit,
-            Command::Dequeue { .. } => Call::Dequeue,
-            Command::Move { .. } => Call::Move,
-            Command::Trigger { .. } => Call::Trigger,
-            Command::Retry { .. } => Call::Retry,
-            Command::Cancel { .. } => Call::Cancel,
-            Command::Pause { .. } => Call::Pause,
-            Command::Resume { .. } => Call::Resume,
-            Command::ClearSpool { .. } => Call::ClearSpool,
-            Command::Shutdown { .. } => Call::Shutdown,
-            Command::Start => Call::Start,
-            Command::Backfill { .. } => Call::Backfill,
-            Command::Update { .. } => Call::Update,
-            Command::Configure { .. } => Call::SetConfig,
-            Command::DeleteHistory { .. } => Call::DeleteHistory,
-            Command::SetCalendar { .. } => Call::SetCalendar,
-            Command::DeleteCalendar { .. } => Call::DeleteCalendar,
-            Command::DrainWorker { .. } => Call::DrainWorker,
-            Command::UndrainWorker { .. } => Call::UndrainWorker,
-            Command::Resolve { .. } => Call::Resolve,
-            Command::ResetClock { .. } => Call::ResetClock,
-            Command::SessionOpen { .. }
-            | Command::SessionClose { .. }
-            | Command::Grant { .. }
-            | Command::Complete { .. }
-            | Command::Nack { .. }
-            | Command::NotStarted { .. } => Call::Connect,
-            Command::Upgrade { .. } => Call::Upgrade,
-            Command::Access(change) => change.call(),
-            Command::Drain { .. }
-            | Command::Fire { .. }
-            | Command::Due { .. }
-            | Command::Assign { .. }
-            | Command::AssignSubmitted { .. }
-            | Command::SessionExpire { .. }
-            | Command::Retain { .. }
-            | Command::SearchedAgain { .. }
-            | Command::SetZoneData { .. }
-            | Command::Beat
-            | Command::Burst { .. }
-            | Command::NoticesDone { .. }
-            | Command::Alarms { .. }
-            | Command::Restored { .. }
-            | Command::SourceRead { .. } => Call::Internal,
-        }
-    }
-}
-
-/// A reply stored under a request key.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Remembered {
-    /// Call that was answered.
-    pub call: Call,
-    /// [`Item::content`](super::Item::content) of the answered request.
-    pub content: u64,
-    /// Stored reply.
-    pub reply: Reply,
-}
-
-impl Remembered {
-    /// Returns the reply if it belongs to the given call with the given content.
-    ///
-    /// # Errors
-    /// When the key was used for another request, whose reply would be misleading.
-    pub fn for_request(self, call: Call, content: u64) -> Result<Reply, Reject> {
-        let used_for = match (self.call == call, self.content == content) {
-            (true, true) => return Ok(self.reply),
-            (true, false) => "the same call with other content",
-            (false, _) => "another call",
-        };
-        Err(Reject::invalid(
-            "request",
-            format!("this request key was used for {used_for}; use a new one"),
-        ))
     }
 }

@@ -1,0 +1,195 @@
+//! Errors: rejects are answers, faults stop the node.
+
+use crate::ids::{RunId, SessionId, TaskId, Token};
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// A refusal. It is the same on every replica and changes nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum Reject {
+    /// The task, run, calendar or worker does not exist.
+    #[error("{what} does not exist")]
+    NotFound {
+        /// What is missing, for example `task 42`.
+        what: String,
+    },
+    /// The name belongs to another task.
+    #[error("name {name:?} is taken by task {by}; choose another name, or dequeue that task first")]
+    NameTaken {
+        /// Requested name.
+        name: String,
+        /// Task that has the name.
+        by: TaskId,
+    },
+    /// The state does not allow the command.
+    #[error("{what} is {state}; {expected}")]
+    WrongState {
+        /// Subject, for example `task 42`.
+        what: String,
+        /// Its state.
+        state: String,
+        /// What is expected instead.
+        expected: String,
+    },
+    /// The task has changed since the caller read it.
+    #[error("task {task} is at generation {actual}, not {expected}; read it again and repeat")]
+    Conflict {
+        /// Task.
+        task: TaskId,
+        /// Generation that the caller named.
+        expected: u64,
+        /// Current generation.
+        actual: u64,
+    },
+    /// The request has an invalid field.
+    #[error("{field}: {problem}")]
+    Invalid {
+        /// Field name.
+        field: String,
+        /// What is wrong and what is accepted.
+        problem: String,
+    },
+    /// The request expired before it was applied, so it was not carried out.
+    #[error("the request expired at {expired_at}, now is {now}; if its outcome is unknown, check before you repeat it")]
+    RequestExpired {
+        /// When the request expired.
+        expired_at: Timestamp,
+        /// Leader time.
+        now: Timestamp,
+    },
+    /// A limit is reached; the caller can retry later.
+    #[error("{what}; try again in {retry_after_ms} ms")]
+    Overloaded {
+        /// Exceeded limit.
+        what: String,
+        /// Delay before the next try, in milliseconds.
+        retry_after_ms: u64,
+    },
+    /// The token is not the current one of the run.
+    #[error("attempt {token} of run {run} is not current")]
+    StaleAttempt {
+        /// Run.
+        run: RunId,
+        /// Token that the caller named.
+        token: Token,
+    },
+    /// The session does not exist or is closing.
+    #[error("session {session} is not live; open a new one")]
+    NoSession {
+        /// Session.
+        session: SessionId,
+    },
+    /// The worker's journal contradicts the one that its session knows: it was restored or copied.
+    #[error(
+        "the journal of worker {worker:?} {problem}: it was restored or copied, and cannot be used; join with a new journal"
+    )]
+    OtherJournal {
+        /// Worker name.
+        worker: String,
+        /// The contradiction.
+        problem: String,
+    },
+    /// The attempt was assigned to another worker.
+    #[error("attempt {token} of run {run} was never assigned to worker {worker:?}; only its own worker can report it")]
+    NotYours {
+        /// Run.
+        run: RunId,
+        /// Token that the caller named.
+        token: Token,
+        /// Name of the calling worker.
+        worker: String,
+    },
+    /// The leader of an earlier term proposed the entry. Nothing was done; retry with the same request id.
+    #[error("proposed in term {proposed}, committed in term {committed}")]
+    WrongTerm {
+        /// Term of the proposer.
+        proposed: u64,
+        /// Term of the log entry.
+        committed: u64,
+    },
+    /// A record other than a task has changed since the caller read it.
+    #[error("{what} is at generation {actual}, not {expected}; read it again and repeat")]
+    Changed {
+        /// Subject, for example `calendar "holidays"`.
+        what: String,
+        /// Generation that the caller named; 0 if it expected none.
+        expected: u64,
+        /// Current generation; 0 if it does not exist.
+        actual: u64,
+    },
+    /// The caller's token is not valid.
+    #[error("{problem}")]
+    Unauthenticated {
+        /// What is wrong, and what to do.
+        problem: String,
+    },
+    /// The caller, or the namespace, may not do this.
+    #[error("{problem}")]
+    Denied {
+        /// What is missing.
+        problem: String,
+    },
+}
+
+impl Reject {
+    /// Returns the refusal of an invalid field.
+    pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {
+        Reject::Invalid {
+            field: field.into(),
+            problem: problem.into(),
+        }
+    }
+
+    /// Returns the refusal of a subject that does not exist.
+    pub fn not_found(what: impl Into<String>) -> Self {
+        Reject::NotFound { what: what.into() }
+    }
+
+    /// Returns the refusal of a subject that is in the wrong state.
+    pub fn wrong_state(what: impl Into<String>, state: impl Into<String>, expected: impl Into<String>) -> Self {
+        Reject::WrongState {
+            what: what.into(),
+            state: state.into(),
+            expected: expected.into(),
+        }
+    }
+
+    /// Returns the refusal of a call that exceeds a limit for now.
+    pub fn overloaded(what: impl Into<String>, retry_after_ms: u64) -> Self {
+        Reject::Overloaded {
+            what: what.into(),
+            retry_after_ms,
+        }
+    }
+}
+
+/// Damaged data or a disk error below `apply`. It stops the node and is never a replicated reply.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Fault {
+    /// The tables cannot be read or written.
+    #[error("state tables: {0}")]
+    Storage(String),
+    /// A record cannot be decoded.
+    #[error("state table {table}, key {key}: {problem}")]
+    Damaged {
+        /// Table name.
+        table: &'static str,
+        /// Key, in hex.
+        key: String,
+        /// Decoding error.
+        problem: String,
+    },
+    /// Records contradict each other.
+    #[error("state tables are inconsistent: {0}")]
+    Inconsistent(String),
+    /// The cluster uses features that this release does not know.
+    #[error(
+        "the cluster was upgraded to feature level {used}, this release knows level {known}: start the newer release on this node"
+    )]
+    Release {
+        /// Level that the cluster uses.
+        used: u32,
+        /// Highest level of this release.
+        known: u32,
+    },
+}
