@@ -1,5 +1,8 @@
 //! Generates the wire types and services from `proto/*.proto`; protox needs no protoc.
 
+use protox::prost_reflect::prost_types::FileDescriptorSet;
+use std::path::PathBuf;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(
@@ -12,6 +15,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ],
         ["proto"],
     )?;
+    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out.join("rpc.rs"), rpc_impls(&descriptors))?;
     tonic_prost_build::configure()
         // Callers build their channels themselves; a generated `connect` would also clash with the worker's call of that name.
         .build_transport(false)
@@ -31,4 +36,36 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ])
         .compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Implements the traits of `src/rpc.rs` for the request of each call of the client API.
+fn rpc_impls(descriptors: &FileDescriptorSet) -> String {
+    let mut code = String::new();
+    for file in descriptors.file.iter().filter(|file| file.package() == "sched.v1") {
+        let methods = file
+            .service
+            .iter()
+            .flat_map(|service| service.method.iter().map(move |method| (service.name(), method)));
+        for (service, method) in methods {
+            let [request, reply] =
+                [method.input_type(), method.output_type()].map(|name| name.trim_start_matches(".sched.v1."));
+            let call = method.name();
+            let messages = file.message_type.iter().filter(|message| message.name() == request);
+            let mut fields = messages.flat_map(|message| &message.field);
+            let key = fields.find(|field| field.type_name() == ".sched.v1.RequestKey");
+            let key = key.map_or("None".to_owned(), |field| format!("Some(&mut self.{})", field.name()));
+            code += &format!(
+                "impl Rpc for v1::{request} {{
+                    type Reply = v1::{reply};
+                    const CALL: Call = Call::{call};
+                    const PATH: &'static str = \"/sched.v1.{service}/{call}\";
+                    fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>> {{ {key} }}
+                }}\n"
+            );
+            if !method.client_streaming() && !method.server_streaming() {
+                code += &format!("impl UnaryRpc for v1::{request} {{}}\n");
+            }
+        }
+    }
+    code
 }

@@ -1,11 +1,50 @@
-//! Calls.
+//! The table of calls: who may make each, which node answers it, and how long it takes. Nodes and clients read it.
 
+use crate::access::Role;
 use serde::{Deserialize, Serialize};
 
-/// Defines the calls, with the names that they have in the `.proto` files.
+/// What a call needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Permission {
+    /// The caller's role must include this one.
+    pub role: Role,
+    /// Whether the call concerns all namespaces. Tokens with access to some of them are then refused. Other calls are limited to the
+    /// namespaces of the token: they refuse other namespaces, and leave out their records.
+    pub everywhere: bool,
+}
+
+/// The node that answers a call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AnsweredBy {
+    /// The node that received it.
+    AnyNode,
+    /// The leader; other nodes forward the call.
+    Leader,
+}
+
+/// Expected duration of a call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Length {
+    /// A proposal or a read.
+    Short,
+    /// Several of them. A client waits for one node until its deadline, instead of asking the next.
+    Slow,
+    /// As long as the caller wants.
+    Long,
+    /// The same, and its request is a stream.
+    Stream,
+}
+
+/// Defines [`Call`] and its methods from the table below.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A call that a client, worker or node can make. The numbers are part of the disk format: append new calls.
+    (@role Leader) => { None };
+    (@role $role:ident) => { Some(Role::$role) };
+    (@everywhere Cluster) => { true };
+    (@everywhere Namespace) => { false };
+    (@changes Changes) => { true };
+    (@changes Reads) => { false };
+    ($($(#[$doc:meta])* $name:ident => $role:ident, $scope:ident, $effect:ident, $by:ident, $length:ident, $purpose:literal;)*) => {
+        /// A call that a client, worker or node can make.
         #[allow(missing_docs, reason = "the .proto files document the calls")]
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
         pub enum Call {
@@ -18,86 +57,115 @@ macro_rules! calls {
 
             /// Returns the call's name in the `.proto` files.
             pub fn name(self) -> &'static str {
-                match self {
-                    $(Call::$name => stringify!($name),)*
-                }
+                match self { $(Call::$name => stringify!($name),)* }
+            }
+
+            /// Returns what the call needs; `None` if only the leader itself can make it.
+            pub fn permission(self) -> Option<Permission> {
+                let (role, everywhere) = match self { $(Call::$name => (calls!(@role $role), calls!(@everywhere $scope)),)* };
+                role.map(|role| Permission { role, everywhere })
+            }
+
+            /// Whether the call changes the state, so that a lost answer leaves its outcome unknown.
+            pub fn changes_state(self) -> bool {
+                match self { $(Call::$name => calls!(@changes $effect),)* }
+            }
+
+            /// Returns the node that answers the call.
+            pub fn answered_by(self) -> AnsweredBy {
+                match self { $(Call::$name => AnsweredBy::$by,)* }
+            }
+
+            /// Returns the expected duration of the call.
+            pub fn length(self) -> Length {
+                match self { $(Call::$name => Length::$length,)* }
+            }
+
+            /// Returns what the caller wants to do, in the words of `schedcli`, to follow "cannot".
+            pub fn purpose(self) -> &'static str {
+                match self { $(Call::$name => $purpose,)* }
             }
         }
     };
 }
 
+// The order is part of the disk format: append new calls.
 calls! {
-    Submit,
-    SubmitMany,
-    SubmitStream,
-    Update,
-    Dequeue,
-    Move,
-    Pause,
-    Resume,
-    Trigger,
-    Retry,
-    Cancel,
-    Resolve,
-    Backfill,
-    DeleteHistory,
-    GetTask,
-    ListTasks,
-    GetRun,
-    ListRuns,
-    Explain,
-    Wait,
-    Logs,
-    SetCalendar,
-    DeleteCalendar,
-    GetCalendar,
-    ListCalendars,
-    ShowSpool,
-    ClearSpool,
-    Shutdown,
-    Start,
-    GetConfig,
-    SetConfig,
-    Workers,
-    DrainWorker,
-    UndrainWorker,
-    Status,
-    Nodes,
-    Check,
+    // call            role       scope      effect   answered length  purpose
+    Submit          => Submitter, Namespace, Changes, Leader,  Short,  "submit tasks";
+    SubmitMany      => Submitter, Namespace, Changes, Leader,  Short,  "submit tasks";
+    SubmitStream    => Submitter, Namespace, Changes, Leader,  Stream, "submit tasks";
+    Update          => Submitter, Namespace, Changes, Leader,  Short,  "change tasks";
+    Dequeue         => Submitter, Namespace, Changes, Leader,  Short,  "dequeue tasks";
+    Move            => Submitter, Namespace, Changes, Leader,  Short,  "move tasks";
+    Pause           => Submitter, Namespace, Changes, Leader,  Short,  "pause tasks";
+    Resume          => Submitter, Namespace, Changes, Leader,  Short,  "resume tasks";
+    Trigger         => Submitter, Namespace, Changes, Leader,  Short,  "run tasks";
+    Retry           => Submitter, Namespace, Changes, Leader,  Short,  "retry runs";
+    Cancel          => Submitter, Namespace, Changes, Leader,  Short,  "cancel runs";
+    Resolve         => Operator,  Namespace, Changes, Leader,  Short,  "resolve lost runs";
+    Backfill        => Submitter, Namespace, Changes, Leader,  Short,  "backfill tasks";
+    DeleteHistory   => Operator,  Namespace, Changes, Leader,  Slow,   "delete the history of tasks";
+    GetTask         => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
+    ListTasks       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
+    // Only the leader knows the progress of runs, and which workers are connected.
+    GetRun          => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
+    ListRuns        => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
+    Explain         => Viewer,    Namespace, Reads,   Leader,  Short,  "read tasks and runs";
+    Wait            => Viewer,    Namespace, Reads,   AnyNode, Long,   "read tasks and runs";
+    Logs            => Viewer,    Namespace, Reads,   Leader,  Long,   "read tasks and runs";
+    SetCalendar     => Submitter, Namespace, Changes, Leader,  Short,  "change calendars";
+    DeleteCalendar  => Submitter, Namespace, Changes, Leader,  Short,  "change calendars";
+    GetCalendar     => Viewer,    Namespace, Reads,   AnyNode, Short,  "read calendars";
+    ListCalendars   => Viewer,    Namespace, Reads,   AnyNode, Short,  "read calendars";
+    ShowSpool       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read the spool";
+    ClearSpool      => Operator,  Cluster,   Changes, Leader,  Slow,   "clear the spool";
+    Shutdown        => Operator,  Cluster,   Changes, Leader,  Short,  "shut down the scheduler";
+    Start           => Operator,  Cluster,   Changes, Leader,  Short,  "start the scheduler";
+    GetConfig       => Viewer,    Namespace, Reads,   AnyNode, Short,  "read settings";
+    SetConfig       => Operator,  Cluster,   Changes, Leader,  Short,  "change settings";
+    Workers         => Viewer,    Namespace, Reads,   Leader,  Short,  "list workers";
+    DrainWorker     => Operator,  Cluster,   Changes, Leader,  Short,  "drain workers";
+    UndrainWorker   => Operator,  Cluster,   Changes, Leader,  Short,  "drain workers";
+    Status          => Viewer,    Namespace, Reads,   AnyNode, Short,  "read the status of the cluster";
+    Nodes           => Viewer,    Namespace, Reads,   AnyNode, Short,  "read the status of the cluster";
+    Check           => Viewer,    Namespace, Reads,   AnyNode, Slow,   "read the status of the cluster";
     /// `GET /metrics`.
-    Metrics,
-    ChangeMembers,
-    ResetClock,
-    CreateToken,
-    RevokeToken,
-    ListTokens,
+    Metrics         => Viewer,    Cluster,   Reads,   AnyNode, Short,  "read metrics";
+    ChangeMembers   => Admin,     Cluster,   Changes, Leader,  Slow,   "change the members of the cluster";
+    ResetClock      => Admin,     Cluster,   Changes, Leader,  Short,  "set the clock of the cluster back";
+    CreateToken     => Admin,     Cluster,   Changes, Leader,  Short,  "manage tokens";
+    RevokeToken     => Admin,     Cluster,   Changes, Leader,  Short,  "manage tokens";
+    ListTokens      => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage tokens";
     /// Exchanges a one-time token for a personal one.
-    Login,
-    SetNamespace,
-    DeleteNamespace,
-    ListNamespaces,
-    SetSecret,
-    DeleteSecret,
-    ListSecrets,
-    RotateKey,
-    GetTrust,
-    Audit,
+    Login           => Viewer,    Namespace, Changes, Leader,  Short,  "log in";
+    SetNamespace    => Admin,     Cluster,   Changes, Leader,  Short,  "manage the rules of namespaces";
+    DeleteNamespace => Admin,     Cluster,   Changes, Leader,  Short,  "manage the rules of namespaces";
+    ListNamespaces  => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage the rules of namespaces";
+    SetSecret       => Operator,  Namespace, Changes, Leader,  Short,  "manage secrets";
+    DeleteSecret    => Operator,  Namespace, Changes, Leader,  Short,  "manage secrets";
+    ListSecrets     => Operator,  Namespace, Reads,   AnyNode, Short,  "manage secrets";
+    RotateKey       => Admin,     Cluster,   Changes, Leader,  Slow,   "manage the cluster key";
+    // `token create` begins with this call.
+    GetTrust        => Admin,     Cluster,   Reads,   AnyNode, Short,  "manage tokens or the cluster key";
+    Audit           => Admin,     Cluster,   Reads,   AnyNode, Long,   "read the audit log";
     /// The stream of a worker.
-    Connect,
+    // Any node answers a worker, with a redirect, unless the worker cannot reach the leader.
+    Connect         => Worker,    Namespace, Changes, Leader,  Stream, "work as a worker";
     /// Lets a node join.
-    Enter,
+    Enter           => Node,      Namespace, Changes, Leader,  Short,  "join as a node";
     /// A command of the leader itself, which no client can ask for.
-    Internal,
+    Internal        => Leader,    Cluster,   Changes, Leader,  Short,  "act for the cluster";
     /// Reports events on another node to the leader.
-    Report,
-    ListGroups,
-    Watch,
-    Minutes,
-    Timeline,
-    Backup,
-    Upgrade,
+    Report          => Admin,     Cluster,   Changes, Leader,  Short,  "act for the cluster";
+    ListGroups      => Viewer,    Namespace, Reads,   AnyNode, Short,  "list groups";
+    Watch           => Viewer,    Namespace, Reads,   AnyNode, Long,   "read tasks and runs";
+    Minutes         => Viewer,    Cluster,   Reads,   AnyNode, Short,  "read metrics";
+    Timeline        => Viewer,    Namespace, Reads,   AnyNode, Short,  "read tasks and runs";
+    Backup          => Admin,     Cluster,   Reads,   AnyNode, Long,   "make a backup";
+    Upgrade         => Admin,     Cluster,   Changes, Leader,  Short,  "upgrade the cluster";
     /// Ends the caller's own token.
-    Logout,
+    Logout          => Viewer,    Namespace, Changes, Leader,  Short,  "log out";
 }
 
 impl Call {
@@ -106,53 +174,16 @@ impl Call {
         let found = Call::ALL.iter().find(|call| call.name() == name);
         found.copied().filter(|call| *call != Call::Internal)
     }
+}
 
-    /// Returns what the caller wants to do, in the words of `schedcli`, to follow "cannot".
-    pub fn purpose(self) -> &'static str {
-        use Call::*;
-        match self {
-            Submit | SubmitMany | SubmitStream => "submit tasks",
-            Update => "change tasks",
-            Dequeue => "dequeue tasks",
-            Move => "move tasks",
-            Pause => "pause tasks",
-            Resume => "resume tasks",
-            Trigger => "run tasks",
-            Backfill => "backfill tasks",
-            Retry => "retry runs",
-            Cancel => "cancel runs",
-            Resolve => "resolve lost runs",
-            DeleteHistory => "delete the history of tasks",
-            GetTask | ListTasks | GetRun | ListRuns | Explain | Wait | Logs | Watch | Timeline => "read tasks and runs",
-            ShowSpool => "read the spool",
-            ListGroups => "list groups",
-            SetCalendar | DeleteCalendar => "change calendars",
-            GetCalendar | ListCalendars => "read calendars",
-            ClearSpool => "clear the spool",
-            Shutdown => "shut down the scheduler",
-            Start => "start the scheduler",
-            GetConfig => "read settings",
-            SetConfig => "change settings",
-            Workers => "list workers",
-            DrainWorker | UndrainWorker => "drain workers",
-            Status | Nodes | Check => "read the status of the cluster",
-            Metrics | Minutes => "read metrics",
-            ChangeMembers => "change the members of the cluster",
-            ResetClock => "set the clock of the cluster back",
-            Backup => "make a backup",
-            Upgrade => "upgrade the cluster",
-            CreateToken | RevokeToken | ListTokens => "manage tokens",
-            SetNamespace | DeleteNamespace | ListNamespaces => "manage the rules of namespaces",
-            SetSecret | DeleteSecret | ListSecrets => "manage secrets",
-            RotateKey => "manage the cluster key",
-            // `token create` begins with this call.
-            GetTrust => "manage tokens or the cluster key",
-            Audit => "read the audit log",
-            Login => "log in",
-            Logout => "log out",
-            Connect => "work as a worker",
-            Enter => "join as a node",
-            Report | Internal => "act for the cluster",
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_answers_calls_that_change_state() {
+        for call in Call::ALL.iter().filter(|call| call.changes_state()) {
+            assert_eq!(call.answered_by(), AnsweredBy::Leader, "{call:?}");
         }
     }
 }

@@ -7,6 +7,7 @@ pub mod hidden;
 pub mod limits;
 pub mod metadata;
 pub mod pattern;
+pub mod rpc;
 mod secret;
 
 /// Generated modules, nested like their packages, because they refer to each other that way.

@@ -54,7 +54,7 @@ fn each_call_of_the_proto_files_has_a_permission() {
     );
     let mut served = BTreeSet::new();
     for name in services.into_values().flatten() {
-        let call = Call::of(&name).unwrap_or_else(|| panic!("{name} is missing in core/src/command/call.rs"));
+        let call = Call::of(&name).unwrap_or_else(|| panic!("{name} is missing in core/src/call.rs"));
         assert!(call.permission().is_some(), "{name} has no permission");
         served.insert(call);
     }

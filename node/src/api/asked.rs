@@ -1,65 +1,15 @@
 //! Who asks for a change, and how a repeated request is recognized.
 
 use super::gate::Caller;
-use prost::Message;
 use sched_core::access::Principal;
 use sched_core::command::{Command, Item};
 use sched_core::ids::RequestKey;
 use sched_core::trace::TraceContext;
 use sched_core::{Reject, hash};
 use sched_proto::convert::from_wire;
+use sched_proto::rpc::Rpc;
 use sched_proto::v1;
 use std::net::IpAddr;
-
-/// A message with a request key.
-pub(super) trait Keyed: Message + Sized {
-    /// Takes the key out of the message.
-    fn take_key(&mut self) -> Option<v1::RequestKey>;
-}
-
-macro_rules! keyed {
-    ($($name:ident,)*) => {
-        $(impl Keyed for v1::$name {
-            fn take_key(&mut self) -> Option<v1::RequestKey> {
-                self.request.take()
-            }
-        })*
-    };
-}
-
-keyed! {
-    SubmitRequest,
-    DequeueRequest,
-    MoveRequest,
-    TriggerRequest,
-    RetryRequest,
-    ResolveRequest,
-    ResetClockRequest,
-    CancelRequest,
-    PauseRequest,
-    ResumeRequest,
-    BackfillRequest,
-    UpdateRequest,
-    DeleteHistoryRequest,
-    SetConfigRequest,
-    ClearSpoolRequest,
-    ShutdownRequest,
-    StartRequest,
-    SetCalendarRequest,
-    DeleteCalendarRequest,
-    DrainWorkerRequest,
-    UndrainWorkerRequest,
-    CreateTokenRequest,
-    RevokeTokenRequest,
-    LoginRequest,
-    LogoutRequest,
-    SetNamespaceRequest,
-    DeleteNamespaceRequest,
-    SetSecretRequest,
-    DeleteSecretRequest,
-    RotateKeyRequest,
-    UpgradeRequest,
-}
 
 /// Who asks for a change, and under which request key.
 #[derive(Clone, Debug)]
@@ -78,8 +28,8 @@ impl Asked {
     ///
     /// # Errors
     /// There is no valid one.
-    pub(super) fn read(caller: &Caller, request: &mut impl Keyed) -> Result<Self, Reject> {
-        let key = from_wire::request_key(request.take_key())?;
+    pub(super) fn read(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Reject> {
+        let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
         Ok(Self {
             principal: caller.principal,
             address: caller.address,

@@ -8,7 +8,7 @@ use super::gate::Caller;
 use super::origin::{self, Source};
 use crate::shared::Shared;
 use http::{HeaderValue, Request, Response};
-use sched_core::call::Call;
+use sched_core::call::{AnsweredBy, Call, Length};
 use sched_proto::convert;
 use sched_proto::metadata::{FORWARDED_FOR, HERE, LEADER, ORIGIN, UNCONFIRMED};
 use sched_proto::v1::FailureKind;
@@ -28,58 +28,10 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// Retry delay for calls rejected because of overload.
 const RETRY_AFTER_MS: u64 = 250;
 
-/// Node that answers a call.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Place {
-    /// The node that received it.
-    Here,
-    Leader,
-}
-
-/// Expected duration of a call.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Length {
-    /// A proposal or a read. Limited here.
-    Short,
-    /// Lasts as long as the caller wants. Limited where it is answered.
-    Long,
-    /// The same, and its request is a stream.
-    Stream,
-}
-
-/// The only table of where calls are answered, and how long they take. A call without an entry does not compile.
-fn class(call: Call) -> (Place, Length) {
-    use Call::*;
-    match call {
-        Status | Nodes | Check | Metrics => (Place::Here, Length::Short),
-        GetTask | ListTasks | ShowSpool | GetConfig | GetCalendar | ListCalendars => (Place::Here, Length::Short),
-        Minutes | Timeline | ListGroups => (Place::Here, Length::Short),
-        ListTokens | ListNamespaces | ListSecrets | GetTrust => (Place::Here, Length::Short),
-        Wait | Audit | Watch | Backup => (Place::Here, Length::Long),
-
-        // Only the leader knows the progress of runs, and which workers are connected.
-        GetRun | ListRuns | Explain | Workers => (Place::Leader, Length::Short),
-        Logs => (Place::Leader, Length::Long),
-        SubmitStream => (Place::Leader, Length::Stream),
-        // Only for a worker that cannot reach the leader. Any node answers the others, with a redirect.
-        Connect => (Place::Leader, Length::Stream),
-        Submit | SubmitMany | Update | Dequeue | Move | Pause | Resume => (Place::Leader, Length::Short),
-        Trigger | Retry | Cancel | Resolve | Backfill | DeleteHistory => (Place::Leader, Length::Short),
-        SetCalendar | DeleteCalendar | SetConfig => (Place::Leader, Length::Short),
-        ClearSpool | Shutdown | Start | DrainWorker | UndrainWorker => (Place::Leader, Length::Short),
-        ChangeMembers | ResetClock | Upgrade => (Place::Leader, Length::Short),
-        CreateToken | RevokeToken | Login | Logout => (Place::Leader, Length::Short),
-        SetNamespace | DeleteNamespace => (Place::Leader, Length::Short),
-        SetSecret | DeleteSecret | RotateKey | Report => (Place::Leader, Length::Short),
-        // On the peer port, or nowhere.
-        Enter | Internal => (Place::Leader, Length::Short),
-    }
-}
-
 /// Whether the request of a call is a single message.
 pub(super) fn has_one_message(path: &str) -> bool {
     let call = path.rsplit('/').next().and_then(Call::of);
-    call.is_none_or(|call| class(call).1 != Length::Stream)
+    call.is_none_or(|call| call.length() != Length::Stream)
 }
 
 /// Admits a call, and has it answered by `service` or by the leader. `calls` limits the short calls of all services together.
@@ -111,26 +63,27 @@ async fn handle(
     let (Some(call), Some(caller)) = (extensions.get::<Call>(), extensions.get::<Caller>()) else {
         return Err(errors::internal("a call that has not passed the gate"));
     };
-    let (mut place, length) = class(*call);
+    let mut place = call.answered_by();
     if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(HERE) {
-        place = Place::Here;
+        place = AnsweredBy::AnyNode;
     }
     let unconfirmed = request.headers().contains_key(UNCONFIRMED);
     let source = Source::of(request.headers(), request.extensions().get());
     let source = source.of_flow(shared.gate.flow(caller));
     let origin = source.origin();
-    let _admitted = match length {
-        Length::Short => Some(source.admit(calls).map_err(|problem| {
+    let _admitted = match call.length() {
+        // Long calls are limited where they are answered.
+        Length::Short | Length::Slow => Some(source.admit(calls).map_err(|problem| {
             shared.counters.overloaded.add(1);
             errors::overloaded(problem, RETRY_AFTER_MS)
         })?),
         Length::Long | Length::Stream => None,
     };
     let elsewhere = match place {
-        Place::Here => None,
-        Place::Leader if shared.replica.roles().borrow().leading => None,
+        AnsweredBy::AnyNode => None,
+        AnsweredBy::Leader if shared.replica.roles().borrow().leading => None,
         // Rare steps are boxed, because the state of each call is copied several times.
-        Place::Leader => Box::pin(find_leader(shared, request.headers().contains_key(FORWARDED_FOR))).await?,
+        AnsweredBy::Leader => Box::pin(find_leader(shared, request.headers().contains_key(FORWARDED_FOR))).await?,
     };
     match elsewhere {
         None => origin::reading(unconfirmed, origin::answering(origin, service(request)))
@@ -215,31 +168,6 @@ async fn deposed(mut roles: watch::Receiver<Role>, address: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::access;
-
-    #[test]
-    fn the_leader_answers_calls_that_change_state() {
-        for call in Call::ALL {
-            let is_change = call
-                .permission()
-                .is_some_and(|needed| needed.role != access::Role::Viewer);
-            let reads = [
-                Call::ListSecrets,
-                Call::ListTokens,
-                Call::ListNamespaces,
-                Call::GetTrust,
-                Call::Audit,
-                Call::Backup,
-            ];
-            if is_change && !reads.contains(call) {
-                assert_eq!(class(*call).0, Place::Leader, "{call:?}");
-            }
-        }
-        for call in [Call::Login, Call::Logout] {
-            assert_eq!(class(call).0, Place::Leader);
-        }
-        assert_eq!(class(Call::ListTasks), (Place::Here, Length::Short));
-    }
 
     #[test]
     fn only_streams_have_several_messages() {

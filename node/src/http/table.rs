@@ -494,21 +494,10 @@ mod tests {
 
     #[test]
     fn routes_that_only_read_use_get() {
-        let changes = |call: &Call| {
-            let reads = [
-                Call::ListTokens,
-                Call::ListNamespaces,
-                Call::ListSecrets,
-                Call::GetTrust,
-                Call::Audit,
-            ];
-            let needed = call.permission().map(|needed| needed.role);
-            needed != Some(sched_core::access::Role::Viewer) && !reads.contains(call)
-        };
         for route in routes() {
             assert_eq!(
                 route.changes(),
-                route.calls.iter().any(changes),
+                route.calls.iter().any(|call| call.changes_state()),
                 "{} {}",
                 route.method,
                 route.path

@@ -1,0 +1,144 @@
+//! What each request of the client API says about its call, so that one function can send any of them. `build.rs` implements the traits.
+
+use crate::limits::MESSAGE_BYTES_MAX;
+use crate::v1;
+use bytes::Bytes;
+use http::uri::PathAndQuery;
+use prost::Message;
+use sched_core::Reject;
+use sched_core::call::Call;
+use sched_core::text::shortened;
+use tonic::body::Body;
+use tonic::client::{Grpc, GrpcService};
+use tonic::codegen::StdError;
+use tonic::{Request, Response, Status, Streaming};
+use tonic_prost::ProstCodec;
+
+/// The request of a call.
+pub trait Rpc: Message + Default + Clone + 'static {
+    /// Its reply, or an item of its stream of replies.
+    type Reply: Message + Default + Clone + 'static;
+    /// Its row in the table of calls.
+    const CALL: Call;
+    /// Its path in gRPC.
+    const PATH: &'static str;
+
+    /// Returns the field for the request key; `None` for a call without one.
+    fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>>;
+
+    /// Returns the request with a key, unless it has one already or takes none.
+    #[must_use]
+    fn with_key(mut self, key: impl FnOnce() -> v1::RequestKey) -> Self {
+        if let Some(field) = self.key_mut() {
+            field.get_or_insert_with(key);
+        }
+        self
+    }
+}
+
+/// The request of a call with one reply.
+pub trait UnaryRpc: Rpc {}
+
+include!(concat!(env!("OUT_DIR"), "/rpc.rs"));
+
+/// The request for a page of a list.
+pub trait PagedRpc: UnaryRpc {
+    /// An entry of the list.
+    type Item;
+
+    /// Asks for at most `limit` entries, 0 for the node's default, after the cursor of the previous page.
+    ///
+    /// # Errors
+    /// The cursor is not one of this list.
+    fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Reject>;
+
+    /// Returns the entries of a page, and the cursor of the next one, which is empty at the end.
+    fn split_page(reply: Self::Reply) -> (Vec<Self::Item>, String);
+}
+
+macro_rules! paged {
+    ($($request:ident => $entries:ident: $item:ident,)*) => {$(
+        impl PagedRpc for v1::$request {
+            type Item = v1::$item;
+
+            fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Reject> {
+                (self.limit, self.cursor) = (limit, cursor);
+                Ok(())
+            }
+
+            fn split_page(reply: Self::Reply) -> (Vec<v1::$item>, String) {
+                (reply.$entries, reply.cursor)
+            }
+        }
+    )*};
+}
+
+paged! {
+    ListTasksRequest => tasks: Task,
+    ListRunsRequest => runs: Run,
+    ListGroupsRequest => groups: Group,
+    ShowSpoolRequest => ops: SpoolOp,
+    WorkersRequest => workers: Worker,
+}
+
+/// The cursor is the id of the last token.
+impl PagedRpc for v1::ListTokensRequest {
+    type Item = v1::AccessToken;
+
+    fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Reject> {
+        let after = if cursor.is_empty() { Ok(0) } else { cursor.parse() };
+        let invalid = |_| Reject::invalid("cursor", format!("{:?} is not a number", shortened(&cursor)));
+        (self.limit, self.after) = (limit, after.map_err(invalid)?);
+        Ok(())
+    }
+
+    fn split_page(reply: v1::ListTokensReply) -> (Vec<v1::AccessToken>, String) {
+        let last = reply
+            .tokens
+            .last()
+            .filter(|_| reply.more)
+            .map(|token| token.id.to_string());
+        (reply.tokens, last.unwrap_or_default())
+    }
+}
+
+/// A connection over which calls are made.
+pub struct Stub<S>(Grpc<S>);
+
+impl<S> Stub<S>
+where
+    S: GrpcService<Body>,
+    S::ResponseBody: tonic::codegen::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+{
+    /// Returns the stub of a connection.
+    pub fn new(service: S) -> Self {
+        let grpc = Grpc::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        Self(grpc.max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Sends a request once, and returns its reply.
+    ///
+    /// # Errors
+    /// The node refuses, or the connection fails.
+    pub async fn unary<R: UnaryRpc>(mut self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
+        self.ready().await?;
+        self.0
+            .unary(request, PathAndQuery::from_static(R::PATH), ProstCodec::default())
+            .await
+    }
+
+    /// Sends a request once, and returns its stream of replies.
+    ///
+    /// # Errors
+    /// The node refuses, or the connection fails.
+    pub async fn stream<R: Rpc>(mut self, request: Request<R>) -> Result<Response<Streaming<R::Reply>>, Status> {
+        self.ready().await?;
+        self.0
+            .server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default())
+            .await
+    }
+
+    async fn ready(&mut self) -> Result<(), Status> {
+        self.0.ready().await.map_err(|error| Status::from_error(error.into()))
+    }
+}
