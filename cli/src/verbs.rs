@@ -34,13 +34,15 @@ use crate::flags::in_flags;
 use crate::output;
 use crate::view::time;
 use sched_client::zones::SystemZones;
-use sched_client::{Client, ClientError, Options, Page, RunFilter, Submission, TaskFilter, traced, v1};
+use sched_client::{Client, ClientError, Options, Page, Submission, traced, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::schedule::{Calendars, Zones as _, parse_duration};
 use sched_core::text::nearest;
 use sched_core::trace::TraceContext;
 use sched_core::{Timestamp, validate};
 use sched_document::Context;
+use sched_proto::convert::to_wire;
+use sched_proto::rpc::PagedRpc;
 use sched_trust::{Credentials, Untrusted, is_loopback};
 use std::ffi::OsString;
 use std::future::Future;
@@ -184,20 +186,12 @@ async fn similar(cluster: &Cluster, error: ClientError) -> CliError {
         .split_once(before)
         .and_then(|(_, rest)| rest.split_once(behind));
     if let Some((name, _)) = name.filter(|(name, _)| name.parse::<u64>().is_err()) {
-        let filter = TaskFilter {
+        let request = v1::ListTasksRequest {
             namespace: Some(cluster.global.namespace().to_owned()),
-            ..TaskFilter::default()
-        };
-        let page = Page {
             limit: PAGE_ITEMS,
-            ..Page::default()
+            ..Default::default()
         };
-        let tasks = cluster
-            .client
-            .tasks(&filter, &page)
-            .await
-            .map(|reply| reply.tasks)
-            .unwrap_or_default();
+        let tasks = cluster.client.call(request).await.unwrap_or_default().tasks;
         // A dequeued task keeps its name only for its history, so it is not suggested.
         let names: Vec<String> = tasks
             .into_iter()
@@ -322,12 +316,7 @@ impl Cluster {
             Named::Run(run) => return Ok(run),
             Named::Task(task) => task,
         };
-        let filter = RunFilter {
-            task: Some(task),
-            states: states.to_vec(),
-            ..RunFilter::default()
-        };
-        let (runs, _) = pages_up_to(1, String::new(), |page| page_of_runs(&self.client, &filter, page)).await?;
+        let runs = newest_runs(&self.client, &task, states, 1).await?;
         if let Some(id) = runs.into_iter().find_map(|run| run.id) {
             return Ok(core_id(id));
         }
@@ -401,53 +390,47 @@ async fn each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
     (results, outcome)
 }
 
-/// Reads a list page by page, up to its limit, and prints how to continue when there is more.
-async fn pages<T, F>(paging: &Paging, read: impl Fn(Page) -> F) -> Result<Vec<T>, ClientError>
-where
-    F: Future<Output = Result<(Vec<T>, String), ClientError>>,
-{
-    let (list, cursor) = pages_up_to(paging.limit, paging.cursor.clone(), read).await?;
+/// Reads a list up to its limit, keeps the entries that `keep` selects, and prints how to continue when there is more.
+async fn pages<R: PagedRpc>(
+    cluster: &Cluster,
+    request: R,
+    paging: &Paging,
+    keep: impl Fn(&R::Item) -> bool,
+) -> Result<Vec<R::Item>, ClientError> {
+    let page = Page {
+        limit: paging.limit,
+        cursor: paging.cursor.clone(),
+    };
+    let (list, cursor) = cluster.client.list(request, page, keep).await?;
     if !cursor.is_empty() {
         output::print_message(&format!("more: --cursor {}", output::visible(&cursor)));
     }
     Ok(list)
 }
 
-/// Reads a page of runs.
-async fn page_of_runs(client: &Client, filter: &RunFilter, page: Page) -> Result<(Vec<v1::Run>, String), ClientError> {
-    let reply = client.runs(filter, &page).await?;
-    Ok((reply.runs, reply.cursor))
-}
-
-/// Reads pages up to `limit` items, or all of them for 0. Returns the items, and the cursor of the rest, which is empty at the end.
-async fn pages_up_to<T, F>(
+/// Reads the newest runs of a task in these states; none means all.
+async fn newest_runs(
+    client: &Client,
+    task: &TaskRef,
+    states: &[v1::RunState],
     limit: u32,
-    mut cursor: String,
-    read: impl Fn(Page) -> F,
-) -> Result<(Vec<T>, String), ClientError>
-where
-    F: Future<Output = Result<(Vec<T>, String), ClientError>>,
-{
-    let mut list: Vec<T> = Vec::new();
-    loop {
-        let left = match limit {
-            0 => PAGE_ITEMS,
-            limit => limit - u32::try_from(list.len()).unwrap_or(limit).min(limit),
-        };
-        if left == 0 {
-            return Ok((list, cursor));
-        }
-        let page = Page {
-            limit: left.min(PAGE_ITEMS),
-            cursor,
-        };
-        let (items, next) = read(page).await?;
-        list.extend(items);
-        if next.is_empty() {
-            return Ok((list, next));
-        }
-        cursor = next;
-    }
+) -> Result<Vec<v1::Run>, ClientError> {
+    let request = v1::ListRunsRequest {
+        task: Some(to_wire::task_ref(task)),
+        states: states.iter().map(|state| (*state).into()).collect(),
+        ..Default::default()
+    };
+    Ok(client
+        .list(
+            request,
+            Page {
+                limit,
+                ..Page::default()
+            },
+            |_| true,
+        )
+        .await?
+        .0)
 }
 
 /// Returns the context for reading task documents and flags.

@@ -3,8 +3,9 @@
 use crate::{Cluster, Recorder, Start, tasks};
 use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use sched_client::{Client, Options, Page, RunFilter, TaskFilter};
+use sched_client::{Client, Options};
 use sched_core::ids::TaskRef;
+use sched_proto::convert::to_wire;
 use sched_proto::v1;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -205,27 +206,16 @@ impl Account {
 /// number.
 async fn held_once(client: &Client, accepted: &BTreeMap<u64, u64>) -> Result<()> {
     let mut held = BTreeMap::new();
-    let mut page = Page {
-        limit: 1000,
-        cursor: String::new(),
-    };
-    loop {
-        let reply = client.tasks(&TaskFilter::default(), &page).await?;
-        for task in reply.tasks {
-            let spec = task.spec.context("a task without its definition")?;
-            if let Some(number) = spec.labels.get(LABEL) {
-                let before = held.insert(number.parse::<u64>()?, task.id);
-                ensure!(
-                    before.is_none(),
-                    "task {number} exists twice, as {before:?} and {}",
-                    task.id
-                );
-            }
+    for task in client.list_all(v1::ListTasksRequest::default()).await? {
+        let spec = task.spec.context("a task without its definition")?;
+        if let Some(number) = spec.labels.get(LABEL) {
+            let before = held.insert(number.parse::<u64>()?, task.id);
+            ensure!(
+                before.is_none(),
+                "task {number} exists twice, as {before:?} and {}",
+                task.id
+            );
         }
-        if reply.cursor.is_empty() {
-            break;
-        }
-        page.cursor = reply.cursor;
     }
     ensure!(
         held == *accepted,
@@ -248,11 +238,13 @@ async fn ended(client: Client, number: u64, id: u64, end: Instant) -> Result<(u6
         "task {number} (id {id}) has not ended in time: {:?}",
         waited.run
     );
-    let filter = RunFilter {
-        task: Some(task),
-        ..RunFilter::default()
-    };
-    let mut runs = client.runs(&filter, &Page::default()).await?.runs;
+    let task = Some(to_wire::task_ref(&task));
+    let mut runs = client
+        .list_all(v1::ListRunsRequest {
+            task,
+            ..Default::default()
+        })
+        .await?;
     ensure!(runs.len() == 1, "task {number} (id {id}) has {} runs", runs.len());
     Ok((number, runs.remove(0)))
 }

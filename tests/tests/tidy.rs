@@ -238,6 +238,10 @@ fn allowed() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
             "clients/rust",
             BTreeSet::from(["sched-core", "sched-proto", "sched-engine", "sched-trust"]),
         ),
+        (
+            "clients/fake",
+            BTreeSet::from(["sched-core", "sched-proto", "sched-trust"]),
+        ),
         ("worker/supervisor", BTreeSet::from([])),
         ("deploy/manual", BTreeSet::from([])),
         (

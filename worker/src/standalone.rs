@@ -365,7 +365,7 @@ mod tests {
         let file = dir.path().join("token");
         let error = credentials(Some(&file)).unwrap_err().to_string();
         assert!(error.contains("token: does not exist"), "{error}");
-        let token = sched_client::testing::admin_token();
+        let token = sched_fake::admin_token();
         fs::write(&file, token.to_text().as_bytes()).unwrap();
         let found = credentials(Some(&file)).unwrap().token().unwrap();
         assert_eq!(found.to_text().as_str(), token.to_text().as_str());

@@ -3,14 +3,14 @@
 //! defaults have changed.
 
 use super::order::parents_first;
-use super::{Cluster, context, current_folder, pages_up_to, preview, runs, submission, tasks, update, warnings};
+use super::{Cluster, context, current_folder, preview, runs, submission, tasks, update, warnings};
 use crate::args::{Enqueue, Prune};
 use crate::error::{CliError, REFUSED};
 use crate::{output, view};
 use futures::StreamExt as _;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use sched_client::zones::SystemZones;
-use sched_client::{ClientError, Submission, TaskFilter, Update, v1};
+use sched_client::{ClientError, Submission, Update, v1};
 use sched_core::Timestamp;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::Schedule;
@@ -175,20 +175,15 @@ async fn surplus_in(
     prune: &Prune,
     kept: &BTreeSet<&str>,
 ) -> Result<Vec<Handle>, ClientError> {
-    let filter = TaskFilter {
+    let request = v1::ListTasksRequest {
         namespace: Some(namespace.to_owned()),
         labels: match prune {
             Prune::All => Default::default(),
             Prune::Label(key, value) => [(key.clone(), value.clone())].into_iter().collect(),
         },
-        ..TaskFilter::default()
+        ..Default::default()
     };
-    let filter = &filter;
-    let read = |page| async move {
-        let reply = cluster.client.tasks(filter, &page).await?;
-        Ok((reply.tasks, reply.cursor))
-    };
-    let (tasks, _) = pages_up_to(0, String::new(), read).await?;
+    let tasks = cluster.client.list_all(request).await?;
     let is_surplus = |task: &v1::Task| {
         let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
         task.ended_at_unix_ms.is_none() && name.is_some_and(|name| !kept.contains(name))

@@ -7,6 +7,7 @@ use crate::flags::in_flags;
 use crate::output;
 use crate::view::{calendar as view, time};
 use jiff::tz::TimeZone;
+use sched_client::v1;
 use sched_client::zones::SystemZones;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::{Interval, Zones as _};
@@ -207,7 +208,12 @@ async fn get(cluster: &Cluster, args: &CalendarName) -> Result<(), CliError> {
 }
 
 async fn list(cluster: &Cluster) -> Result<(), CliError> {
-    let calendars = cluster.client.calendars(cluster.global.namespace()).await?;
+    let namespace = cluster.global.namespace().to_owned();
+    let calendars = cluster
+        .client
+        .call(v1::ListCalendarsRequest { namespace })
+        .await?
+        .calendars;
     let calendars: Vec<_> = calendars.into_iter().map(CalendarSummary::from).collect();
     output::data(cluster.global.output, &calendars, |calendars| view::list(calendars))
 }
@@ -217,7 +223,16 @@ async fn delete(cluster: &Cluster, args: &Delete) -> Result<(), CliError> {
     let names = args.names.iter().map(|name| (name.as_str(), name.as_str()));
     let one = |name: &str| {
         let name = name.to_owned();
-        async move { client.delete_calendar(namespace, &name, args.generation).await }
+        async move {
+            client
+                .call(v1::DeleteCalendarRequest {
+                    request: None,
+                    namespace: namespace.to_owned(),
+                    name,
+                    generation: args.generation,
+                })
+                .await
+        }
     };
     let (_, outcome) = each(names, one).await;
     outcome

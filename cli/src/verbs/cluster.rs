@@ -3,9 +3,9 @@
 use super::{Cluster, ask, is_somebody_there, pages};
 use crate::args::{ClearSpool, Show, ShowWhat, Shutdown};
 use crate::error::{CliError, REFUSED};
-use crate::output;
-use crate::view;
-use sched_document::view::{CheckView, Cleared, ClockView, NodeView, SchedulerState, SpoolView, StatusView};
+use crate::{output, view};
+use sched_client::v1;
+use sched_document::view::{CheckView, Cleared, ClockView, NodeView, SchedulerState, SpoolView, StatusView, instant};
 
 pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
     let reply = cluster.client.status().await?;
@@ -19,7 +19,7 @@ pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
 }
 
 pub(super) async fn nodes(cluster: &Cluster) -> Result<(), CliError> {
-    let reply = cluster.client.nodes().await?;
+    let reply = cluster.client.call(v1::NodesRequest {}).await?;
     let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
     output::data(cluster.global.output, &nodes, |nodes| view::nodes(nodes))?;
     unconfirmed(reply.confirmed);
@@ -34,12 +34,8 @@ fn unconfirmed(confirmed: bool) {
 
 pub(super) async fn show(cluster: &Cluster, args: &Show) -> Result<(), CliError> {
     let ShowWhat::Spool(paging) = &args.what;
-    let client = &cluster.client;
-    let read = |page| async move {
-        let reply = client.spool(&page).await?;
-        Ok((reply.ops, reply.cursor))
-    };
-    let ops: Vec<_> = pages(paging, read).await?.into_iter().map(SpoolView::new).collect();
+    let ops = pages(cluster, v1::ShowSpoolRequest::default(), paging, |_| true).await?;
+    let ops: Vec<_> = ops.into_iter().map(SpoolView::new).collect();
     output::data(cluster.global.output, &ops, |ops| view::spool(ops))
 }
 
@@ -49,7 +45,7 @@ pub(super) async fn clear_spool(cluster: &Cluster, args: &ClearSpool) -> Result<
         return Err(CliError::Said(REFUSED));
     }
     let cleared = Cleared {
-        removed: cluster.client.clear_spool().await?,
+        removed: cluster.client.call(v1::ClearSpoolRequest::default()).await?.removed,
     };
     output::data(cluster.global.output, &cleared, |cleared| {
         format!("{} operations removed\n", cleared.removed)
@@ -71,7 +67,7 @@ pub(super) async fn shutdown(cluster: &Cluster, args: &Shutdown) -> Result<(), C
 }
 
 pub(super) async fn start(cluster: &Cluster) -> Result<(), CliError> {
-    cluster.client.start().await?;
+    cluster.client.call(v1::StartRequest::default()).await?;
     switched(cluster, "RUNNING")
 }
 
@@ -82,14 +78,14 @@ fn switched(cluster: &Cluster, state: &'static str) -> Result<(), CliError> {
 }
 
 pub(super) async fn reset_clock(cluster: &Cluster) -> Result<(), CliError> {
-    let now = cluster.client.reset_clock().await?.to_string();
+    let now = instant(cluster.client.call(v1::ResetClockRequest::default()).await?.now_unix_ms);
     output::data(cluster.global.output, &ClockView { now }, |reset| {
         format!("{}\n", reset.now)
     })
 }
 
 pub(super) async fn check(cluster: &Cluster) -> Result<(), CliError> {
-    let check = CheckView::new(cluster.client.check().await?);
+    let check = CheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
     output::data(cluster.global.output, &check, view::check)?;
     if check.ok { Ok(()) } else { Err(CliError::Said(REFUSED)) }
 }

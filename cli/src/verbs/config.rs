@@ -3,15 +3,15 @@
 use super::Cluster;
 use crate::args::{Config, ConfigWhat};
 use crate::error::CliError;
-use crate::output;
-use crate::view;
+use crate::{output, view};
+use sched_client::v1;
 use sched_core::config;
 use sched_document::view::SettingView;
 
 pub(super) async fn config(cluster: &Cluster, args: &Config) -> Result<(), CliError> {
     let client = &cluster.client;
     let settings = match &args.what {
-        ConfigWhat::List => client.config().await?,
+        ConfigWhat::List => client.call(v1::GetConfigRequest {}).await?.settings,
         ConfigWhat::Get { key } => return get(cluster, key).await,
         ConfigWhat::Set { settings } => client.set_config(settings, &[]).await?,
         ConfigWhat::Unset { keys } => client.set_config(&[], keys).await?,
@@ -22,7 +22,7 @@ pub(super) async fn config(cluster: &Cluster, args: &Config) -> Result<(), CliEr
 
 async fn get(cluster: &Cluster, key: &str) -> Result<(), CliError> {
     config::known(key).map_err(|reject| CliError::Usage(reject.to_string()))?;
-    let settings = cluster.client.config().await?;
+    let settings = cluster.client.call(v1::GetConfigRequest {}).await?.settings;
     let found = settings.into_iter().find(|setting| setting.key == key);
     let setting = found.map(SettingView::from).ok_or_else(|| {
         CliError::Usage(format!(

@@ -1,17 +1,18 @@
 //! `export`: tasks as the documents that `enqueue -f` takes.
 
+use super::Cluster;
 use super::order::parents_first;
-use super::{Cluster, pages_up_to};
 use crate::args::{Export, Format};
 use crate::error::{CliError, REFUSED};
 use crate::output;
-use sched_client::{ClientError, TaskFilter, v1};
+use sched_client::{ClientError, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::task::{TaskSpec, TaskState};
 use sched_core::{Reject, TaskId};
 use sched_document::Document;
 use sched_document::view::spec_of;
+use sched_proto::convert::to_wire;
 
 /// States of tasks that have not ended.
 const ALIVE: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, TaskState::Running];
@@ -61,17 +62,12 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
 
 /// Reads all tasks that have not ended, by id.
 async fn all(cluster: &Cluster) -> Result<Vec<v1::Task>, ClientError> {
-    let filter = &TaskFilter {
+    let request = v1::ListTasksRequest {
         namespace: cluster.global.namespace.clone(),
-        states: ALIVE.to_vec(),
-        ..TaskFilter::default()
+        states: ALIVE.map(|state| to_wire::task_state(state).into()).to_vec(),
+        ..Default::default()
     };
-    let read = |page| async move {
-        let reply = cluster.client.tasks(filter, &page).await?;
-        Ok((reply.tasks, reply.cursor))
-    };
-    let (tasks, _) = pages_up_to(0, String::new(), read).await?;
-    Ok(tasks)
+    cluster.client.list_all(request).await
 }
 
 /// Reads tasks by id or name, each once.

@@ -3,9 +3,8 @@
 use super::{Cluster, backup};
 use crate::args::{ClusterVerb, Replace};
 use crate::error::CliError;
-use crate::output;
-use crate::view;
-use sched_client::{Client, ClientError};
+use crate::{output, view};
+use sched_client::{Client, ClientError, v1};
 use sched_document::view::NodeView;
 use sched_proto::convert::failure;
 use sched_proto::v1::change_members_request::Change;
@@ -25,11 +24,11 @@ pub(super) async fn change(cluster: &Cluster, verb: &ClusterVerb, patience: Dura
         }
         ClusterVerb::Demote(of) => {
             let node = named(cluster, &of.node).await?;
-            cluster.client.change_members(Change::Demote(node)).await?
+            change_members(&cluster.client, Change::Demote(node)).await?
         }
         ClusterVerb::Remove(of) => {
             let node = named(cluster, &of.node).await?;
-            cluster.client.change_members(Change::Remove(node)).await?
+            change_members(&cluster.client, Change::Remove(node)).await?
         }
         ClusterVerb::Replace(Replace { old, new }) => {
             let (old, new) = (named(cluster, old).await?, joined(cluster, new, patience).await?);
@@ -46,7 +45,10 @@ pub(super) async fn change(cluster: &Cluster, verb: &ClusterVerb, patience: Dura
 async fn upgrade(cluster: &Cluster, patience: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
     // The leader asks the nodes for their releases once a second, so it may not know the release of a node that was just restarted.
-    let reply = patiently("for the nodes", patience, || async move { client.upgrade().await }).await?;
+    let reply = patiently("for the nodes", patience, || async move {
+        client.call(v1::UpgradeRequest::default()).await
+    })
+    .await?;
     let level = reply.level;
     output::data(cluster.global.output, &BTreeMap::from([("level", level)]), |_| {
         if reply.raised {
@@ -71,7 +73,7 @@ async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64
     let end = Instant::now() + patience;
     let mut said = false;
     loop {
-        let nodes = cluster.client.nodes().await?.nodes;
+        let nodes = cluster.client.call(v1::NodesRequest {}).await?.nodes;
         let is_it = |node: &&Node| [&node.name, &node.client_address, &node.peer_address].contains(&&word.to_owned());
         let mut found = nodes.iter().filter(is_it);
         match (found.next(), found.next()) {
@@ -100,11 +102,11 @@ async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64
 async fn hand_over(cluster: &Cluster, patience: Duration) -> Result<NodesReply, ClientError> {
     let client = &cluster.client;
     let from = patiently("for a leader", patience, || leader(client)).await?;
-    client.change_members(Change::HandOver(HandOver { from })).await
+    change_members(client, Change::HandOver(HandOver { from })).await
 }
 
 async fn leader(client: &Client) -> Result<u64, ClientError> {
-    let nodes = client.nodes().await?.nodes;
+    let nodes = client.call(v1::NodesRequest {}).await?.nodes;
     let leader = nodes.iter().find(|node| node.role() == NodeRole::Leader);
     leader.map(|node| node.id).ok_or_else(|| {
         let problem = "no node leads; an election may be in progress";
@@ -121,7 +123,7 @@ async fn caught_up(
 ) -> Result<NodesReply, ClientError> {
     let client = &cluster.client;
     let what = format!("for node {node} to catch up");
-    patiently(&what, patience, || async move { client.change_members(change).await }).await
+    patiently(&what, patience, || async move { change_members(client, change).await }).await
 }
 
 /// Repeats a call for up to `patience` while there is no leader, a member is behind, or the leader has not heard from it.
@@ -144,4 +146,8 @@ async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
             done => return done,
         }
     }
+}
+
+async fn change_members(client: &Client, change: Change) -> Result<NodesReply, ClientError> {
+    client.call(v1::ChangeMembersRequest { change: Some(change) }).await
 }

@@ -26,7 +26,7 @@ pub(super) async fn namespace(cluster: &Cluster, verb: &NamespaceVerb) -> Result
             let named = names.iter().map(|name| (name.as_str(), name.as_str()));
             let one = |name: &str| {
                 let name = name.to_owned();
-                async move { client.delete_namespace(&name).await }
+                async move { client.call(v1::DeleteNamespaceRequest { request: None, name }).await }
             };
             each(named, one).await.1
         }
@@ -34,7 +34,7 @@ pub(super) async fn namespace(cluster: &Cluster, verb: &NamespaceVerb) -> Result
 }
 
 async fn list(cluster: &Cluster) -> Result<(), CliError> {
-    let namespaces = cluster.client.namespaces().await?;
+    let namespaces = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
     let namespaces: Vec<_> = namespaces.into_iter().map(NamespaceView::from).collect();
     output::data(cluster.global.output, &namespaces, |namespaces| {
         view::namespaces(namespaces)
@@ -44,7 +44,7 @@ async fn list(cluster: &Cluster) -> Result<(), CliError> {
 async fn set(cluster: &Cluster, args: &SetNamespace) -> Result<(), CliError> {
     let change = Change::read(args)?;
     for attempt in 1.. {
-        let known = cluster.client.namespaces().await?;
+        let known = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
         let named = |name: &str| known.iter().find(|namespace| namespace.name == name);
         let own = named(&args.name);
         let generation = own.map_or(0, |own| own.generation);

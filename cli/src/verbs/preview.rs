@@ -7,7 +7,7 @@ use crate::flags::in_flags;
 use crate::view::time::now;
 use crate::{output, view};
 use sched_client::zones::SystemZones;
-use sched_client::{ClientError, Submission};
+use sched_client::{ClientError, Submission, v1};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::plan::first_run;
@@ -27,7 +27,7 @@ struct Surroundings {
 impl Surroundings {
     async fn read(cluster: &Cluster) -> Result<Self, ClientError> {
         let mut config = Config::default();
-        let settings = cluster.client.config().await?;
+        let settings = cluster.client.call(v1::GetConfigRequest {}).await?.settings;
         for setting in settings.iter().filter(|setting| setting.set) {
             // A setting that only a newer release knows does not affect the start of a task.
             let _ = config.set(&setting.key, &setting.value);

@@ -1,6 +1,6 @@
 //! Verbs on runs.
 
-use super::{Cluster, Named, ask, core_id, each, instant, is_somebody_there, page_of_runs, pages, warnings};
+use super::{Cluster, Named, ask, core_id, each, instant, is_somebody_there, pages, warnings};
 use crate::args::{
     Backfill, DeleteHistory, EndedWord, Format, ListRuns, Logs, ResolutionWord, Resolve, RunNow, RunStateWord, Runs,
     Wait,
@@ -9,10 +9,11 @@ use crate::error::{CliError, NOT_FOUND, REFUSED};
 use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::in_text};
 use futures::StreamExt as _;
-use sched_client::{Ended, LogsOf, RunFilter, Waited, v1};
+use sched_client::{LogsOf, Waited, v1};
 use sched_core::command::Resolution;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_document::view::{Deleted, RunHandle, RunView, TaskView, run_id, run_state, spec_of, task_state};
+use sched_proto::convert::to_wire;
 use std::time::Duration;
 
 pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError> {
@@ -53,12 +54,19 @@ pub(super) async fn retry(cluster: &Cluster, args: &Runs) -> Result<(), CliError
 pub(super) async fn resolve(cluster: &Cluster, args: &Resolve) -> Result<(), CliError> {
     let client = &cluster.client;
     let resolution = match args.how {
-        ResolutionWord::Failed => Resolution::Failed,
-        ResolutionWord::Finished => Resolution::Finished,
-        ResolutionWord::Retry => Resolution::Retry,
+        ResolutionWord::Failed => v1::Resolution::Failed,
+        ResolutionWord::Finished => v1::Resolution::Finished,
+        ResolutionWord::Retry => v1::Resolution::Retry,
     };
     on_each(cluster, &args.runs, &[v1::RunState::Lost], |run| async move {
-        client.resolve(run, resolution).await
+        let (run, resolution) = (Some(to_wire::run_id(run)), resolution.into());
+        client
+            .call(v1::ResolveRequest {
+                request: None,
+                run,
+                resolution,
+            })
+            .await
     })
     .await
 }
@@ -78,7 +86,16 @@ pub(super) async fn backfill(cluster: &Cluster, args: &Backfill) -> Result<(), C
     let task = cluster.task(&args.task);
     let from = instant("--from", &args.from, args.tz.as_deref())?;
     let to = instant("--to", &args.to, args.tz.as_deref())?;
-    let reply = cluster.client.backfill(&task, from, to, args.at_once).await?;
+    let reply = cluster
+        .client
+        .call(v1::BackfillRequest {
+            request: None,
+            task: Some(to_wire::task_ref(&task)),
+            from_unix_ms: from.as_millis(),
+            to_unix_ms: to.as_millis(),
+            at_once: args.at_once,
+        })
+        .await?;
     let handle = |run: v1::RunId| RunHandle {
         task: run.task,
         run: Some(run_id(run)),
@@ -124,14 +141,15 @@ fn show(cluster: &Cluster, handles: &[RunHandle], is_single: bool) -> Result<(),
 }
 
 pub(super) async fn list(cluster: &Cluster, args: &ListRuns) -> Result<(), CliError> {
-    let filter = RunFilter {
-        task: args.task.as_deref().map(|word| cluster.task(word)),
-        states: args.state.iter().map(|word| state_of(*word)).collect(),
+    let request = v1::ListRunsRequest {
+        task: args.task.as_deref().map(|word| to_wire::task_ref(&cluster.task(word))),
+        states: args.state.iter().map(|word| state_of(*word).into()).collect(),
         // A task's runs are in its own, and an id names a task of any.
         namespace: cluster.global.namespace.clone().filter(|_| args.task.is_none()),
+        ..Default::default()
     };
-    let read = |page| page_of_runs(&cluster.client, &filter, page);
-    let runs: Vec<_> = pages(&args.page, read).await?.into_iter().map(RunView::new).collect();
+    let runs = pages(cluster, request, &args.page, |_| true).await?;
+    let runs: Vec<_> = runs.into_iter().map(RunView::new).collect();
     output::data(cluster.global.output, &runs, |runs| match cluster.global.output {
         Format::Wide => view::wide_runs(runs),
         _ => view::runs(runs, args.task.is_some()),
@@ -306,14 +324,18 @@ pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> R
             return Err(CliError::Said(REFUSED));
         }
     }
-    let ended = args.state.map(|state| match state {
-        EndedWord::Finished => Ended::Finished,
-        EndedWord::Failed => Ended::Failed,
-    });
-    let reply = cluster
-        .client
-        .delete_history(&cluster.task(&args.task), before, ended)
-        .await?;
+    let state = match args.state {
+        Some(EndedWord::Finished) => v1::RunState::Finished,
+        Some(EndedWord::Failed) => v1::RunState::Failed,
+        None => v1::RunState::Unspecified,
+    };
+    let request = v1::DeleteHistoryRequest {
+        request: None,
+        task: Some(to_wire::task_ref(&cluster.task(&args.task))),
+        before_unix_ms: before.map(|at| at.as_millis()),
+        state: state.into(),
+    };
+    let reply = cluster.client.call(request).await?;
     let deleted = Deleted {
         runs: reply.runs,
         ledger_lines: reply.ledger_lines,

@@ -3,9 +3,9 @@
 use super::{Cluster, each, names};
 use crate::args::access::{SecretVerb, SetSecret};
 use crate::error::CliError;
-use crate::input;
-use crate::output;
 use crate::view::access as view;
+use crate::{input, output};
+use sched_client::v1;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_document::view::{SecretHandle, SecretView};
 
@@ -18,7 +18,15 @@ pub(super) async fn secret(cluster: &Cluster, verb: &SecretVerb) -> Result<(), C
             let named = names.iter().map(|name| (name.as_str(), name.as_str()));
             let one = |name: &str| {
                 let name = name.to_owned();
-                async move { client.delete_secret(namespace, &name).await }
+                async move {
+                    client
+                        .call(v1::DeleteSecretRequest {
+                            request: None,
+                            namespace: namespace.to_owned(),
+                            name,
+                        })
+                        .await
+                }
             };
             each(named, one).await.1
         }
@@ -57,7 +65,8 @@ fn value(args: &SetSecret) -> Result<Vec<u8>, CliError> {
 }
 
 async fn list(cluster: &Cluster) -> Result<(), CliError> {
-    let secrets = cluster.client.secrets(cluster.global.namespace.as_deref()).await?;
+    let namespace = cluster.global.namespace.clone().unwrap_or_default();
+    let secrets = cluster.client.call(v1::ListSecretsRequest { namespace }).await?.secrets;
     let secrets: Vec<_> = secrets.into_iter().map(SecretView::from).collect();
     output::data(cluster.global.output, &secrets, |secrets| view::secrets(secrets))
 }

@@ -1,16 +1,19 @@
 //! Verbs on tasks.
 
-use super::{Cluster, Named, each, instant, page_of_runs, pages, pages_up_to};
+use super::{Cluster, Named, each, instant, newest_runs, pages};
 use crate::args::{Dequeue, Explain, Format, Get, Ledger, List, MoveTask, Pause, TaskStateWord, Tasks};
 use crate::error::CliError;
 use crate::output;
 use crate::table::printable;
 use crate::view::{self, time::in_text};
-use sched_client::{MoveTo, RunFilter, Start, TaskFilter, v1};
+use sched_client::v1;
+use sched_client::v1::explain_request::Subject;
+use sched_client::v1::move_request::Start;
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskState;
 use sched_document::view::{Handle, RunDetails, RunView, TaskDetails, TaskView, occurrences, spec_of, task_state};
+use sched_proto::convert::to_wire;
 
 /// A ledger that keeps changing while it is read is shown as it was read last.
 const LEDGER_READINGS_MAX: u32 = 10;
@@ -97,18 +100,19 @@ pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), 
                     .and_then(spec_of),
             };
             let zone = args.tz.as_deref().or(own.as_ref().and_then(|spec| spec.time_zone()));
-            Start::At(instant("--at", at, zone)?)
+            Start::AtUnixMs(instant("--at", at, zone)?.as_millis())
         }
-        (None, Some(delay)) => Start::In(super::duration("--in", delay)?.as_millis() as u64),
+        (None, Some(delay)) => Start::InMs(super::duration("--in", delay)?.as_millis() as u64),
         (None, None) => return Err(CliError::Usage("one of --at and --in is needed".to_owned())),
     };
-    let to = MoveTo {
-        task: cluster.task(&args.task),
-        start,
+    let to = v1::MoveRequest {
+        request: None,
+        task: Some(to_wire::task_ref(&cluster.task(&args.task))),
+        start: Some(start),
         late_ok: args.late_ok,
         generation: args.generation,
     };
-    let handle = detailed(cluster, cluster.client.move_task(to).await?).await;
+    let handle = detailed(cluster, cluster.client.call(to).await?).await;
     output::data(cluster.global.output, &handle, |handle| {
         view::handles(std::slice::from_ref(handle))
     })
@@ -182,21 +186,19 @@ pub(super) async fn list(cluster: &Cluster, args: &List) -> Result<(), CliError>
         [TaskStateWord::Paused] => v1::TaskOrder::Paused,
         _ => v1::TaskOrder::Unspecified,
     };
-    let filter = TaskFilter {
+    let request = v1::ListTasksRequest {
         namespace: cluster.global.namespace.clone(),
-        states,
+        states: states
+            .into_iter()
+            .map(|state| to_wire::task_state(state).into())
+            .collect(),
         labels: args.label.iter().cloned().collect(),
-        order,
-        ..TaskFilter::default()
+        order: order.into(),
+        ..Default::default()
     };
     let is_wanted = |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| is_shown_as(task, *word));
-    let (client, filter, is_wanted) = (&cluster.client, &filter, &is_wanted);
-    let read = |page| async move {
-        let mut reply = client.tasks(filter, &page).await?;
-        reply.tasks.retain(is_wanted);
-        Ok((reply.tasks, reply.cursor))
-    };
-    let tasks: Vec<_> = pages(&args.page, read).await?.into_iter().map(TaskView::new).collect();
+    let tasks = pages(cluster, request, &args.page, is_wanted).await?;
+    let tasks: Vec<_> = tasks.into_iter().map(TaskView::new).collect();
     output::data(cluster.global.output, &tasks, |tasks| {
         view::tasks(tasks, cluster.global.output == Format::Wide)
     })
@@ -212,10 +214,11 @@ fn zone_of(reply: &v1::GetTaskReply) -> String {
 pub(super) async fn explain(cluster: &Cluster, args: &Explain) -> Result<(), CliError> {
     let (client, format) = (&cluster.client, cluster.global.output);
     let named = cluster.named(&args.what).await?;
-    let lines = match &named {
-        Named::Task(task) => client.explain_task(task).await?,
-        Named::Run(run) => client.explain_run(*run).await?,
+    let subject = match &named {
+        Named::Task(task) => Subject::Task(to_wire::task_ref(task)),
+        Named::Run(run) => Subject::Run(to_wire::run_id(*run)),
     };
+    let lines = client.call(v1::ExplainRequest { subject: Some(subject) }).await?.lines;
     // The cluster writes instants in UTC, which is what programs get.
     let zone = match &named {
         _ if format != Format::Table => None,
@@ -237,14 +240,10 @@ pub(super) async fn ledger(cluster: &Cluster, args: &Ledger) -> Result<(), CliEr
     let reply = client.task(&task).await?;
     let zone = (cluster.global.output != Format::Wide).then(|| zone_of(&reply));
     let mut lines = reply.ledger;
-    let filter = RunFilter {
-        task: Some(task.clone()),
-        ..RunFilter::default()
-    };
     let mut readings = 1;
     // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
     let runs = loop {
-        let (runs, _) = pages_up_to(args.limit, String::new(), |page| page_of_runs(client, &filter, page)).await?;
+        let runs = newest_runs(client, &task, &[], args.limit).await?;
         let now = client.task(&task).await?.ledger;
         let done = now == lines || readings == LEDGER_READINGS_MAX;
         lines = now;

@@ -6,7 +6,7 @@ use crate::args::access::{CreateToken, RevokeToken, RoleWord, TokenVerb};
 use crate::error::CliError;
 use crate::{output, view};
 use clap::ValueEnum as _;
-use sched_client::{ClientError, Page, TaskFilter, v1};
+use sched_client::{ClientError, Page, v1};
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_core::limits::DURATION_MS_MAX;
@@ -33,7 +33,10 @@ async fn create(cluster: &Cluster, args: &CreateToken) -> Result<(), CliError> {
     let request = request(cluster, args)?;
     let client = &cluster.client;
     // First, so that no token is created and then not shown.
-    let (trust, nodes) = (client.trust().await?, client.nodes().await?.nodes);
+    let (trust, nodes) = (
+        client.call(v1::GetTrustRequest {}).await?,
+        client.call(v1::NodesRequest {}).await?.nodes,
+    );
     let mut token = client.create_token(request).await?;
     // While some nodes lack the newest key, only the fingerprint that this client knows fits all of them.
     if trust.waiting_for.is_empty()
@@ -198,16 +201,8 @@ pub(super) fn quoted(word: &str) -> String {
     }
 }
 
-/// Reads a page of tokens. The cursor is the last id.
-async fn page_of_tokens(cluster: &Cluster, page: Page) -> Result<(Vec<v1::AccessToken>, String), ClientError> {
-    let after = page.cursor.parse().unwrap_or(0);
-    let v1::ListTokensReply { tokens, more } = cluster.client.tokens(after, page.limit).await?;
-    let last = tokens.last().filter(|_| more).map(|token| token.id.to_string());
-    Ok((tokens, last.unwrap_or_default()))
-}
-
 async fn list(cluster: &Cluster, paging: &Paging) -> Result<(), CliError> {
-    let tokens = pages(paging, |page| page_of_tokens(cluster, page)).await?;
+    let tokens = pages(cluster, v1::ListTokensRequest::default(), paging, |_| true).await?;
     let tokens: Vec<_> = tokens.into_iter().map(TokenView::from).collect();
     output::data(cluster.global.output, &tokens, |tokens| view::access::tokens(tokens))
 }
@@ -227,7 +222,7 @@ async fn revoke(cluster: &Cluster, args: &RevokeToken) -> Result<(), CliError> {
     let client = &cluster.client;
     let words: Vec<String> = args.ids.iter().map(u64::to_string).collect();
     let named = words.iter().zip(&args.ids).map(|(word, id)| (word.as_str(), *id));
-    let (_, outcome) = each(named, |id| client.revoke_token(id)).await;
+    let (_, outcome) = each(named, |id| client.call(v1::RevokeTokenRequest { request: None, id })).await;
     if !users.is_empty() {
         let paused = pause_tasks(cluster, &users).await?;
         output::data(cluster.global.output, &paused, |paused| view::handles(paused))?;
@@ -237,11 +232,7 @@ async fn revoke(cluster: &Cluster, args: &RevokeToken) -> Result<(), CliError> {
 
 /// Returns the names of tokens.
 async fn users(cluster: &Cluster, ids: &[u64]) -> Result<BTreeSet<String>, ClientError> {
-    let all = Paging {
-        limit: 0,
-        cursor: String::new(),
-    };
-    let tokens = pages(&all, |page| page_of_tokens(cluster, page)).await?;
+    let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
     let wanted = tokens.into_iter().filter(|token| ids.contains(&token.id));
     Ok(wanted.map(|token| token.name).collect())
 }
@@ -249,25 +240,19 @@ async fn users(cluster: &Cluster, ids: &[u64]) -> Result<BTreeSet<String>, Clien
 /// Pauses the tasks that these users have created.
 async fn pause_tasks(cluster: &Cluster, users: &BTreeSet<String>) -> Result<Vec<Handle>, ClientError> {
     let mut paused = Vec::new();
-    let mut page = Page {
-        limit: PAGE_ITEMS,
-        ..Page::default()
-    };
-    loop {
-        let reply = cluster.client.tasks(&TaskFilter::default(), &page).await?;
-        for task in reply.tasks {
-            if users.contains(&task.by) && task.ended_at_unix_ms.is_none() && task.pause.is_none() {
-                let note = format!("the token of {} was revoked", task.by);
-                let changed = cluster.client.pause(&TaskRef::Id(TaskId(task.id)), None, &note).await?;
-                paused.push(Handle {
-                    paused: true,
-                    ..Handle::from(changed)
-                });
-            }
-        }
-        if reply.cursor.is_empty() {
-            return Ok(paused);
-        }
-        page.cursor = reply.cursor;
+    let is_theirs =
+        |task: &v1::Task| users.contains(&task.by) && task.ended_at_unix_ms.is_none() && task.pause.is_none();
+    let (tasks, _) = cluster
+        .client
+        .list(v1::ListTasksRequest::default(), Page::default(), is_theirs)
+        .await?;
+    for task in tasks {
+        let note = format!("the token of {} was revoked", task.by);
+        let changed = cluster.client.pause(&TaskRef::Id(TaskId(task.id)), None, &note).await?;
+        paused.push(Handle {
+            paused: true,
+            ..Handle::from(changed)
+        });
     }
+    Ok(paused)
 }

@@ -11,7 +11,7 @@ use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Text;
 use ratatui::widgets::{Paragraph, Row, Table, TableState, Wrap};
-use sched_client::{Client, ClientError, Page, RunFilter, TaskFilter, v1};
+use sched_client::{Client, ClientError, Page, v1};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::schedule::format_duration;
 use sched_core::text::is_harmless;
@@ -117,25 +117,21 @@ async fn show(client: &Client, terminal: &mut ratatui::DefaultTerminal, every: D
 type Loaded = (v1::StatusReply, Vec<Item>);
 
 async fn load(client: &Client) -> Result<Loaded, ClientError> {
-    let page = |limit| Page {
-        limit,
-        ..Page::default()
+    let tasks = |order: TaskOrder| v1::ListTasksRequest {
+        order: order.into(),
+        limit: ROWS_MAX,
+        ..Default::default()
     };
-    let tasks = |order| TaskFilter {
-        order,
-        ..TaskFilter::default()
+    let running = v1::ListRunsRequest {
+        states: vec![RunState::Running.into()],
+        limit: RUNNING_MAX,
+        ..Default::default()
     };
-    let running = RunFilter {
-        states: vec![RunState::Running],
-        ..RunFilter::default()
-    };
-    let (failing, missed) = (tasks(TaskOrder::Failing), tasks(TaskOrder::Missed));
-    let (few, many) = (page(ROWS_MAX), page(RUNNING_MAX));
     let (status, failing, missed, running) = tokio::try_join!(
         client.status(),
-        client.tasks(&failing, &few),
-        client.tasks(&missed, &few),
-        client.runs(&running, &many),
+        client.call(tasks(TaskOrder::Failing)),
+        client.call(tasks(TaskOrder::Missed)),
+        client.call(running),
     )?;
     let now = time::now();
     let mut items: Vec<Item> = failing.tasks.into_iter().map(|task| of_failing(task, now)).collect();

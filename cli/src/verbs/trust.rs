@@ -11,7 +11,7 @@ use sched_trust::Fingerprint;
 
 pub(super) async fn trust(cluster: &Cluster, verb: &TrustVerb) -> Result<(), CliError> {
     match verb {
-        TrustVerb::Show => show(cluster, cluster.client.trust().await?),
+        TrustVerb::Show => show(cluster, cluster.client.call(v1::GetTrustRequest {}).await?),
         TrustVerb::Rotate(args) => rotate(cluster, args).await,
     }
 }
@@ -26,7 +26,13 @@ async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
         return Err(CliError::Said(REFUSED));
     }
     let old = cluster.credentials.token().map_err(ClientError::from)?.cluster;
-    let reply = cluster.client.rotate_key(args.now).await?;
+    let reply = cluster
+        .client
+        .call(v1::RotateKeyRequest {
+            request: None,
+            now: args.now,
+        })
+        .await?;
     let newest = reply.keys.last().map(|key| key.fingerprint.clone()).unwrap_or_default();
     show(cluster, reply)?;
     if !args.now {

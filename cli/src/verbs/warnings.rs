@@ -147,7 +147,7 @@ pub(super) async fn no_worker<'a>(cluster: &Cluster, specs: impl Iterator<Item =
     if needs.is_empty() {
         return Vec::new();
     }
-    let Ok(reply) = cluster.client.workers(&Page::default()).await else {
+    let Ok(reply) = cluster.client.call(v1::WorkersRequest::default()).await else {
         return Vec::new();
     };
     // A worker of another page may do.

@@ -1,10 +1,10 @@
 //! Verbs on workers.
 
-use super::{Cluster, pages, pages_up_to};
+use super::{Cluster, pages};
 use crate::args::{Workers, WorkersWhat};
 use crate::error::CliError;
-use crate::output;
-use crate::view;
+use crate::{output, view};
+use sched_client::v1;
 use sched_document::view::{Switched, WorkerView};
 use std::time::Duration;
 
@@ -30,14 +30,9 @@ pub(super) async fn workers(cluster: &Cluster, args: &Workers) -> Result<(), Cli
 
 /// Waits until a drained worker holds no runs.
 async fn until_empty(cluster: &Cluster, name: &str) -> Result<(), CliError> {
-    let client = &cluster.client;
-    let read = |page| async move {
-        let reply = client.workers(&page).await?;
-        Ok((reply.workers, reply.cursor))
-    };
     let mut told = 0;
     loop {
-        let (workers, _) = pages_up_to(0, String::new(), read).await?;
+        let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
         let worker = workers.iter().find(|worker| worker.name == name);
         let running = worker.map_or(0, |worker| worker.running);
         if running == 0 {
@@ -60,15 +55,7 @@ fn switched(cluster: &Cluster, worker: &str, drained: bool) -> Result<(), CliErr
 }
 
 async fn list(cluster: &Cluster, args: &Workers) -> Result<(), CliError> {
-    let client = &cluster.client;
-    let read = |page| async move {
-        let reply = client.workers(&page).await?;
-        Ok((reply.workers, reply.cursor))
-    };
-    let workers: Vec<_> = pages(&args.paging, read)
-        .await?
-        .into_iter()
-        .map(WorkerView::new)
-        .collect();
+    let workers = pages(cluster, v1::WorkersRequest::default(), &args.paging, |_| true).await?;
+    let workers: Vec<_> = workers.into_iter().map(WorkerView::new).collect();
     output::data(cluster.global.output, &workers, |workers| view::workers(workers))
 }

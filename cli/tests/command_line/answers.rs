@@ -1,19 +1,21 @@
 //! What people read after a change: times in the task's zone, warnings, advice.
 
-use crate::support::{T, full_cluster, full_run, run, run_alone, run_at};
-use sched_client::testing::{FakeCluster, Fault};
+use crate::fixture::{Fixture, T, full_cluster, full_run, full_status};
+use crate::support::{run, run_alone, run_at, start_node};
 use sched_client::v1;
+use sched_core::call::Call;
+use sched_fake::Fault;
 use sched_proto::convert::failure;
 
 #[tokio::test]
 async fn answers_are_in_the_zone_of_the_task() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let flags = "enqueue --name x --at 2030-01-17T10:00 --tz Europe/Zurich --sample ok";
     run(&cluster, &flags.split(' ').collect::<Vec<_>>()).await.done();
     for words in [
         &["move", "x", "--at", "2030-01-18T10:00"][..],
         &["update", "x", "--tries", "2"],
-        &["pause", "x"],
+        &["pause", "x", "--until", "2030-01-01T00:00:00Z"],
         &["resume", "x"],
     ] {
         let shown = run(&cluster, words).await.done();
@@ -46,7 +48,10 @@ async fn lists_and_explanations_are_in_the_zone_of_the_task() {
 async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
     let cluster = full_cluster().await;
     assert!(run(&cluster, &["status"]).await.stdout.contains("occurrences"));
-    cluster.state().status.counts_hidden = true;
+    cluster.reply::<v1::StatusRequest>(v1::StatusReply {
+        counts_hidden: true,
+        ..full_status()
+    });
     let shown = run(&cluster, &["status"]).await.stdout;
     for label in ["tasks ", "runs ", "occurrences"] {
         assert!(!shown.lines().any(|line| line.starts_with(label)), "{label}: {shown}");
@@ -124,7 +129,7 @@ async fn tasks_are_found_by_the_state_that_a_list_shows() {
 
 #[tokio::test]
 async fn skipped_months_are_warned_of() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let warning = "months without day 31 are skipped";
     let flags = ["enqueue", "--cron", "0 0 31 * *", "--sample", "ok"];
     for more in [&["--dry-run"][..], &[]] {
@@ -158,7 +163,7 @@ async fn a_run_that_never_started_has_no_output_to_read() {
 
 #[tokio::test]
 async fn a_task_may_follow_one_further_down_in_its_file() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let endpoint = &cluster.endpoints()[0];
     let follows = |name: &str, parent: &str| {
         format!("- {{name: {name}, schedule: {{after_each: {parent}}}, action: {{sample: ok}}}}\n")
@@ -168,7 +173,6 @@ async fn a_task_may_follow_one_further_down_in_its_file() {
     run_at(endpoint, &words, circle.as_bytes())
         .await
         .failed(2, &["circle: a, b"]);
-    assert!(cluster.state().received.is_empty());
     let text = follows("b", "a") + "- {name: a, schedule: {every: 1h}, action: {sample: ok}}\n";
     for more in [&["--dry-run"][..], &[]] {
         let tasks = run_at(endpoint, &[&words[..], more].concat(), text.as_bytes())
@@ -191,16 +195,16 @@ async fn an_update_says_that_the_task_is_paused() {
 
 #[tokio::test]
 async fn two_tasks_of_a_file_with_one_name_are_refused() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let text = "- {name: a, action: {sample: ok}}\n".repeat(2);
     let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text.as_bytes()).await;
     ran.failed(2, &["tasks 1 and 2", "\"a\""]);
-    assert!(cluster.state().received.is_empty());
+    assert!(cluster.received().is_empty());
 }
 
 #[tokio::test]
 async fn task_files_may_be_in_utf_16() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let text = "\u{feff}{name: täglich, action: {sample: ok}}\r\n";
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], &wide).await;
@@ -210,23 +214,23 @@ async fn task_files_may_be_in_utf_16() {
 
 #[tokio::test]
 async fn a_queue_without_workers_is_warned_of() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let text = b"{name: a, action: {queue: imagess}}";
     let warning = "no worker serves queue \"imagess\"";
     let enqueued = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text).await;
     assert!(enqueued.stderr.contains(warning), "{enqueued:?}");
     let triggered = run(&cluster, &["run", "a"]).await;
     assert!(triggered.stderr.contains(warning), "{triggered:?}");
-    cluster.state().workers = vec![v1::Worker {
+    cluster.set_workers(vec![v1::Worker {
         queues: vec!["imagess".into()],
         ..v1::Worker::default()
-    }];
+    }]);
     assert_eq!(run(&cluster, &["run", "a"]).await.stderr, "");
 }
 
 #[tokio::test]
 async fn a_container_without_workers_is_warned_of() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let enqueue = ["enqueue", "--image", "alpine", "--", "true"];
     let ran = run(&cluster, &enqueue).await;
     assert!(
@@ -234,17 +238,17 @@ async fn a_container_without_workers_is_warned_of() {
             .contains("no worker runs containers now; start one with --containers auto"),
         "{ran:?}"
     );
-    cluster.state().workers = vec![v1::Worker {
+    cluster.set_workers(vec![v1::Worker {
         queues: vec!["@any".into(), "@container".into()],
         ..v1::Worker::default()
-    }];
+    }]);
     let ran = run(&cluster, &enqueue).await;
     assert!(!ran.stderr.contains("no worker"), "{ran:?}");
 }
 
 #[tokio::test]
 async fn a_dry_run_refuses_what_the_cluster_would_refuse() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     for (schedule, problem) in [
         ("after: nobody", "there is no task nobody"),
         ("every: 1h, calendars: [holidays]", "there is no calendar \"holidays\""),
@@ -254,7 +258,10 @@ async fn a_dry_run_refuses_what_the_cluster_would_refuse() {
         let ran = run_at(&cluster.endpoints()[0], &words, text.as_bytes()).await;
         assert!(ran.code == 1 && ran.stderr.contains(problem), "{ran:?}");
     }
-    assert!(cluster.state().carried_out.is_empty());
+    assert_eq!(
+        run(&cluster, &["list", "-o", "json"]).await.json(),
+        serde_json::json!([])
+    );
 }
 
 #[tokio::test]
@@ -262,30 +269,24 @@ async fn advice_names_what_was_meant() {
     let stop = run_alone(&["stop", "backup"]).await;
     assert!(!stop.stderr.contains("shutdown"), "{stop:?}");
     stop.failed(2, &["`schedcli cancel`"]);
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     run(&cluster, &["enqueue", "--manual", "--name", "z18", "--sample", "ok"])
         .await
         .done();
-    let gone = failure(
-        v1::FailureKind::NotFound,
-        "task \"z18\" in namespace \"default\" does not exist",
-    );
-    cluster.fault_at("get_task", Fault::Refuse(gone));
-    let ran = run(&cluster, &["get", "z18"]).await;
-    assert!(ran.code == 4 && !ran.stderr.contains("did you mean"), "{ran:?}");
-    let missing = failure(
-        v1::FailureKind::Invalid,
-        "schedule.after: there is no task z8 in namespace \"default\"",
-    );
-    cluster.fault_at("submit", Fault::Refuse(missing));
+    run(&cluster, &["get", "z8"])
+        .await
+        .failed(4, &["did you mean \"z18\"?"]);
     run(&cluster, &["enqueue", "--after", "z8", "--sample", "ok"])
         .await
         .failed(1, &["--after: there is no task z8", "did you mean \"z18\"?"]);
+    run(&cluster, &["dequeue", "z18"]).await.done();
+    let ran = run(&cluster, &["get", "z8"]).await;
+    assert!(ran.code == 4 && !ran.stderr.contains("did you mean"), "{ran:?}");
 }
 
 #[tokio::test]
 async fn passwords_are_masked_and_bounds_are_shown() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let flags = "enqueue --name x --every 5m --count 7 --http https://ann:pass@x.org/ --header Authorization:abc";
     run(&cluster, &flags.split(' ').collect::<Vec<_>>()).await.done();
     let shown = run(&cluster, &["get", "x"]).await.done();

@@ -1,14 +1,16 @@
 //! Calendars: set by flags, imported from files, shown, deleted.
 
-use crate::support::{run, run_at};
-use sched_client::testing::FakeCluster;
+use crate::fixture::Fixture;
+use crate::support::{run, run_at, start_node};
+use sched_client::v1;
+use sched_tests::cluster::Cluster;
 
 const HOLIDAYS: &str = "BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nSUMMARY:New Year\r\nDTSTART;VALUE=DATE:20270101\r\n\
     RRULE:FREQ=YEARLY\r\nEND:VEVENT\r\nBEGIN:VEVENT\r\nDTSTART:20270301T180000\r\nDURATION:PT12H\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n";
 
 #[tokio::test]
 async fn calendars_are_set_imported_shown_and_deleted() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let json = ["-o", "json"];
     let set = [
         "calendar",
@@ -84,20 +86,11 @@ async fn calendars_are_set_imported_shown_and_deleted() {
     run(&cluster, &["calendar", "get", "holidays"])
         .await
         .failed(4, &["does not exist"]);
-    let carried_out = cluster.state().carried_out.clone();
-    assert_eq!(
-        carried_out,
-        [
-            "set-calendar holidays",
-            "set-calendar holidays",
-            "delete-calendar holidays"
-        ]
-    );
 }
 
 #[tokio::test]
 async fn an_address_is_left_to_the_cluster_with_all_options() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let url = "https://example.org/private/holidays.ics";
     let import = ["calendar", "import", "holidays", "--url", url, "--tz", "Europe/Zurich"];
     let options = [
@@ -111,6 +104,18 @@ async fn an_address_is_left_to_the_cluster_with_all_options() {
         "--strict",
     ];
     run(&cluster, &[&import[..], &options[..]].concat()).await.done();
+    let calendar = cluster.executed::<v1::SetCalendarRequest>().remove(0).calendar;
+    let summary = v1::CalendarSummary {
+        source: calendar.clone().and_then(|calendar| calendar.source),
+        ..Default::default()
+    };
+    cluster.reply::<v1::GetCalendarRequest>(v1::GetCalendarReply {
+        calendar,
+        ..Default::default()
+    });
+    cluster.reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
+        calendars: vec![summary],
+    });
     let shown = run(&cluster, &["calendar", "get", "holidays", "-o", "json"])
         .await
         .json();
@@ -135,7 +140,7 @@ async fn an_address_is_left_to_the_cluster_with_all_options() {
 }
 
 /// Imports a file in UTC and returns what it says, and the days and intervals of the calendar.
-async fn imported(cluster: &FakeCluster, flags: &[&str], file: &str) -> (String, String) {
+async fn imported(cluster: &Cluster, flags: &[&str], file: &str) -> (String, String) {
     let import = [
         "calendar",
         "import",
@@ -156,7 +161,7 @@ async fn imported(cluster: &FakeCluster, flags: &[&str], file: &str) -> (String,
 
 #[tokio::test]
 async fn an_import_says_what_it_leaves_out_and_keeps_times_open() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let file = "BEGIN:VCALENDAR\nBEGIN:VEVENT\nSUMMARY:Christmas\nDTSTART:20271224\nDTEND:20271226\nEND:VEVENT\n\
         BEGIN:VEVENT\nSUMMARY:Party\nDTSTART;TZID=Nowhere:20270601T180000\nDURATION:PT2H\nEND:VEVENT\nEND:VCALENDAR\n";
     let (said, closed) = imported(&cluster, &[], file).await;

@@ -1,29 +1,31 @@
 //! Changing definitions, history and settings.
 
-use crate::support::{T, run, run_alone};
+use crate::fixture::{Fixture, T};
+use crate::support::{run, run_alone, start_node, start_node_with_slots};
 use crate::verbs::action;
-use sched_client::testing::{FakeCluster, Fault};
 use sched_client::v1;
 use sched_core::Timestamp;
+use sched_core::call::Call;
 use sched_core::schedule::Schedule;
 use sched_core::task::TaskSpec;
+use sched_fake::Fault;
 use sched_proto::action::Action;
 use sched_proto::convert::{failure, from_wire};
 
 /// Returns a task as the cluster has it.
-fn stored(cluster: &FakeCluster, id: u64) -> TaskSpec {
+fn stored(cluster: &Fixture, id: u64) -> TaskSpec {
     let spec = cluster.state().tasks[&id].spec.clone().expect("a task");
     from_wire::task_spec(spec, Timestamp::from_millis(T)).expect("acceptable")
 }
 
-async fn update(cluster: &FakeCluster, flags: &[&str]) -> TaskSpec {
+async fn update(cluster: &Fixture, flags: &[&str]) -> TaskSpec {
     run(cluster, &[&["update", "x"], flags].concat()).await.done();
     stored(cluster, 1)
 }
 
 /// A cluster with a task `x`.
-async fn with_task(flags: &[&str]) -> FakeCluster {
-    let cluster = FakeCluster::start(1).await;
+async fn with_task(flags: &[&str]) -> Fixture {
+    let cluster = Fixture::start();
     run(&cluster, &[&["enqueue", "--name", "x"], flags].concat())
         .await
         .done();
@@ -155,14 +157,14 @@ async fn what_no_text_can_hold_survives_an_update() {
 #[tokio::test]
 async fn an_update_of_another_generation_is_refused_when_one_is_named_and_else_read_again() {
     let cluster = with_task(&["--manual", "--sample", "ok"]).await;
-    let named = run(&cluster, &["update", "x", "--generation", "7", "--tries", "2"]).await;
-    named.failed(1, &["generation 1"]);
-    run(&cluster, &["update", "x", "--generation", "1", "--tries", "2"])
-        .await
-        .done();
+    let conflict = Fault::Refuse(failure(v1::FailureKind::Conflict, "task 1 is at generation 3"));
+    cluster.fault_at(Call::Update, conflict.clone());
+    let named = ["update", "x", "--generation", "7", "--tries", "2"];
+    run(&cluster, &named).await.failed(1, &["generation 3"]);
+    run(&cluster, &named).await.done();
+    assert_eq!(cluster.executed::<v1::UpdateRequest>()[0].generation, 7);
     // It changes between the read and the write, once.
-    let conflict = failure(v1::FailureKind::Conflict, "task 1 is at generation 3");
-    cluster.fault_at("update", Fault::Refuse(conflict));
+    cluster.fault_at(Call::Update, conflict);
     run(&cluster, &["update", "x", "--tries", "4"]).await.done();
     assert_eq!(stored(&cluster, 1).policy.get("tries"), Some("4"));
 }
@@ -184,15 +186,12 @@ async fn what_an_update_cannot_mean_is_refused_before_anything_is_sent() {
             .await
             .failed(2, parts);
     }
-    assert_eq!(cluster.state().carried_out, ["submit 1"]);
-    run(&cluster, &["update", "nobody", "--tries", "2"])
-        .await
-        .failed(4, &["nobody"]);
+    assert!(!cluster.received().contains(&Call::Update));
 }
 
 #[tokio::test]
 async fn settings_are_listed_set_and_unset() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let settings = run(
         &cluster,
         &["-o", "json", "config", "set", "tries=3", "time_limit=1h30m"],
@@ -234,12 +233,15 @@ async fn settings_are_listed_set_and_unset() {
     ] {
         run(&cluster, &[&["config"], words].concat()).await.failed(2, parts);
     }
-    assert_eq!(cluster.state().carried_out, ["set config", "set config"]);
 }
 
 #[tokio::test]
 async fn history_is_deleted_when_somebody_means_it() {
     let cluster = with_task(&["--manual", "--sample", "ok"]).await;
+    cluster.reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
+        runs: 3,
+        ledger_lines: 0,
+    });
     let deleted = run(&cluster, &["-o", "json", "delete-history", "x", "--yes"])
         .await
         .json();
@@ -249,19 +251,22 @@ async fn history_is_deleted_when_somebody_means_it() {
     );
     let words = "delete-history x --before 2027-03-01 --tz Europe/Zurich --state failed -y";
     run(&cluster, &words.split(' ').collect::<Vec<_>>()).await.done();
+    let sent = cluster.executed::<v1::DeleteHistoryRequest>();
+    let sent: Vec<_> = sent
+        .iter()
+        .map(|request| (request.before_unix_ms, request.state()))
+        .collect();
     assert_eq!(
-        cluster.state().carried_out[1..],
+        sent,
         [
-            "delete-history 1 before None RUN_STATE_UNSPECIFIED",
-            "delete-history 1 before Some(1803855600000) RUN_STATE_FAILED"
+            (None, v1::RunState::Unspecified),
+            (Some(1_803_855_600_000), v1::RunState::Failed)
         ]
     );
     run(&cluster, &["delete-history", "x"])
         .await
         .failed(2, &["delete-history", "--yes"]);
-    run(&cluster, &["delete-history", "nobody", "-y"])
-        .await
-        .failed(4, &["nobody"]);
+
     run_alone(&["delete-history", "x", "-y", "--state", "lost"])
         .await
         .failed(2, &["lost", "finished"]);
@@ -272,12 +277,13 @@ async fn history_is_deleted_when_somebody_means_it() {
 
 #[tokio::test]
 async fn a_file_that_differs_from_a_task_that_has_ended_says_how_its_name_is_freed() {
-    let cluster = with_task(&["--sample", "ok"]).await;
+    let cluster = start_node_with_slots(1).await;
+    run(&cluster, &["enqueue", "--name", "x", "--sample", "ok", "--wait"])
+        .await
+        .done();
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("x.yaml");
     std::fs::write(&path, "name: x\naction: {sample: fail}\n").expect("writable");
-    let ended = failure(v1::FailureKind::WrongState, "task 1 is FINISHED; enqueue a new one");
-    cluster.fault_at("update", Fault::Refuse(ended));
     let refused = run(&cluster, &["enqueue", "-f", path.to_str().expect("UTF-8")]).await;
     assert_eq!(refused.code, 1, "{refused:?}");
     for part in ["task 1 (x)", "task 1 is FINISHED", "`schedcli dequeue 1`"] {

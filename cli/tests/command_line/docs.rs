@@ -1,7 +1,7 @@
 //! What pages under `docs/` promise: examples as printed there, and tests that they name.
 
-use crate::support::run_in;
-use sched_client::testing::FakeCluster;
+use crate::fixture::Fixture;
+use crate::support::{run_in, start_node};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -42,7 +42,7 @@ async fn played(page: &str) -> String {
 /// Runs the commands of a block in a folder and with a cluster of their own. `$ cat FILE` makes the file from what follows.
 async fn played_block(block: &str) -> String {
     let folder = tempfile::tempdir().expect("a folder");
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let mut steps: Vec<(&str, String)> = Vec::new();
     for line in block.lines() {
         match line.strip_prefix("$ ") {

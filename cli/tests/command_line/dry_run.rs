@@ -1,7 +1,7 @@
 //! `enqueue --dry-run`: when a task would start, and what the cluster would refuse.
 
-use crate::support::{run, run_at};
-use sched_client::testing::FakeCluster;
+use crate::fixture::Fixture;
+use crate::support::{run, run_at, start_node};
 use sched_core::Timestamp;
 use std::time::SystemTime;
 
@@ -15,7 +15,7 @@ fn ago(ms: i64) -> String {
 
 #[tokio::test]
 async fn a_dry_run_says_what_becomes_of_a_past_time() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let soon_enough = ago(600_000);
     let at = async |at: &str, more: &[&str]| {
         let words = ["enqueue", "--dry-run", "--sample", "ok", "--at", at];
@@ -36,12 +36,15 @@ async fn a_dry_run_says_what_becomes_of_a_past_time() {
     let words = ["enqueue", "-f", "-", "--dry-run"];
     let ran = run_at(&cluster.endpoints()[0], &words, text.as_bytes()).await;
     assert!(ran.code == 1 && ran.stderr.contains("in the past"), "{ran:?}");
-    assert!(cluster.state().carried_out.is_empty());
+    assert_eq!(
+        run(&cluster, &["list", "-o", "json"]).await.json(),
+        serde_json::json!([])
+    );
 }
 
 #[tokio::test]
 async fn a_dry_run_shows_the_first_run_of_a_new_definition() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let try_out = async |schedule: &str, more: &[&str]| {
         let text = format!("{{name: a, schedule: {{{schedule}}}, action: {{sample: ok}}}}");
         let words = [&["enqueue", "-f", "-"][..], more].concat();

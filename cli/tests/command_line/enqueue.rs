@@ -1,15 +1,15 @@
 //! Flags of `enqueue` that exclude those tested with the verb, and that none is forgotten.
 
 use crate::docs::flags_of_enqueue;
+use crate::fixture::Fixture;
 use crate::support::run;
 use crate::verbs::{action, enqueued};
-use sched_client::testing::FakeCluster;
 use sched_core::task::POLICIES;
 use sched_proto::action::{Action, ProcessLimits};
 
 #[tokio::test]
 async fn flags_that_go_with_others_reach_the_cluster_too() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let line = "--rrule FREQ=DAILY --exdate 2027-01-06T00:00:00Z --calendar holidays --calendar freeze \
                 --user backup --limit-cpu 90s --limit-memory 64M --limit-files 100 -- ls";
     let flags: Vec<&str> = line.split_whitespace().collect();
@@ -32,7 +32,7 @@ async fn flags_that_go_with_others_reach_the_cluster_too() {
 
 #[tokio::test]
 async fn secrets_and_files_keep_values_off_the_command_line() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("value");
     std::fs::write(&file, "from a file\n").expect("written");
@@ -70,7 +70,7 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
 
 #[tokio::test]
 async fn containers_and_jobs_reach_the_cluster() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let line = "--image alpine --entrypoint /bin/sh --volume /srv:/srv:ro --cpus 0.5 --pull always --network none --privileged -- -c ls";
     let flags: Vec<&str> = line.split_whitespace().collect();
     let Action::Container(container) = action(&enqueued(&cluster, &flags).await) else {
@@ -93,7 +93,7 @@ async fn containers_and_jobs_reach_the_cluster() {
 
 #[tokio::test]
 async fn every_policy_has_a_flag_that_reaches_the_cluster() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let flag = |name: &str| format!("--{}", name.replace('_', "-"));
     let flags = POLICIES
         .iter()

@@ -1,7 +1,8 @@
 //! Texts that users and scripts rely on, kept in files.
 
 use crate::docs::verbs;
-use crate::support::{full_cluster, golden, kept, run, run_alone};
+use crate::fixture::full_cluster;
+use crate::support::{golden, kept, run, run_alone};
 use serde_json::Value;
 use std::fmt::Write as _;
 

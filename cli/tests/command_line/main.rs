@@ -10,6 +10,7 @@ mod docs;
 mod dry_run;
 mod enqueue;
 mod export;
+mod fixture;
 mod golden;
 mod import;
 mod messages;

@@ -1,27 +1,30 @@
 //! What is said when something is wrong, and with which exit code.
 
-use crate::support::{run, run_alone, run_at};
+use crate::fixture::Fixture;
+use crate::support::{run, run_alone, run_at, start_node};
 use crate::wrong_values::{Wrong, rows};
-use sched_client::testing::{FakeCluster, Fault};
 use sched_client::v1;
+use sched_core::call::Call;
+use sched_fake::Fault;
 use sched_proto::convert::failure;
 
 /// A node that was just started, and a mistyped name.
 #[tokio::test]
 async fn a_missing_member_is_reported_before_it_has_joined() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let node = |id, name: &str| v1::Node {
         id,
         name: name.to_owned(),
         ..v1::Node::default()
     };
-    cluster.state().status.nodes = vec![node(1, "n1")];
+    let set_nodes = |nodes| cluster.reply::<v1::NodesRequest>(v1::NodesReply { nodes, confirmed: true });
+    set_nodes(vec![node(1, "n1")]);
     let promoting = run(&cluster, &["--deadline", "60s", "cluster", "promote", "n2"]);
     let joining = async {
-        while cluster.state().received.iter().filter(|call| *call == "nodes").count() < 2 {
+        while cluster.received().iter().filter(|call| **call == Call::Nodes).count() < 2 {
             tokio::task::yield_now().await;
         }
-        cluster.state().status.nodes.push(node(2, "n2"));
+        set_nodes(vec![node(1, "n1"), node(2, "n2")]);
     };
     let (ran, ()) = tokio::join!(promoting, joining);
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -33,7 +36,7 @@ async fn a_missing_member_is_reported_before_it_has_joined() {
 
 #[tokio::test]
 async fn wrong_usage_is_2_and_sends_nothing() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let long = "x".repeat(257);
     for (arguments, parts) in [
         (
@@ -293,7 +296,7 @@ async fn wrong_usage_is_2_and_sends_nothing() {
     ] {
         run(&cluster, arguments).await.failed(2, parts);
     }
-    assert!(cluster.state().received.is_empty());
+    assert!(cluster.received().is_empty());
 }
 
 /// Returns the words of the command line: verb, what is beside, flag and value, and a command, which comes last.
@@ -315,7 +318,7 @@ fn words(row: &Wrong) -> Vec<String> {
 /// Each message names the flag, the value, and what would be right.
 #[tokio::test]
 async fn each_wrong_value_is_named_with_its_flag_and_a_right_one() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let mut wrong = Vec::new();
     for row in rows() {
         let words = words(&row);
@@ -330,20 +333,12 @@ async fn each_wrong_value_is_named_with_its_flag_and_a_right_one() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(cluster.state().received.is_empty());
+    assert!(cluster.received().is_empty());
 }
 
 #[tokio::test]
 async fn refusals_are_1_and_unknown_things_are_4() {
-    let cluster = FakeCluster::start(1).await;
-    let past = v1::Failure {
-        field: "schedule.at".into(),
-        ..failure(
-            v1::FailureKind::Invalid,
-            "schedule.at: is an hour past; --late-ok accepts it",
-        )
-    };
-    cluster.fault(0, [Fault::Refuse(past)]);
+    let cluster = start_node().await;
     let ran = run(&cluster, &["enqueue", "--at", "2020-01-01T00:00:00Z", "--sample", "ok"]).await;
     ran.failed(1, &["--late-ok"]);
     for arguments in [
@@ -383,7 +378,7 @@ async fn nobody_there_is_3_and_says_who_was_asked() {
 
 #[tokio::test]
 async fn hostile_texts_do_not_reach_the_terminal_as_controls() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let evil = "\x1b]0;owned\x07";
     let refusal = failure(v1::FailureKind::WrongState, format!("bad {evil}"));
     cluster.fault(0, [Fault::Refuse(refusal)]);

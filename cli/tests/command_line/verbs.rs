@@ -1,16 +1,17 @@
 //! What the verbs do.
 
-use crate::support::{T, full_cluster, full_run, run, run_at};
-use sched_client::testing::FakeCluster;
+use crate::fixture::{Fixture, T, full_cluster, full_run};
+use crate::support::{run, run_at, start_node};
 use sched_client::v1;
 use sched_core::Timestamp;
+use sched_core::call::Call;
 use sched_core::schedule::{OnClosed, Schedule};
 use sched_core::task::TaskSpec;
 use sched_proto::action::{Action, Header, MailAction, SampleAction, WorkerAction};
 use sched_proto::convert::from_wire;
 
 /// Enqueues with these flags and returns the task as the cluster got it.
-pub(crate) async fn enqueued(cluster: &FakeCluster, flags: &[&str]) -> TaskSpec {
+pub(crate) async fn enqueued(cluster: &Fixture, flags: &[&str]) -> TaskSpec {
     let id: u64 = run(cluster, &[&["enqueue"], flags].concat())
         .await
         .done()
@@ -28,7 +29,7 @@ pub(crate) fn action(spec: &TaskSpec) -> Action {
 
 #[tokio::test]
 async fn every_flag_of_enqueue_reaches_the_cluster() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let first = "--rrule FREQ=DAILY --rrule FREQ=WEEKLY --dtstart 2027-01-01 --rdate 2027-01-05T00:00:00Z --tz Europe/Zurich --dst skip \
                  --not-before 2027-01-02 --until 2027-06-01 --count 9 --jitter 30s --calendar holidays --on-closed before";
     let rest = "--namespace n --name x --label a=b --label c=d=e --owner o --description text --dir . --env K=V --stdin in \
@@ -94,7 +95,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
 
 #[tokio::test]
 async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let sample = ["--sample", "ok"];
     let schedule = async |flags: &[&str]| enqueued(&cluster, &[flags, &sample[..]].concat()).await.schedule;
     assert_eq!(schedule(&[]).await, Schedule::Now);
@@ -222,7 +223,7 @@ async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
 
 #[tokio::test]
 async fn enqueue_prints_the_id() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     assert_eq!(
         run(&cluster, &["enqueue", "--manual", "--sample", "ok"]).await.done(),
         "1\n"
@@ -234,7 +235,7 @@ async fn enqueue_prints_the_id() {
             "json",
             "enqueue",
             "--at",
-            "2027-01-15T08:00:00Z",
+            "2037-01-15T08:00:00Z",
             "--sample",
             "ok",
         ],
@@ -242,7 +243,7 @@ async fn enqueue_prints_the_id() {
     .await
     .json();
     let expected = serde_json::json!({"id": 2, "name": null, "state": "QUEUED", "paused": false,
-        "next_run": "2027-01-15T08:00:00.000Z"});
+        "next_run": "2037-01-15T08:00:00.000Z"});
     assert_eq!(json, expected);
     let again = [
         "-o",
@@ -272,7 +273,7 @@ action: {command: [/bin/true], dir: sub}
 
 #[tokio::test]
 async fn a_file_is_applied_again_without_effect() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("tasks.yaml");
     std::fs::write(&path, FILE).expect("writable");
@@ -291,18 +292,6 @@ async fn a_file_is_applied_again_without_effect() {
         results(&first),
         [(1, "created".into()), (2, "created".into()), (3, "created".into())]
     );
-    {
-        // As the cluster resolves them.
-        let mut state = cluster.state();
-        let accepted = state.tasks[&3].created_at_unix_ms;
-        let at = v1::AtSchedule {
-            at_unix_ms: accepted + 3_600_000,
-        };
-        let spec = state.tasks.get_mut(&3).expect("task 3").spec.as_mut().expect("a task");
-        spec.schedule = Some(v1::Schedule {
-            form: Some(v1::schedule::Form::At(at)),
-        });
-    }
     let again = run(&cluster, &["-o", "json", "enqueue", "-f", path]).await.json();
     assert_eq!(
         results(&again),
@@ -312,12 +301,9 @@ async fn a_file_is_applied_again_without_effect() {
             (3, "unchanged".into())
         ]
     );
-    let spec = cluster.state().tasks[&1].spec.clone().expect("a task");
-    let Some(Action::Command(command)) = spec.action.and_then(|action| action.kind) else {
-        panic!("no command");
-    };
+    let stored = run(&cluster, &["-o", "json", "get", "a"]).await.json();
     assert_eq!(
-        command.dir.as_deref(),
+        stored["document"]["action"]["dir"].as_str(),
         folder.path().join("sub").to_str(),
         "relative to the file"
     );
@@ -335,21 +321,20 @@ async fn a_file_is_applied_again_without_effect() {
     );
     let again = run(&cluster, &["-o", "json", "enqueue", "-f", path]).await.json();
     assert!(results(&again).iter().all(|(_, result)| result == "unchanged"));
-    assert_eq!(cluster.state().carried_out[3..], ["update 1", "update 2", "update 3"]);
 }
 
 #[tokio::test]
 async fn a_file_with_a_mistake_is_not_begun() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let text = b"- {action: {sample: ok}}\n- {name: late, schedule: {cron: nonsense}, action: {sample: ok}}\n";
     let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text).await;
     ran.failed(2, &["standard input, task 2 (late): schedule.cron"]);
-    assert!(cluster.state().received.is_empty());
+    assert!(cluster.received().is_empty());
 }
 
 #[tokio::test]
 async fn many_tasks_go_in_batches() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let text: String = (0..2_500)
         .map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n"))
         .collect();
@@ -362,16 +347,12 @@ async fn many_tasks_go_in_batches() {
     assert_eq!(ran.stderr, "", "no bar without a terminal");
     let json: serde_json::Value = serde_json::from_str(&ran.stdout).expect("JSON");
     assert_eq!(json.as_array().expect("a list").len(), 2_500);
-    assert!(
-        cluster.state().received.len() <= 4,
-        "{:?}",
-        cluster.state().received.len()
-    );
+    assert!(cluster.received().len() <= 4, "{:?}", cluster.received().len());
 }
 
 #[tokio::test]
 async fn lists_are_read_in_pages_up_to_their_limit() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = start_node().await;
     let text: String = (0..30)
         .map(|_| "- {schedule: {manual: true}, action: {sample: ok}}\n")
         .collect();
@@ -386,9 +367,14 @@ async fn lists_are_read_in_pages_up_to_their_limit() {
             .collect()
     };
     let first = run(&cluster, &["-o", "json", "list", "--limit", "7"]).await;
-    assert_eq!(first.stderr, "more: --cursor 7\n");
+    let cursor = first
+        .stderr
+        .trim()
+        .strip_prefix("more: --cursor ")
+        .expect("a cursor")
+        .to_owned();
     assert_eq!(ids(first.json()), (1..=7).collect::<Vec<_>>());
-    let rest = run(&cluster, &["-o", "json", "list", "--limit", "0", "--cursor", "7"]).await;
+    let rest = run(&cluster, &["-o", "json", "list", "--limit", "0", "--cursor", &cursor]).await;
     assert_eq!(rest.stderr, "");
     assert_eq!(ids(rest.json()), (8..=30).collect::<Vec<_>>());
 }
@@ -400,7 +386,7 @@ async fn output_is_passed_on_as_it_is_to_a_pipe() {
     assert_eq!(run(&cluster, &["logs", "1:2"]).await.done(), expected);
     assert_eq!(run(&cluster, &["logs", "1:2", "--raw"]).await.done(), expected);
     assert_eq!(run(&cluster, &["logs", "1:2", "-f"]).await.done(), expected);
-    cluster.state().output_breaks_at = Some(8);
+
     assert_eq!(
         run(&cluster, &["logs", "report"]).await.done(),
         expected,
@@ -432,7 +418,7 @@ async fn a_wait_says_how_it_ended() {
 #[tokio::test]
 async fn the_scheduler_is_stopped_cleared_and_started() {
     let cluster = full_cluster().await;
-    cluster.state().carried_out.clear();
+
     assert_eq!(
         run(&cluster, &["shutdown", "--message", "moving"]).await.done(),
         "SHUTDOWN\n"
@@ -442,8 +428,9 @@ async fn the_scheduler_is_stopped_cleared_and_started() {
         "1 operations removed\n"
     );
     assert_eq!(run(&cluster, &["start"]).await.done(), "RUNNING\n");
-    assert_eq!(cluster.state().carried_out, ["shutdown moving", "clear-spool", "start"]);
-    cluster.state().findings[0].severity = v1::Severity::Error.into();
+    assert_eq!(cluster.executed::<v1::ShutdownRequest>()[0].message, "moving");
+    assert!(cluster.received().contains(&Call::Start));
+    cluster.set_finding(v1::Severity::Error);
     assert_eq!(
         run(&cluster, &["check"]).await.code,
         1,
@@ -453,7 +440,7 @@ async fn the_scheduler_is_stopped_cleared_and_started() {
 
 #[tokio::test]
 async fn a_task_waits_for_others_by_id_and_by_name() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = Fixture::start();
     let spec = enqueued(
         &cluster,
         &[

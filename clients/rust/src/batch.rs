@@ -5,6 +5,7 @@ use crate::endpoint::Connection;
 use crate::error::ClientError;
 use crate::request::Submission;
 use futures::{Stream, StreamExt as _};
+use sched_core::call::Call;
 use sched_proto::convert::{self, is_worth_another_try};
 use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
 use sched_proto::v1;
@@ -79,7 +80,7 @@ impl Client {
                 }
             }
         };
-        let reply = match self.caller.call(self.change(), send).await {
+        let reply = match self.caller.call(self.limits(Call::SubmitMany), send).await {
             Ok(reply) => reply,
             Err(error) => {
                 let last = last.into_inner().unwrap_or_else(PoisonError::into_inner);

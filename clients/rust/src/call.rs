@@ -77,7 +77,7 @@ struct Record {
 
 impl Caller {
     /// Makes a call. `send` is called once for each attempt, each time with the same request.
-    pub(crate) async fn call<T, F, S>(&self, call: Call, send: S) -> Result<T, ClientError>
+    pub(crate) async fn call<T, F, S>(&self, call: CallLimits, send: S) -> Result<T, ClientError>
     where
         S: Fn(&Connection) -> F,
         F: Future<Output = Result<Response<T>, Status>>,
@@ -240,13 +240,23 @@ impl Caller {
 
 /// The limits of one call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
+pub(crate) struct CallLimits {
     pub(crate) deadline: Duration,
     pub(crate) attempt_timeout: Duration,
     /// How long a node is asked to wait before it answers; on top of the other limits.
     pub(crate) poll: Duration,
     /// It changes something, so that an unknown outcome matters.
     pub(crate) changes: bool,
+}
+
+impl CallLimits {
+    /// Returns the limits of a call that may work for long at one node: it is not cut short to ask the next.
+    pub(crate) fn patient(self) -> Self {
+        Self {
+            attempt_timeout: self.deadline,
+            ..self
+        }
+    }
 }
 
 impl Record {
@@ -259,7 +269,7 @@ impl Record {
     }
 
     /// Returns the error of a call whose deadline has passed. A refusal with a retry delay counts as an answer: the cluster is reachable.
-    fn give_up(self, call: Call) -> ClientError {
+    fn give_up(self, call: CallLimits) -> ClientError {
         match self.last_refusal {
             Some(failure)
                 if matches!(failure.kind(), FailureKind::Overloaded | FailureKind::WorkerUnreachable)

@@ -2,8 +2,7 @@
 
 use crate::error::ClientError;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
-use sched_proto::v1::access_client::AccessClient;
-use sched_proto::v1::maintenance_client::MaintenanceClient;
+use sched_proto::rpc::Stub;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_trust::{Credentials, Token, Trusted};
 use std::fmt;
@@ -135,16 +134,9 @@ impl Connection {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Returns a client of the service `Access`.
-    pub(crate) fn access(&self) -> AccessClient<Service> {
-        AccessClient::new(self.service.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
-    }
-
-    /// Returns a client of the service `Maintenance`.
-    pub(crate) fn maintenance(&self) -> MaintenanceClient<Service> {
-        MaintenanceClient::new(self.service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    /// Returns a stub for any call with one request.
+    pub(crate) fn stub(&self) -> Stub<Service> {
+        Stub::new(self.service.clone())
     }
 
     /// Whether both send the same token.

@@ -1,6 +1,6 @@
 //! The output of a run as a stream that continues where it was when a connection breaks.
 
-use crate::call::{Call, Caller};
+use crate::call::{CallLimits, Caller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
 use futures::Stream;
@@ -119,7 +119,7 @@ impl Reader {
 
     async fn connect(&mut self) -> Result<Streaming<v1::LogsChunk>, ClientError> {
         let options = self.caller.options;
-        let limits = Call {
+        let limits = CallLimits {
             deadline: options.deadline,
             attempt_timeout: options.attempt_timeout,
             poll: std::time::Duration::ZERO,

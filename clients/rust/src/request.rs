@@ -4,12 +4,11 @@ use rand::Rng as _;
 use sched_core::ids::{RequestKey, RunId, TaskRef};
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::schedule::Schedule;
-use sched_core::task::{Policy, TaskSpec, TaskState};
-use sched_core::{Timestamp, validate};
+use sched_core::task::{Policy, TaskSpec};
+use sched_core::validate;
 use sched_proto::action::Action;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
-use std::collections::BTreeMap;
 
 use crate::clock;
 use crate::error::ClientError;
@@ -92,67 +91,10 @@ impl Update {
     }
 }
 
-/// How a run has ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ended {
-    /// With success.
-    Finished,
-    /// Failed, missed or cancelled.
-    Failed,
-}
-
-/// A new start for a task.
-#[derive(Clone, PartialEq, Debug)]
-pub struct MoveTo {
-    /// Task to move.
-    pub task: TaskRef,
-    /// New start.
-    pub start: Start,
-    /// As in [`Submission::late_ok`].
-    pub late_ok: bool,
-    /// Refused unless the task is at this generation.
-    pub generation: Option<u64>,
-}
-
-/// See [`MoveTo`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Start {
-    /// At an instant.
-    At(Timestamp),
-    /// This many milliseconds after acceptance, by leader time.
-    In(u64),
-}
-
-/// Filter for a list of tasks.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct TaskFilter {
-    /// `None` means every namespace.
-    pub namespace: Option<String>,
-    /// Empty means every state.
-    pub states: Vec<TaskState>,
-    /// All must match.
-    pub labels: BTreeMap<String, String>,
-    /// Which tasks, and in which order.
-    pub order: v1::TaskOrder,
-    /// Part of the name; empty means every task.
-    pub text: String,
-}
-
-/// Filter for a list of runs.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct RunFilter {
-    /// `None` means the runs of every task.
-    pub task: Option<TaskRef>,
-    /// Empty means every state.
-    pub states: Vec<v1::RunState>,
-    /// `None` means every namespace.
-    pub namespace: Option<String>,
-}
-
 /// A part of a list.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// Maximum number of entries; 0 means the node's default.
+    /// Maximum number of entries; 0 means no limit.
     pub limit: u32,
     /// From the previous page; empty for the first page.
     pub cursor: String,

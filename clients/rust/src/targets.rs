@@ -190,7 +190,7 @@ mod tests {
 
     fn targets(list: &[&str]) -> Targets {
         let addresses = list.iter().map(|text| Address::parse(text).expect("address"));
-        Targets::new(addresses.collect(), crate::testing::credentials())
+        Targets::new(addresses.collect(), sched_fake::credentials())
     }
 
     fn order(targets: &Targets) -> Vec<String> {

@@ -1,12 +1,14 @@
 //! A client keeps its promises while leaders change, answers are lost, and nodes hang or talk nonsense.
 
 use futures::StreamExt as _;
-use sched_client::testing::{FakeCluster, Fault, credentials};
 use sched_client::{Client, ClientError, LogsOf, Options, Submission, task, v1};
+use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::schedule::Schedule;
+use sched_fake::{FakeCluster, Fault, credentials};
 use sched_proto::action::{Action, SampleAction};
 use sched_proto::convert::failure;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Short, so that a test of the deadline is quick; the order of the limits is that of the defaults.
@@ -28,6 +30,33 @@ fn client(cluster: &FakeCluster) -> Client {
     client_at(cluster.endpoints())
 }
 
+/// Starts nodes that number the tasks they get, and refuse a name that they have seen.
+fn accepting_cluster(nodes: usize) -> FakeCluster {
+    let cluster = FakeCluster::start(nodes);
+    let (mut id, mut names) = (0, BTreeMap::new());
+    cluster.on(move |request: v1::SubmitRequest| {
+        let name = request.task.and_then(|task| task.name);
+        if let existing_task @ Some(_) = names.get(&name).copied().filter(|_| name.is_some()) {
+            return Err(v1::Failure {
+                existing_task,
+                ..failure(v1::FailureKind::NameTaken, "taken")
+            });
+        }
+        id += 1;
+        names.insert(name.clone(), id);
+        Ok(v1::SubmitReply {
+            id,
+            name,
+            ..Default::default()
+        })
+    });
+    cluster
+}
+
+fn accepted_count(cluster: &FakeCluster) -> usize {
+    cluster.executed::<v1::SubmitRequest>().len()
+}
+
 fn sample() -> Submission {
     let action = Action::Sample(SampleAction::default());
     Submission::new(task(Schedule::Manual, action).expect("valid"))
@@ -41,22 +70,22 @@ fn named(name: &str) -> Submission {
 
 #[tokio::test]
 async fn the_leader_is_found_and_gone_to_directly() {
-    let cluster = FakeCluster::start(3).await;
+    let cluster = accepting_cluster(3);
     cluster.elect(Some(2));
     let client = client(&cluster);
     client.submit(sample()).await.expect("accepted");
     // The first node named the third: two calls, not three.
-    assert_eq!(cluster.state().received.len(), 2);
+    assert_eq!(cluster.received().len(), 2);
     client.submit(sample()).await.expect("accepted");
-    assert_eq!(cluster.state().received.len(), 3);
+    assert_eq!(cluster.received().len(), 3);
     cluster.elect(Some(1));
     client.submit(sample()).await.expect("accepted");
-    assert_eq!(cluster.state().carried_out, ["submit 1", "submit 2", "submit 3"]);
+    assert_eq!(accepted_count(&cluster), 3);
 }
 
 #[tokio::test]
 async fn a_leader_that_was_not_given_is_learned() {
-    let cluster = FakeCluster::start(3).await;
+    let cluster = accepting_cluster(3);
     cluster.elect(Some(1));
     let client = client_at(&cluster.endpoints()[..1]);
     client.submit(sample()).await.expect("accepted");
@@ -64,7 +93,7 @@ async fn a_leader_that_was_not_given_is_learned() {
 
 #[tokio::test]
 async fn a_leader_only_the_cluster_can_reach_does_not_stand_in_the_way() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = accepting_cluster(1);
     let unreachable = v1::Failure {
         leader: "127.0.0.1:1".to_owned(),
         ..failure(v1::FailureKind::NotLeader, "not me")
@@ -76,37 +105,34 @@ async fn a_leader_only_the_cluster_can_reach_does_not_stand_in_the_way() {
 #[tokio::test]
 async fn an_answer_that_is_lost_does_not_make_a_second_task() {
     for fault in [Fault::AnswerLost, Fault::AnswerBroken] {
-        let cluster = FakeCluster::start(3).await;
+        let cluster = accepting_cluster(3);
         cluster.fault(0, [fault.clone(), fault]);
         let reply = client(&cluster).submit(sample()).await.expect("accepted");
         assert_eq!(reply.id, 1);
-        assert_eq!(cluster.state().carried_out, ["submit 1"]);
-        assert!(cluster.state().received.len() >= 2);
+        assert_eq!(accepted_count(&cluster), 1);
+        assert!(cluster.received().len() >= 2);
     }
 }
 
 /// A batch whose answer was lost meets a node that leads no more, which says so of each item: none of them is refused.
 #[tokio::test]
 async fn an_item_that_a_node_cannot_decide_about_is_not_refused() {
-    let cluster = FakeCluster::start(3).await;
+    let cluster = accepting_cluster(3);
     cluster.fault(0, [Fault::AnswerBroken]);
-    cluster
-        .state()
-        .item_refusals
-        .push_back(failure(v1::FailureKind::NotLeader, "not me"));
+    let deposed = Fault::RefuseItems(failure(v1::FailureKind::NotLeader, "not me"));
+    cluster.fault(0, [deposed.clone()]);
     let results = client(&cluster)
         .submit_many(&[named("a"), named("b")])
         .await
         .expect("answered");
     let ids: Vec<u64> = results.into_iter().map(|result| result.expect("accepted").id).collect();
     assert_eq!(ids, [1, 2]);
-    assert_eq!(cluster.state().carried_out, ["submit 1", "submit 2"], "each once");
+    assert_eq!(accepted_count(&cluster), 2, "each once");
 
     // When time is up, it is not known what became of them, and that is said.
-    let cluster = FakeCluster::start(1).await;
+    let cluster = accepting_cluster(1);
     cluster.fault(0, [Fault::AnswerBroken]);
-    let elected = vec![failure(v1::FailureKind::NotLeader, "not me"); 1000];
-    cluster.state().item_refusals.extend(elected);
+    cluster.fault(0, vec![deposed; 1000]);
     let error = client(&cluster)
         .submit_many(&[named("a")])
         .await
@@ -127,12 +153,12 @@ async fn an_item_that_a_node_cannot_decide_about_is_not_refused() {
 
 #[tokio::test]
 async fn calls_without_answer_are_not_confused_with_each_other() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = accepting_cluster(1);
     let client = client(&cluster);
     for _ in 0..2 {
         client.submit(sample()).await.expect("accepted");
     }
-    assert_eq!(cluster.state().carried_out.len(), 2, "each call has a key of its own");
+    assert_eq!(accepted_count(&cluster), 2, "each call has a key of its own");
     let mut keyed = sample();
     keyed.key = Some("order-7".into());
     let first = client.submit(keyed.clone()).await.expect("accepted");
@@ -142,21 +168,21 @@ async fn calls_without_answer_are_not_confused_with_each_other() {
 
 #[tokio::test]
 async fn an_election_is_waited_for() {
-    let cluster = FakeCluster::start(3).await;
+    let cluster = accepting_cluster(3);
     cluster.elect(None);
     let client = client(&cluster);
     let submitting = tokio::spawn(async move { client.submit(sample()).await });
-    while cluster.state().received.len() < 3 {
+    while cluster.received().len() < 3 {
         tokio::task::yield_now().await;
     }
     cluster.elect(Some(1));
     submitting.await.expect("no panic").expect("accepted");
-    assert_eq!(cluster.state().carried_out, ["submit 1"]);
+    assert_eq!(accepted_count(&cluster), 1);
 }
 
 #[tokio::test]
 async fn a_node_that_hangs_is_passed_over() {
-    let cluster = FakeCluster::start(3).await;
+    let cluster = accepting_cluster(3);
     let client = client(&cluster);
     client.submit(sample()).await.expect("accepted");
     cluster.fault(0, [Fault::Hang]);
@@ -166,29 +192,30 @@ async fn a_node_that_hangs_is_passed_over() {
 
 #[tokio::test]
 async fn a_refusal_is_final_and_keeps_its_kind() {
-    let cluster = FakeCluster::start(3).await;
+    let cluster = accepting_cluster(3);
     let client = client(&cluster);
     client.submit(named("backup")).await.expect("accepted");
     let error = client.submit(named("backup")).await.expect_err("taken");
     assert_eq!(error.refusal(), Some(v1::FailureKind::NameTaken));
     assert!(matches!(&error, ClientError::Refused(failure) if failure.existing_task == Some(1)));
+    cluster.fault(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no task"))]);
     let missing = client.task(&TaskRef::Id(TaskId(9))).await.expect_err("missing");
     assert!(missing.is_not_found());
 }
 
 #[tokio::test]
 async fn nonsense_is_found_before_anything_is_sent() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = accepting_cluster(1);
     let mut submission = sample();
     submission.spec.name = Some("x".repeat(257));
     let error = client(&cluster).submit(submission).await.expect_err("too long");
     assert!(error.to_string().starts_with("name: "), "{error}");
-    assert!(cluster.state().received.is_empty());
+    assert!(cluster.received().is_empty());
 }
 
 #[tokio::test]
 async fn when_nobody_answers_the_error_says_what_each_node_said() {
-    let mut cluster = FakeCluster::start(3).await;
+    let mut cluster = accepting_cluster(3);
     cluster.elect(None);
     cluster.fault(1, vec![Fault::Hang; 50]);
     cluster.stop(2).await;
@@ -217,7 +244,7 @@ async fn when_nobody_answers_the_error_says_what_each_node_said() {
 
 #[tokio::test]
 async fn when_nothing_left_the_error_does_not_say_that_the_outcome_is_unknown() {
-    let mut cluster = FakeCluster::start(2).await;
+    let mut cluster = accepting_cluster(2);
     cluster.stop(0).await;
     cluster.stop(1).await;
     let error = client(&cluster).submit(sample()).await.expect_err("nobody is there");
@@ -235,7 +262,7 @@ async fn when_nothing_left_the_error_does_not_say_that_the_outcome_is_unknown() 
 
 #[tokio::test]
 async fn no_attempt_starts_just_before_the_deadline() {
-    let cluster = FakeCluster::start(2).await;
+    let cluster = accepting_cluster(2);
     cluster.elect(Some(1));
     cluster.fault(0, [Fault::Hang]);
     let options = Options {
@@ -247,12 +274,12 @@ async fn no_attempt_starts_just_before_the_deadline() {
         .credentials(credentials());
     let client = builder.options(options).build().expect("addresses");
     client.submit(sample()).await.expect_err("no time for the second node");
-    assert!(cluster.state().carried_out.is_empty());
+    assert_eq!(accepted_count(&cluster), 0);
 }
 
 #[tokio::test]
 async fn a_server_of_another_kind_is_named_at_once() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = accepting_cluster(1);
     cluster.fault(0, [Fault::Foreign(tonic::Code::Unimplemented)]);
     let began = std::time::Instant::now();
     let error = client(&cluster).status().await.expect_err("no scheduler");
@@ -279,7 +306,7 @@ async fn garbage_instead_of_a_server_ends_in_an_error() {
 
 #[tokio::test]
 async fn a_full_cluster_is_given_time_and_then_believed() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = accepting_cluster(1);
     let full = v1::Failure {
         retry_after_ms: 20,
         ..failure(v1::FailureKind::Overloaded, "too many requests")
@@ -303,7 +330,7 @@ async fn a_full_cluster_is_given_time_and_then_believed() {
 
 #[tokio::test]
 async fn a_batch_has_a_result_for_each_task_in_order() {
-    let cluster = FakeCluster::start(2).await;
+    let cluster = accepting_cluster(2);
     cluster.fault(0, [Fault::AnswerLost]);
     let client = client(&cluster);
     let bad = named("");
@@ -315,12 +342,12 @@ async fn a_batch_has_a_result_for_each_task_in_order() {
         .collect();
     assert_eq!(ids, [Some(1), None, None, Some(2)]);
     assert!(matches!(results[1], Err(ClientError::Invalid(_))));
-    assert_eq!(cluster.state().carried_out.len(), 2);
+    assert_eq!(accepted_count(&cluster), 2);
 }
 
 #[tokio::test]
 async fn a_long_stream_of_tasks_is_submitted_in_order() {
-    let cluster = FakeCluster::start(2).await;
+    let cluster = accepting_cluster(2);
     cluster.elect(Some(1));
     let many = futures::stream::iter((0..2500).map(|n| named(&format!("task-{n}"))));
     // With the normal limits, because a batch takes a while.
@@ -332,12 +359,12 @@ async fn a_long_stream_of_tasks_is_submitted_in_order() {
     for (n, reply) in replies.into_iter().enumerate() {
         assert_eq!(reply.expect("accepted").name, Some(format!("task-{n}")));
     }
-    assert_eq!(cluster.state().carried_out.len(), 2500);
+    assert_eq!(accepted_count(&cluster), 2500);
 }
 
 #[tokio::test]
 async fn a_pipeline_answers_everybody_through_trouble() {
-    let cluster = FakeCluster::start(3).await;
+    let cluster = accepting_cluster(3);
     cluster.elect(Some(1));
     let full = v1::Failure {
         retry_after_ms: 1,
@@ -357,14 +384,14 @@ async fn a_pipeline_answers_everybody_through_trouble() {
     for (n, name) in futures::future::join_all(submitters).await.into_iter().enumerate() {
         assert_eq!(name.expect("accepted"), Some(format!("task-{n}")));
     }
-    assert_eq!(cluster.state().carried_out.len(), 200);
+    assert_eq!(accepted_count(&cluster), 200);
     let taken = pipeline.submit(&named("task-7")).await.expect_err("taken");
     assert_eq!(taken.refusal(), Some(v1::FailureKind::NameTaken));
 }
 
 #[tokio::test]
 async fn a_pipeline_gives_up_in_time() {
-    let cluster = FakeCluster::start(2).await;
+    let cluster = accepting_cluster(2);
     cluster.elect(None);
     let pipeline = client(&cluster).pipeline();
     let began = std::time::Instant::now();
@@ -374,11 +401,15 @@ async fn a_pipeline_gives_up_in_time() {
     assert!(began.elapsed() < options().deadline * 2);
 }
 
-fn run_of_task_1(state: v1::RunState) -> v1::Run {
-    v1::Run {
-        id: Some(v1::RunId { task: 1, number: 1 }),
+fn wait_reply(state: v1::RunState) -> v1::WaitReply {
+    let run = Some(v1::Run {
         state: state.into(),
-        ..v1::Run::default()
+        ..Default::default()
+    });
+    v1::WaitReply {
+        ended: state == v1::RunState::Finished,
+        task: None,
+        run,
     }
 }
 
@@ -389,14 +420,23 @@ const RUN: RunId = RunId {
 
 #[tokio::test]
 async fn output_goes_on_where_it_broke() {
-    let cluster = FakeCluster::start(2).await;
-    let text = b"0123456789abcdef".to_vec();
-    cluster
-        .state()
-        .runs
-        .insert((1, 1), run_of_task_1(v1::RunState::Running));
-    cluster.state().output = text.clone();
-    cluster.state().output_breaks_at = Some(8);
+    let cluster = accepting_cluster(2);
+    let text = b"0123456789abcdef";
+    cluster.on_stream(|v1::LogsRequest { offset, .. }| {
+        let (data, end) = (text[offset as usize..][..8].into(), offset == 8);
+        let chunk = Ok(v1::LogsChunk {
+            offset,
+            data,
+            attempt: 1,
+            end,
+            tail_only: false,
+        });
+        Ok(if end {
+            vec![chunk]
+        } else {
+            vec![chunk, Err(tonic::Status::unavailable("broken"))]
+        })
+    });
     let mut logs = client(&cluster).logs(LogsOf {
         follow: true,
         ..LogsOf::run(RUN)
@@ -408,12 +448,13 @@ async fn output_goes_on_where_it_broke() {
         read.extend_from_slice(&chunk.data);
     }
     assert_eq!(read, text);
-    assert_eq!(cluster.state().received, ["logs", "logs"]);
+    assert_eq!(cluster.received(), [Call::Logs; 2]);
 }
 
 #[tokio::test]
 async fn output_of_an_unknown_run_is_refused_once() {
-    let cluster = FakeCluster::start(1).await;
+    let cluster = accepting_cluster(1);
+    cluster.fault(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no run"))]);
     let mut logs = client(&cluster).logs(LogsOf::run(RUN));
     assert!(
         logs.next()
@@ -427,22 +468,16 @@ async fn output_of_an_unknown_run_is_refused_once() {
 
 #[tokio::test]
 async fn a_wait_ends_with_the_run() {
-    let cluster = FakeCluster::start(1).await;
-    cluster
-        .state()
-        .runs
-        .insert((1, 1), run_of_task_1(v1::RunState::Running));
+    let cluster = accepting_cluster(1);
+    cluster.reply::<v1::WaitRequest>(wait_reply(v1::RunState::Running));
     let client = client(&cluster);
     let waited = client.wait_run(RUN, Some(Duration::ZERO)).await.expect("answered");
     assert!(!waited.ended);
     let waiting = tokio::spawn(async move { client.wait_run(RUN, None).await });
-    while cluster.state().received.len() < 3 {
+    while cluster.received().len() < 3 {
         tokio::task::yield_now().await;
     }
-    cluster
-        .state()
-        .runs
-        .insert((1, 1), run_of_task_1(v1::RunState::Finished));
+    cluster.reply::<v1::WaitRequest>(wait_reply(v1::RunState::Finished));
     let waited = waiting.await.expect("no panic").expect("answered");
     assert!(waited.ended);
     assert_eq!(waited.run.expect("the run").state(), v1::RunState::Finished);
@@ -450,11 +485,8 @@ async fn a_wait_ends_with_the_run() {
 
 #[tokio::test]
 async fn a_wait_ends_soon_after_the_cluster_is_gone() {
-    let mut cluster = FakeCluster::start(1).await;
-    cluster
-        .state()
-        .runs
-        .insert((1, 1), run_of_task_1(v1::RunState::Running));
+    let mut cluster = accepting_cluster(1);
+    cluster.reply::<v1::WaitRequest>(wait_reply(v1::RunState::Running));
     let client = client(&cluster);
     client.wait_run(RUN, Some(Duration::ZERO)).await.expect("answered");
     cluster.stop(0).await;

@@ -1,6 +1,5 @@
 //! A remote worker keeps its promises while its leader changes, falls silent, repeats itself or takes its time.
 
-use sched_client::testing::{FakeLeader, WorkerStream, credentials};
 use sched_client::worker::stop::Cause;
 use sched_client::{Answer, ClientError, Job, Worker};
 use sched_core::Timestamp;
@@ -8,6 +7,7 @@ use sched_core::access::NamespaceRules;
 use sched_core::ids::{RunId, TaskId, Token};
 use sched_core::task::Delivery;
 use sched_core::trace::TraceContext;
+use sched_fake::{FakeLeader, WorkerStream, credentials};
 use sched_proto::action::{Action, SampleAction, WorkerAction};
 use sched_proto::convert::worker::{self as wire, attempt_to_wire, job_to_wire};
 use sched_proto::v1;

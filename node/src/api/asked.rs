@@ -8,7 +8,6 @@ use sched_core::trace::TraceContext;
 use sched_core::{Reject, hash};
 use sched_proto::convert::from_wire;
 use sched_proto::rpc::Rpc;
-use sched_proto::v1;
 use std::net::IpAddr;
 
 /// Who asks for a change, and under which request key.

@@ -7,9 +7,9 @@ use crate::{Cluster, tasks};
 use anyhow::{Context, Result};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use sched_client::{Client, ClientError, MoveTo, Options, Start};
-use sched_core::Timestamp;
+use sched_client::{Client, ClientError, Options};
 use sched_core::ids::TaskRef;
+use sched_proto::convert::to_wire;
 use sched_proto::v1;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -491,13 +491,14 @@ async fn carry_out(client: &Client, key: &str, call: &Call) -> Result<Reply> {
         Call::Resume { .. } => client.resume(&task).await.map(|reply| reply.id),
         Call::Dequeue { .. } => client.dequeue(&task, false).await.map(|reply| reply.id),
         Call::Move { at_ms, generation, .. } => {
-            let to = MoveTo {
-                task,
-                start: Start::At(Timestamp::from_millis(*at_ms)),
+            let to = v1::MoveRequest {
+                request: None,
+                task: Some(to_wire::task_ref(&task)),
+                start: Some(v1::move_request::Start::AtUnixMs(*at_ms)),
                 late_ok: false,
                 generation: *generation,
             };
-            client.move_task(to).await.map(|reply| reply.id)
+            client.call(to).await.map(|reply| reply.id)
         }
     };
     Ok(match changed {

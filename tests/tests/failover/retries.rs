@@ -1,7 +1,7 @@
 //! Calls repeated across elections are carried out once.
 
 use anyhow::{Result, ensure};
-use sched_client::{Client, ClientError, Options, Page, TaskFilter};
+use sched_client::{Client, ClientError, Options};
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use std::collections::BTreeMap;
@@ -112,19 +112,9 @@ async fn progress(course: &Course) -> Result<()> {
 async fn held(cluster: &Cluster) -> Result<BTreeMap<String, Vec<u64>>> {
     let client = cluster.reader()?;
     let mut held: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    let mut page = Page {
-        limit: 1000,
-        cursor: String::new(),
-    };
-    loop {
-        let reply: v1::ListTasksReply = client.tasks(&TaskFilter::default(), &page).await?;
-        for task in reply.tasks {
-            let name = task.spec.and_then(|spec| spec.labels.get(LABEL).cloned());
-            held.entry(name.unwrap_or_default()).or_default().push(task.id);
-        }
-        if reply.cursor.is_empty() {
-            return Ok(held);
-        }
-        page.cursor = reply.cursor;
+    for task in client.list_all(v1::ListTasksRequest::default()).await? {
+        let name = task.spec.and_then(|spec| spec.labels.get(LABEL).cloned());
+        held.entry(name.unwrap_or_default()).or_default().push(task.id);
     }
+    Ok(held)
 }

@@ -3,7 +3,7 @@
 use super::support::{clock, command, job, sample};
 use crate::wire::{attempt_to_wire, job_to_wire};
 use crate::{Worker, WorkerHandle, WorkerOptions};
-use sched_client::testing::{credentials, incoming};
+use sched_fake::{credentials, incoming};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_server::{WorkerGateway, WorkerGatewayServer};
 use std::time::Duration;

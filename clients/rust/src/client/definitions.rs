@@ -2,9 +2,7 @@
 
 use super::Client;
 use crate::error::ClientError;
-use crate::request::{Ended, Update, caller_key, fresh_key};
-use sched_core::Timestamp;
-use sched_core::ids::TaskRef;
+use crate::request::{Update, caller_key, fresh_key};
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 
@@ -24,42 +22,7 @@ impl Client {
             request: Some(to_wire::request_key(&key)),
             ..update.to_wire()?
         };
-        call!(self, self.change(), update, request)
-    }
-
-    /// Deletes ended runs of a task, and lines of its ledger unless `ended` asks for some runs only; with `before`, newer ones are kept.
-    ///
-    /// # Errors
-    ///
-    /// When there is no such task, or no node responds.
-    pub async fn delete_history(
-        &self,
-        task: &TaskRef,
-        before: Option<Timestamp>,
-        ended: Option<Ended>,
-    ) -> Result<v1::DeleteHistoryReply, ClientError> {
-        let request = v1::DeleteHistoryRequest {
-            request: self.fresh(),
-            task: Some(to_wire::task_ref(task)),
-            before_unix_ms: before.map(Timestamp::as_millis),
-            state: match ended {
-                None => v1::RunState::Unspecified,
-                Some(Ended::Finished) => v1::RunState::Finished,
-                Some(Ended::Failed) => v1::RunState::Failed,
-            }
-            .into(),
-        };
-        call!(self, self.patient(self.change()), delete_history, request)
-    }
-
-    /// Reads the settings of the cluster.
-    ///
-    /// # Errors
-    ///
-    /// When no node responds.
-    pub async fn config(&self) -> Result<Vec<v1::Setting>, ClientError> {
-        let reply = call!(self, self.read(), get_config, v1::GetConfigRequest {})?;
-        Ok(reply.settings)
+        self.call(request).await
     }
 
     /// Changes settings of the cluster, and returns all of them. Settings in `unset` get their built-in values.
@@ -75,11 +38,11 @@ impl Client {
         let set = to_wire::params(set);
         sched_proto::convert::from_wire::config_change(&set, unset)?;
         let request = v1::SetConfigRequest {
-            request: self.fresh(),
+            request: None,
             set,
             unset: unset.to_vec(),
         };
-        let reply = call!(self, self.change(), set_config, request)?;
+        let reply = self.call(request).await?;
         Ok(reply.settings)
     }
 }

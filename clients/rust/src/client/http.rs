@@ -1,7 +1,7 @@
 //! Raw requests to the HTTP API. The other methods are typed calls.
 
 use super::Client;
-use crate::call::Call;
+use crate::call::CallLimits;
 use crate::endpoint::{Connection, Service};
 use crate::error::ClientError;
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Uri, Version};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use sched_core::Reject;
+use sched_core::call::Call;
 use sched_proto::convert::{failure, status};
 use sched_proto::v1::{Failure, FailureKind};
 use serde::Deserialize;
@@ -50,11 +51,11 @@ impl Client {
         let uri = path.parse::<Uri>().ok().filter(|_| path.starts_with('/'));
         let uri =
             uri.ok_or_else(|| Reject::invalid("path", "is invalid or too long; expected for example /v1/tasks"))?;
-        let limits = match body {
-            Some(_) => self.change(),
-            None => self.read(),
+        let limits = CallLimits {
+            poll: wait,
+            changes: body.is_some(),
+            ..self.limits(Call::Status)
         };
-        let limits = Call { poll: wait, ..limits };
         let body = body.map(|body| Bytes::from(body.to_string()));
         let key = HeaderValue::from(rand::random::<u64>());
         let send = |node: &Connection| {

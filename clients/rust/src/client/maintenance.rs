@@ -2,12 +2,14 @@
 
 use super::Client;
 use crate::call::what_happened;
+use crate::endpoint::Connection;
 use crate::error::{ClientError, Said};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use sched_core::call::Call;
 use sched_proto::convert::failure_of;
 use sched_proto::v1;
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 impl Client {
     /// Makes a backup, and returns the pieces of its file in order. The last one has the length of the file; without it, the file is not
@@ -20,8 +22,8 @@ impl Client {
         &self,
         request: v1::BackupRequest,
     ) -> Result<BoxStream<'static, Result<v1::BackupChunk, ClientError>>, ClientError> {
-        let limits = self.patient(self.read());
-        let pieces: Streaming<v1::BackupChunk> = call!(self, limits, maintenance.backup, request)?;
+        let send = |node: &Connection| node.stub().stream(tonic::Request::new(request.clone()));
+        let pieces = self.caller.call(self.limits(Call::Backup).patient(), send).await?;
         let (client, began) = (self.clone(), Instant::now());
         let pieces = pieces.map_err(move |status| client.broke_off(&status, began));
         Ok(pieces.boxed())
@@ -41,15 +43,5 @@ impl Client {
             said: said.into_iter().collect(),
             outcome_unknown: false,
         }
-    }
-
-    /// Uses the features of a new release from now on. Returns the feature level of the cluster, and whether this call has raised it.
-    ///
-    /// # Errors
-    ///
-    /// When a member does not answer, the caller is not an admin, or no node responds.
-    pub async fn upgrade(&self) -> Result<v1::UpgradeReply, ClientError> {
-        let request = self.fresh();
-        call!(self, self.change(), maintenance.upgrade, v1::UpgradeRequest { request })
     }
 }

@@ -1,0 +1,166 @@
+//! Nodes that inject faults, for tests of clients. They serve TLS and check the token like real ones, and have no rules of their own: a
+//! test scripts the reply of each call that it needs, and other calls get an empty one.
+#![forbid(unsafe_code)]
+
+mod gateway;
+mod port;
+mod service;
+
+pub use gateway::{FakeLeader, WorkerStream};
+pub use port::{admin_token, cluster_key, credentials, incoming};
+pub use service::Fault;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use sched_core::call::Call;
+use sched_proto::convert::status;
+use sched_proto::rpc::{Rpc, UnaryRpc};
+use sched_proto::v1::Failure;
+use sched_trust::Token;
+use service::{Node, State};
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tonic::Status;
+
+/// Nodes on the loopback device. Dropping it stops them.
+pub struct FakeCluster {
+    state: Arc<Mutex<State>>,
+    /// A runtime per node: dropping it ends the node's connections, as if its process was killed.
+    servers: Vec<Option<Runtime>>,
+}
+
+impl FakeCluster {
+    /// Starts `nodes` nodes; the first leads.
+    ///
+    /// # Panics
+    ///
+    /// When the loopback device takes no listener.
+    pub fn start(nodes: usize) -> Self {
+        let state = Arc::new(Mutex::new(State::default()));
+        let start = |index| {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port on the loopback device");
+            listener.set_nonblocking(true).expect("a listener that does not block");
+            state
+                .lock()
+                .addresses
+                .push(listener.local_addr().expect("the address just bound"));
+            let node = Node {
+                index,
+                state: state.clone(),
+            };
+            let mut runtime = tokio::runtime::Builder::new_multi_thread();
+            let runtime = runtime
+                .worker_threads(1)
+                .enable_all()
+                .build()
+                .expect("a runtime for a node");
+            runtime.spawn(async move {
+                let listener = TcpListener::from_std(listener).expect("a listener of this runtime");
+                let service = tower::service_fn(move |request| node.clone().serve(request));
+                let served = tonic::transport::Server::builder().serve_with_incoming(service, incoming(listener));
+                served.await.expect("the server ends only with its runtime");
+            });
+            Some(runtime)
+        };
+        let servers = (0..nodes).map(start).collect();
+        let cluster = Self { state, servers };
+        cluster.elect(Some(0));
+        cluster.accept_only(&admin_token());
+        cluster
+    }
+
+    /// Answers a call with a function from now on. A repeated request key gets the first reply. The items of `SubmitMany` and
+    /// `SubmitStream` are calls of `Submit`.
+    pub fn on<R: UnaryRpc>(&self, mut answer: impl FnMut(R) -> Result<R::Reply, Failure> + Send + 'static) {
+        self.on_stream(move |request| Ok(vec![Ok(answer(request)?)]));
+    }
+
+    /// Answers a call with this reply from now on.
+    pub fn reply<R: UnaryRpc>(&self, reply: R::Reply) {
+        self.on::<R>(move |_| Ok(reply.clone()));
+    }
+
+    /// Answers a call with a stream of replies from now on. An error breaks the stream.
+    pub fn on_stream<R: Rpc>(
+        &self,
+        mut answer: impl FnMut(R) -> Result<Vec<Result<R::Reply, Status>>, Failure> + Send + 'static,
+    ) {
+        let mut remembered = std::collections::HashMap::new();
+        let script = move |request: Bytes, executed: &mut Vec<Bytes>| {
+            let mut decoded = R::decode(request.clone()).map_err(|error| Status::internal(error.to_string()))?;
+            let key = decoded.key_mut().and_then(|key| key.clone());
+            if let Some(replies) = key.as_ref().and_then(|key| remembered.get(key)) {
+                return Ok(Vec::clone(replies));
+            }
+            let replies = answer(decoded).map_err(|failure| status(&failure))?;
+            let encode = |reply: Result<R::Reply, Status>| reply.map(|reply| reply.encode_to_vec().into());
+            let replies: Vec<_> = replies.into_iter().map(encode).collect();
+            remembered.extend(key.map(|key| (key, replies.clone())));
+            executed.push(request);
+            Ok(replies)
+        };
+        self.state.lock().scripts.insert(R::CALL, Box::new(script));
+    }
+
+    /// Returns the requests of a call that were answered without a refusal, in order. A repeated request key of a scripted call counts once.
+    pub fn executed<R: Rpc>(&self) -> Vec<R> {
+        let requests = self.state.lock().executed.get(&R::CALL).cloned().unwrap_or_default();
+        requests
+            .into_iter()
+            .filter_map(|request| R::decode(request).ok())
+            .collect()
+    }
+
+    /// Returns all calls that have arrived with the right token, in order.
+    pub fn received(&self) -> Vec<Call> {
+        self.state.lock().received.clone()
+    }
+
+    /// Returns the address of each node, as a client takes it.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.state.lock().addresses.iter().map(ToString::to_string).collect()
+    }
+
+    /// Refuses all tokens but this one from now on. At first, that is [`admin_token`].
+    pub fn accept_only(&self, token: &Token) {
+        self.state.lock().authorization = Some(token.to_authorization());
+    }
+
+    /// Injects faults into the next calls to this node, in order.
+    pub fn fault(&self, node: usize, faults: impl IntoIterator<Item = Fault>) {
+        self.state.lock().node_faults.entry(node).or_default().extend(faults);
+    }
+
+    /// Injects a fault into the next such call, at any node.
+    pub fn fault_at(&self, call: Call, fault: Fault) {
+        self.state.lock().call_faults.entry(call).or_default().push_back(fault);
+    }
+
+    /// Lets another node lead.
+    pub fn elect(&self, leader: Option<usize>) {
+        self.state.lock().leader = leader;
+    }
+
+    /// Stops a node: its connections break, and new ones are refused.
+    pub async fn stop(&mut self, node: usize) {
+        let Some(runtime) = self.servers[node].take() else {
+            return;
+        };
+        runtime.shutdown_background();
+        let address = self.state.lock().addresses[node];
+        // The listener is closed by a thread of the runtime that ends.
+        while tokio::net::TcpStream::connect(address).await.is_ok() {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+impl Drop for FakeCluster {
+    fn drop(&mut self) {
+        for server in self.servers.drain(..).flatten() {
+            server.shutdown_background();
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! One service for all calls: it passes encoded messages to the scripts of a test.
+
+use bytes::{Buf, BufMut, Bytes};
+use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
+use prost::Message;
+use sched_core::call::Call;
+use sched_proto::convert::{failure, failure_of, not_leader, status};
+use sched_proto::{metadata, v1};
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Request, Response, Status, Streaming};
+
+/// A fault that a node injects into its next call.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Fault {
+    /// It is carried out, and the answer never comes.
+    AnswerLost,
+    /// It is carried out, and the connection's stream breaks.
+    AnswerBroken,
+    /// Nothing is carried out, and no answer comes.
+    Hang,
+    /// This refusal is answered.
+    Refuse(v1::Failure),
+    /// Each item of a batch is refused with this.
+    RefuseItems(v1::Failure),
+    /// An error that no node makes.
+    Foreign(tonic::Code),
+}
+
+/// The encoded replies to a request, or its refusal.
+type Replies = Result<Vec<Result<Bytes, Status>>, Status>;
+/// Answers an encoded request, and adds it to the executed ones.
+type Script = Box<dyn FnMut(Bytes, &mut Vec<Bytes>) -> Replies + Send>;
+
+/// State shared by all nodes.
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) addresses: Vec<SocketAddr>,
+    pub(crate) leader: Option<usize>,
+    pub(crate) authorization: Option<AsciiMetadataValue>,
+    pub(crate) scripts: BTreeMap<Call, Script>,
+    pub(crate) received: Vec<Call>,
+    pub(crate) executed: BTreeMap<Call, Vec<Bytes>>,
+    pub(crate) node_faults: BTreeMap<usize, VecDeque<Fault>>,
+    pub(crate) call_faults: BTreeMap<Call, VecDeque<Fault>>,
+}
+
+impl State {
+    fn leader_address(&self) -> Option<String> {
+        self.leader.map(|leader| self.addresses[leader].to_string())
+    }
+
+    fn execute(&mut self, call: Call, request: Bytes) -> Replies {
+        if call == Call::SubmitMany {
+            return batch_reply(request, |item| submit_result(self.execute(Call::Submit, item)));
+        }
+        let executed = self.executed.entry(call).or_default();
+        match self.scripts.get_mut(&call) {
+            Some(script) => script(request, executed),
+            None => {
+                executed.push(request);
+                Ok(vec![Ok(Bytes::new())])
+            }
+        }
+    }
+}
+
+fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
+    T::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+}
+
+fn batch_reply(request: Bytes, mut result: impl FnMut(Bytes) -> Result<v1::SubmitResult, Status>) -> Replies {
+    let items = decode::<v1::SubmitManyRequest>(request)?.items;
+    let results = items
+        .iter()
+        .map(|item| result(item.encode_to_vec().into()))
+        .collect::<Result<_, _>>()?;
+    Ok(vec![Ok(v1::SubmitManyReply { results }.encode_to_vec().into())])
+}
+
+/// Turns the answer to a `Submit` into an item of a batch or stream.
+fn submit_result(replies: Replies) -> Result<v1::SubmitResult, Status> {
+    let result = match replies {
+        Ok(mut replies) => v1::submit_result::Result::Accepted(decode(replies.remove(0)?)?),
+        Err(status) => v1::submit_result::Result::Refused(failure_of(&status).ok_or(status)?),
+    };
+    Ok(v1::SubmitResult { result: Some(result) })
+}
+
+#[derive(Clone)]
+pub(crate) struct Node {
+    pub(crate) index: usize,
+    pub(crate) state: Arc<Mutex<State>>,
+}
+
+impl Node {
+    /// Serves any call as a pair of streams, which look the same on the wire as single messages.
+    pub(crate) async fn serve(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+        let Some(call) = request.uri().path().rsplit('/').next().and_then(Call::of) else {
+            return Ok(Status::unimplemented("unknown method").into_http());
+        };
+        let service = tower::service_fn(move |request| self.clone().respond(call, request));
+        Ok(tonic::server::Grpc::new(RawCodec).streaming(service, request).await)
+    }
+
+    async fn respond(
+        self,
+        call: Call,
+        request: Request<Streaming<Bytes>>,
+    ) -> Result<Response<BoxStream<'static, Result<Bytes, Status>>>, Status> {
+        if request.metadata().get("authorization") != self.state.lock().authorization.as_ref() {
+            return Err(status(&failure(
+                v1::FailureKind::Unauthenticated,
+                "the token was revoked",
+            )));
+        }
+        let mut requests = request.into_inner();
+        if call == Call::SubmitStream {
+            let replies = requests.then(move |request| self.clone().answer_item(request));
+            return Ok(Response::new(replies.boxed()));
+        }
+        let replies = self.answer(call, requests.message().await?.unwrap_or_default()).await?;
+        let mut response = Response::new(stream::iter(replies).boxed());
+        if let Some(leader) = self.state.lock().leader_address() {
+            metadata::set_leader(response.metadata_mut(), &leader);
+        }
+        Ok(response)
+    }
+
+    async fn answer_item(self, request: Result<Bytes, Status>) -> Result<Bytes, Status> {
+        let v1::SubmitStreamRequest { seq, item } = decode(request?)?;
+        let replies = self
+            .answer(Call::Submit, item.unwrap_or_default().encode_to_vec().into())
+            .await;
+        let result = Some(submit_result(replies)?);
+        Ok(v1::SubmitStreamReply { seq, result }.encode_to_vec().into())
+    }
+
+    /// Notes a call, and answers it with the fault that is due.
+    async fn answer(&self, call: Call, request: Bytes) -> Replies {
+        let fault = {
+            let mut state = self.state.lock();
+            state.received.push(call);
+            let of_call = state.call_faults.entry(call).or_default().pop_front();
+            of_call.or_else(|| state.node_faults.entry(self.index).or_default().pop_front())
+        };
+        match fault {
+            None => self.execute(call, request),
+            Some(Fault::AnswerBroken) => {
+                let _lost = self.execute(call, request);
+                Err(Status::unknown("stream broken"))
+            }
+            Some(Fault::AnswerLost) => {
+                let _lost = self.execute(call, request);
+                std::future::pending().await
+            }
+            Some(Fault::Hang) => std::future::pending().await,
+            Some(Fault::Refuse(failure)) => Err(status(&failure)),
+            Some(Fault::RefuseItems(failure)) => batch_reply(request, |_| submit_result(Err(status(&failure)))),
+            Some(Fault::Foreign(code)) => Err(Status::new(code, "from elsewhere")),
+        }
+    }
+
+    fn execute(&self, call: Call, request: Bytes) -> Replies {
+        let mut state = self.state.lock();
+        if state.leader != Some(self.index) {
+            return Err(status(&not_leader(state.leader_address().as_deref())));
+        }
+        state.execute(call, request)
+    }
+}
+
+/// Leaves messages as they are encoded.
+struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put(message);
+        Ok(())
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
