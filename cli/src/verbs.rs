@@ -176,16 +176,8 @@ async fn similar(cluster: &Cluster, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
     };
-    let (before, behind) = match failure.kind() {
-        v1::FailureKind::NotFound => ("task \"", "\""),
-        // Of `--after`.
-        _ => ("there is no task ", " in namespace"),
-    };
-    let name = failure
-        .message
-        .split_once(before)
-        .and_then(|(_, rest)| rest.split_once(behind));
-    if let Some((name, _)) = name.filter(|(name, _)| name.parse::<u64>().is_err()) {
+    let name = &failure.unknown_task;
+    if !name.is_empty() && name.parse::<u64>().is_err() {
         let request = v1::ListTasksRequest {
             namespace: Some(cluster.global.namespace().to_owned()),
             limit: PAGE_ITEMS,

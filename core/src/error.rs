@@ -1,6 +1,6 @@
 //! Errors: rejects are answers, faults stop the node.
 
-use crate::ids::{RunId, SessionId, TaskId, Token};
+use crate::ids::{RunId, SessionId, TaskId, TaskRef, Token};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -129,6 +129,24 @@ pub enum Reject {
         /// What is missing.
         problem: String,
     },
+    /// No task has the name.
+    #[error("task {name:?} in namespace {namespace:?} does not exist")]
+    UnknownName {
+        /// Namespace of the name.
+        namespace: String,
+        /// The name.
+        name: String,
+    },
+    /// The task that another one is to follow does not exist.
+    #[error("{field}: there is no task {name} in namespace {namespace:?}")]
+    UnknownParent {
+        /// Field that names it.
+        field: String,
+        /// Namespace of the following task.
+        namespace: String,
+        /// Its name or id, as it was given.
+        name: String,
+    },
 }
 
 impl Reject {
@@ -143,6 +161,14 @@ impl Reject {
     /// Returns the refusal of a subject that does not exist.
     pub fn not_found(what: impl Into<String>) -> Self {
         Reject::NotFound { what: what.into() }
+    }
+
+    /// Returns the refusal of a task that does not exist.
+    pub fn unknown_task(task: &TaskRef) -> Self {
+        match task.clone() {
+            TaskRef::Id(id) => Reject::not_found(format!("task {id}")),
+            TaskRef::Name { namespace, name } => Reject::UnknownName { namespace, name },
+        }
     }
 
     /// Returns the refusal of a subject that is in the wrong state.

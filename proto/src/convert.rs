@@ -85,11 +85,11 @@ pub fn not_leader(leader: Option<&str>) -> Failure {
 /// Maps each refusal to its form on the wire.
 pub fn reject(reject: &Reject) -> Failure {
     let kind = match reject {
-        Reject::NotFound { .. } => FailureKind::NotFound,
+        Reject::NotFound { .. } | Reject::UnknownName { .. } => FailureKind::NotFound,
         Reject::NameTaken { .. } => FailureKind::NameTaken,
         Reject::WrongState { .. } => FailureKind::WrongState,
         Reject::Conflict { .. } | Reject::Changed { .. } => FailureKind::Conflict,
-        Reject::Invalid { .. } => FailureKind::Invalid,
+        Reject::Invalid { .. } | Reject::UnknownParent { .. } => FailureKind::Invalid,
         Reject::RequestExpired { .. } => FailureKind::RequestExpired,
         Reject::Overloaded { .. } => FailureKind::Overloaded,
         Reject::StaleAttempt { .. } => FailureKind::StaleAttempt,
@@ -105,6 +105,10 @@ pub fn reject(reject: &Reject) -> Failure {
     match reject {
         Reject::NameTaken { by, .. } => failure.existing_task = Some(by.0),
         Reject::Invalid { field, .. } => failure.field = cut(field.clone()),
+        Reject::UnknownName { name, .. } => failure.unknown_task = cut(name.clone()),
+        Reject::UnknownParent { field, name, .. } => {
+            (failure.field, failure.unknown_task) = (field.clone(), cut(name.clone()))
+        }
         Reject::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,
         _ => {}
     }

@@ -27,12 +27,12 @@ impl<V: View> Ctx<'_, V> {
                 // Tasks of other namespaces look like tasks that do not exist.
                 Ok((id, found)) if found.namespace == status.namespace => (id, found),
                 Ok(_) | Err(Stop::Reject(_)) => {
-                    let called = match parent {
+                    let name = match parent {
                         TaskRef::Name { namespace, name } if *namespace == status.namespace => name.clone(),
                         other => other.to_string(),
                     };
-                    let problem = format!("there is no task {called} in namespace {:?}", status.namespace);
-                    return Err(invalid(problem).into());
+                    let (field, namespace) = (field.to_owned(), status.namespace.clone());
+                    return Err(Reject::UnknownParent { field, namespace, name }.into());
                 }
                 Err(fault) => return Err(fault),
             };

@@ -231,7 +231,7 @@ impl<'a, V: View> Ctx<'a, V> {
             TaskRef::Name { namespace, name } => {
                 self.caller.enters(namespace)?;
                 self.get(&Key::Name(namespace, name), Kind::NameEntry)?
-                    .ok_or_else(|| Reject::not_found(format!("task {name:?} in namespace {namespace:?}")).into())
+                    .ok_or_else(|| Reject::unknown_task(task).into())
             }
         }
     }

@@ -174,7 +174,10 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                         .map_err(|reject| reject.to_string().replacen('1', "88", 1));
                     let missing = missing.expect("the same call");
                     assert_eq!(worded, missing.as_ref().map_err(ToString::to_string), "{context}");
-                    let is_hidden = matches!(reply, Err(Reject::NotFound { .. } | Reject::Denied { .. }));
+                    let is_hidden = matches!(
+                        reply,
+                        Err(Reject::NotFound { .. } | Reject::UnknownName { .. } | Reject::Denied { .. })
+                    );
                     assert!(
                         is_hidden || matches!(call, Call::Login | Call::Connect),
                         "{context}: {reply:?}"

@@ -11,7 +11,6 @@ use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
-use sched_core::Fault;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -22,6 +21,7 @@ use sched_core::run::{LedgerLine, Run};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{Key, Table, View, decode_record};
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
+use sched_core::{Fault, Reject};
 use sched_proto::convert::to_wire::OfTask;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::WAIT_MS_MAX;
@@ -57,10 +57,9 @@ pub(super) fn resolve(view: &impl View, access: &Access, task: &TaskRef) -> Resu
         let status = state::status(view, *id).or_stop();
         status.is_some_and(|status| access.sees(&status.namespace))
     };
-    found.filter(sees).ok_or_else(|| match task {
-        TaskRef::Id(id) => errors::not_found(format!("task {id}")),
-        TaskRef::Name { namespace, name } => errors::not_found(format!("task {name:?} in namespace {namespace:?}")),
-    })
+    found
+        .filter(sees)
+        .ok_or_else(|| errors::rejected(&Reject::unknown_task(task)))
 }
 
 pub(super) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
