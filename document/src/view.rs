@@ -64,3 +64,8 @@ fn next_run(next: Option<v1::NextRun>) -> Option<String> {
 pub fn run_id(run: v1::RunId) -> String {
     format!("{}:{}", run.task, run.number)
 }
+
+/// Whether a run takes much longer than is usual for its task: twice as long, and at least 30 s more.
+pub fn is_too_long(ran_ms: u64, usual_ms: u64) -> bool {
+    ran_ms > usual_ms.saturating_mul(2).max(usual_ms.saturating_add(30_000))
+}

@@ -16,7 +16,7 @@ use sched_core::ids::{RunId, TaskRef};
 use sched_core::schedule::format_duration;
 use sched_core::text::is_harmless;
 use sched_core::{TaskId, Timestamp};
-use sched_document::view::run_id;
+use sched_document::view::{is_too_long, run_id};
 use sched_proto::v1::{Mark, RunState, TaskOrder};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -214,9 +214,7 @@ fn of_running(ran: u64, run: v1::Run) -> Item {
         .unwrap_or_default();
     let progress = run.progress.as_ref().and_then(|progress| progress.percent);
     let progress = progress.map(|percent| format!(", {percent} %")).unwrap_or_default();
-    let is_long = run
-        .usual_ms
-        .is_some_and(|usual| ran > usual.saturating_mul(2).max(usual.saturating_add(30_000)));
+    let is_long = run.usual_ms.is_some_and(|usual| is_too_long(ran, usual));
     Item {
         kind: if is_long { "TOO LONG" } else { "RUNNING" },
         task: id.task,
@@ -236,13 +234,12 @@ fn ran_ms(run: &v1::Run, now: Timestamp) -> u64 {
 fn summary(status: &v1::StatusReply) -> String {
     let reachable = status.nodes.iter().filter(|node| node.reachable).count();
     let free = u64::from(status.slots).saturating_sub(status.running);
-    let health = match (status.confirmed, status.state()) {
-        (false, _) => "NO QUORUM: old data of one node.",
-        (_, v1::SchedulerState::Shutdown) => "The scheduler is SHUT DOWN.",
-        _ => "The scheduler is healthy.",
+    let health = match &status.problems[..] {
+        [] => "The scheduler is healthy.".to_owned(),
+        problems => plain(&problems.join(" ")),
     };
     format!(
-        "{} failing, {} paused, {} running. {health}\n{reachable} of {} nodes, {} workers, {free} of {} slots free",
+        "{} failing, {} paused, {} running. {reachable} of {} nodes, {} workers, {free} of {} slots free.\n{health}",
         status.failing,
         status.paused,
         status.running,
@@ -259,7 +256,7 @@ impl Screen {
             Ok((status, items)) => {
                 let selected = self.selected().map(|item| (item.task, item.run));
                 let place = items.iter().position(|item| Some((item.task, item.run)) == selected);
-                self.is_well = status.confirmed && status.failing == 0;
+                self.is_well = status.problems.is_empty() && status.failing == 0;
                 self.summary = summary(&status);
                 self.items = items;
                 let last = self.items.len().checked_sub(1);
@@ -347,7 +344,9 @@ fn draw(frame: &mut Frame<'_>, screen: &mut Screen) {
         Layout::vertical([Constraint::Length(3), Constraint::Min(1), Constraint::Length(1)]).areas(frame.area());
     let color = if screen.is_well { Color::Reset } else { Color::Red };
     frame.render_widget(
-        Paragraph::new(screen.summary.as_str()).style(Style::new().fg(color)),
+        Paragraph::new(screen.summary.as_str())
+            .wrap(Wrap { trim: true })
+            .style(Style::new().fg(color)),
         top,
     );
     let message = if screen.message.is_empty() {
@@ -397,6 +396,15 @@ fn draw(frame: &mut Frame<'_>, screen: &mut Screen) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn summary_is_healthy_only_without_problems() {
+        let mut status = v1::StatusReply::default();
+        assert!(summary(&status).contains("healthy"));
+        status.problems.push("No worker is connected.".to_owned());
+        let text = summary(&status);
+        assert!(text.contains("No worker") && !text.contains("healthy"), "{text}");
+    }
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
     use ratatui::crossterm::event::{KeyEvent, KeyModifiers};

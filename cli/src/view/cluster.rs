@@ -5,9 +5,6 @@ use crate::table::Table;
 use sched_core::schedule::roughly;
 use sched_document::view::{CheckView, LatenessView, NodeView, SpoolView, StatusView};
 
-/// A clock that is further from leader time than this cannot confirm it.
-const CLOCK_MS_MAX: u64 = 500;
-
 /// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.
 fn lateness(buckets: &[LatenessView]) -> Option<String> {
     let all: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
@@ -43,14 +40,14 @@ pub(crate) fn status(status: &StatusView) -> String {
         false => format!("{}: no tasks are started", status.state),
     };
     let some = |text: &str| Some(text.to_owned());
-    let mut text = lines(&[
+    let mut rows = vec![
         ("state", Some(state)),
         ("message", status.shutdown_message.clone()),
         ("cluster", some(&status.cluster)),
         ("leader", Some(format!("{leader}, term {}", status.term))),
-        ("ALARM", disk_alarm(status)),
-        ("ALARM", clock_alarm(status)),
-        ("ALARM", worker_alarm(status)),
+    ];
+    rows.extend(status.problems.iter().map(|problem| ("ALARM", some(problem))));
+    rows.extend([
         (
             "tasks",
             counts(&[(status.spooled, "spooled"), (status.waiting, "waiting")]),
@@ -81,56 +78,10 @@ pub(crate) fn status(status: &StatusView) -> String {
             )),
         ),
     ]);
+    let mut text = lines(&rows);
     text.push('\n');
     text.push_str(&nodes(&status.nodes));
     text
-}
-
-/// Names the nodes with low disk space, and the consequence.
-fn disk_alarm(status: &StatusView) -> Option<String> {
-    let low: Vec<String> = status
-        .nodes
-        .iter()
-        .filter(|node| node.disk_low)
-        .map(|node| node.id.clone())
-        .collect();
-    let what = if status.refuses_work {
-        "new work is refused"
-    } else {
-        "make room"
-    };
-    (status.refuses_work || !low.is_empty()).then(|| format!("{what}: low disk on node {}", low.join(", ")))
-}
-
-/// Names the nodes with wrong clocks, and the consequence.
-fn clock_alarm(status: &StatusView) -> Option<String> {
-    let off = status.nodes.iter().filter_map(|node| {
-        let ms = node.clock_ahead_ms.filter(|ms| ms.unsigned_abs() > CLOCK_MS_MAX)?;
-        let way = if ms > 0 { "ahead" } else { "behind" };
-        Some(format!(
-            "the clock of node {} is {} {way}",
-            node.id,
-            roughly(ms.unsigned_abs())
-        ))
-    });
-    let nothing = "the clocks of no majority confirm leader time, nothing that waits for a time is started";
-    let parts: Vec<String> = status
-        .clocks_apart
-        .then(|| nothing.to_owned())
-        .into_iter()
-        .chain(off)
-        .collect();
-    (!parts.is_empty()).then(|| format!("set the clocks: {}", parts.join("; ")))
-}
-
-/// Names the nodes whose workers take no runs, and the reason.
-fn worker_alarm(status: &StatusView) -> Option<String> {
-    let faults = status.nodes.iter().filter_map(|node| {
-        let fault = node.worker_fault.as_ref()?;
-        Some(format!("the worker of node {} takes no runs: {fault}", node.id))
-    });
-    let faults: Vec<String> = faults.collect();
-    (!faults.is_empty()).then(|| faults.join("; "))
 }
 
 /// Lists nodes.

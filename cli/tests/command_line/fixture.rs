@@ -501,6 +501,10 @@ pub(crate) fn full_status() -> v1::StatusReply {
         refuses_work: true,
         clocks_apart: true,
         counts_hidden: false,
+        problems: vec![
+            "The scheduler is shut down, and starts nothing. moving house".into(),
+            "Free some space: low disk on node 2.".into(),
+        ],
         replica: None,
         lateness: vec![
             v1::LatenessBucket {

@@ -11,6 +11,8 @@ pub struct StatusView {
     /// `RUNNING`, `SHUTDOWN`, or `NO QUORUM` when no majority confirms anything: then no task is started.
     pub state: String,
     pub shutdown_message: Option<String>,
+    /// What is wrong with the scheduler itself, worst first; empty if it is healthy.
+    pub problems: Vec<String>,
     /// A node's id.
     pub leader: Option<String>,
     pub term: u64,
@@ -107,6 +109,7 @@ impl StatusView {
             },
             shutdown_message: Some(reply.shutdown_message).filter(|message| !message.is_empty()),
             leader: reply.leader.map(|leader| leader.to_string()),
+            problems: reply.problems,
             term: reply.term,
             nodes: reply.nodes.into_iter().map(NodeView::new).collect(),
             spooled: counted(reply.spooled),

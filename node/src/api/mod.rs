@@ -25,6 +25,7 @@ pub(crate) mod members;
 pub(crate) mod minutes;
 mod origin;
 mod overview;
+mod problems;
 mod reads;
 mod receiving;
 mod service;

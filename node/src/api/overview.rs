@@ -4,6 +4,7 @@
 use super::gate::Caller;
 use super::members::hear;
 use super::origin::is_unconfirmed;
+use super::problems::find_problems;
 use crate::channels::Channel;
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;
@@ -51,6 +52,12 @@ pub(super) fn forwarded<T>(shared: &Shared, metadata: &MetadataMap, message: T) 
 }
 
 pub(super) async fn status(shared: &Shared, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
+    let mut reply = read_status(shared, caller, metadata).await?;
+    reply.problems = find_problems(&reply);
+    Ok(reply)
+}
+
+async fn read_status(shared: &Shared, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
     if is_unconfirmed() {
         let view = shared.replica.view();
         let access = caller.on(&view, Call::Status)?;
@@ -157,6 +164,7 @@ fn local_status(shared: &Shared, view: &impl View, access: &Access, confirmed: b
         paused,
         tasks,
         state_unix_ms: now.as_millis(),
+        problems: Vec::new(),
         replica: Some(replica(view)),
     };
     if access.rights.namespaces.is_any() {

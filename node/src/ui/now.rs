@@ -8,7 +8,7 @@ use super::words::{Clock, count, escape, length, number};
 use crate::http::errors::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::run_id;
+use sched_document::view::{is_too_long, run_id};
 use sched_proto::v1::{self, RunState, TaskOrder};
 
 /// Rows of each section. The heading links to the rest.
@@ -88,7 +88,7 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
     let failing_count = if status.counts_hidden { shown } else { status.failing };
     // A pause is deliberate.
     let missed_count = missed.iter().filter(|missed| !missed.is_paused).count() as u64;
-    let findings = findings(&status);
+    let findings = status.problems.clone();
     let tasks = match (failing_count, missed_count) {
         (0, 0) => "No task needs attention.".to_owned(),
         (0, missed) => format!("{} missed starts.", count(missed, "task")),
@@ -101,7 +101,7 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
         at: clock.exact(clock.now),
         needs_attention: failing_count > 0 || missed_count > 0 || !findings.is_empty(),
         tasks,
-        health: health(&status, findings.is_empty()),
+        health: health(&status),
         findings,
         tables: [
             of_failing(visit, &failing, failing_count),
@@ -126,34 +126,7 @@ pub(super) async fn status(visit: &Visit) -> Result<v1::StatusReply, Problem> {
     Ok(visit.scheduler().status(request).await?.into_inner())
 }
 
-/// Returns the problems of the scheduler itself.
-fn findings(status: &v1::StatusReply) -> Vec<String> {
-    let mut findings = Vec::new();
-    if status.state() == v1::SchedulerState::Shutdown {
-        let message = &status.shutdown_message;
-        findings.push(format!("The scheduler is shut down, and starts nothing. {message}"));
-    }
-    if status.clocks_apart {
-        findings.push("The nodes' clocks disagree, and nothing starts. Correct them.".to_owned());
-    }
-    if status.refuses_work {
-        findings.push("Disks are almost full, and new tasks are rejected. Free some space.".to_owned());
-    }
-    if status.confirmed && status.slots == 0 && !status.counts_hidden {
-        findings.push("No worker is connected, so no run can start.".to_owned());
-    }
-    for node in &status.nodes {
-        if status.confirmed && !node.reachable {
-            findings.push(format!("Node {} does not answer.", node.id));
-        }
-        if let Some(fault) = &node.worker_fault {
-            findings.push(format!("Worker {} takes no runs: {}", fault.worker, fault.reason));
-        }
-    }
-    findings
-}
-
-fn health(status: &v1::StatusReply, is_healthy: bool) -> String {
+fn health(status: &v1::StatusReply) -> String {
     let reachable = status.nodes.iter().filter(|node| node.reachable).count();
     let mut parts = vec![format!("{reachable} of {}", count(status.nodes.len() as u64, "node"))];
     if status.slots > 0 {
@@ -168,7 +141,7 @@ fn health(status: &v1::StatusReply, is_healthy: bool) -> String {
         }
     }
     parts.extend(punctuality(&status.lateness));
-    let verdict = if is_healthy {
+    let verdict = if status.problems.is_empty() {
         "The scheduler is healthy"
     } else {
         "The scheduler has a problem"
@@ -307,7 +280,7 @@ fn of_long(visit: &Visit, running: Vec<v1::Run>) -> Table {
     let under_way = count(running.len() as u64, "run");
     let long = running.into_iter().filter_map(|run| {
         let (ran, usual) = (ran_ms(visit, &run)?, run.usual_ms?);
-        (ran > usual.saturating_mul(2).max(usual.saturating_add(30_000))).then_some((ran, usual, run))
+        is_too_long(ran, usual).then_some((ran, usual, run))
     });
     let mut long: Vec<_> = long.collect();
     long.sort_by_key(|(ran, ..)| std::cmp::Reverse(*ran));
