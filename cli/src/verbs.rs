@@ -16,7 +16,6 @@ mod members;
 mod namespaces;
 mod next;
 mod order;
-mod preview;
 mod runs;
 mod secrets;
 mod tasks;

@@ -166,6 +166,7 @@ calls! {
     Upgrade         => Admin,     Cluster,   Changes, Leader,  Short,  "upgrade the cluster";
     /// Ends the caller's own token.
     Logout          => Viewer,    Namespace, Changes, Leader,  Short,  "log out";
+    Apply           => Submitter, Namespace, Changes, Leader,  Short,  "submit or change tasks";
 }
 
 impl Call {

@@ -17,6 +17,7 @@ pub fn differences(
 ) -> Vec<&'static str> {
     let is_same_schedule = is_same_schedule(wanted, starts_when_accepted, &stored.schedule, accepted_at);
     let parts = [
+        ("name", wanted.name == stored.name),
         ("labels", wanted.labels == stored.labels),
         ("owner", wanted.owner == stored.owner),
         ("description", wanted.description == stored.description),

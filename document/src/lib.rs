@@ -28,7 +28,7 @@ pub use document::Document;
 pub use field::{ACTIONS, Field, Form, SCHEDULES, field, fields};
 pub use instant::instant;
 pub use next::{ClockChange, Explained, next_occurrences};
-pub use read::{Unreadable, may_repeat, parse, read};
+pub use read::{Unreadable, may_repeat, parse, parse_field, read};
 pub use schema::file_schema;
 pub use task::{Context, Task, size};
 

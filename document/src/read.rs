@@ -6,9 +6,13 @@
 //! A document that arrives over the network is JSON. Its errors name the field apart from the text.
 
 use crate::document::{Document, Reading, TASKS};
+use crate::field::{Form, field};
+use sched_core::Reject;
+use sched_core::text::shortened;
+use sched_proto::v1;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{self, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde::de::{self, DeserializeOwned, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, Visitor};
 use std::collections::HashSet;
 use std::fmt;
 
@@ -100,10 +104,7 @@ impl Unreadable {
 /// # Errors
 /// Names the invalid part and its position.
 pub fn parse(json: &[u8]) -> Result<Vec<Document>, Unreadable> {
-    let mut text = serde_json::Deserializer::from_slice(json);
-    let tasks = serde_path_to_error::deserialize::<_, Tasks>(&mut text);
-    let tasks = tasks.map_err(|error| Unreadable::new(error.path().to_string(), error.inner()))?;
-    text.end().map_err(|error| Unreadable::new(String::new(), &error))?;
+    let tasks: Tasks = from_json(json)?;
     if tasks.0.is_empty() {
         return Err(Unreadable {
             field: String::new(),
@@ -112,6 +113,56 @@ pub fn parse(json: &[u8]) -> Result<Vec<Document>, Unreadable> {
         });
     }
     Ok(tasks.0)
+}
+
+/// Largest document or patch in a message. Payloads are limited to much less.
+const MESSAGE_JSON_BYTES_MAX: usize = 1024 * 1024;
+
+/// Reads JSON that is a field of a message.
+///
+/// # Errors
+/// Names the invalid part, or `field` for the whole text.
+pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Reject> {
+    if json.len() > MESSAGE_JSON_BYTES_MAX {
+        return Err(Reject::invalid(
+            field,
+            format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes"),
+        ));
+    }
+    from_json(json.as_bytes()).map_err(|error| {
+        let field = if error.field.is_empty() { field } else { &error.field };
+        Reject::invalid(field, error.problem)
+    })
+}
+
+fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, Unreadable> {
+    let mut text = serde_json::Deserializer::from_slice(json);
+    let value = serde_path_to_error::deserialize(&mut text);
+    let value = value.map_err(|error| Unreadable::new(error.path().to_string(), error.inner()))?;
+    text.end().map_err(|error| Unreadable::new(String::new(), &error))?;
+    Ok(value)
+}
+
+impl Document {
+    /// Reads the document of a call.
+    ///
+    /// # Errors
+    /// Names the invalid part.
+    pub fn from_message(message: &v1::TaskDocument) -> Result<Self, Reject> {
+        let mut document: Self = parse_field("document", &message.json)?;
+        if document.has("request_id") {
+            return Err(Reject::invalid(
+                "request_id",
+                "belongs into the request key of the call",
+            ));
+        }
+        for (name, bytes) in &message.contents {
+            let field = field(name).filter(|field| matches!(field.form, Form::Content | Form::Json));
+            let invalid = || Reject::invalid(shortened(name), "cannot be bytes; expected a text");
+            document.set_bytes(field.ok_or_else(invalid)?, bytes.to_vec());
+        }
+        Ok(document)
+    }
 }
 
 /// Returns an error of a parser in the words of JSON and YAML.

@@ -15,7 +15,8 @@ use sched_proto::action::{
     ProcessLimits, PullPolicy, SampleAction, SecretRef, Volume, WorkerAction,
 };
 use sched_proto::convert::from_wire::next_whole_second;
-use sched_proto::hidden;
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::{hidden, v1};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
@@ -32,6 +33,19 @@ pub struct Context<'a> {
     pub folder: &'a Path,
 }
 
+impl<'a> Context<'a> {
+    /// Returns the context of a document from the network, which has no folder of its own.
+    pub fn remote(zones: &'a dyn Zones, now: Timestamp, namespace: &'a str) -> Self {
+        let folder = Path::new("");
+        Self {
+            zones,
+            now,
+            namespace,
+            folder,
+        }
+    }
+}
+
 /// A task as a document describes it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Task {
@@ -43,6 +57,27 @@ pub struct Task {
     pub request_id: Option<String>,
     /// The rules begin when the task is accepted; the beginning in `spec` is only a stand-in.
     pub starts_when_accepted: bool,
+}
+
+impl Task {
+    /// Reads the definition of a call. `now` stands for the beginning of rules that have none.
+    ///
+    /// # Errors
+    /// Names the invalid field.
+    pub fn from_message(message: v1::TaskSpec, now: Timestamp) -> Result<Self, Reject> {
+        let form = message.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
+        Ok(Self {
+            starts_when_accepted: matches!(form, Some(v1::schedule::Form::Rrule(rule)) if rule.dtstart_unix_ms.is_none()),
+            spec: from_wire::task_spec(message, now)?,
+            late_ok: false,
+            request_id: None,
+        })
+    }
+
+    /// Returns the definition as a call takes it.
+    pub fn to_message(&self) -> v1::TaskSpec {
+        to_wire::submitted(&self.spec, self.starts_when_accepted)
+    }
 }
 
 impl Document {

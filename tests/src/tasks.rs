@@ -62,6 +62,7 @@ pub fn submit(task: v1::TaskSpec) -> v1::SubmitRequest {
         request: Some(request_key()),
         task: Some(task),
         late_ok: false,
+        document: None,
     }
 }
 

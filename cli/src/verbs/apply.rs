@@ -1,23 +1,20 @@
-//! `enqueue -f`: the tasks of a file. An existing named task is left alone when it is equal, and changed when it differs, so that a file
-//! can be edited and applied repeatedly. Policies that a file leaves to the cluster's defaults never count as a difference, even if the
-//! defaults have changed.
+//! `enqueue -f`: sends the tasks of a file in batches, and each whose name is taken to the call `Apply`, which changes it or leaves it alone.
 
 use super::order::parents_first;
-use super::{Cluster, context, current_folder, preview, runs, submission, tasks, update, warnings};
+use super::{Cluster, context, current_folder, runs, submission, tasks, warnings};
 use crate::args::{Enqueue, Prune};
 use crate::error::{CliError, REFUSED};
+use crate::view::time::now;
 use crate::{output, view};
-use futures::StreamExt as _;
+use futures::{StreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use sched_client::zones::SystemZones;
-use sched_client::{ClientError, Submission, Update, v1};
-use sched_core::Timestamp;
+use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
-use sched_core::schedule::Schedule;
+use sched_core::schedule::{Schedule, roughly};
 use sched_core::task::TaskSpec;
 use sched_core::text::without_mark;
-use sched_document::differences;
-use sched_document::view::{Applied, Handle, TaskView, spec_of};
+use sched_document::view::{Applied, Handle, TaskView};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -29,8 +26,8 @@ const FILE_BYTES_MAX: usize = 128 * 1024 * 1024;
 const PROGRESS_FROM: usize = 100;
 /// Maximum number of refusals that are shown one by one; the rest is counted.
 const REFUSALS_TOLD_MAX: usize = 20;
-/// How often a task is read again because it changed in between.
-const CONFLICTS_MAX: usize = 5;
+/// Maximum number of concurrent calls of `Apply`. They share log entries.
+const CONCURRENT_APPLIES_MAX: usize = 32;
 
 /// Options for applying a file, apart from creating and updating its tasks.
 pub(super) struct Changes {
@@ -68,7 +65,7 @@ pub(super) async fn apply_text(
         code: None,
     };
     let mut applied = if args.dry_run {
-        preview::all(cluster, &submissions, &mut refusals).await?
+        dry_run(cluster, &submissions, &mut refusals).await?
     } else {
         submit(cluster, &submissions, &mut refusals).await?
     };
@@ -109,25 +106,25 @@ async fn submit(
     refusals: &mut Refusals,
 ) -> Result<Vec<Applied>, CliError> {
     let progress = progress(submissions.len());
-    // Batches are sent concurrently. Where tasks follow others, each batch waits for the one before.
+    // Where tasks follow others, each batch and each `Apply` waits for the one before.
     let is_chained = |submission: &Submission| matches!(submission.spec.schedule, Schedule::After { .. });
-    let side_by_side = if submissions.iter().any(is_chained) {
-        SUBMIT_MANY_ITEMS_MAX
-    } else {
-        submissions.len().max(1)
+    let (batch, concurrent) = match submissions.iter().any(is_chained) {
+        true => (SUBMIT_MANY_ITEMS_MAX, 1),
+        false => (submissions.len().max(1), CONCURRENT_APPLIES_MAX),
     };
-    let parts = futures::stream::iter(submissions.chunks(side_by_side));
-    let replies = parts.flat_map(|part| {
-        let part = futures::stream::iter(part.iter().cloned());
-        cluster.client.submit_all(part)
-    });
+    let batches = stream::iter(submissions.chunks(batch));
+    let replies = batches.flat_map(|batch| cluster.client.submit_all(stream::iter(batch.iter().cloned())));
+    let replies = replies.zip(stream::iter(submissions));
+    let replies = replies
+        .map(|(reply, submission)| apply_if_refused(cluster, submission, reply))
+        .buffered(concurrent);
     let mut replies = std::pin::pin!(replies);
     let mut accepted: Vec<(&Submission, Applied)> = Vec::with_capacity(submissions.len());
     for (index, submission) in submissions.iter().enumerate() {
         let Some(reply) = replies.next().await else {
             break;
         };
-        match settle(cluster, submission, reply).await {
+        match reply {
             Ok(task) => accepted.push((submission, task)),
             // The rest of the file would fail the same way, each task after its own deadline.
             Err(error) if error.is_unreachable() => {
@@ -147,11 +144,7 @@ async fn submit(
         progress.inc(1);
     }
     progress.finish_and_clear();
-    if cluster.global.output.is_for_people() {
-        for warning in warnings::of_file(cluster, &mut accepted).await {
-            output::print_message(&format!("schedcli: warning: {warning}"));
-        }
-    }
+    warnings::print(cluster, warnings::of_file(cluster, &mut accepted)).await;
     Ok(accepted.into_iter().map(|(_, applied)| applied).collect())
 }
 
@@ -278,166 +271,91 @@ fn progress(tasks: usize) -> ProgressBar {
     }
 }
 
-/// Handles the answer to one task; a name that is taken by an equal task is success.
-async fn settle(
+/// Applies a task that was not created because one with its name may exist. An existing one may have a time that has passed.
+async fn apply_if_refused(
     cluster: &Cluster,
     submission: &Submission,
     reply: Result<v1::SubmitReply, ClientError>,
 ) -> Result<Applied, ClientError> {
-    let mut failure = match reply {
-        Ok(accepted) => return Ok(created(accepted, submission)),
-        Err(ClientError::Refused(failure)) if failure.kind() == v1::FailureKind::NameTaken => failure,
-        // Its time may have passed since it was accepted, and it is in the cluster as the file describes it.
-        Err(ClientError::Refused(failure)) if failure.kind() == v1::FailureKind::Invalid => {
-            return match existing(cluster, submission).await? {
-                Some(task) if is_as_wanted(submission, &task) => Ok(Applied::new(handle_of(task), "unchanged")),
-                _ => Err(ClientError::Refused(failure)),
+    let may_exist = [Some(v1::FailureKind::NameTaken), Some(v1::FailureKind::Invalid)];
+    match reply {
+        Err(error) if submission.spec.name.is_some() && may_exist.contains(&error.refusal()) => Ok(
+            Applied::from_reply(cluster.client.call(submission.to_apply()).await?, false),
+        ),
+        reply => Ok(created(reply?, submission)),
+    }
+}
+
+/// Asks what would become of each task.
+async fn dry_run(
+    cluster: &Cluster,
+    submissions: &[Submission],
+    refusals: &mut Refusals,
+) -> Result<Vec<Applied>, ClientError> {
+    let (mut applied, mut changed, mut created) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for (index, submission) in submissions.iter().enumerate() {
+        let spec = &submission.spec;
+        let mut request = v1::ApplyRequest {
+            dry_run: true,
+            ..submission.to_apply()
+        };
+        if let Schedule::After { parents, .. } = &spec.schedule {
+            let created_name = |parent: &TaskRef| match parent {
+                TaskRef::Name { namespace, name } if created.contains(&(namespace, Some(name))) => Some(name.clone()),
+                _ => None,
             };
+            request.created_before = parents.iter().filter_map(created_name).collect();
         }
-        Err(error) => return Err(error),
-    };
-    let Some(id) = failure.existing_task else {
-        return Err(ClientError::Refused(failure));
-    };
-    for attempt in 1.. {
-        match change(cluster, submission, id).await {
-            // It has changed since it was read.
-            Err(error) if attempt < CONFLICTS_MAX && update::is_conflict(&error) => {}
-            Err(ClientError::Refused(refused)) if refused.kind() == v1::FailureKind::WrongState => {
-                failure.message = format!(
-                    "the name is taken by another definition: {}; `schedcli dequeue {id}` frees the name",
-                    refused.message
+        match cluster.client.call(request).await {
+            Ok(reply) => {
+                created.extend(
+                    (reply.result() == v1::ApplyResult::Created).then_some((&spec.namespace, spec.name.as_ref())),
                 );
-                return Err(ClientError::Refused(failure));
+                changed.extend((reply.result() != v1::ApplyResult::Unchanged).then_some(spec));
+                applied.push(predicted(reply, spec));
             }
-            outcome => return outcome,
+            Err(error) if error.is_unreachable() => return Err(error),
+            Err(error) => refusals.tell(index, spec, &error),
         }
     }
-    Err(ClientError::Refused(failure))
+    warnings::print(cluster, warnings::of_specs(cluster, changed.into_iter())).await;
+    Ok(applied)
+}
+
+/// Shows the reply to a dry run, with a note if the task would run at once.
+pub(super) fn predicted(reply: v1::ApplyReply, spec: &TaskSpec) -> Applied {
+    let is_scheduled =
+        reply.result() == v1::ApplyResult::Created || reply.changed.iter().any(|part| part == "schedule");
+    let mut applied = Applied::from_reply(reply, true);
+    let late_ms = spec.schedule.instant().map(|at| now().millis_since(at));
+    let note = match late_ms.and_then(|ms| u64::try_from(ms).ok()) {
+        Some(ms) => Some(format!("runs at once, {} late", roughly(ms))),
+        None => (spec.schedule == Schedule::Now).then(|| "runs at once".to_owned()),
+    };
+    if is_scheduled && note.is_some() {
+        (applied.note, applied.task.next_run) = (note, None);
+    }
+    applied
 }
 
 fn created(accepted: v1::SubmitReply, submission: &Submission) -> Applied {
     let runs_once = matches!(submission.spec.schedule, Schedule::After { each: false, .. });
+    let handle = Handle {
+        time_zone: submission.spec.time_zone().unwrap_or_default().to_owned(),
+        ..Handle::from(accepted)
+    };
     Applied {
         note: runs_once.then(|| "runs once; with after_each, after every run".to_owned()),
-        ..Applied::new(in_zone(Handle::from(accepted), submission), "created")
+        ..Applied::new(handle, "created")
     }
 }
 
-/// Returns the existing task with the same name.
-pub(super) async fn existing(cluster: &Cluster, submission: &Submission) -> Result<Option<v1::Task>, ClientError> {
-    let Some(name) = submission.spec.name.clone() else {
-        return Ok(None);
-    };
-    let task = TaskRef::Name {
-        namespace: submission.spec.namespace.clone(),
-        name,
-    };
-    match cluster.client.task(&task).await {
-        Ok(reply) => Ok(reply.task),
-        Err(error) if error.is_not_found() => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-fn is_as_wanted(submission: &Submission, task: &v1::Task) -> bool {
-    differences_from(submission, task).is_some_and(|different| different.is_empty())
-}
-
-/// Returns the parts in which a task differs from the requested one; none if this release does not understand the task.
-pub(super) fn differences_from(submission: &Submission, task: &v1::Task) -> Option<Vec<&'static str>> {
-    let accepted_at = Timestamp::from_millis(task.created_at_unix_ms);
-    Some(differences(
-        &submission.spec,
-        submission.starts_when_accepted,
-        &spec_of(task)?,
-        accepted_at,
-    ))
-}
-
-/// Whether a task that follows others has ended with them, and there are runs to follow again.
-pub(super) async fn is_to_be_anew(
-    cluster: &Cluster,
-    submission: &Submission,
-    task: &v1::Task,
-) -> Result<bool, ClientError> {
-    let Schedule::After {
-        parents, each: true, ..
-    } = &submission.spec.schedule
-    else {
-        return Ok(false);
-    };
-    if task.ended_at_unix_ms.is_none() {
-        return Ok(false);
-    }
-    for parent in parents {
-        match cluster.client.task(parent).await {
-            Ok(reply) if reply.task.as_ref().is_some_and(|task| task.ended_at_unix_ms.is_none()) => return Ok(true),
-            Err(error) if !error.is_not_found() => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(false)
-}
-
-pub(super) fn handle_of(task: v1::Task) -> Handle {
+fn handle_of(task: v1::Task) -> Handle {
     Handle::from(TaskView::new(task))
 }
 
-/// Adds the zone of the task's times, which the answer to a change does not have.
-fn in_zone(handle: Handle, submission: &Submission) -> Handle {
-    Handle {
-        time_zone: submission.spec.time_zone().unwrap_or_default().to_owned(),
-        ..handle
-    }
-}
-
-/// Gives the existing task with this name the requested definition, unless it already has it.
-async fn change(cluster: &Cluster, submission: &Submission, id: u64) -> Result<Applied, ClientError> {
-    let existing = cluster
-        .client
-        .task(&TaskRef::Id(TaskId(id)))
-        .await?
-        .task
-        .unwrap_or_default();
-    if is_to_be_anew(cluster, submission, &existing).await? {
-        cluster.client.dequeue(&TaskRef::Id(TaskId(id)), false).await?;
-        return Ok(created(cluster.client.submit(submission.clone()).await?, submission));
-    }
-    let accepted_at = Timestamp::from_millis(existing.created_at_unix_ms);
-    let Some(stored) = spec_of(&existing) else {
-        let problem = format!("task {id} has a form that this release does not know; it cannot change it");
-        return Err(ClientError::Invalid(sched_core::Reject::Invalid {
-            field: "task".to_owned(),
-            problem,
-        }));
-    };
-    let generation = existing.generation;
-    let different = differences(&submission.spec, submission.starts_when_accepted, &stored, accepted_at);
-    if different.is_empty() {
-        return Ok(Applied::new(handle_of(existing), "unchanged"));
-    }
-    let mut spec = submission.spec.clone();
-    if !different.contains(&"schedule") {
-        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
-        spec.schedule = stored.schedule;
-    }
-    let update = Update {
-        task: TaskRef::Id(TaskId(id)),
-        generation,
-        spec,
-        late_ok: submission.late_ok,
-        starts_when_accepted: submission.starts_when_accepted,
-    };
-    let handle = Handle {
-        paused: existing.pause.is_some(),
-        ..Handle::from(cluster.client.update(update, None).await?)
-    };
-    Ok(Applied::new(in_zone(handle, submission), "updated"))
-}
-
 /// Prints refusals as they arrive, up to a limit.
-pub(super) struct Refusals {
+struct Refusals {
     name: String,
     /// The number of each task in the file.
     numbers: Vec<usize>,
@@ -447,7 +365,7 @@ pub(super) struct Refusals {
 
 impl Refusals {
     /// Prints why a task was refused; `index` is its place among those that were sent.
-    pub(super) fn tell(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
+    fn tell(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
         self.told += 1;
         self.code.get_or_insert(REFUSED);
         if self.told <= REFUSALS_TOLD_MAX {

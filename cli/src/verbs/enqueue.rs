@@ -1,6 +1,6 @@
 //! `enqueue`: one task from flags, or the tasks of a file.
 
-use super::{Cluster, apply, context, current_folder, preview, runs, submission, warnings};
+use super::{Cluster, apply, context, current_folder, runs, submission, warnings};
 use crate::args::Enqueue;
 use crate::error::CliError;
 use crate::flags::{in_flags, usage, with_files};
@@ -24,7 +24,7 @@ pub(super) async fn enqueue(cluster: &Cluster, args: Enqueue) -> Result<(), CliE
 async fn one(cluster: &Cluster, args: &Enqueue) -> Result<(), CliError> {
     let submission = read(cluster, args)?;
     if args.dry_run {
-        return preview::one(cluster, &submission).await;
+        return dry_run(cluster, &submission).await;
     }
     let spec = submission.spec.clone();
     let submitted = cluster.client.submit(submission).await;
@@ -36,14 +36,29 @@ async fn one(cluster: &Cluster, args: &Enqueue) -> Result<(), CliError> {
     output::data(cluster.global.output, &handle, |handle| format!("{}\n", handle.id))?;
     if cluster.global.output.is_for_people() {
         tell(&spec, &args.task.0, &handle);
-        for warning in warnings::of(cluster, id, &spec, &args.task.0).await {
-            output::print_message(&format!("schedcli: warning: {warning}"));
-        }
     }
+    warnings::print(cluster, warnings::of(cluster, id, &spec, &args.task.0)).await;
     if args.wait {
         return runs::wait_for_task(cluster, &TaskRef::Id(TaskId(id)), None).await;
     }
     Ok(())
+}
+
+/// Prints what would become of the task that flags describe.
+async fn dry_run(cluster: &Cluster, submission: &Submission) -> Result<(), CliError> {
+    let request = v1::ApplyRequest {
+        dry_run: true,
+        generation: Some(0),
+        ..submission.to_apply()
+    };
+    let applied = match cluster.client.call(request).await {
+        Ok(reply) => apply::predicted(reply, &submission.spec),
+        Err(error) => return Err(explained(cluster, error).await),
+    };
+    warnings::print(cluster, warnings::of_specs(cluster, std::iter::once(&submission.spec))).await;
+    output::data(cluster.global.output, &[applied], |applied| {
+        crate::view::applied(applied)
+    })
 }
 
 /// Prints when a task is due, so that a wrong date or zone is seen at once.
@@ -79,8 +94,7 @@ async fn explained(cluster: &Cluster, error: ClientError) -> CliError {
         return error.into();
     };
     failure.message = in_flags(&failure.message);
-    if failure.kind() == v1::FailureKind::NameTaken
-        && let Some(id) = failure.existing_task
+    if let Some(id) = failure.existing_task
         && let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(id))).await
         && let Some(task) = reply.task
     {
@@ -90,7 +104,7 @@ async fn explained(cluster: &Cluster, error: ClientError) -> CliError {
 }
 
 /// Returns advice about the task that has the name.
-pub(super) fn taken(task: &v1::Task) -> String {
+fn taken(task: &v1::Task) -> String {
     let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
     let (id, name, state) = (task.id, name.unwrap_or_default(), task_state(task.state()));
     if task.ended_at_unix_ms.is_some() {

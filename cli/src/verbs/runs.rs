@@ -10,7 +10,6 @@ use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::in_text};
 use futures::StreamExt as _;
 use sched_client::{LogsOf, Waited, v1};
-use sched_core::command::Resolution;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_document::view::{Deleted, RunHandle, RunView, TaskView, run_id, run_state, spec_of, task_state};
 use sched_proto::convert::to_wire;

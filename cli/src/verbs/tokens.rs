@@ -1,6 +1,6 @@
 //! Verbs on access tokens.
 
-use super::{Cluster, PAGE_ITEMS, duration, each, names, pages};
+use super::{Cluster, duration, each, names, pages};
 use crate::args::Paging;
 use crate::args::access::{CreateToken, RevokeToken, RoleWord, TokenVerb};
 use crate::error::CliError;

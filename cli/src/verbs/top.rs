@@ -11,7 +11,7 @@ use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Text;
 use ratatui::widgets::{Paragraph, Row, Table, TableState, Wrap};
-use sched_client::{Client, ClientError, Page, v1};
+use sched_client::{Client, ClientError, v1};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::schedule::format_duration;
 use sched_core::text::is_harmless;

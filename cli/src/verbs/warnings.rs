@@ -1,9 +1,10 @@
 //! Warnings about tasks that are accepted, but will not do what their owner expects.
 
 use super::Cluster;
+use crate::output;
 use crate::view::time::on_the_clock;
 use sched_client::zones::SystemZones;
-use sched_client::{Page, Submission, v1};
+use sched_client::{Submission, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Schedule, skipped_months};
 use sched_core::session::{NODE_QUEUE, serves};
@@ -18,6 +19,15 @@ use std::collections::{BTreeMap, BTreeSet};
 const LOOKED_UP_MAX: usize = 100;
 /// Tasks that one warning names.
 const NAMED_MAX: usize = 3;
+
+/// Makes checks and prints their warnings, if the output is for people.
+pub(super) async fn print(cluster: &Cluster, checks: impl Future<Output = Vec<String>>) {
+    if cluster.global.output.is_for_people() {
+        for warning in checks.await {
+            output::print_message(&format!("schedcli: warning: {warning}"));
+        }
+    }
+}
 
 /// Checks a task that was just accepted. A check that cannot be made gives no warning.
 pub(super) async fn of(cluster: &Cluster, id: u64, spec: &TaskSpec, document: &Document) -> Vec<String> {

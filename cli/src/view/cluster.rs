@@ -2,7 +2,6 @@
 
 use super::{lines, or_dash};
 use crate::table::Table;
-use sched_core::schedule::roughly;
 use sched_document::view::{CheckView, LatenessView, NodeView, SpoolView, StatusView};
 
 /// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.

@@ -3,9 +3,6 @@
 use crate::fixture::{Fixture, T, full_cluster, full_run, full_status};
 use crate::support::{run, run_alone, run_at, start_node};
 use sched_client::v1;
-use sched_core::call::Call;
-use sched_fake::Fault;
-use sched_proto::convert::failure;
 
 #[tokio::test]
 async fn answers_are_in_the_zone_of_the_task() {

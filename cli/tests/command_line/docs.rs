@@ -1,6 +1,5 @@
 //! What pages under `docs/` promise: examples as printed there, and tests that they name.
 
-use crate::fixture::Fixture;
 use crate::support::{run_in, start_node};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,6 +1,5 @@
 //! `enqueue --dry-run`: when a task would start, and what the cluster would refuse.
 
-use crate::fixture::Fixture;
 use crate::support::{run, run_at, start_node};
 use sched_core::Timestamp;
 use std::time::SystemTime;

@@ -1,10 +1,9 @@
 //! Running the built command line.
 
 use crate::fixture::Fixture;
-use sched_client::v1;
-use sched_fake::{FakeCluster, admin_token, cluster_key};
+use sched_fake::{admin_token, cluster_key};
 use sched_tests::cluster::{Cluster, Plan};
-use sched_trust::{ClusterKey, Context, Contexts, SecretHash, paths};
+use sched_trust::{ClusterKey, Context, Contexts, paths};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use tokio::io::AsyncWriteExt as _;

@@ -57,7 +57,18 @@ impl Submission {
             request: Some(to_wire::request_key(&request)),
             task: Some(to_wire::submitted(&self.spec, self.starts_when_accepted)),
             late_ok: self.late_ok,
+            document: None,
         })
+    }
+
+    /// Returns the request that creates the task, or gives this definition to the task with its name. It does not use [`key`](Self::key).
+    pub fn to_apply(&self) -> v1::ApplyRequest {
+        let spec = to_wire::submitted(&self.spec, self.starts_when_accepted);
+        v1::ApplyRequest {
+            definition: Some(v1::apply_request::Definition::Spec(spec)),
+            late_ok: self.late_ok,
+            ..Default::default()
+        }
     }
 }
 
@@ -86,7 +97,6 @@ impl Update {
             generation: self.generation,
             spec: Some(to_wire::submitted(&self.spec, self.starts_when_accepted)),
             late_ok: self.late_ok,
-            content: None,
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Answers to changes.
 
-use super::Handle;
+use super::{Handle, TaskView, word};
+use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -23,6 +24,24 @@ impl Applied {
             result: result.to_owned(),
             note: None,
         }
+    }
+
+    /// Shows the reply to `Apply`.
+    pub fn from_reply(reply: v1::ApplyReply, is_dry_run: bool) -> Self {
+        let result = word(reply.result().as_str_name(), "APPLY_RESULT_").to_ascii_lowercase();
+        let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
+        let mut task = Handle::from(TaskView::new(reply.task.unwrap_or_default()));
+        if task.id == 0 {
+            task.state.clear();
+        }
+        Self::new(
+            task,
+            &if is_planned {
+                format!("would be {result}")
+            } else {
+                result
+            },
+        )
     }
 }
 

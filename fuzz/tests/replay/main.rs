@@ -451,6 +451,7 @@ fn wire_seeds() -> Vec<Vec<u8>> {
                     ..Default::default()
                 }),
                 late_ok: true,
+                document: None,
             };
             [&[0][..], &request.encode_to_vec()].concat()
         })

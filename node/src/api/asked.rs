@@ -57,6 +57,7 @@ mod tests {
     use super::*;
     use sched_core::access::Access;
     use sched_core::tables::MemTables;
+    use sched_proto::v1;
 
     #[test]
     fn the_content_does_not_depend_on_the_key() {

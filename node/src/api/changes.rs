@@ -32,7 +32,7 @@ use sched_raft::ProposeError;
 use tonic::Status;
 
 /// Attempts to compute a change while the task keeps changing.
-const CONFLICTS_MAX: usize = 5;
+pub(super) const CONFLICTS_MAX: usize = 5;
 
 pub(super) async fn propose(shared: &Shared, asked: &Asked, command: Command) -> Result<Reply, ProposeError> {
     shared
@@ -46,49 +46,22 @@ pub(super) async fn change(shared: &Shared, asked: &Asked, command: Command) -> 
     propose(shared, asked, command).await.map_err(|e| errors::refuse(&e))
 }
 
+/// Returns the stored reply to an earlier call with the same request key.
+pub(super) fn stored_reply(view: &impl View, asked: &Asked) -> Option<Remembered> {
+    let key = Key::Request(asked.key.as_ref()?, asked.principal.request_owner());
+    read_record(view, &key, Kind::Reply).or_stop()
+}
+
 /// Returns the reply to an earlier call with the same request key.
 ///
 /// # Errors
 /// The key was used for another call, or for other content.
 pub(super) fn remembered(view: &impl View, asked: &Asked, call: Call) -> Result<Option<Reply>, Status> {
-    let Some(key) = &asked.key else { return Ok(None) };
-    let stored = Key::Request(key, asked.principal.request_owner());
-    let known = read_record::<Remembered>(view, &stored, Kind::Reply).or_stop();
-    wire(known.map(|known| known.for_request(call, asked.content)).transpose())
-}
-
-/// Returns what an earlier request under the same key has done to a task, in a word, with the task and its generation afterwards. The tables
-/// of this node have to be up to date.
-///
-/// # Errors
-/// The key was used for another request.
-pub(crate) fn answered(
-    shared: &Shared,
-    principal: Principal,
-    key: Option<RequestKey>,
-    content: u64,
-) -> Result<Option<(&'static str, TaskId, u64)>, Status> {
-    let key = wire(from_wire::request_key(key))?;
-    let stored = Key::Request(&key, principal.request_owner());
-    let known = read_record::<Remembered>(&shared.replica.view(), &stored, Kind::Reply).or_stop();
-    let Some(known) = known else { return Ok(None) };
-    let call = known.call;
-    match wire(known.for_request(call, content))? {
-        Reply::Task {
-            id,
-            generation,
-            unchanged,
-            ..
-        } => {
-            let result = match call {
-                Call::Submit => "created",
-                _ if unchanged => "unchanged",
-                _ => "updated",
-            };
-            Ok(Some((result, id, generation)))
-        }
-        _ => Err(other_call()),
-    }
+    wire(
+        stored_reply(view, asked)
+            .map(|known| known.for_request(call, asked.content))
+            .transpose(),
+    )
 }
 
 pub(super) fn task_reply(reply: &Reply) -> Result<TaskReply, Status> {
@@ -244,6 +217,7 @@ pub(super) async fn clear_spool(
 }
 
 /// Snapshot of a task, from which a change is computed.
+#[derive(Clone)]
 pub(super) struct Seen {
     pub(super) id: TaskId,
     pub(super) task: Task,
@@ -252,7 +226,7 @@ pub(super) struct Seen {
 }
 
 /// Returns a task as the caller may see it.
-fn look(shared: &Shared, caller: &Caller, task: &TaskRef) -> Result<Seen, Status> {
+pub(super) fn look(shared: &Shared, caller: &Caller, task: &TaskRef) -> Result<Seen, Status> {
     let view = &shared.replica.view();
     let id = reads::resolve(view, &caller.access, task)?;
     let (task, status) = task_and_status(view, id)?;

@@ -34,8 +34,7 @@ use tonic::Status;
 const READ_MAX: usize = 4096;
 
 pub(super) async fn update(shared: &Shared, caller: &Caller, mut call: UpdateRequest) -> Result<TaskReply, Status> {
-    let mut asked = wire(Asked::read(caller, &mut call))?;
-    asked.content = call.content.unwrap_or(asked.content);
+    let asked = wire(Asked::read(caller, &mut call))?;
     let task = wire(from_wire::task_ref(call.task.clone()))?;
     if call.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
@@ -57,7 +56,7 @@ pub(super) async fn update(shared: &Shared, caller: &Caller, mut call: UpdateReq
 
 /// What the leader needs to know to settle a new definition.
 #[derive(Clone)]
-struct Basis {
+pub(super) struct Basis {
     /// Default policies.
     defaults: Policy,
     rules: NamespaceRules,
@@ -66,7 +65,7 @@ struct Basis {
 }
 
 impl Basis {
-    fn read(shared: &Shared, caller: &Caller, spec: Option<&v1::TaskSpec>) -> Result<Self, Status> {
+    pub(super) fn read(shared: &Shared, caller: &Caller, spec: Option<&v1::TaskSpec>) -> Result<Self, Status> {
         let view = shared.replica.view();
         // The name is a placeholder; only the namespace is used.
         let namespace = spec.map(|spec| spec.namespace.clone()).unwrap_or_default();
@@ -85,7 +84,7 @@ impl Basis {
     }
 
     /// Returns the command that updates a task's definition.
-    fn updated(
+    pub(super) fn updated(
         &self,
         zones: &SystemZones,
         seen: Seen,

@@ -2,6 +2,7 @@
 //! the cluster's certificate are also served without.
 
 mod access;
+mod apply;
 mod asked;
 mod browsers;
 mod calendars;
@@ -35,7 +36,6 @@ mod timeline;
 mod watch;
 mod workers;
 
-pub(crate) use self::changes::answered;
 pub(crate) use self::http::plain;
 pub(crate) use self::origin::Connection;
 

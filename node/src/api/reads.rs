@@ -210,6 +210,18 @@ pub(super) fn look_ahead(
     Ok(guarded(look).flatten().unwrap_or_default())
 }
 
+/// Reads a task with what its pause and calendars make of its next occurrence. That is a search, so it blocks.
+pub(super) fn task_on_wire(
+    view: &impl View,
+    zones: &SystemZones,
+    access: &Access,
+    id: TaskId,
+) -> Result<v1::Task, Status> {
+    let (task, status) = task_and_status(view, id)?;
+    let ahead = look_ahead(view, zones, &mut Compiled::default(), &task, &status).or_stop();
+    Ok(with_ahead(on_wire(view, access, id, (&task, &status)).or_stop(), ahead))
+}
+
 async fn ahead(shared: &Shared, id: TaskId) -> Result<Ahead, Status> {
     let (view, zones) = (shared.replica.view(), shared.zones.clone());
     let (task, status) = task_and_status(&view, id)?;

@@ -2,8 +2,8 @@
 
 use super::gate::{split, until_revoked};
 use super::{
-    calendars, changes, check, definitions, errors, groups, lists, logs, members, minutes, overview, reads, submit,
-    task_lists, timeline, watch, workers,
+    apply, calendars, changes, check, definitions, errors, groups, lists, logs, members, minutes, overview, reads,
+    submit, task_lists, timeline, watch, workers,
 };
 use crate::shared::Shared;
 use futures::Stream;
@@ -76,6 +76,7 @@ serve! {
         resume(ResumeRequest) -> TaskReply = changes::resume;
         backfill(BackfillRequest) -> BackfillReply = changes::backfill;
         update(UpdateRequest) -> TaskReply = definitions::update;
+        apply(ApplyRequest) -> ApplyReply = apply::apply;
         delete_history(DeleteHistoryRequest) -> DeleteHistoryReply = definitions::delete_history;
         get_config(GetConfigRequest) -> ConfigReply = definitions::get_config;
         set_config(SetConfigRequest) -> ConfigReply = definitions::set_config;

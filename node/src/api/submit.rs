@@ -14,12 +14,13 @@ use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, Item, Reply};
 use sched_core::config::Config;
-use sched_core::ids::RequestKey;
+use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey};
 use sched_core::plan::{Demands, first_run};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::View;
 use sched_core::task::Policy;
 use sched_core::{Reject, Timestamp, validate};
+use sched_document::{Context, Document};
 use sched_proto::convert::{self, from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::{
@@ -145,7 +146,10 @@ async fn batch(
     if let Err(full) = disk_guard::check(shared) {
         return vec![Err(convert::reject(&full)); count];
     }
-    let now = if requests.iter().any(depends_on_time) {
+    let Ok(requests) = read_documents(shared, caller, requests).await else {
+        return vec![Err(unprepared()); count];
+    };
+    let now = if requests.iter().flatten().any(depends_on_time) {
         match shared.leader_time().await {
             Ok(now) => now,
             Err(reject) => return vec![Err(convert::reject(&reject)); count],
@@ -154,24 +158,14 @@ async fn batch(
         shared.clock.now()
     };
     // The leader's tables contain everything acknowledged.
-    let view = shared.replica.shared_view();
-    let basis = Basis {
-        caller: caller.clone(),
-        now,
-        defaults: Config::read(&view).or_stop().policy_defaults(),
-        view,
-        zones: shared.zones.clone(),
-    };
-    let is_expensive = requests.iter().any(is_expensive);
+    let basis = Basis::new(shared, caller, shared.replica.shared_view(), now);
+    let is_expensive = requests.iter().flatten().any(is_expensive);
     let mut calendars = Compiled::default();
-    let prepare = move |request| basis.prepare(&mut calendars, request);
+    let prepare = move |request: Result<_, _>| basis.prepare(&mut calendars, request?);
     let prepared = if is_expensive {
         match shared.gate.effort.each(caller.principal, requests, prepare).await {
             Ok(prepared) => prepared,
-            Err(_) => {
-                let failure = convert::failure(FailureKind::Internal, "a task could not be prepared");
-                return vec![Err(failure); count];
-            }
+            Err(_) => return vec![Err(unprepared()); count],
         }
     } else {
         requests.into_iter().map(prepare).collect()
@@ -202,6 +196,37 @@ async fn batch(
         .into_iter()
         .map(|refused| refused.map_or_else(|| accepted(shared, results.next()), Err))
         .collect()
+}
+
+fn unprepared() -> Failure {
+    convert::failure(FailureKind::Internal, "a task could not be prepared")
+}
+
+/// Replaces the documents of requests with their tasks.
+async fn read_documents(
+    shared: &Shared,
+    caller: &Caller,
+    requests: Vec<SubmitRequest>,
+) -> Result<Vec<Result<SubmitRequest, Reject>>, Status> {
+    if requests.iter().all(|request| request.document.is_none()) {
+        return Ok(requests.into_iter().map(Ok).collect());
+    }
+    let (zones, now) = (shared.zones.clone(), shared.clock.now());
+    let read = move |mut request: SubmitRequest| {
+        if let Some(document) = request.document.take() {
+            if request.task.is_some() {
+                return Err(Reject::invalid(
+                    "document",
+                    "is given beside `task`; expected one of them",
+                ));
+            }
+            let task = Document::from_message(&document)?.task(&Context::remote(&*zones, now, DEFAULT_NAMESPACE))?;
+            request.task = Some(task.to_message());
+            request.late_ok |= task.late_ok;
+        }
+        Ok(request)
+    };
+    shared.gate.effort.each(caller.principal, requests, read).await
 }
 
 /// Returns the demands of a task whose run is ready as soon as it is accepted.
@@ -261,7 +286,7 @@ fn is_expensive(request: &SubmitRequest) -> bool {
 }
 
 /// What the leader needs to know to settle the tasks of a caller.
-struct Basis<V> {
+pub(super) struct Basis<V> {
     caller: Caller,
     now: Timestamp,
     /// Default policies.
@@ -271,9 +296,29 @@ struct Basis<V> {
 }
 
 impl<V: View> Basis<V> {
-    /// Converts a request into a command: validates it, resolves relative times, and computes the first run time.
+    pub(super) fn new(shared: &Shared, caller: &Caller, view: V, now: Timestamp) -> Self {
+        Self {
+            caller: caller.clone(),
+            now,
+            defaults: Config::read(&view).or_stop().policy_defaults(),
+            view,
+            zones: shared.zones.clone(),
+        }
+    }
+
+    /// Converts a request into the item that is proposed.
     fn prepare(&self, calendars: &mut Compiled, mut request: SubmitRequest) -> Result<Item, Reject> {
         let asked = Asked::read(&self.caller, &mut request)?;
+        Ok(asked.item(self.command(calendars, &asked, request)?))
+    }
+
+    /// Converts a request into a command: validates it, resolves relative times, and computes the first run time.
+    pub(super) fn command(
+        &self,
+        calendars: &mut Compiled,
+        asked: &Asked,
+        request: SubmitRequest,
+    ) -> Result<Command, Reject> {
         let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
         // Before anything of the namespace is read.
         self.caller.access.allows(Call::Submit, Some(&spec.namespace))?;
@@ -281,7 +326,7 @@ impl<V: View> Basis<V> {
         let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();
         check_task(&rules, &spec, &policy)?;
         if let Some(jitter) = &mut spec.bounds.jitter {
-            jitter.seed = seed(spec.name.as_deref(), &asked);
+            jitter.seed = seed(spec.name.as_deref(), asked);
         }
         let recurrence = compile(&spec, &*self.zones)?;
         // `Now` stays as it is: such a task becomes ready in the log entry that accepts it.
@@ -292,11 +337,11 @@ impl<V: View> Basis<V> {
         let calendars = calendars.or_stop();
         let occurrences = Occurrences::new(&recurrence, &calendars);
         let first = first_run(&spec.schedule, &occurrences, &policy, request.late_ok, self.now)?;
-        Ok(asked.item(Command::Submit {
+        Ok(Command::Submit {
             spec: Box::new(spec),
             policy: Box::new(policy),
             first,
-        }))
+        })
     }
 }
 
@@ -341,6 +386,7 @@ mod tests {
                 ..TaskSpec::default()
             }),
             late_ok: false,
+            document: None,
         }
     }
 

@@ -402,23 +402,6 @@ impl Condition {
             }
         }
     }
-
-    /// Compares the condition with a stored object. `generation` is absent if there is none.
-    pub(super) fn check(self, generation: Option<u64>) -> Result<(), Problem> {
-        let is_met = match self {
-            Self::None => true,
-            Self::Generation(wanted) => generation == Some(wanted),
-            Self::Exists => generation.is_some(),
-            Self::Absent => generation.is_none(),
-        };
-        let found = || match generation {
-            Some(generation) => format!("it has generation {generation} now; read it again"),
-            None => "it does not exist".to_owned(),
-        };
-        is_met
-            .then_some(())
-            .ok_or_else(|| Problem::new(FailureKind::Conflict, found()))
-    }
 }
 
 /// A request whose parameters and body were read.
@@ -565,21 +548,6 @@ mod tests {
         assert!(Condition::Exists.generation().is_err());
         let put = parts(Method::PUT, &[("if-match", "\"7\"")]);
         assert!(Condition::of(&put, false).is_err());
-        for (condition, generation, is_met) in [
-            (Condition::None, None, true),
-            (Condition::Generation(7), Some(7), true),
-            (Condition::Generation(7), Some(8), false),
-            (Condition::Generation(7), None, false),
-            (Condition::Exists, None, false),
-            (Condition::Absent, None, true),
-            (Condition::Absent, Some(1), false),
-        ] {
-            assert_eq!(
-                condition.check(generation).is_ok(),
-                is_met,
-                "{condition:?} {generation:?}"
-            );
-        }
     }
 
     #[test]

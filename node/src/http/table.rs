@@ -21,7 +21,8 @@ use std::sync::LazyLock;
 
 /// Calls without a route, each with the reason.
 #[cfg(test)]
-const WITHOUT_ROUTE: [(Call, &str); 10] = [
+const WITHOUT_ROUTE: [(Call, &str); 11] = [
+    (Call::Update, "PUT and PATCH of a task take If-Match"),
     (Call::SubmitStream, "POST /v1/batch takes a thousand tasks at once"),
     (
         Call::Login,
@@ -139,12 +140,12 @@ fn of_tasks() -> Vec<Route> {
         .body(Content::Tasks),
         route!(GET "/tasks/{task}" [GetTask, Wait] tasks::get => TaskDetails, "Reads a task, by id or name")
             .query(&[NAMESPACE, WAIT]),
-        route!(PUT "/tasks/{task}" [Update, Submit] tasks::put => Applied,
+        route!(PUT "/tasks/{task}" [Apply] tasks::put => Applied,
             "Creates a task, changes it, or leaves it alone if it is equal")
         .query(&[NAMESPACE])
         .body(Content::Task)
         .compares(),
-        route!(PATCH "/tasks/{task}" [Update] tasks::patch => Applied,
+        route!(PATCH "/tasks/{task}" [Apply] tasks::patch => Applied,
             "Changes the fields that the body names, and removes those that are null")
         .query(&[NAMESPACE])
         .body(Content::Patch)

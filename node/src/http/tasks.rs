@@ -3,9 +3,8 @@
 use super::answer::{json, page, with_generation, with_status};
 use super::errors::Problem;
 use super::key::Key;
-use super::route::{Answer, Input};
+use super::route::{Answer, Condition, Input};
 use super::wait::wait;
-use crate::api::answered;
 use crate::recurrences::compile;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
@@ -18,18 +17,15 @@ use sched_document::view::{Applied, Deleted, Handle, RunHandle, TaskDetails, Tas
 use sched_document::{Context, Document, Explained, Task, differences, next_occurrences, patched};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
+use sched_proto::v1::apply_request::Definition;
 use sched_proto::v1::{self, FailureKind, submit_result, wait_request::Subject};
 use serde::Serialize;
 use serde_json::Value;
 use std::path::Path;
 use std::sync::Arc;
 
-/// How often a task is read again because it changed in between.
-const CONFLICTS_MAX: u32 = 5;
 /// How often a ledger is read again because it grew in between.
 const LEDGER_READINGS_MAX: u32 = 5;
-/// Generation of a task that was just created.
-const FIRST_GENERATION: u64 = 1;
 /// Occurrences when the caller does not say how many.
 const OCCURRENCES_DEFAULT: u32 = 5;
 
@@ -40,15 +36,7 @@ fn with_context<I, T, F: Fn(I, &Context<'_>) -> T>(
     work: F,
 ) -> impl Fn(I) -> T + use<I, T, F> {
     let (zones, now, namespace) = (input.api.shared.zones.clone(), input.now, namespace.to_owned());
-    move |item| {
-        let context = Context {
-            zones: &*zones,
-            now,
-            namespace: &namespace,
-            folder: Path::new(""),
-        };
-        work(item, &context)
-    }
+    move |item| work(item, &Context::remote(&*zones, now, &namespace))
 }
 
 /// Checks the only document of a request.
@@ -95,8 +83,9 @@ fn submission(task: &Task, key: &Key) -> v1::SubmitRequest {
     let own = task.request_id.clone().map(Key::Given);
     v1::SubmitRequest {
         request: own.as_ref().unwrap_or(key).call(&task.spec.namespace),
-        task: Some(to_wire::submitted(&task.spec, task.starts_when_accepted)),
+        task: Some(task.to_message()),
         late_ok: task.late_ok,
+        document: None,
     }
 }
 
@@ -199,40 +188,6 @@ async fn changed(input: &Input, reply: v1::TaskReply) -> Answer {
     })
 }
 
-/// Answers with a task that was applied. `generation` is the one after this change: the task may have changed since.
-async fn applied(input: &Input, id: u64, result: &str, generation: u64) -> Answer {
-    let task = read(input, &TaskRef::Id(TaskId(id))).await?.task.unwrap_or_default();
-    let applied = Applied::new(Handle::from(TaskView::new(task)), result);
-    let response = match result {
-        "created" => created(format!("{id}"), &applied),
-        _ => json(&applied),
-    };
-    Ok(with_generation(response, generation))
-}
-
-/// Identifies a request that changes a definition. Its messages can differ between tries, because they depend on the stored task.
-struct Asked {
-    key: Option<v1::RequestKey>,
-    /// Hash of the caller's request.
-    content: u64,
-}
-
-impl Asked {
-    /// Returns the first answer to a repeated request. Preconditions apply only to the first request, which has changed their subject.
-    /// `task` is the task that the request names by its id.
-    async fn first_answer(&self, input: &Input, task: Option<TaskId>) -> Result<Option<Response>, Problem> {
-        let answered = answered(&input.api.shared, input.principal, self.key.clone(), self.content)?;
-        let Some((result, id, generation)) = answered else {
-            return Ok(None);
-        };
-        if task.is_some_and(|task| task != id) {
-            let problem = format!("this request key was used for task {id}; use a new one");
-            return Err(Reject::invalid("request", problem).into());
-        }
-        applied(input, id.0, result, generation).await.map(Some)
-    }
-}
-
 pub(super) async fn put(mut input: Input) -> Answer {
     let mut task = read_task(&mut input).await?;
     let reference = match input.task() {
@@ -247,108 +202,38 @@ pub(super) async fn put(mut input: Input) -> Answer {
             TaskRef::Name { namespace, name }
         }
     };
-    let mut submission = submission(&task, &input.key);
-    let asked = Asked {
-        key: submission.request.take(),
-        content: hash::stable(&submission.encode_to_vec()),
+    let request = v1::ApplyRequest {
+        request: submission(&task, &input.key).request,
+        definition: Some(Definition::Spec(task.to_message())),
+        late_ok: task.late_ok,
+        ..Default::default()
     };
-    let by_id = match reference {
-        TaskRef::Id(id) => Some(id),
-        TaskRef::Name { .. } => None,
-    };
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
-        // This also brings the tables up to date, in which the first answer is found.
-        let stored = match definition(&input, &reference).await {
-            Ok(stored) => Some(stored),
-            Err(problem) if problem.is(FailureKind::NotFound) && by_id.is_none() => None,
-            Err(problem) => return Err(problem),
-        };
-        if let Some(answer) = asked.first_answer(&input, by_id).await? {
-            return Ok(answer);
-        }
-        input
-            .condition
-            .check(stored.as_ref().map(|(task, _)| task.generation))?;
-        let outcome = match stored {
-            Some((stored, spec)) => replace(&input, &asked, &task, &stored, spec).await,
-            None => create(&input, &asked, submission.clone()).await,
-        };
-        match outcome {
-            // Another change was faster. The next read decides.
-            Err(problem) if is_race(&problem) && attempt < CONFLICTS_MAX => {}
-            outcome => return outcome,
-        }
-    }
-}
-
-fn is_race(problem: &Problem) -> bool {
-    problem.is(FailureKind::Conflict) || problem.is(FailureKind::NameTaken)
-}
-
-async fn create(input: &Input, asked: &Asked, submission: v1::SubmitRequest) -> Answer {
-    let request = asked.key.clone();
-    let reply = input
-        .scheduler()
-        .submit(v1::SubmitRequest { request, ..submission })
-        .await?;
-    applied(input, reply.into_inner().id, "created", FIRST_GENERATION).await
-}
-
-/// Gives a stored task the requested definition, unless it already has it.
-async fn replace(input: &Input, asked: &Asked, wanted: &Task, stored: &v1::Task, spec: TaskSpec) -> Answer {
-    let accepted_at = Timestamp::from_millis(stored.created_at_unix_ms);
-    let different = differences(&wanted.spec, wanted.starts_when_accepted, &spec, accepted_at);
-    let is_equal = different.is_empty() && wanted.spec.name == spec.name;
-    let mut wanted = wanted.clone();
-    if is_equal {
-        // The request is still made, so that the answer is remembered. A repetition must not undo what others change meanwhile.
-        (wanted.spec, wanted.starts_when_accepted) = (spec, false);
-    } else if !different.contains(&"schedule") {
-        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
-        wanted.spec.schedule = spec.schedule;
-    }
-    let request = v1::UpdateRequest {
-        request: asked.key.clone(),
-        task: Some(to_wire::task_ref(&TaskRef::Id(TaskId(stored.id)))),
-        generation: stored.generation,
-        spec: Some(to_wire::submitted(&wanted.spec, wanted.starts_when_accepted)),
-        late_ok: wanted.late_ok,
-        content: Some(asked.content),
-    };
-    input.scheduler().update(request).await?;
-    match is_equal {
-        true => applied(input, stored.id, "unchanged", stored.generation).await,
-        false => applied(input, stored.id, "updated", stored.generation + 1).await,
-    }
+    apply(&input, &reference, request).await
 }
 
 pub(super) async fn patch(input: Input) -> Answer {
-    let reference = input.task();
-    let asked = Asked {
-        key: input.key.call(""),
-        // The hash includes the path, because the first try may have renamed the task. The keys of a JSON object are sorted.
-        content: hash::stable(format!("{reference} {}", input.json).as_bytes()),
+    let request = v1::ApplyRequest {
+        request: input.key.call(""),
+        definition: Some(Definition::Patch(input.json.to_string())),
+        ..Default::default()
     };
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
-        let found = definition(&input, &reference).await;
-        if let Some(answer) = asked.first_answer(&input, None).await? {
-            return Ok(answer);
-        }
-        let (stored, spec) = found?;
-        input.condition.check(Some(stored.generation))?;
-        let (patch, old) = (input.json.clone(), spec.clone());
-        let namespace = spec.namespace.clone();
-        let change = with_context(&input, &namespace, move |(), context| patched(&old, &patch, context));
-        let wanted = input.compute(move || change(())).await??;
-        match replace(&input, &asked, &wanted, &stored, spec).await {
-            Err(problem) if problem.is(FailureKind::Conflict) && attempt < CONFLICTS_MAX => {}
-            outcome => return outcome,
-        }
+    apply(&input, &input.task(), request).await
+}
+
+async fn apply(input: &Input, task: &TaskRef, mut request: v1::ApplyRequest) -> Answer {
+    request.task = Some(to_wire::task_ref(task));
+    match input.condition {
+        Condition::Exists => request.must_exist = true,
+        condition => request.generation = condition.generation()?,
     }
+    let reply = input.scheduler().apply(request).await?.into_inner();
+    let (generation, result) = (reply.generation, reply.result());
+    let applied = Applied::from_reply(reply, false);
+    let response = match result {
+        v1::ApplyResult::Created => created(applied.task.id.to_string(), &applied),
+        _ => json(&applied),
+    };
+    Ok(with_generation(response, generation))
 }
 
 pub(super) async fn dequeue(input: Input) -> Answer {

@@ -185,62 +185,46 @@ async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
             let problem = format!("has {} tasks; expected one", documents.len());
             return Err(Reject::invalid(DOCUMENT, problem));
         };
-        document.task(&Context {
-            zones: &*zones,
-            now,
-            namespace: "default",
-            folder: Path::new(""),
-        })
+        document.task(&Context::remote(&*zones, now, "default"))
     };
     Ok(visit.ui.shared.gate.effort.run(visit.access.principal, read).await??)
 }
 
-/// Stores the task. Returns its id and what was done.
+/// Stores the task, unless another one has its name or it has changed since the form was shown. Returns its id and what was done.
 async fn write(
     visit: &Visit,
     key: &FormKey,
     stored: &Stored,
-    mut task: Task,
+    task: Task,
     generation: u64,
 ) -> Result<(u64, String), Problem> {
     let Some(old) = stored else {
         let request = v1::SubmitRequest {
             request: key.step("create"),
-            task: Some(to_wire::submitted(&task.spec, task.starts_when_accepted)),
+            task: Some(task.to_message()),
             late_ok: task.late_ok,
+            document: None,
         };
         let reply = visit.scheduler().submit(request).await?.into_inner();
         let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));
         return Ok((reply.id, format!("{name} was created.")));
     };
-    let Some(spec) = spec_of(old) else {
-        let problem = "This release does not know this form of task.";
-        return Err(Problem::new(FailureKind::Unsupported, problem));
-    };
-    let accepted_at = Timestamp::from_millis(old.created_at_unix_ms);
-    let different = differences(&task.spec, task.starts_when_accepted, &spec, accepted_at);
-    if different.is_empty() && task.spec.name == spec.name {
-        return Ok((old.id, "Nothing was changed.".to_owned()));
-    }
-    if !different.contains(&"schedule") {
-        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
-        task.spec.schedule = spec.schedule;
-    }
-    let request = v1::UpdateRequest {
+    let request = v1::ApplyRequest {
         request: key.step("update"),
         task: id_ref(old.id),
-        generation,
-        spec: Some(to_wire::submitted(&task.spec, task.starts_when_accepted)),
+        definition: Some(v1::apply_request::Definition::Spec(task.to_message())),
         late_ok: task.late_ok,
-        content: None,
+        generation: Some(generation),
+        ..Default::default()
     };
-    visit.scheduler().update(request).await?;
-    let changed = if different.is_empty() {
-        "name".to_owned()
-    } else {
-        different.join(", ")
+    let reply = visit.scheduler().apply(request).await?.into_inner();
+    let message = match reply.result() {
+        v1::ApplyResult::Created => "It had ended with the tasks that it follows, and was created anew.".to_owned(),
+        v1::ApplyResult::Unchanged => "Nothing was changed.".to_owned(),
+        _ if reply.changed.is_empty() => "Saved.".to_owned(),
+        _ => format!("Changed: {}.", reply.changed.join(", ")),
     };
-    Ok((old.id, format!("Changed: {changed}.")))
+    Ok((reply.task.unwrap_or_default().id, message))
 }
 
 /// Adds the next starts to the page.

@@ -81,6 +81,7 @@ impl Cluster {
             request: key(),
             task: Some(task),
             late_ok: false,
+            document: None,
         };
         let reply = self.scheduler().submit(with(token, request)).await?;
         Ok(reply.into_inner().id)

@@ -103,7 +103,6 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
             generation,
             spec: Some(spec),
             late_ok: false,
-            content: None,
         }
     };
     let first = update(1, "exit 0");

@@ -92,6 +92,7 @@ async fn a_run_and_its_command_continue_the_trace_of_the_caller() {
         request: key(),
         task: Some(shell(Form::Now(v1::NowSchedule {}), "echo $TRACEPARENT")),
         late_ok: false,
+        document: None,
     });
     let value = caller.to_string().parse().unwrap();
     request.metadata_mut().insert("traceparent", value);

@@ -73,6 +73,7 @@ impl One {
             request: key(),
             task: Some(spec),
             late_ok: false,
+            document: None,
         };
         self.client.submit(request).await.map(|reply| reply.into_inner())
     }
@@ -240,6 +241,7 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
         request: key(),
         task: Some(sample(now())),
         late_ok: false,
+        document: None,
     });
     let many = v1::SubmitManyRequest { items: items.collect() };
     for result in one.client.submit_many(many).await.unwrap().into_inner().results {
@@ -558,6 +560,7 @@ async fn queued_tasks_survive_a_restart() {
         request: key(),
         task: Some(sample(soon(1000))),
         late_ok: false,
+        document: None,
     };
     let id = connect(&address).await.submit(request).await.unwrap().into_inner().id;
     node.stop().await;

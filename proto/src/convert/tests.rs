@@ -376,6 +376,7 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
         })),
         task: Some(to_wire::task_spec(&full())),
         late_ok: true,
+        document: None,
     };
     let good = request.encode_to_vec();
     let mut numbers = Numbers(0x5eed);

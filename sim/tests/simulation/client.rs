@@ -279,6 +279,7 @@ impl Client {
                 ..TaskSpec::default()
             }),
             late_ok: true,
+            document: None,
         };
         let (sent, asked_ms) = (request.clone(), self.env.now_ms());
         let answer = self

@@ -65,6 +65,7 @@ impl Cluster {
                     ..v1::TaskSpec::default()
                 }),
                 late_ok: true,
+                document: None,
             }
         };
         let items: Vec<_> = (0..CROWD).map(item).collect();

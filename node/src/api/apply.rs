@@ -1,0 +1,334 @@
+//! `Apply`: creates a task, changes it, or leaves it alone. Files, `PUT`, `PATCH` and the dashboard's editor all end here.
+//!
+//! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
+//! of the tables that is thrown away, so it refuses what the real call refuses.
+
+use super::asked::Asked;
+use super::changes::{CONFLICTS_MAX, Seen, look, other_call, stored_reply, wire};
+use super::gate::Caller;
+use super::{definitions, errors, origin, reads, submit};
+use crate::calendars::Compiled;
+use crate::leader::disk_guard;
+use crate::shared::{OrStop, Shared};
+use crate::state;
+use sched_core::apply::{Position, apply_entry};
+use sched_core::call::Call;
+use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
+use sched_core::schedule::Schedule;
+use sched_core::tables::{Staged, View};
+use sched_core::task::{TaskSpec, TaskState};
+use sched_core::{Command, Entry, Item, Reject, Reply, TaskId, Timestamp};
+use sched_document::{Context, Document, Task, differences, parse_field, patched};
+use sched_proto::convert::{self, from_wire};
+use sched_proto::v1::apply_request::Definition;
+use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
+use sched_raft::ProposeError;
+use tonic::Status;
+
+/// What a call comes down to.
+struct Plan {
+    result: ApplyResult,
+    /// The parts of the definition that differ.
+    changed: Vec<String>,
+    /// The last one carries the request key.
+    items: Vec<Item>,
+}
+
+pub(super) async fn apply(shared: &Shared, caller: &Caller, mut call: ApplyRequest) -> Result<ApplyReply, Status> {
+    let asked = wire(Asked::read(caller, &mut call))?;
+    for _ in 0..CONFLICTS_MAX {
+        reads::barrier(shared).await?;
+        // Before any precondition: the first request has changed their subject.
+        if let Some(stored) = stored_reply(&shared.replica.view(), &asked).filter(|_| !call.dry_run) {
+            let first_call = stored.call;
+            let reply = wire(stored.for_request(first_call, asked.content))?;
+            return describe(shared, caller, &reply, first_call == Call::Submit, Vec::new()).await;
+        }
+        let now = wire(shared.leader_time().await)?;
+        let plan = plan(shared, caller, &asked, &call, now).await?;
+        if call.dry_run {
+            return dry_run(shared, caller, plan, now).await;
+        }
+        let is_created = plan.result == ApplyResult::Created;
+        let outcome = shared.propose(origin::current(), plan.items).await.pop();
+        match outcome.unwrap_or(Err(ProposeError::Stopped)) {
+            Ok(reply) => return describe(shared, caller, &reply, is_created, plan.changed).await,
+            // Another change was faster. The next plan decides.
+            Err(ProposeError::Reject(Reject::Conflict { .. })) => {}
+            Err(ProposeError::Reject(Reject::NameTaken { .. })) if is_created => {}
+            Err(error) => return Err(errors::refuse(&error)),
+        }
+    }
+    Err(errors::overloaded("the task changes too often", 100))
+}
+
+async fn plan(
+    shared: &Shared,
+    caller: &Caller,
+    asked: &Asked,
+    call: &ApplyRequest,
+    now: Timestamp,
+) -> Result<Plan, Status> {
+    let (wanted, stored) = wanted_and_stored(shared, caller, call, now).await?;
+    check_preconditions(call, stored.as_ref())?;
+    let is_parent_alive = |parent: &TaskRef| is_created_before(call, parent) || is_alive(shared, caller, parent);
+    let (mut items, stored) = match stored {
+        Some(ended) if has_outlived_parents(&ended, &wanted.spec, is_parent_alive) => {
+            let task = TaskRef::Id(ended.id);
+            let dequeue = asked.item(Command::Dequeue { task, kill: false });
+            (
+                vec![Item {
+                    request: None,
+                    ..dequeue
+                }],
+                None,
+            )
+        }
+        stored => (Vec::new(), stored),
+    };
+    let (mut command, changed) = match stored {
+        Some(stored) => update_command(shared, caller, asked, wanted, stored, now).await?,
+        None => (submit_command(shared, caller, asked, wanted, now).await?, Vec::new()),
+    };
+    let result = match &command {
+        Command::Submit { .. } => ApplyResult::Created,
+        _ if changed.is_empty() => ApplyResult::Unchanged,
+        _ => ApplyResult::Updated,
+    };
+    if let Command::Submit { spec, .. }
+    | Command::Update {
+        spec, next: Some(_), ..
+    } = &mut command
+    {
+        drop_future_parents(spec, call);
+    }
+    items.push(asked.item(command));
+    Ok(Plan { result, changed, items })
+}
+
+/// Reads the requested definition, and the task that it is for.
+async fn wanted_and_stored(
+    shared: &Shared,
+    caller: &Caller,
+    call: &ApplyRequest,
+    now: Timestamp,
+) -> Result<(Task, Option<Seen>), Status> {
+    let definition = call.definition.clone();
+    let definition =
+        definition.ok_or_else(|| errors::invalid("definition", "is absent; expected a spec, a document or a patch"))?;
+    let target = wire(
+        call.task
+            .clone()
+            .map(|task| from_wire::task_ref(Some(task)))
+            .transpose(),
+    )?;
+    let patched_task = match (&definition, &target) {
+        (Definition::Patch(_), Some(target)) => Some(look(shared, caller, target)?),
+        _ => None,
+    };
+    let (zones, base) = (
+        shared.zones.clone(),
+        patched_task.as_ref().map(|seen| seen.task.spec.clone()),
+    );
+    let read = move || match (definition, base) {
+        (Definition::Spec(spec), _) => Task::from_message(spec, now),
+        (Definition::Document(document), _) => {
+            Document::from_message(&document)?.task(&Context::remote(&*zones, now, DEFAULT_NAMESPACE))
+        }
+        (Definition::Patch(patch), Some(base)) => patched(
+            &base,
+            &parse_field("patch", &patch)?,
+            &Context::remote(&*zones, now, &base.namespace),
+        ),
+        (Definition::Patch(_), None) => Err(Reject::invalid("task", "is absent; a patch needs one")),
+    };
+    let mut wanted = wire(shared.gate.effort.run(caller.principal, read).await?)?;
+    wanted.late_ok |= call.late_ok;
+    let namespace = wanted.spec.namespace.clone();
+    let stored = match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
+        _ if patched_task.is_some() => patched_task,
+        Some(target) => match look(shared, caller, &target) {
+            Err(status) if status.code() == tonic::Code::NotFound && matches!(target, TaskRef::Name { .. }) => None,
+            stored => Some(stored?),
+        },
+        None => None,
+    };
+    Ok((wanted, stored))
+}
+
+fn check_preconditions(call: &ApplyRequest, stored: Option<&Seen>) -> Result<(), Status> {
+    let generation = stored.map_or(0, |stored| stored.status.generation);
+    if call.generation.is_none_or(|expected| expected == generation) && (stored.is_some() || !call.must_exist) {
+        return Ok(());
+    }
+    let problem = match stored {
+        Some(stored) => format!("task {} has generation {generation} now; read it again", stored.id),
+        None => "the task does not exist".to_owned(),
+    };
+    Err(convert::status(&v1::Failure {
+        existing_task: stored.map(|stored| stored.id.0),
+        ..convert::failure(FailureKind::Conflict, problem)
+    }))
+}
+
+/// Whether a task has ended with the tasks that it followed, and there are runs to follow again.
+fn has_outlived_parents(stored: &Seen, wanted: &TaskSpec, is_alive: impl Fn(&TaskRef) -> bool) -> bool {
+    let Schedule::After {
+        parents, each: true, ..
+    } = &wanted.schedule
+    else {
+        return false;
+    };
+    let state = stored.status.state;
+    state.is_ended() && state != TaskState::Terminated && parents.iter().any(is_alive)
+}
+
+fn is_alive(shared: &Shared, caller: &Caller, task: &TaskRef) -> bool {
+    let view = shared.replica.view();
+    let id = reads::resolve(&view, &caller.access, task).ok();
+    let status = id.and_then(|id| state::status(&view, id).or_stop());
+    status.is_some_and(|status| !status.state.is_ended())
+}
+
+fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
+    call.dry_run && matches!(task, TaskRef::Name { name, .. } if call.created_before.contains(name))
+}
+
+/// Lets a dry run pass over parents that do not exist yet.
+fn drop_future_parents(spec: &mut TaskSpec, call: &ApplyRequest) {
+    if let Schedule::After { parents, .. } = &mut spec.schedule {
+        parents.retain(|parent| !is_created_before(call, parent));
+        if parents.is_empty() {
+            spec.schedule = Schedule::Manual;
+        }
+    }
+}
+
+async fn submit_command(
+    shared: &Shared,
+    caller: &Caller,
+    asked: &Asked,
+    wanted: Task,
+    now: Timestamp,
+) -> Result<Command, Status> {
+    wire(disk_guard::check(shared))?;
+    let (basis, asked) = (
+        submit::Basis::new(shared, caller, shared.replica.view(), now),
+        asked.clone(),
+    );
+    let request = v1::SubmitRequest {
+        task: Some(wanted.to_message()),
+        late_ok: wanted.late_ok,
+        ..Default::default()
+    };
+    let work = move || basis.command(&mut Compiled::default(), &asked, request);
+    wire(shared.gate.effort.run(caller.principal, work).await?)
+}
+
+/// Returns the `Update` of a task, and the parts that it changes. An equal task gets one too, so that the answer is remembered: a
+/// repetition must not undo what others change meanwhile.
+async fn update_command(
+    shared: &Shared,
+    caller: &Caller,
+    asked: &Asked,
+    mut wanted: Task,
+    stored: Seen,
+    now: Timestamp,
+) -> Result<(Command, Vec<String>), Status> {
+    let (id, state, spec) = (stored.id, stored.status.state, &stored.task.spec);
+    let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, stored.task.created_at);
+    if state.is_ended() && !changed.is_empty() {
+        let advice = format!("only a task that can still run can be changed; `schedcli dequeue {id}` frees its name");
+        return Err(errors::rejected(&Reject::wrong_state(
+            format!("task {id}"),
+            state.as_str(),
+            advice,
+        )));
+    }
+    if !changed.contains(&"schedule") {
+        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
+        wanted.spec.schedule = spec.schedule.clone();
+    }
+    let request = v1::UpdateRequest {
+        generation: stored.status.generation,
+        spec: Some(wanted.to_message()),
+        late_ok: wanted.late_ok,
+        ..Default::default()
+    };
+    let basis = definitions::Basis::read(shared, caller, request.spec.as_ref())?;
+    let (zones, asked) = (shared.zones.clone(), asked.clone());
+    let work = move || basis.updated(&zones, stored, &request, &asked, now);
+    let command = wire(shared.gate.effort.run(caller.principal, work).await?)?;
+    Ok((command, changed.into_iter().map(str::to_owned).collect()))
+}
+
+/// Turns the reply to a command into that of the call.
+async fn describe(
+    shared: &Shared,
+    caller: &Caller,
+    reply: &Reply,
+    is_created: bool,
+    changed: Vec<String>,
+) -> Result<ApplyReply, Status> {
+    let Reply::Task {
+        id,
+        generation,
+        unchanged,
+        ..
+    } = *reply
+    else {
+        return Err(other_call());
+    };
+    let result = match (is_created, unchanged) {
+        (true, _) => ApplyResult::Created,
+        (false, true) => ApplyResult::Unchanged,
+        (false, false) => ApplyResult::Updated,
+    };
+    let (view, zones, access) = (shared.replica.view(), shared.zones.clone(), caller.access.clone());
+    let read = move || reads::task_on_wire(&view, &zones, &access, id);
+    // The change was made, even if the task is gone by now.
+    let task = shared.gate.effort.run(caller.principal, read).await?;
+    let task = task.unwrap_or_else(|_| v1::Task {
+        id: id.0,
+        generation,
+        ..Default::default()
+    });
+    Ok(ApplyReply {
+        result: result.into(),
+        task: Some(task),
+        generation,
+        changed,
+    })
+}
+
+async fn dry_run(shared: &Shared, caller: &Caller, plan: Plan, now: Timestamp) -> Result<ApplyReply, Status> {
+    let Plan { result, changed, items } = plan;
+    let (view, zones, access) = (shared.replica.view(), shared.zones.clone(), caller.access.clone());
+    let work = move || {
+        let mut tables = Staged::new(&view);
+        let id = apply_staged(&mut tables, now, items)?;
+        reads::task_on_wire(&tables, &zones, &access, id)
+    };
+    let mut task = shared.gate.effort.run(caller.principal, work).await??;
+    if result == ApplyResult::Created {
+        task.id = 0;
+    }
+    Ok(ApplyReply {
+        result: result.into(),
+        generation: task.generation,
+        task: Some(task),
+        changed,
+    })
+}
+
+/// Applies items without their request keys, and returns the task of the last one.
+fn apply_staged(tables: &mut Staged<impl View>, now: Timestamp, items: Vec<Item>) -> Result<TaskId, Status> {
+    let items = items.into_iter().map(|item| Item { request: None, ..item }).collect();
+    // Any position will do: it only names attempts and lines of the audit log.
+    let outcomes = apply_entry(tables, Position { index: 1, term: 0 }, &Entry { term: 0, now, items });
+    match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
+        Some(Ok(Reply::Task { id, .. })) => Ok(id),
+        Some(Err(reject)) => Err(errors::rejected(&reject)),
+        _ => Err(errors::internal("a dry run without a task")),
+    }
+}
