@@ -13,7 +13,7 @@ from ._proto import scheduler_pb2 as pb
 from ._proto.task_pb2 import RunId
 from .access import Access
 from .credentials import Credentials
-from .documents import Document, Duration, Instant, duration_ms, instant_ms, spec_of, task_ref
+from .documents import Document, Duration, Instant, duration_ms, instant_ms, task_ref, to_message
 from .errors import Refused, invalid, refusal
 from .tasks import Task
 from .transport import Transport
@@ -303,7 +303,7 @@ class Client:
         """Submits tasks in a few calls, which is many times faster than one call for each.
 
         Each task is accepted or refused by itself: the list has its :class:`Accepted`, or the exception that :meth:`enqueue` would have
-        raised. A document that this client finds invalid raises before anything is sent. If the cluster becomes unreachable, the call
+        raised. A document that cannot be written as JSON raises before anything is sent. If the cluster becomes unreachable, the call
         raises, and some of the tasks may be accepted; give each document a ``request_id`` to repeat it safely.
         """
         given = list(tasks)
@@ -315,8 +315,8 @@ class Client:
 
     def _submit(self, task: Union[Task, Document], late_ok: bool, request_id: Optional[str]) -> Any:
         document: Mapping[str, Any] = task.document() if isinstance(task, Task) else task
-        spec, document_late_ok, document_id = spec_of(document, self.namespace)
-        request = pb.SubmitRequest(task=spec, late_ok=late_ok or document_late_ok)
+        message, document_id = to_message(document, self.namespace)
+        request = pb.SubmitRequest(document=message, late_ok=late_ok)
         return self._keyed(request, request_id if request_id is not None else document_id)
 
     @staticmethod

@@ -13,10 +13,10 @@ command, or the payload of a queue that a :class:`~sched_client.Worker` serves.
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Dict, Iterable, Mapping, Optional, Sequence, Union
 
-from .documents import Duration, Instant, rule_text
+from .documents import Instant, rule_text
 
 
 class Task:
@@ -158,7 +158,7 @@ class SendMailTask(OneShotTask):
 class AlarmTask(SendMailTask):
     """Sends a mail ``before`` an event, which :meth:`Client.move_task <sched_client.Client.move_task>` moves with the event."""
 
-    def __init__(self, event: Instant, before: Duration, **options: Any) -> None:
+    def __init__(self, event: Instant, before: Union[timedelta, str], **options: Any) -> None:
         super().__init__(event, **options)
         self.schedule["before"] = before
 

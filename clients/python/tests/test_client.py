@@ -2,75 +2,31 @@
 
 from __future__ import annotations
 
-import json
 from datetime import datetime, timedelta, timezone
-from pathlib import Path
 
 import pytest
-from google.protobuf.json_format import MessageToDict
 from conftest import Cluster, eventually
 
-from sched_client import Client, errors
+from sched_client import Client, errors, tasks
 from sched_client.tasks import OneShotTask, SampleOneShotTask, SamplePeriodicTask
 
-#: Every part of a document that both schedcli and this package read.
-DOCUMENTS = [
-    {"schedule": {"at": "2027-03-01T09:00:00.500Z", "expires": "2027-03-02T09:00:00Z"}, "action": {"sample": "fail,20"}},
-    {"schedule": {"at": "2027-03-01T09:00", "tz": "Europe/Zurich", "before": "15m"},
-     "action": {"mail": {"to": "a@x.org", "cc": ["b@x.org"], "from": "c@x.org", "subject": "s", "text": "t"}}},
-    {"schedule": {"every": "1h30m", "anchor": "2020-01-01T00:00:00Z", "jitter": "5m", "count": 7},
-     "action": {"http": "post http://localhost/x", "header": ["A: 1", "a:2"], "body": "b", "http_status": [200, 404],
-                "http_timeout": "2s", "expect": "ok", "expect_header": ["Content-Type: json"]},
-     "policy": {"time_limit": "none", "catch_up_every": "1m", "missed": "all:2", "snooze_max": "2d", "delivery": "at-most-once",
-                "lease": "2h"}},
-    {"schedule": {"cron": "0 3 * * *", "tz": "Europe/Zurich", "dst": "skip-second", "not_before": "2027-01-01T00:00:00Z",
-                  "until": "2028-01-01T00:00:00Z"},
-     "action": {"command": ["/bin/true", "-x"], "env": {"A": "1"}, "dir": "/tmp", "stdin": "in", "success_code": [0, 3],
-                "user": "nobody", "limit_cpu": "90s", "limit_memory": "64M", "limit_files": 100, "keep_processes": True}},
-    {"schedule": {"manual": True},
-     "action": {"command": ["/bin/true"], "env": {"A": "1", "B": {"secret": "python"}}, "input": {"secret": "python"}}},
-    {"schedule": {"manual": True},
-     "action": {"http": "http://localhost/x", "header": ["A: 1"],
-                "headers": {"B": "2", "C": {"secret": "python", "prefix": "Bearer "}}, "input": {"secret": "python"}}},
-    {"schedule": {"every": "1h", "anchor": "2020-01-01T00:00", "tz": "Europe/Zurich"}, "action": {"sample": "ok"}},
-    {"schedule": {"cron": "0 9 * * *", "calendar": "python-holidays", "on_closed": "before"}, "action": {"sample": "ok"}},
-    {"schedule": {"rrule": "FREQ=DAILY", "dtstart": "2027-03-01T09:00:00Z", "calendars": ["python-holidays"], "on_closed": "after"},
-     "action": {"sample": "ok"}},
-    {"schedule": {"rrule": ["FREQ=DAILY;BYHOUR=9"], "dtstart": "2027-03-01T00:00:00Z", "rdate": "2027-03-05T00:00:00Z",
-                  "exdate": ["2027-03-06T09:00:00Z"]},
-     "action": {"queue": "images", "progress_timeout": "1m30s", "payload": {"b": [1, 2.5, None, True, "ä"], "a": {"z": 1, "y": {}}}}},
-    {"schedule": {"manual": True}, "action": {"queue": "images"},
-     "policy": {"overlap": "queue-one", "missed": "all:3", "grace": "10m", "tries": 3, "retry_delay": "1s",
-                "retry_factor": 1.5, "retry_delay_max": "1m", "delivery": "at-least-once", "time_limit": "1h30m",
-                "priority": -7, "group": "g:2", "require": {"a": "1"}, "prefer": {"b": "2"}, "keep_finished": 5,
-                "keep_failed": 6, "keep_for": "2d", "notify": ["failure=https://example.org/hook", "end=mailto:a@x.org"]}},
-    {"name": "parent-{}", "namespace": "ns", "labels": {"k": "v"}, "owner": "ann", "description": "d",
-     "schedule": {"manual": True}, "action": {"sample": "ok"}},
-    {"schedule": {"after": ["parent-{}"], "on": "any"}, "namespace": "ns", "action": {"sample": "ok"}},
-    {"schedule": {"after_each": ["parent-{}"], "on": "failure"}, "namespace": "ns", "action": {"sample": "ok"}},
-]  # fmt: skip
 
-
-def test_documents_mean_what_they_mean_to_schedcli(cluster: Cluster, tmp_path: Path) -> None:
-    client = Client(cluster.endpoints)
-    cluster.cli("calendar", "set", "python-holidays", "--day", "2027-12-25")
-    client.access.set_secret("python", "hunter2")
-    cluster.cli("namespace", "set", "default", "--users", "nobody")
-    for number, document in enumerate(DOCUMENTS):
-        text = json.dumps(document)
-        ours = client.enqueue(json.loads(text.replace("{}", "py") if "parent" in text else text))
-        file = tmp_path / f"{number}.json"
-        file.write_text(text.replace("-{}", "-cli"))
-        theirs = cluster.json("enqueue", "-f", str(file))
-        theirs = theirs[0] if isinstance(theirs, list) else theirs
-        left, right = (client.get_task(task).spec for task in (ours.id, theirs["id"]))
-        for spec in (left, right):
-            # Tasks of their own are named apart.
-            spec.ClearField("name")
-            if spec.schedule.HasField("after"):
-                assert len(spec.schedule.after.tasks) == 1
-                spec.schedule.after.ClearField("tasks")
-        assert MessageToDict(left) == MessageToDict(right), document
+def test_task_classes_are_accepted_with_their_values(cluster: Cluster) -> None:
+    at = datetime(2037, 3, 1, 9, tzinfo=timezone.utc)
+    with Client(cluster.endpoints) as client:
+        mail, alarm, http, periodic = (
+            client.get_task(client.enqueue(task)).spec
+            for task in (
+                tasks.SendMailTask(at, fromAddr="a@x.org", toAddr="b@x.org", ccAddr=["c@x.org"], subject="s", text="t"),
+                tasks.AlarmTask(at, timedelta(minutes=15), toAddr=["b@x.org"], subject="soon"),
+                tasks.HTTPTask("http://localhost:1/x", method="POST", body=b"\xff", headers={"A": "1"}),
+                tasks.PeriodicTask("DAILY", {"command": ["/bin/true"]}, byhour=9, tz="Europe/Zurich", dtstart=at),
+            )
+        )
+    assert (getattr(mail.action.mail, "from"), mail.schedule.at.at_unix_ms) == ("a@x.org", at.timestamp() * 1000)
+    assert alarm.schedule.before.before_ms == 900_000
+    assert (http.action.http.method, http.action.http.body, http.action.http.headers[0].value) == ("POST", b"\xff", "1")
+    assert (list(periodic.schedule.rrule.rules), periodic.schedule.rrule.zone) == (["FREQ=DAILY;BYHOUR=9"], "Europe/Zurich")
 
 
 def test_the_calls_of_the_original(cluster: Cluster) -> None:

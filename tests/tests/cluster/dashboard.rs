@@ -6,7 +6,7 @@ use sched_tests::{Cluster, Plan, eventually, http, scenario};
 use sched_trust::{CLUSTER_NAME, Token};
 
 /// The media type of forms.
-const FORM: &str = "content-type: application/x-www-form-urlencoded";
+pub(crate) const FORM: &str = "content-type: application/x-www-form-urlencoded";
 
 /// Waits until the first page lists missed starts with all of these texts.
 async fn tells_of_missed_starts(cluster: &Cluster, texts: &[&str]) -> Result<()> {
@@ -66,7 +66,7 @@ async fn log_in(cluster: &Cluster, host: &str) -> Result<(String, String)> {
 }
 
 /// Returns a hidden field of the forms on a page.
-fn field<'a>(page: &'a str, name: &str) -> Result<&'a str> {
+pub(crate) fn field<'a>(page: &'a str, name: &str) -> Result<&'a str> {
     let rest = page.split(&format!("name=\"{name}\" value=\"")).nth(1);
     let value = rest.and_then(|rest| rest.split('"').next());
     value.with_context(|| format!("no field {name} in {page}"))

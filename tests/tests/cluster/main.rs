@@ -9,6 +9,7 @@ mod definitions;
 mod docs;
 mod files;
 mod formation;
+mod front_ends;
 mod http;
 mod members;
 mod misplaced;
