@@ -1,6 +1,6 @@
 //! Decides which new nodes get the cluster key: those with a join token.
 
-use crate::api::gate::authenticate;
+use crate::auth::authenticate;
 use crate::keys::Keys;
 use crate::shared::Shared;
 use sched_core::NodeId;

@@ -1,14 +1,12 @@
 //! The keys of a node: its own, and those of the cluster.
 //!
 //! A node has the newest cluster key, and after a change of the key also the older ones that are still valid. The state records which keys are
-//! valid, and `keys/upkeep.rs` brings this node's keys in line with it. The keys themselves are in files only (`keys/files.rs`).
+//! valid, and `key_upkeep.rs` brings this node's keys in line with it. The keys themselves are in files only (`keys/files.rs`).
 
 mod files;
 mod obtain;
-mod upkeep;
 
 pub use obtain::KeyError;
-pub(crate) use upkeep::upkeep;
 
 use crate::config::Config;
 use files::Folder;
@@ -41,7 +39,7 @@ type ByEpoch = BTreeMap<u32, Arc<ClusterKey>>;
 /// The keys of a node.
 pub struct Keys {
     /// `None` in the simulation, which stores no keys.
-    folder: Option<Folder>,
+    pub(crate) folder: Option<Folder>,
     node: u64,
     own: NodeKey,
     ring: RwLock<Ring>,

@@ -105,3 +105,9 @@ impl Api {
         }
     }
 }
+
+/// Returns the number of a pod of a set, or `None` for any other name.
+pub(crate) fn ordinal(set: &str, name: &str) -> Option<u64> {
+    let digits = name.strip_prefix(set)?.strip_prefix('-')?;
+    digits.parse().ok().filter(|number: &u64| number.to_string() == digits)
+}

@@ -25,6 +25,7 @@
 )]
 
 mod api;
+mod auth;
 mod backup;
 mod calendars;
 mod channels;
@@ -38,6 +39,7 @@ mod enter;
 mod events;
 mod http;
 pub mod inspect;
+mod key_upkeep;
 pub mod keys;
 mod kubernetes;
 mod leader;
@@ -50,11 +52,14 @@ mod reporter;
 pub mod restore;
 mod rules;
 mod secrets;
+mod server;
 pub mod services;
 mod shared;
 mod sources;
 mod state;
 pub mod stateful_set;
+mod status;
 mod ui;
+mod voters;
 mod watchers;
 pub mod zones;

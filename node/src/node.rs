@@ -5,13 +5,14 @@ use crate::config::Config;
 use crate::consensus::Consensus;
 use crate::embedded::Embedded;
 use crate::enter::Entrance;
-use crate::keys::{KeyError, Keys, upkeep};
+use crate::key_upkeep::upkeep;
+use crate::keys::{KeyError, Keys};
 use crate::open_files::Sockets;
 use crate::services::Services;
 use crate::shared::Shared;
 use crate::stateful_set::StatefulSet;
 use crate::zones::SystemZones;
-use crate::{api, channels, disk};
+use crate::{channels, disk, server};
 use futures::FutureExt;
 use sched_core::NodeId;
 use sched_raft::{Bootstrap, Options, RaftError, Replica, Tcp};
@@ -209,7 +210,7 @@ impl Node {
             shared.stateful_set.get_or_init(|| set);
         }
         entrance.open(shared);
-        let plain = api::plain(shared);
+        let plain = server::plain(shared);
         let tls = shared.keys.tls().with_web(web.clone());
         let listener = Listener::for_clients(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
@@ -219,7 +220,7 @@ impl Node {
         let server = tokio::spawn({
             let (shared, stop) = (shared.clone(), server_stop.clone());
             async move {
-                if let Err(e) = api::serve(shared, listener, stop.cancelled_owned()).await {
+                if let Err(e) = server::serve(shared, listener, stop.cancelled_owned()).await {
                     tracing::error!(error = %e, "client port failed");
                     std::process::exit(sched_raft::FATAL_EXIT_CODE);
                 }

@@ -1,7 +1,7 @@
 //! Each node reports to the leader its own events: refused calls for the audit log, tokens that were used, and which cluster key it has
 //! stored.
 
-use crate::api::gate::own_call;
+use crate::auth::own_call;
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use sched_core::NodeId;

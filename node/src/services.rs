@@ -2,8 +2,9 @@
 //!
 //! They open no socket and no file, and start no process: their dependencies are passed in. So the simulation runs them as they are.
 
+use crate::api;
 use crate::api::minutes::Forecast;
-use crate::api::{self, gate::Gate};
+use crate::auth::Gate;
 use crate::channels::Channels;
 use crate::clock::Clock;
 use crate::config::Config;

@@ -1,7 +1,7 @@
 //! State shared by all parts of the node.
 
-use crate::api::gate::Gate;
 use crate::api::minutes::Forecast;
+use crate::auth::Gate;
 use crate::channels::Channels;
 use crate::clock::Clock;
 use crate::config::Config;

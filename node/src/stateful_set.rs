@@ -7,10 +7,10 @@
 //!
 //! A pod with data starts and works without the API of Kubernetes.
 
-use crate::api::members::VOTERS_MAX;
 use crate::config::Config;
-use crate::kubernetes::Api;
+use crate::kubernetes::{Api, ordinal};
 use crate::shared::Shared;
+use crate::voters::VOTERS_MAX;
 use sched_trust::ClusterKey;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,12 +22,6 @@ use tokio::time::{sleep, timeout};
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// Time that a pod waits for its removal. The grace period of the chart includes it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Returns the number of a pod of a set, or `None` for any other name.
-pub(crate) fn ordinal(set: &str, name: &str) -> Option<u64> {
-    let digits = name.strip_prefix(set)?.strip_prefix('-')?;
-    digits.parse().ok().filter(|number: &u64| number.to_string() == digits)
-}
 
 /// The StatefulSet of this pod.
 pub(crate) struct StatefulSet {

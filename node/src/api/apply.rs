@@ -5,12 +5,12 @@
 
 use super::asked::Asked;
 use super::changes::{CONFLICTS_MAX, Seen, look, other_call, stored_reply, wire};
-use super::gate::Caller;
-use super::{definitions, errors, origin, reads, submit};
+use super::{definitions, reads, submit};
+use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::shared::{OrStop, Shared};
-use crate::state;
+use crate::{state, status};
 use sched_core::apply::{Position, apply_entry};
 use sched_core::call::Call;
 use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
@@ -56,10 +56,10 @@ pub(super) async fn apply(shared: &Shared, caller: &Caller, mut call: ApplyReque
             // Another change was faster. The next plan decides.
             Err(ProposeError::Reject(Reject::Conflict { .. })) => {}
             Err(ProposeError::Reject(Reject::NameTaken { .. })) if is_created => {}
-            Err(error) => return Err(errors::refuse(&error)),
+            Err(error) => return Err(status::refuse(&error)),
         }
     }
-    Err(errors::overloaded("the task changes too often", 100))
+    Err(status::overloaded("the task changes too often", 100))
 }
 
 async fn plan(
@@ -115,7 +115,7 @@ async fn wanted_and_stored(
 ) -> Result<(Task, Option<Seen>), Status> {
     let definition = call.definition.clone();
     let definition =
-        definition.ok_or_else(|| errors::invalid("definition", "is absent; expected a spec, a document or a patch"))?;
+        definition.ok_or_else(|| status::invalid("definition", "is absent; expected a spec, a document or a patch"))?;
     let target = wire(
         call.task
             .clone()
@@ -239,7 +239,7 @@ async fn update_command(
     let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, stored.task.created_at);
     if state.is_ended() && !changed.is_empty() {
         let advice = format!("only a task that can still run can be changed; `schedcli dequeue {id}` frees its name");
-        return Err(errors::rejected(&Reject::wrong_state(
+        return Err(status::rejected(&Reject::wrong_state(
             format!("task {id}"),
             state.as_str(),
             advice,
@@ -328,7 +328,7 @@ fn apply_staged(tables: &mut Staged<impl View>, now: Timestamp, items: Vec<Item>
     let outcomes = apply_entry(tables, Position { index: 1, term: 0 }, &Entry { term: 0, now, items });
     match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
         Some(Ok(Reply::Task { id, .. })) => Ok(id),
-        Some(Err(reject)) => Err(errors::rejected(&reject)),
-        _ => Err(errors::internal("a dry run without a task")),
+        Some(Err(reject)) => Err(status::rejected(&reject)),
+        _ => Err(status::internal("a dry run without a task")),
     }
 }

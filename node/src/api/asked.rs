@@ -1,6 +1,6 @@
 //! Who asks for a change, and how a repeated request is recognized.
 
-use super::gate::Caller;
+use crate::auth::Caller;
 use sched_core::access::Principal;
 use sched_core::command::{Command, Item};
 use sched_core::ids::RequestKey;

@@ -4,12 +4,13 @@
 
 use super::asked::Asked;
 use super::changes::{change, other_call, remembered, wire};
-use super::gate::Caller;
+use super::hidden;
 use super::reads::barrier;
-use super::{errors, hidden};
+use crate::auth::Caller;
 use crate::leader::disk_guard;
 use crate::shared::{OrStop, Shared};
 use crate::sources::{self, Reading};
+use crate::status;
 use sched_core::access::{Access, NamespaceRules};
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::call::Call;
@@ -94,7 +95,7 @@ async fn follow(
 ) -> Result<Reading, Status> {
     if calendar.entries() > 0 {
         let problem = "come from the address; leave them out, or leave out the address";
-        return Err(errors::invalid("days", format!("days and intervals {problem}")));
+        return Err(status::invalid("days", format!("days and intervals {problem}")));
     }
     let rules = {
         let view = shared.replica.view();
@@ -105,10 +106,10 @@ async fn follow(
     };
     let now = wire(shared.leader_time().await)?;
     let Ok(_place) = READINGS.try_acquire() else {
-        return Err(errors::overloaded("the leader is reading other calendars", 500));
+        return Err(status::overloaded("the leader is reading other calendars", 500));
     };
     let reading = sources::read(&shared.zones, &rules, (calendar.description, source), now).await;
-    reading.map_err(|problem| errors::invalid("url", problem))
+    reading.map_err(|problem| status::invalid("url", problem))
 }
 
 /// Returns the source of a calendar as the caller may see it, if it has one.
@@ -155,7 +156,7 @@ pub(super) async fn get(
     wire(access.allows(Call::GetCalendar, Some(&namespace)))?;
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key, Kind::Calendar).or_stop();
-    let calendar = found.ok_or_else(|| errors::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
+    let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
     let (from, to) = Key::calendar_uses(&namespace, &name);
     let users = view.scan(Table::Calendars, &from, &to, USERS_MAX).or_stop();
     let source = source_of(&view, &access, (&namespace, &name), &calendar.spec);

@@ -1,15 +1,14 @@
 //! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
 
 use super::asked::Asked;
-use super::gate::Caller;
 use super::reads::{self, after_pause, task_and_status};
-use super::{errors, origin};
+use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::recurrences::compile;
 use crate::shared::{OrStop, Shared};
-use crate::state;
 use crate::zones::SystemZones;
+use crate::{state, status};
 use sched_core::access::Principal;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -43,7 +42,7 @@ pub(super) async fn propose(shared: &Shared, asked: &Asked, command: Command) ->
 }
 
 pub(super) async fn change(shared: &Shared, asked: &Asked, command: Command) -> Result<Reply, Status> {
-    propose(shared, asked, command).await.map_err(|e| errors::refuse(&e))
+    propose(shared, asked, command).await.map_err(|e| status::refuse(&e))
 }
 
 /// Returns the stored reply to an earlier call with the same request key.
@@ -74,11 +73,11 @@ fn run_reply(reply: &Reply) -> Result<RunReply, Status> {
 
 /// Returns the error for a request key whose stored reply belongs to another call.
 pub(super) fn other_call() -> Status {
-    errors::invalid("request", "this request key was used for another call; use a new one")
+    status::invalid("request", "this request key was used for another call; use a new one")
 }
 
 pub(super) fn wire<T>(result: Result<T, Reject>) -> Result<T, Status> {
-    result.map_err(|e| errors::rejected(&e))
+    result.map_err(|e| status::rejected(&e))
 }
 
 pub(super) async fn dequeue(shared: &Shared, caller: &Caller, mut call: DequeueRequest) -> Result<TaskReply, Status> {
@@ -119,7 +118,7 @@ pub(super) async fn reset_clock(
 ) -> Result<ResetClockReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let Some(to) = shared.terms.current().and_then(|term| term.state_ahead_of(shared)) else {
-        return Err(errors::rejected(&Reject::wrong_state(
+        return Err(status::rejected(&Reject::wrong_state(
             "the time of the state",
             "not known to be ahead of the clocks of a majority",
             "nothing to reset; `schedcli check` shows which clocks differ",
@@ -204,7 +203,7 @@ pub(super) async fn clear_spool(
     loop {
         let reply = propose(shared, &asked, Command::ClearSpool { upto }).await;
         asked.key = None;
-        match reply.map_err(|e| errors::refuse(&e))? {
+        match reply.map_err(|e| status::refuse(&e))? {
             Reply::Count { count, more } => {
                 removed += count;
                 if !more {
@@ -261,10 +260,10 @@ pub(super) async fn computed<T>(
         let command = wire(shared.gate.effort.run(caller.principal, work).await?)?;
         match propose(shared, asked, command).await {
             Err(ProposeError::Reject(Reject::Conflict { .. })) if !pinned => {}
-            result => return on_wire(&result.map_err(|e| errors::refuse(&e))?),
+            result => return on_wire(&result.map_err(|e| status::refuse(&e))?),
         }
     }
-    Err(errors::overloaded("the task changes too often", 100))
+    Err(status::overloaded("the task changes too often", 100))
 }
 
 pub(super) async fn move_task(shared: &Shared, caller: &Caller, mut call: MoveRequest) -> Result<TaskReply, Status> {
@@ -272,7 +271,7 @@ pub(super) async fn move_task(shared: &Shared, caller: &Caller, mut call: MoveRe
     let task = wire(from_wire::task_ref(call.task))?;
     let start = call
         .start
-        .ok_or_else(|| errors::invalid("start", "is absent; expected an instant or a delay"))?;
+        .ok_or_else(|| status::invalid("start", "is absent; expected an instant or a delay"))?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
     let reply = computed(
         shared,

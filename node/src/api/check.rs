@@ -1,12 +1,12 @@
 //! Checks the cluster for problems and says how to fix them.
 
-use super::errors;
-use super::gate::Caller;
 use super::members::hear;
 use super::overview::{self, forwarded, leader_elsewhere};
+use crate::auth::Caller;
 use crate::leader::{self, clocks};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, END};
+use crate::status;
 use sched_core::access::Access;
 use sched_core::calendar::{CALENDAR_ENDS_MS, Calendar};
 use sched_core::call::Call;
@@ -76,7 +76,7 @@ pub(super) async fn check(
             "see the leader's log; try again",
         );
     } else if is_forwarded(metadata) && !shared.replica.roles().borrow().leading {
-        return Err(errors::refuse(&sched_raft::ProposeError::NotLeader { leader: None }));
+        return Err(status::refuse(&sched_raft::ProposeError::NotLeader { leader: None }));
     }
     quorum(shared, &mut findings).await;
     hear(shared).await;

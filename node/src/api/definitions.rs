@@ -2,15 +2,15 @@
 
 use super::asked::Asked;
 use super::changes::{Seen, computed, other_call, propose, task_reply, wire};
-use super::gate::Caller;
+use super::reads;
 use super::submit::seed;
-use super::{errors, reads};
+use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::recurrences::compile;
 use crate::rules::check_task;
 use crate::shared::{OrStop, Shared, offload};
-use crate::state;
 use crate::zones::SystemZones;
+use crate::{state, status};
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
@@ -38,7 +38,7 @@ pub(super) async fn update(shared: &Shared, caller: &Caller, mut call: UpdateReq
     let task = wire(from_wire::task_ref(call.task.clone()))?;
     if call.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
-        return Err(errors::invalid("generation", problem));
+        return Err(status::invalid("generation", problem));
     }
     let basis = Basis::read(shared, caller, call.spec.as_ref())?;
     let by = asked.clone();
@@ -187,7 +187,7 @@ pub(super) async fn delete_history(
             };
             let done = propose(shared, &asked, command).await;
             asked.key = None;
-            match done.map_err(|e| errors::refuse(&e))? {
+            match done.map_err(|e| status::refuse(&e))? {
                 Reply::History { runs, lines } => {
                     reply.runs += runs;
                     reply.ledger_lines += lines;
@@ -207,7 +207,7 @@ fn outcomes(state: i32) -> Result<Vec<TaskOutcome>, Status> {
         Ok(RunState::Unspecified) => Ok(vec![TaskOutcome::Finished, TaskOutcome::Failed]),
         Ok(RunState::Finished) => Ok(vec![TaskOutcome::Finished]),
         Ok(RunState::Failed) => Ok(vec![TaskOutcome::Failed]),
-        _ => Err(errors::invalid(
+        _ => Err(status::invalid(
             "state",
             format!("{state} is not an end state; expected FINISHED, or FAILED, which includes TERMINATED"),
         )),
@@ -287,7 +287,7 @@ pub(super) async fn set_config(
         unset,
     };
     let done = propose(shared, &asked, command).await;
-    let reply = to_wire::config_reply(&done.map_err(|e| errors::refuse(&e))?).ok_or_else(other_call)?;
+    let reply = to_wire::config_reply(&done.map_err(|e| status::refuse(&e))?).ok_or_else(other_call)?;
     for param in &call.set {
         let value = if param.key == ALARMS { HIDDEN } else { &param.value };
         tracing::info!(setting = param.key, value, "setting changed");

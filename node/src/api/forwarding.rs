@@ -3,10 +3,10 @@
 //! A call is forwarded at most once, without decoding it, and with the caller's token. Every response names the leader, so that the client
 //! calls it directly next time.
 
-use super::errors;
-use super::gate::Caller;
-use super::origin::{self, Source};
+use crate::auth::Caller;
+use crate::auth::origin::{self, Source};
 use crate::shared::Shared;
+use crate::status;
 use http::{HeaderValue, Request, Response};
 use sched_core::call::{AnsweredBy, Call, Length};
 use sched_proto::convert;
@@ -29,7 +29,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 const RETRY_AFTER_MS: u64 = 250;
 
 /// Whether the request of a call is a single message.
-pub(super) fn has_one_message(path: &str) -> bool {
+pub(crate) fn has_one_message(path: &str) -> bool {
     let call = path.rsplit('/').next().and_then(Call::of);
     call.is_none_or(|call| call.length() != Length::Stream)
 }
@@ -61,7 +61,7 @@ async fn handle(
     shared.counters.calls.add(1);
     let extensions = request.extensions();
     let (Some(call), Some(caller)) = (extensions.get::<Call>(), extensions.get::<Caller>()) else {
-        return Err(errors::internal("a call that has not passed the gate"));
+        return Err(status::internal("a call that has not passed the gate"));
     };
     let mut place = call.answered_by();
     if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(HERE) {
@@ -75,7 +75,7 @@ async fn handle(
         // Long calls are limited where they are answered.
         Length::Short | Length::Slow => Some(source.admit(calls).map_err(|problem| {
             shared.counters.overloaded.add(1);
-            errors::overloaded(problem, RETRY_AFTER_MS)
+            status::overloaded(problem, RETRY_AFTER_MS)
         })?),
         Length::Long | Length::Stream => None,
     };
@@ -105,7 +105,7 @@ async fn find_leader(shared: &Shared, forwarded: bool) -> Result<Option<Leader>,
     let known = timeout(LEADER_WAIT, roles.wait_for(decided)).await;
     let role = match known {
         Ok(Ok(role)) => role.clone(),
-        Ok(Err(_)) => return Err(errors::stopping()),
+        Ok(Err(_)) => return Err(status::stopping()),
         Err(_) => {
             let text = "no leader is known: the cluster has no quorum, or an election is in progress";
             return Err(convert::status(&convert::failure(FailureKind::NoQuorum, text)));

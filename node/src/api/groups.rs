@@ -1,9 +1,9 @@
 //! The groups whose capacity is in use.
 
-use super::gate::Caller;
 use super::lists::{Page, page_size};
 use super::reads::barrier;
 use super::task_lists::{cursor_of, position_in};
+use crate::auth::Caller;
 use crate::shared::{OrStop, Shared};
 use sched_core::Fault;
 use sched_core::access::Access;

@@ -3,9 +3,10 @@
 //! These steps are plain function calls. As layers of a router, each would clone and box the services and futures behind it, for every call.
 
 use super::access::AccessApi;
+use super::forwarding;
 use super::maintenance::MaintenanceApi;
 use super::service::Api;
-use super::{forwarding, gate};
+use crate::auth;
 use crate::leader::Gateway;
 use crate::shared::Shared;
 use axum::Router;
@@ -32,7 +33,7 @@ const RELAY_AGAIN_MS: u64 = 1000;
 
 /// A gRPC service of the client port.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Service {
+pub(crate) enum Service {
     Scheduler,
     Access,
     Maintenance,
@@ -41,7 +42,7 @@ pub(super) enum Service {
 
 impl Service {
     /// Returns the service that a path names.
-    pub(super) fn of(path: &str) -> Option<Self> {
+    pub(crate) fn of(path: &str) -> Option<Self> {
         let (name, _method) = path.strip_prefix('/')?.split_once('/')?;
         match name {
             scheduler_server::SERVICE_NAME => Some(Self::Scheduler),
@@ -55,7 +56,7 @@ impl Service {
 
 /// How the caller of a service is known.
 #[derive(Clone, Copy)]
-pub(super) enum Callers {
+pub(crate) enum Callers {
     /// By the token of each call.
     WithToken,
     /// Only this process can call, as an admin.
@@ -63,7 +64,7 @@ pub(super) enum Callers {
 }
 
 /// The services for clients and workers.
-pub(super) struct Grpc {
+pub(crate) struct Grpc {
     shared: Arc<Shared>,
     callers: Callers,
     /// Limits the short calls of all services together.
@@ -77,7 +78,7 @@ pub(super) struct Grpc {
 }
 
 impl Grpc {
-    pub(super) fn new(shared: &Arc<Shared>, callers: Callers) -> Arc<Self> {
+    pub(crate) fn new(shared: &Arc<Shared>, callers: Callers) -> Arc<Self> {
         let limit = || Arc::new(Semaphore::new(shared.config.calls_max as usize));
         let long = limit();
         Arc::new(Self {
@@ -99,7 +100,7 @@ impl Grpc {
     }
 
     /// Answers a call.
-    pub(super) async fn answer(&self, service: Service, mut request: Request<Body>) -> Response<Body> {
+    pub(crate) async fn answer(&self, service: Service, mut request: Request<Body>) -> Response<Body> {
         let admitted = |request: Request<Body>| async move {
             match service {
                 // Any node answers a worker, with a redirect if need be, unless it asks to be passed on.
@@ -113,8 +114,8 @@ impl Grpc {
             }
         };
         match self.callers {
-            Callers::WithToken => gate::check(&self.shared, request, admitted).await,
-            Callers::WithinProcess => match gate::admit_admin(&self.shared, &mut request) {
+            Callers::WithToken => auth::check(&self.shared, request, admitted).await,
+            Callers::WithinProcess => match auth::admit_admin(&self.shared, &mut request) {
                 Ok(()) => Box::pin(admitted(request)).await,
                 Err(status) => status.into_http(),
             },
@@ -132,7 +133,7 @@ impl Grpc {
     async fn relay(&self, request: Request<Body>) -> Response<Body> {
         let Ok(permit) = self.relays.clone().try_acquire_owned() else {
             let problem = "this node passes on too many workers; let them reach the leader, or raise connections_max";
-            return super::errors::overloaded(problem, RELAY_AGAIN_MS).into_http();
+            return crate::status::overloaded(problem, RELAY_AGAIN_MS).into_http();
         };
         let counted = move |frame| {
             let _held = &permit;
@@ -153,7 +154,7 @@ impl Grpc {
     }
 
     /// Returns the services as a router, for callers that have no connection.
-    pub(super) fn into_router(self: Arc<Self>) -> Router {
+    pub(crate) fn into_router(self: Arc<Self>) -> Router {
         Router::new().fallback(move |request: axum::extract::Request| async move {
             match Service::of(request.uri().path()) {
                 Some(service) => self.answer(service, request.map(Body::new)).await,

@@ -1,12 +1,13 @@
 //! Paged lists. Each page reads a bounded number of records, however few match the filters or are in a namespace of the caller.
 
-use super::gate::Caller;
+use super::hidden;
 use super::reads::{barrier, progress, resolve};
 use super::task_lists::Filter;
-use super::{errors, hidden};
+use crate::auth::Caller;
 use crate::clock::Clock;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, run_in};
+use crate::status;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
@@ -37,7 +38,7 @@ pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
     match limit {
         0 => Ok(PAGE_ITEMS_DEFAULT as usize),
         n if n <= PAGE_ITEMS_MAX => Ok(n as usize),
-        n => Err(errors::invalid(
+        n => Err(status::invalid(
             "limit",
             format!("{n}; expected at most {PAGE_ITEMS_MAX}"),
         )),
@@ -45,7 +46,7 @@ pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
 }
 
 pub(super) fn bad_cursor() -> Status {
-    errors::invalid("cursor", "invalid; omit it to get the first page")
+    status::invalid("cursor", "invalid; omit it to get the first page")
 }
 
 fn cursor_number(cursor: &str) -> Result<Option<u64>, Status> {
@@ -58,7 +59,7 @@ fn cursor_number(cursor: &str) -> Result<Option<u64>, Status> {
 /// Reads an instant that may be absent.
 pub(super) fn instant(field: &str, unix_ms: Option<i64>) -> Result<Option<Timestamp>, Status> {
     let instant = unix_ms.map(|ms| from_wire::instant(field, ms)).transpose();
-    instant.map_err(|e| errors::rejected(&e))
+    instant.map_err(|e| status::rejected(&e))
 }
 
 /// Time limit of a search for records that match a filter.
@@ -255,12 +256,12 @@ pub(super) async fn runs(shared: &Shared, caller: &Caller, call: ListRunsRequest
     for number in call.states {
         match RunState::try_from(number) {
             Ok(state) if state != RunState::Unspecified => states.push(state),
-            _ => return Err(errors::invalid("states", format!("{number} is not a run state"))),
+            _ => return Err(status::invalid("states", format!("{number} is not a run state"))),
         }
     }
     let task = call
         .task
-        .map(|task| from_wire::task_ref(Some(task)).map_err(|e| errors::rejected(&e)))
+        .map(|task| from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e)))
         .transpose()?;
     let filter = RunFilter {
         states,

@@ -1,10 +1,10 @@
 //! Output of runs. It is read from the worker that has it, through the leader, at the reader's pace.
 
-use super::errors;
-use super::gate::Caller;
 use super::reads::{barrier, find_run};
+use crate::auth::Caller;
 use crate::leader::OutputError;
 use crate::shared::Shared;
+use crate::status;
 use bytes::Bytes;
 use futures::Stream;
 use sched_core::access::Access;
@@ -46,9 +46,9 @@ pub(super) async fn stream(
     call: LogsRequest,
     permit: OwnedSemaphorePermit,
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
-    let id = from_wire::run_id(call.run).map_err(|e| errors::rejected(&e))?;
+    let id = from_wire::run_id(call.run).map_err(|e| status::rejected(&e))?;
     if let Some(tail) = call.tail.filter(|tail| *tail > TAIL_BYTES_MAX) {
-        return Err(errors::invalid(
+        return Err(status::invalid(
             "tail",
             format!("{tail}; expected at most {TAIL_BYTES_MAX}"),
         ));
@@ -63,7 +63,7 @@ pub(super) async fn stream(
             "attempt {} of run {id}, which has had {}",
             call.attempt, run.attempts_count
         );
-        return Err(errors::not_found(text));
+        return Err(status::not_found(text));
     }
     let (tx, rx) = mpsc::channel(CHUNKS);
     tokio::spawn(async move {
@@ -222,7 +222,7 @@ impl Reader {
             }
             tokio::select! {
                 () = changed => {}
-                () = self.shared.stopping.cancelled() => return Err(errors::stopping()),
+                () = self.shared.stopping.cancelled() => return Err(status::stopping()),
             }
         }
     }
@@ -278,7 +278,7 @@ impl Reader {
         let watch = self.shared.watchers.watch(self.id.task);
         tokio::select! {
             _ = timeout(ASK_AGAIN, watch.changed()) => Ok(()),
-            () = self.shared.stopping.cancelled() => Err(errors::stopping()),
+            () = self.shared.stopping.cancelled() => Err(status::stopping()),
         }
     }
 

@@ -2,14 +2,13 @@
 
 use super::asked::Asked;
 use super::changes::{change, wire};
-use super::errors;
-use super::gate::{Caller, split, until_revoked};
 use super::overview::forwarded;
 use super::service::{Answer, admit_long};
+use crate::auth::{Caller, split, until_revoked};
 use crate::backup::{self, Pieces};
 use crate::leader::upgrade::supported;
 use crate::shared::{OrStop, Shared};
-use crate::state;
+use crate::{state, status};
 use futures::StreamExt;
 use sched_core::Reject;
 use sched_core::call::Call;
@@ -46,7 +45,7 @@ impl Maintenance for MaintenanceApi {
     async fn backup(&self, request: Request<BackupRequest>) -> Answer<Self::BackupStream> {
         let permit = admit_long(&self.shared, &self.long)?;
         let only = self.copies.clone().try_acquire_owned();
-        let only = only.map_err(|_| errors::overloaded("this node already makes a backup", 5000))?;
+        let only = only.map_err(|_| status::overloaded("this node already makes a backup", 5000))?;
         let metadata = request.metadata().clone();
         let (caller, call) = split(request)?;
         caller.on(&self.shared.replica.view(), Call::Backup)?;
@@ -71,7 +70,7 @@ impl Maintenance for MaintenanceApi {
 async fn upgrade(shared: &Shared, caller: &Caller, mut call: UpgradeRequest) -> Result<UpgradeReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let Some(term) = shared.terms.current() else {
-        return Err(errors::refuse(&ProposeError::NotLeader { leader: None }));
+        return Err(status::refuse(&ProposeError::NotLeader { leader: None }));
     };
     let current = state::meta(&shared.replica.view()).or_stop().level;
     let already = UpgradeReply {
@@ -83,7 +82,7 @@ async fn upgrade(shared: &Shared, caller: &Caller, mut call: UpgradeRequest) -> 
         return Ok(already);
     }
     let level = supported(shared, &term).map_err(|silent| {
-        errors::rejected(&Reject::wrong_state(
+        status::rejected(&Reject::wrong_state(
             "the cluster",
             format!("waiting for nodes that do not answer: {}", silent.join(", ")),
             "start them with the new release, or remove them",

@@ -1,9 +1,10 @@
 //! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership. Changes that would cost the quorum are
 //! rejected.
 
-use super::errors;
-use super::gate::Caller;
+use crate::auth::Caller;
 use crate::shared::Shared;
+use crate::status;
+use crate::voters::{HAND_OVER_TIMEOUT, check_quorum, votes_next};
 use sched_core::call::Call;
 use sched_core::{NodeId, Reject};
 use sched_proto::convert;
@@ -15,13 +16,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Maximum number of voters. More would slow down every write and hardly add safety.
-pub(crate) const VOTERS_MAX: usize = 5;
-/// Maximum lag of a new voter. With more, it would delay every write as soon as its vote counts. This is about one second of entries at
-/// full load.
-const LAG_ENTRIES_MAX: u64 = 1000;
-/// Timeout for transferring leadership.
-pub(crate) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A new leader hears from every running member within this time, two of the longest election timeouts. Clients wait longer for an answer.
 const HEARD: Duration = Duration::from_secs(1);
 /// Interval of checks for members; heartbeats are as frequent.
@@ -48,7 +42,7 @@ pub(super) async fn change(shared: &Shared, caller: &Caller, call: ChangeMembers
     caller.on(&shared.replica.view(), Call::ChangeMembers)?;
     let change = call
         .change
-        .ok_or_else(|| errors::invalid("change", "none; expected promote, demote, remove, replace or hand_over"))?;
+        .ok_or_else(|| status::invalid("change", "none; expected promote, demote, remove, replace or hand_over"))?;
     let replica = &shared.replica;
     hear(shared).await;
     let members = replica.members();
@@ -56,9 +50,9 @@ pub(super) async fn change(shared: &Shared, caller: &Caller, call: ChangeMembers
     if let Change::Replace(nodes) = change
         && !replica.is_joint()
     {
-        check_roles(&members, nodes).map_err(|reject| errors::rejected(&reject))?;
+        check_roles(&members, nodes).map_err(|reject| status::rejected(&reject))?;
     }
-    let steps = steps(&members, replica.node(), change).map_err(|reject| errors::rejected(&reject))?;
+    let steps = steps(&members, replica.node(), change).map_err(|reject| status::rejected(&reject))?;
     tracing::info!(?change, ?steps, by = caller.access.name, "changing the membership");
     let only_hand_over = matches!(change, Change::HandOver(_));
     if steps.hand_over {
@@ -198,70 +192,6 @@ fn find(members: &[Member], node: u64) -> Result<&Member, Reject> {
     found.ok_or_else(|| Reject::NotFound {
         what: format!("node {node}"),
     })
-}
-
-/// Checks that a member can vote without delaying the others.
-pub(crate) fn votes_next(member: &Member) -> Result<(), Reject> {
-    let node = member.node.0;
-    match member {
-        Member { voter: true, .. } => Ok(()),
-        Member {
-            reachable: Some(true),
-            lag_entries: Some(lag),
-            ..
-        } if *lag <= LAG_ENTRIES_MAX => Ok(()),
-        Member {
-            reachable: Some(true),
-            lag_entries: Some(lag),
-            ..
-        } => Err(wrong(
-            node,
-            &format!("{lag} entries behind"),
-            &format!("it may vote when it is within {LAG_ENTRIES_MAX}; wait and try again"),
-        )),
-        Member {
-            reachable: Some(true), ..
-        } => Err(wrong(
-            node,
-            "without data",
-            "it may vote when it has received a copy; wait and try again",
-        )),
-        _ => Err(wrong(node, "not reachable", "start it, wait and try again")),
-    }
-}
-
-/// Rejects a set of voters without a majority that the leader can reach: the change could commit, but nothing after it.
-pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Reject> {
-    let invalid = |problem: String| Reject::Invalid {
-        field: "change".to_owned(),
-        problem,
-    };
-    if after.is_empty() {
-        return Err(invalid("no voter would be left; promote another node first".to_owned()));
-    }
-    if after.len() > VOTERS_MAX {
-        let count = after.len();
-        return Err(invalid(format!(
-            "{count} nodes would vote; at most {VOTERS_MAX} can, demote or remove one first"
-        )));
-    }
-    let reached = members
-        .iter()
-        .filter(|member| after.contains(&member.node))
-        .filter(|member| member.node == this || member.reachable == Some(true))
-        .count();
-    let majority = after.len() / 2 + 1;
-    if reached < majority {
-        return Err(invalid(format!(
-            "of the {} voters afterwards the leader reaches {reached}, a majority is {majority}; start the others, or replace them first",
-            after.len()
-        )));
-    }
-    Ok(())
-}
-
-fn wrong(node: u64, state: &str, expected: &str) -> Reject {
-    Reject::wrong_state(format!("node {node}"), state, expected)
 }
 
 #[cfg(test)]

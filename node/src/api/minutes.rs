@@ -2,9 +2,9 @@
 //!
 //! The past is a short record for each minute. The future is computed from the schedules on request, and kept for a minute.
 
-use super::gate::Caller;
 use super::reads::barrier;
 use super::timeline::{occurrences, range};
+use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::clock::Clock;
 use crate::shared::{OrStop, Shared, offload};

@@ -1,10 +1,10 @@
 //! Status of the cluster and its nodes. The leader answers if it can, otherwise this node alone. The reply says whether a quorum confirmed
 //! it. The leader is asked with the caller's token, so it decides what the caller may see.
 
-use super::gate::Caller;
 use super::members::hear;
-use super::origin::is_unconfirmed;
 use super::problems::find_problems;
+use crate::auth::Caller;
+use crate::auth::origin::is_unconfirmed;
 use crate::channels::Channel;
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;

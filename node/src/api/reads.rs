@@ -2,15 +2,15 @@
 //!
 //! The caller's rights are read from the same tables as the answer. Tasks and runs of other namespaces look like ones that do not exist.
 
-use super::gate::{Caller, revoked};
-use super::origin::is_unconfirmed;
-use super::{errors, hidden};
+use super::hidden;
+use crate::auth::origin::is_unconfirmed;
+use crate::auth::{Caller, revoked};
 use crate::calendars::Compiled;
 use crate::leader::Term;
 use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
-use crate::state;
 use crate::zones::SystemZones;
+use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -42,7 +42,7 @@ pub(super) async fn barrier(shared: &Shared) -> Result<(), Status> {
     if is_unconfirmed() {
         return Ok(());
     }
-    shared.replica.read_barrier().await.map_err(|e| errors::unconfirmed(&e))
+    shared.replica.read_barrier().await.map_err(|e| status::unconfirmed(&e))
 }
 
 /// Returns the id of an existing task that is given by id or name.
@@ -50,7 +50,7 @@ pub(super) fn resolve(view: &impl View, access: &Access, task: &TaskRef) -> Resu
     if let TaskRef::Name { namespace, .. } = task {
         access
             .allows(Call::GetTask, Some(namespace))
-            .map_err(|e| errors::rejected(&e))?;
+            .map_err(|e| status::rejected(&e))?;
     }
     let found = state::resolve(view, task).or_stop();
     let sees = |id: &TaskId| {
@@ -59,13 +59,13 @@ pub(super) fn resolve(view: &impl View, access: &Access, task: &TaskRef) -> Resu
     };
     found
         .filter(sees)
-        .ok_or_else(|| errors::rejected(&Reject::unknown_task(task)))
+        .ok_or_else(|| status::rejected(&Reject::unknown_task(task)))
 }
 
 pub(super) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
     let task = state::task(view, id).or_stop();
     let status = state::status(view, id).or_stop();
-    task.zip(status).ok_or_else(|| errors::not_found(format!("task {id}")))
+    task.zip(status).ok_or_else(|| status::not_found(format!("task {id}")))
 }
 
 /// Returns a task in wire form as the caller may see it, with a flag for whether its runs are waiting.
@@ -90,7 +90,7 @@ pub(super) fn on_wire(
 pub(super) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<Run, Status> {
     let run = state::run(view, id).or_stop();
     run.filter(|run| access.sees(&run.namespace))
-        .ok_or_else(|| errors::not_found(format!("run {id}")))
+        .ok_or_else(|| status::not_found(format!("run {id}")))
 }
 
 pub(super) fn run_on_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
@@ -121,7 +121,7 @@ pub(super) fn progress(term: Option<&Term>, run: &Run) -> Option<v1::Progress> {
 }
 
 pub(super) async fn get_task(shared: &Shared, caller: &Caller, call: GetTaskRequest) -> Result<GetTaskReply, Status> {
-    let task = from_wire::task_ref(call.task).map_err(|e| errors::rejected(&e))?;
+    let task = from_wire::task_ref(call.task).map_err(|e| status::rejected(&e))?;
     barrier(shared).await?;
     let view = shared.replica.view();
     let access = caller.on(&view, Call::GetTask)?;
@@ -143,7 +143,7 @@ pub(super) async fn get_task(shared: &Shared, caller: &Caller, call: GetTaskRequ
 }
 
 pub(super) async fn get_run(shared: &Shared, caller: &Caller, call: GetRunRequest) -> Result<GetRunReply, Status> {
-    let id = from_wire::run_id(call.run).map_err(|e| errors::rejected(&e))?;
+    let id = from_wire::run_id(call.run).map_err(|e| status::rejected(&e))?;
     barrier(shared).await?;
     let view = shared.replica.view();
     let access = caller.on(&view, Call::GetRun)?;
@@ -165,22 +165,22 @@ pub(super) async fn explain(shared: &Shared, caller: &Caller, call: ExplainReque
     let access = caller.on(&view, Call::Explain)?;
     let (mut lines, runs) = match call.subject {
         Some(explain_request::Subject::Task(task)) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| errors::rejected(&e))?;
+            let task = from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e))?;
             let id = resolve(&view, &access, &task)?;
             let ahead = ahead(shared, id).await?;
             let lines = explain::task(&view, id, &ahead).or_stop();
-            let lines = lines.ok_or_else(|| errors::not_found(format!("task {id}")))?;
+            let lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
             let live = task_and_status(&view, id)?.1.live;
             let shown = live.iter().take(EXPLAINED_RUNS_MAX);
             (lines, shown.map(|number| RunId::new(id, *number)).collect())
         }
         Some(explain_request::Subject::Run(run)) => {
-            let id = from_wire::run_id(Some(run)).map_err(|e| errors::rejected(&e))?;
+            let id = from_wire::run_id(Some(run)).map_err(|e| status::rejected(&e))?;
             find_run(&view, &access, id)?;
             let lines = explain::run(&view, id).or_stop();
-            (lines.ok_or_else(|| errors::not_found(format!("run {id}")))?, vec![id])
+            (lines.ok_or_else(|| status::not_found(format!("run {id}")))?, vec![id])
         }
-        None => return Err(errors::invalid("subject", "is absent; expected a task or a run")),
+        None => return Err(status::invalid("subject", "is absent; expected a task or a run")),
     };
     let term = shared.terms.current();
     lines.extend(runs.into_iter().filter_map(|id| {
@@ -260,7 +260,7 @@ enum Subject {
 
 pub(super) async fn wait(shared: &Shared, caller: &Caller, call: WaitRequest) -> Result<WaitReply, Status> {
     if call.timeout_ms > WAIT_MS_MAX {
-        return Err(errors::invalid(
+        return Err(status::invalid(
             "timeout_ms",
             format!("{}; expected at most {WAIT_MS_MAX}", call.timeout_ms),
         ));
@@ -269,14 +269,14 @@ pub(super) async fn wait(shared: &Shared, caller: &Caller, call: WaitRequest) ->
     barrier(shared).await?;
     let subject = match call.subject {
         Some(wait_request::Subject::Task(task)) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| errors::rejected(&e))?;
+            let task = from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e))?;
             let view = shared.replica.view();
             Subject::Task(resolve(&view, &caller.on(&view, Call::Wait)?, &task)?)
         }
         Some(wait_request::Subject::Run(run)) => {
-            Subject::Run(from_wire::run_id(Some(run)).map_err(|e| errors::rejected(&e))?)
+            Subject::Run(from_wire::run_id(Some(run)).map_err(|e| status::rejected(&e))?)
         }
-        None => return Err(errors::invalid("subject", "is absent; expected a task or a run")),
+        None => return Err(status::invalid("subject", "is absent; expected a task or a run")),
     };
     let watch = shared.watchers.watch(match subject {
         Subject::Task(task) => task,
@@ -298,7 +298,7 @@ pub(super) async fn wait(shared: &Shared, caller: &Caller, call: WaitRequest) ->
             () = &mut changed => {}
             () = &mut timer => return Ok(reply),
             refusal = &mut refused => return Err(refusal),
-            () = shared.stopping.cancelled() => return Err(errors::stopping()),
+            () = shared.stopping.cancelled() => return Err(status::stopping()),
         }
     }
 }

@@ -1,11 +1,12 @@
 //! The gRPC service for clients. Each call delegates to a function in a neighbouring module.
 
-use super::gate::{split, until_revoked};
 use super::{
-    apply, calendars, changes, check, definitions, errors, groups, lists, logs, members, minutes, overview, reads,
-    submit, task_lists, timeline, watch, workers,
+    apply, calendars, changes, check, definitions, groups, lists, logs, members, minutes, overview, reads, submit,
+    task_lists, timeline, watch, workers,
 };
+use crate::auth::{split, until_revoked};
 use crate::shared::Shared;
+use crate::status;
 use futures::Stream;
 use sched_core::call::Call;
 use sched_proto::metadata::FORWARDED_FOR;
@@ -37,7 +38,7 @@ impl Api {
 pub(super) fn admit_long(shared: &Shared, long: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
     long.clone().try_acquire_owned().map_err(|_| {
         shared.counters.overloaded.add(1);
-        errors::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
+        status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
     })
 }
 

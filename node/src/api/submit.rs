@@ -1,13 +1,13 @@
 //! Submission of tasks: one, several, or a stream.
 
 use super::asked::Asked;
-use super::gate::Caller;
-use super::{errors, origin};
+use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::recurrences::compile;
 use crate::rules::check_task;
 use crate::shared::{OrStop, Shared};
+use crate::status;
 use crate::zones::SystemZones;
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::NamespaceRules;
@@ -51,7 +51,7 @@ pub(super) async fn one(shared: &Shared, caller: &Caller, request: SubmitRequest
     match batch(shared, caller, vec![request], Assign::Now).await.pop() {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(failure)) => Err(convert::status(&failure)),
-        None => Err(errors::internal("a submit without a result")),
+        None => Err(status::internal("a submit without a result")),
     }
 }
 
@@ -63,7 +63,7 @@ pub(super) async fn many(
 ) -> Result<SubmitManyReply, Status> {
     if request.items.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!("{} given, at most {SUBMIT_MANY_ITEMS_MAX}", request.items.len());
-        return Err(errors::invalid("items", problem));
+        return Err(status::invalid("items", problem));
     }
     let results = batch(shared, caller, request.items, Assign::Later).await;
     Ok(SubmitManyReply {
@@ -245,7 +245,7 @@ fn accepted(shared: &Shared, result: Option<Result<Reply, sched_raft::ProposeErr
             to_wire::submit_reply(&reply)
                 .ok_or_else(|| convert::failure(FailureKind::Invalid, "the request key was used for another call"))
         }
-        Some(Err(e)) => Err(errors::failure(&e)),
+        Some(Err(e)) => Err(status::failure(&e)),
         None => Err(convert::failure(
             FailureKind::OutcomeUnknown,
             "the proposal was not answered",

@@ -1,13 +1,14 @@
 //! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the state
 //! QUEUED, which most tasks have.
 
-use super::gate::Caller;
+use super::hidden;
 use super::lists::{Page, SearchLimit, bad_cursor, instant, page_size};
 use super::reads::{barrier, look_ahead, on_wire, with_ahead};
-use super::{errors, hidden};
+use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, END, run_in};
+use crate::status;
 use crate::zones::SystemZones;
 use data_encoding::BASE64URL_NOPAD;
 use sched_core::access::Access;
@@ -60,7 +61,7 @@ impl Filter {
     pub(super) fn new(namespace: Option<String>, labels: BTreeMap<String, String>, text: &str) -> Result<Self, Status> {
         if text.len() > NAME_BYTES_MAX {
             let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
-            return Err(errors::invalid("text", problem));
+            return Err(status::invalid("text", problem));
         }
         Ok(Self {
             namespace: namespace.filter(|namespace| !namespace.is_empty()),
@@ -95,7 +96,7 @@ impl Filter {
         match &self.namespace {
             Some(namespace) => access
                 .allows(call, Some(namespace))
-                .map_err(|refusal| errors::rejected(&refusal)),
+                .map_err(|refusal| status::rejected(&refusal)),
             None => Ok(()),
         }
     }
@@ -339,11 +340,11 @@ pub(super) async fn list(shared: &Shared, caller: &Caller, call: ListTasksReques
     let limit = page_size(call.limit)?;
     let position = position_in(&call.cursor)?;
     let order = TaskOrder::try_from(call.order)
-        .map_err(|_| errors::invalid("order", format!("{} is not an order that this node knows", call.order)))?;
+        .map_err(|_| status::invalid("order", format!("{} is not an order that this node knows", call.order)))?;
     let states = call.states.into_iter().map(from_wire::task_state);
     let mut states: Vec<TaskState> = states
         .collect::<Result<_, _>>()
-        .map_err(|refusal| errors::rejected(&refusal))?;
+        .map_err(|refusal| status::rejected(&refusal))?;
     states.sort_unstable();
     states.dedup();
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;

@@ -1,15 +1,14 @@
 //! What tasks did in a range of time, and what they will do. The past comes from the keys of indexes, without reading a run.
 
-use super::errors;
-use super::gate::Caller;
 use super::lists::{SearchLimit, page_size, position_at};
 use super::reads::{barrier, resolve};
 use super::task_lists::{Filter, STEP, cursor_of, named, position_in};
+use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
-use crate::state;
 use crate::zones::SystemZones;
+use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -41,11 +40,11 @@ const MARKS_MAX: usize = 60;
 /// # Errors
 /// The range is empty or too long.
 pub(super) fn range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), Status> {
-    let instant = |field, ms| from_wire::instant(field, ms).map_err(|refusal| errors::rejected(&refusal));
+    let instant = |field, ms| from_wire::instant(field, ms).map_err(|refusal| status::rejected(&refusal));
     let (from, to) = (instant("from", from_unix_ms)?, instant("to", to_unix_ms)?);
     match to.millis_since(from) {
         1..=RANGE_MS_MAX => Ok((from, to)),
-        _ => Err(errors::invalid(
+        _ => Err(status::invalid(
             "to",
             format!("{to} is not at most 14 days after {from}, the beginning of the range"),
         )),
@@ -57,7 +56,7 @@ pub(super) async fn read(shared: &Shared, caller: &Caller, call: TimelineRequest
     let range = range(call.from_unix_ms, call.to_unix_ms)?;
     let limit = page_size(call.limit)?;
     let task = call.task.map(|task| from_wire::task_ref(Some(task))).transpose();
-    let task = task.map_err(|refusal| errors::rejected(&refusal))?;
+    let task = task.map_err(|refusal| status::rejected(&refusal))?;
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
     let (_, after) = position_in(&call.cursor)?;
     barrier(shared).await?;

@@ -3,12 +3,12 @@
 //! An event names what has changed, and the record is read when the event is sent. So a watcher always gets the newest state, and several
 //! changes of one record may show the same.
 
-use super::gate::Caller;
 use super::reads::{find_run, on_wire, resolve, run_on_wire};
-use super::{errors, task_lists};
+use super::task_lists;
+use crate::auth::Caller;
 use crate::events::{Change, Place};
 use crate::shared::{OrStop, Shared};
-use crate::state;
+use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -64,7 +64,7 @@ pub(super) async fn stream(
         "" => None,
         text => Some(text.parse::<Place>().map_err(|_| {
             let problem = format!("{:?} is not the id of an event; omit it to begin now", shortened(text));
-            errors::invalid("after", problem)
+            status::invalid("after", problem)
         })?),
     };
     let tasks = task_lists::Filter::new(call.namespace, call.labels, "")?;
@@ -74,7 +74,7 @@ pub(super) async fn stream(
     let task = match call.task {
         None => None,
         Some(task) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| errors::rejected(&e))?;
+            let task = from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e))?;
             Some(resolve(&view, &access, &task)?)
         }
     };
@@ -82,7 +82,7 @@ pub(super) async fn stream(
     for number in call.kinds {
         match WatchKind::try_from(number) {
             Ok(kind) if kind != WatchKind::Unspecified => kinds.push(kind),
-            _ => return Err(errors::invalid("kinds", format!("{number} is not a kind of event"))),
+            _ => return Err(status::invalid("kinds", format!("{number} is not a kind of event"))),
         }
     }
     if let Some(place) = place {
@@ -142,7 +142,7 @@ impl Watcher {
                 // The sender lives as long as this node, so the wait cannot fail.
                 _ = changes.changed() => {}
                 () = &mut heartbeat => return Ok(vec![event(self.place, None)]),
-                () = self.shared.stopping.cancelled() => return Err(errors::stopping()),
+                () = self.shared.stopping.cancelled() => return Err(status::stopping()),
             }
         }
     }

@@ -1,12 +1,11 @@
 //! The list of workers, from the tables and the leader's session registry.
 
-use super::errors;
-use super::gate::Caller;
 use super::lists::page_size;
 use super::reads::barrier;
+use crate::auth::Caller;
 use crate::leader::registry::SessionContact;
 use crate::shared::{OrStop, Shared};
-use crate::state;
+use crate::{state, status};
 use sched_core::call::Call;
 use sched_core::ids::SessionId;
 use sched_core::session::{Drained, NODE_QUEUE, Session};
@@ -19,7 +18,7 @@ use tonic::Status;
 pub(super) async fn list(shared: &Shared, caller: &Caller, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {
-        return Err(errors::invalid("cursor", "invalid; omit it to get the first page"));
+        return Err(status::invalid("cursor", "invalid; omit it to get the first page"));
     }
     barrier(shared).await?;
     let view = shared.replica.view();

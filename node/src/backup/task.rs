@@ -8,7 +8,7 @@
 
 use super::store::Store;
 use super::{Pieces, open};
-use crate::api::gate::own_call;
+use crate::auth::own_call;
 use crate::shared::{OrStop, Shared, cluster_of, offload};
 use crate::state;
 use futures::StreamExt;

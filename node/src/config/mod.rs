@@ -10,7 +10,7 @@ pub use join_token::JoinToken;
 pub use sched_worker::config::{CommonSettings, ConfigError, LogFormat};
 pub use settings::Settings;
 
-use crate::{kubernetes, stateful_set};
+use crate::kubernetes;
 use clap::Args as _;
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::text::is_http_url;
@@ -233,7 +233,7 @@ impl Config {
             return Ok(());
         } else if !self.initial_cluster.is_empty() || !self.join.is_empty() {
             "excludes initial_cluster and join: the pods of the set are the members".to_owned()
-        } else if stateful_set::ordinal(set, &self.name).is_none() {
+        } else if kubernetes::ordinal(set, &self.name).is_none() {
             format!("needs the pod's name, such as {set}-0, but name is {}", self.name)
         } else if !self.peer_advertise.starts_with(&self.name) {
             format!("needs a peer_advertise that begins with the pod's name, {}", self.name)

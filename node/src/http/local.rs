@@ -3,7 +3,7 @@
 //! The HTTP API and the pages of the dashboard make every call with the generated clients. Their transport is the node's own gate, so tokens,
 //! fair queuing, leader forwarding, limits and errors are the same as for gRPC.
 
-use crate::api::Connection;
+use crate::auth::origin::Connection;
 use axum::Router;
 use axum::body::Body;
 use axum::http::request::Parts;

@@ -9,7 +9,7 @@
 //! has no clock to compare with and follows its own. If every voter's clock shows that the state's time is ahead, it is set back.
 
 use super::{Term, propose_one};
-use crate::api::gate::own_call;
+use crate::auth::own_call;
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;
 use futures::StreamExt as _;

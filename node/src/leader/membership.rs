@@ -8,9 +8,9 @@
 //! A change waits while the leader does not reach a majority of the voters after it.
 
 use super::Term;
-use crate::api::members::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_quorum, votes_next};
+use crate::kubernetes::ordinal;
 use crate::shared::Shared;
-use crate::stateful_set::ordinal;
+use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_quorum, votes_next};
 use sched_core::NodeId;
 use sched_raft::Member;
 use std::collections::BTreeSet;

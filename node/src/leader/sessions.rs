@@ -8,7 +8,7 @@ use super::link::Link;
 use super::registry::{HEARTBEAT, LEASE, Opened, redirect};
 use super::reports::{Kind, Report};
 use super::{Term, propose_item};
-use crate::api::gate::{self, Caller};
+use crate::auth::{self, Caller};
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;
 use sched_core::access::Principal;
@@ -58,7 +58,7 @@ impl WorkerGateway for Gateway {
 
     async fn connect(&self, request: Request<Streaming<FromWorker>>) -> Result<Response<Self::ConnectStream>, Status> {
         let (link, rx) = Link::new();
-        let (caller, inbound) = gate::split(request)?;
+        let (caller, inbound) = auth::split(request)?;
         let shared = self.shared.clone();
         // Ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with it.
         tokio::spawn(async move { serve(&shared, caller, inbound, link).await });
@@ -74,7 +74,7 @@ async fn serve(shared: &Shared, caller: Caller, mut inbound: Streaming<FromWorke
         link.send_last(redirect(shared.leader_elsewhere().unwrap_or_default()));
         return;
     };
-    let mut revoked = pin!(gate::revoked(shared, caller.principal, Call::Connect));
+    let mut revoked = pin!(auth::revoked(shared, caller.principal, Call::Connect));
     let connected = match open(shared, &term, &caller, first, &link).await {
         Ok(connected) => connected,
         Err(last) => return link.send_last(last),

@@ -3,7 +3,7 @@
 use super::Ui;
 use super::renders::Renders;
 use super::visit::{Visit, confirm};
-use crate::api::gate;
+use crate::auth;
 use crate::shared::Shared;
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;
@@ -78,7 +78,7 @@ pub(super) async fn events(State(ui): State<Ui>, request: Request) -> Response {
     let (shared, principal) = (ui.shared.clone(), visit.access.principal);
     let end = async move {
         tokio::select! {
-            _ = gate::revoked(&shared, principal, Call::Status) => {}
+            _ = auth::revoked(&shared, principal, Call::Status) => {}
             () = shared.stopping.cancelled() => {}
         }
     };

@@ -1,12 +1,11 @@
 //! Reads the audit log.
 
 use crate::api::changes::wire;
-use crate::api::errors;
-use crate::api::gate::Caller;
 use crate::api::lists::page_size;
 use crate::api::reads::barrier;
+use crate::auth::Caller;
 use crate::shared::{OrStop, Shared};
-use crate::state;
+use crate::{state, status};
 use sched_core::access::{AuditLine, first_since};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -40,7 +39,7 @@ struct Query {
 pub(super) async fn read(shared: &Shared, caller: &Caller, call: AuditRequest) -> Result<AuditReply, Status> {
     if call.wait_ms > WAIT_MS_MAX {
         let problem = format!("{}; expected at most {WAIT_MS_MAX}", call.wait_ms);
-        return Err(errors::invalid("wait_ms", problem));
+        return Err(status::invalid("wait_ms", problem));
     }
     let until = Instant::now() + Duration::from_millis(call.wait_ms.into());
     let query = query(&call)?;
@@ -62,7 +61,7 @@ pub(super) async fn read(shared: &Shared, caller: &Caller, call: AuditRequest) -
         }
         tokio::select! {
             () = sleep(LOOK_AGAIN) => {}
-            () = shared.stopping.cancelled() => return Err(errors::stopping()),
+            () = shared.stopping.cancelled() => return Err(status::stopping()),
         }
     }
 }
@@ -73,7 +72,7 @@ fn query(call: &AuditRequest) -> Result<Query, Status> {
         Ok(AuditPart::Cluster) => vec![AuditLog::Cluster],
         Ok(AuditPart::Tasks) => vec![AuditLog::Tasks],
         Err(_) => {
-            return Err(errors::invalid(
+            return Err(status::invalid(
                 "part",
                 format!("{} is not a part of the audit log", call.part),
             ));
@@ -81,7 +80,7 @@ fn query(call: &AuditRequest) -> Result<Query, Status> {
     };
     if logs.len() > 1 && call.from > 0 {
         let problem = "needs a part: each has its own numbers; use the time instead";
-        return Err(errors::invalid("from", problem));
+        return Err(status::invalid("from", problem));
     }
     let since = call.since_unix_ms.map(|ms| from_wire::instant("since", ms));
     Ok(Query {

@@ -7,11 +7,11 @@ mod secrets;
 mod tokens;
 mod trust;
 
-use super::gate::split;
+use super::changes;
 use super::service::{Answer, admit_long, serve};
-use super::{changes, errors};
-use crate::reporter;
+use crate::auth::split;
 use crate::shared::Shared;
+use crate::{reporter, status};
 use sched_core::Reject;
 use sched_core::access::Principal;
 use sched_proto::v1::access_server::Access;
@@ -64,7 +64,7 @@ serve! {
             return changes::wire(Err(Reject::Denied { problem }));
         }
         let recorded = reporter::record(&self.shared, &call).await;
-        recorded.map_err(|e| errors::refuse(&e))?;
+        recorded.map_err(|e| status::refuse(&e))?;
         Ok(Response::new(ReportReply {}))
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::api::asked::Asked;
 use crate::api::changes::{change, wire};
-use crate::api::gate::Caller;
 use crate::api::reads::barrier;
+use crate::auth::Caller;
 use crate::shared::{OrStop, Shared};
 use sched_core::access::Namespace;
 use sched_core::call::Call;

@@ -2,12 +2,11 @@
 
 use crate::api::asked::Asked;
 use crate::api::changes::{change, propose, remembered, wire};
-use crate::api::errors;
-use crate::api::gate::Caller;
 use crate::api::reads::barrier;
+use crate::auth::Caller;
 use crate::secrets::{Place, key_of, newest_key, seal};
 use crate::shared::{OrStop, Shared, offload};
-use crate::state;
+use crate::{state, status};
 use bytes::Bytes;
 use sched_core::access::{Access, AllowList, Secret};
 use sched_core::call::Call;
@@ -67,18 +66,18 @@ pub(super) async fn set(
             }
             let (epoch, key) = wire(newest_key(&shared.keys, &state::trust(&view).or_stop()))?;
             let sealed = new.sealed((epoch, &*key), version + 1);
-            let command = sealed.ok_or_else(|| errors::internal("a secret could not be encrypted"))?;
+            let command = sealed.ok_or_else(|| status::internal("a secret could not be encrypted"))?;
             (version + 1, command)
         };
         match propose(shared, &asked, command).await {
             Err(ProposeError::Reject(Reject::Changed { .. })) => {}
             result => {
-                result.map_err(|e| errors::refuse(&e))?;
+                result.map_err(|e| status::refuse(&e))?;
                 return Ok(SetSecretReply { version });
             }
         }
     }
-    Err(errors::overloaded("the secret changes too often", 100))
+    Err(status::overloaded("the secret changes too often", 100))
 }
 
 /// Returns the version of a secret; 0 if it does not exist.

@@ -2,12 +2,11 @@
 
 use crate::api::asked::Asked;
 use crate::api::changes::{change, other_call, wire};
-use crate::api::errors;
-use crate::api::gate::Caller;
 use crate::api::lists::page_size;
 use crate::api::reads::barrier;
+use crate::auth::Caller;
 use crate::shared::{OrStop, Shared};
-use crate::state;
+use crate::{state, status};
 use sched_core::access::{AccessToken, Principal};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -64,7 +63,7 @@ pub(super) async fn login(shared: &Shared, caller: &Caller, mut call: LoginReque
     )
     .await?;
     let token = state::access_token(&shared.replica.view(), id).or_stop();
-    let token = token.ok_or_else(|| errors::not_found(format!("token {id}")))?;
+    let token = token.ok_or_else(|| status::not_found(format!("token {id}")))?;
     Ok(LoginReply {
         token: Some(token_to_wire(id, &token)),
     })

@@ -12,12 +12,11 @@
 
 use crate::api::asked::Asked;
 use crate::api::changes::{change, remembered, wire};
-use crate::api::errors;
-use crate::api::gate::Caller;
 use crate::api::reads::barrier;
+use crate::auth::Caller;
 use crate::leader::seal_again;
 use crate::shared::{OrStop, Shared, offload};
-use crate::state;
+use crate::{state, status};
 use sched_core::access::{Secret, Trust};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -98,7 +97,7 @@ pub(super) async fn rotate(
     }
     if call.now {
         stored_by_majority(shared).await?;
-        seal_again(shared).await.map_err(|e| errors::refuse(&e))?;
+        seal_again(shared).await.map_err(|e| status::refuse(&e))?;
         asked.key = None;
         add(shared, &asked, shared.keys.fingerprint(), true).await?;
         tracing::warn!(by = caller.access.name, "the older cluster keys were invalidated");
@@ -138,7 +137,7 @@ async fn new_key(shared: &Arc<Shared>, alone: bool) -> Result<Fingerprint, Statu
         Ok::<Fingerprint, String>(fingerprint)
     });
     stored.await?.map_err(|problem| {
-        errors::rejected(&Reject::wrong_state(
+        status::rejected(&Reject::wrong_state(
             "the cluster key",
             format!("still the old one: {problem}"),
             "see the leader's log, or invalidate the older keys: schedcli trust rotate --now",
@@ -185,7 +184,7 @@ async fn stored_by_majority(shared: &Shared) -> Result<(), Status> {
             let text = format!(
                 "{stored} of {members} members have stored the new cluster key; the older ones stay valid until a majority has it"
             );
-            return Err(errors::overloaded(&text, 1000));
+            return Err(status::overloaded(&text, 1000));
         }
         sleep(LOOK_AGAIN).await;
     }

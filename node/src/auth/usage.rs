@@ -24,7 +24,7 @@ impl Notes {
     }
 
     /// Notes the use of a token, unless one is recorded today. So each token costs at most one write a day.
-    pub(super) fn used(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
+    pub(crate) fn used(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
         let day = |at: Timestamp| at.as_millis().div_euclid(DAY_MS);
         if token.last_used.map(day) != Some(day(now)) && self.tokens_used.len() < ROUND_ITEMS_MAX {
             self.tokens_used.insert(id);

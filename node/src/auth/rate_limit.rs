@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Calls of the current second, by token.
 #[derive(Default)]
-pub(super) struct Rates {
+pub(crate) struct Rates {
     /// Seconds since boot.
     second: u64,
     calls: HashMap<u64, u32>,
@@ -17,7 +17,7 @@ impl Rates {
     ///
     /// # Errors
     /// The token has reached its maximum for this second.
-    pub(super) fn count(&mut self, token: u64, most: u32, boot: Duration) -> Result<(), Reject> {
+    pub(crate) fn count(&mut self, token: u64, most: u32, boot: Duration) -> Result<(), Reject> {
         if self.second != boot.as_secs() {
             self.second = boot.as_secs();
             self.calls.clear();

@@ -8,26 +8,28 @@
 //! a forwarded call says of its origin counts only on the connection of a member. Calls that a member makes itself need no valid token: its
 //! node key has proved who it is, and after a change of the cluster key the members get the new one at different times.
 
-mod notes;
-mod rates;
+pub(crate) mod cross_site;
+pub(crate) mod effort;
+mod fair_semaphore;
+pub(crate) mod origin;
+mod rate_limit;
+mod usage;
 
-use super::browsers::is_grpc;
-use super::effort::Effort;
-use super::errors;
-use super::fair_semaphore::FairSemaphore;
-use super::origin::{Connection, Source};
 use crate::keys::Keys;
 use crate::shared::{OrStop, Shared};
-use crate::state;
+use crate::{state, status};
 use axum::Router;
 use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
+use cross_site::is_grpc;
+use effort::Effort;
+use fair_semaphore::FairSemaphore;
 use futures::{Stream, StreamExt, stream};
-use notes::Notes;
-use rates::Rates;
+use origin::{Connection, Source};
+use rate_limit::Rates;
 use sched_core::Reject;
 use sched_core::access::{Access, AccessToken, Principal};
 use sched_core::call::Call;
@@ -44,6 +46,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Status};
+use usage::Notes;
 
 /// Paths that need no token. They reveal nothing secret.
 const OPEN_PATHS: [&str; 3] = ["/livez", "/readyz", "/trust"];
@@ -72,7 +75,7 @@ impl Caller {
     /// # Errors
     /// The token was revoked or has expired meanwhile.
     pub(crate) fn on(&self, view: &impl View, call: Call) -> Result<Access, Status> {
-        allowed(view, self.principal, call).map_err(|refusal| errors::rejected(&refusal))
+        allowed(view, self.principal, call).map_err(|refusal| status::rejected(&refusal))
     }
 }
 
@@ -109,7 +112,7 @@ impl Gate {
     }
 
     /// Returns the flow of a caller's token, for fair queuing. Callers with the cluster key are told apart by their connections.
-    pub(super) fn flow(&self, caller: &Caller) -> Option<Arc<Connection>> {
+    pub(crate) fn flow(&self, caller: &Caller) -> Option<Arc<Connection>> {
         let Principal::Token(id) = caller.principal else {
             return None;
         };
@@ -141,7 +144,7 @@ pub(crate) fn authenticate(shared: &Shared, bearer: &str) -> Result<Access, Stat
     let known = read(bearer).and_then(|token| identify(&shared.replica.shared_view(), &shared.keys, &token));
     known
         .map(|known| known.access)
-        .map_err(|refusal| errors::rejected(&refusal))
+        .map_err(|refusal| status::rejected(&refusal))
 }
 
 /// Authenticates the caller of the HTTP API or the dashboard before the body of its request is read, and returns what it may do. The gate checks
@@ -165,7 +168,7 @@ pub(crate) async fn recognize(shared: &Shared, request: &Parts, calls: &[Call]) 
         if let Some(call) = call {
             shared.gate.notes().refuse(principal, sender.address, *call);
         }
-        errors::rejected(&refusal)
+        status::rejected(&refusal)
     };
     let Known { access, token } = known.await.map_err(|refusal| refused(None, calls.first(), refusal))?;
     if request.method == Method::GET || calls.is_empty() {
@@ -178,7 +181,7 @@ pub(crate) async fn recognize(shared: &Shared, request: &Parts, calls: &[Call]) 
     if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
         let mut requests = shared.gate.requests.lock().unwrap_or_else(PoisonError::into_inner);
         let counted = requests.count(id, most, shared.clock.boot());
-        counted.map_err(|refusal| errors::rejected(&refusal))?;
+        counted.map_err(|refusal| status::rejected(&refusal))?;
     }
     Ok(access)
 }
@@ -257,12 +260,12 @@ pub(crate) fn own_call<T>(shared: &Shared, message: T) -> tonic::Request<T> {
 pub(crate) fn split<T>(request: tonic::Request<T>) -> Result<(Caller, T), Status> {
     let (_, mut extensions, message) = request.into_parts();
     let caller = extensions.remove::<Caller>();
-    let caller = caller.ok_or_else(|| errors::internal("a call without a caller"))?;
+    let caller = caller.ok_or_else(|| status::internal("a call without a caller"))?;
     Ok((caller, message))
 }
 
 /// Adds the gate to routes: all of them need a token, except for [`OPEN_PATHS`].
-pub(super) fn guard(shared: &Arc<Shared>, routes: Router) -> Router {
+pub(crate) fn guard(shared: &Arc<Shared>, routes: Router) -> Router {
     async fn checked(State(shared): State<Arc<Shared>>, request: axum::extract::Request, next: Next) -> Response<Body> {
         let next = |request| async move { next.run(request).await.map(Body::new) };
         check(&shared, request, next).await
@@ -271,7 +274,7 @@ pub(super) fn guard(shared: &Arc<Shared>, routes: Router) -> Router {
 }
 
 /// Adds an admin as the caller to a request that this process has made.
-pub(super) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Result<(), Status> {
+pub(crate) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Result<(), Status> {
     let (Some(call), Ok(caller)) = (call_of(request.uri().path()), this_process(shared)) else {
         return Err(Status::unimplemented("unknown method"));
     };
@@ -305,7 +308,7 @@ fn call_of(path: &str) -> Option<Call> {
 }
 
 /// Passes a request to `next` if its caller may make the call.
-pub(super) async fn check<B, F: Future<Output = Response<Body>>>(
+pub(crate) async fn check<B, F: Future<Output = Response<Body>>>(
     shared: &Shared,
     mut request: Request<B>,
     next: impl FnOnce(Request<B>) -> F,
@@ -343,7 +346,7 @@ async fn pass<B, F: Future<Output = Response<Body>>>(
             (Some(principal), Status::from_header_map(response.headers()), response)
         }
         Err((principal, refusal)) => {
-            let status = errors::rejected(&refusal);
+            let status = status::rejected(&refusal);
             let response = refuse(&status, is_grpc);
             (principal, Some(status), response)
         }
@@ -467,7 +470,7 @@ pub(crate) async fn revoked(shared: &Shared, principal: Principal, call: Call) -
         // Mark the changes as seen before the tables are read, so that none is missed.
         changes.borrow_and_update();
         if let Err(refusal) = allowed(&shared.replica.shared_view(), principal, call) {
-            return errors::rejected(&refusal);
+            return status::rejected(&refusal);
         }
         // The sender lives as long as this node, so the wait cannot fail.
         let _ = timeout(CHECK_AGAIN, changes.changed()).await;
@@ -475,7 +478,7 @@ pub(crate) async fn revoked(shared: &Shared, principal: Principal, call: Call) -
 }
 
 /// Ends the answers to a long call with the refusal once its caller may no longer make it.
-pub(super) fn until_revoked<T: Send + 'static>(
+pub(crate) fn until_revoked<T: Send + 'static>(
     shared: Arc<Shared>,
     principal: Principal,
     call: Call,

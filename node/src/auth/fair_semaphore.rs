@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 const PERMITS: usize = 16;
 
 /// A semaphore that shares its permits fairly.
-pub(super) struct FairSemaphore {
+pub(crate) struct FairSemaphore {
     state: Mutex<State>,
 }
 
@@ -32,7 +32,7 @@ impl Default for FairSemaphore {
 }
 
 impl FairSemaphore {
-    pub(super) fn new(permits: usize) -> Self {
+    pub(crate) fn new(permits: usize) -> Self {
         let state = State {
             free: permits,
             waiting: FairQueue::default(),
@@ -47,12 +47,12 @@ impl FairSemaphore {
     }
 
     /// Waits for a permit.
-    pub(super) async fn acquire(&self, flow: Origin) -> Permit<&Self> {
+    pub(crate) async fn acquire(&self, flow: Origin) -> Permit<&Self> {
         Self::acquire_with(self, flow).await
     }
 
     /// Waits for a permit that lives as long as `this` can.
-    pub(super) async fn acquire_with<S: Deref<Target = Self>>(this: S, flow: Origin) -> Permit<S> {
+    pub(crate) async fn acquire_with<S: Deref<Target = Self>>(this: S, flow: Origin) -> Permit<S> {
         let (ticket, granted) = {
             let mut state = this.lock();
             if state.free > 0 {
@@ -78,14 +78,14 @@ impl FairSemaphore {
 }
 
 /// A permit, or a place in the queue for one.
-pub(super) struct Permit<S: Deref<Target = FairSemaphore>> {
+pub(crate) struct Permit<S: Deref<Target = FairSemaphore>> {
     semaphore: S,
     ticket: Option<Ticket>,
 }
 
 impl<S: Deref<Target = FairSemaphore>> Permit<S> {
     /// Runs a call. Gives the permit back when the call waits for the first time, for example for the log.
-    pub(super) async fn until_it_waits<F: Future>(self, mut call: Pin<&mut F>) -> F::Output {
+    pub(crate) async fn until_it_waits<F: Future>(self, mut call: Pin<&mut F>) -> F::Output {
         let mut permit = Some(self);
         poll_fn(|cx| {
             let polled = call.as_mut().poll(cx);

@@ -1,9 +1,9 @@
 //! Limits work that grows with a request: parsing, regular expressions, schedules. It runs on other threads than the calls, a few pieces at
 //! a time, and callers take turns.
 
-use super::errors;
 use super::fair_semaphore::FairSemaphore;
 use crate::offload::offload;
+use crate::status;
 use sched_core::access::Principal;
 use sched_raft::Origin;
 use std::sync::Arc;
@@ -98,7 +98,7 @@ impl Effort {
         let counted = if bytes < MEMORY_BYTES_MIN { 0 } else { bytes };
         let counted = u32::try_from(counted).unwrap_or(u32::MAX);
         let reserved = self.memory.clone().try_acquire_many_owned(counted);
-        reserved.map_err(|_| errors::overloaded("too many large requests are being answered", RETRY_AFTER_MS))
+        reserved.map_err(|_| status::overloaded("too many large requests are being answered", RETRY_AFTER_MS))
     }
 }
 

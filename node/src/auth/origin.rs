@@ -24,22 +24,22 @@ tokio::task_local! {
 }
 
 /// Whether the current call reads the tables as they are, without asking a quorum.
-pub(super) fn is_unconfirmed() -> bool {
+pub(crate) fn is_unconfirmed() -> bool {
     UNCONFIRMED.try_with(|unconfirmed| *unconfirmed).unwrap_or_default()
 }
 
 /// Runs a call that reads the tables as they are, if `unconfirmed` is set.
-pub(super) fn reading<F: Future>(unconfirmed: bool, call: F) -> impl Future<Output = F::Output> {
+pub(crate) fn reading<F: Future>(unconfirmed: bool, call: F) -> impl Future<Output = F::Output> {
     UNCONFIRMED.scope(unconfirmed, call)
 }
 
 /// Returns the origin of the current call.
-pub(super) fn current() -> Origin {
+pub(crate) fn current() -> Origin {
     CURRENT.try_with(|origin| *origin).unwrap_or_default()
 }
 
 /// Runs a call with `origin` as its current origin.
-pub(super) fn answering<F: Future>(origin: Origin, call: F) -> impl Future<Output = F::Output> {
+pub(crate) fn answering<F: Future>(origin: Origin, call: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(origin, call)
 }
 
@@ -63,7 +63,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Returns a new connection. Its origin starts from the node id, which is random, so origins of different nodes do not collide.
-    pub(super) fn next(shared: &Shared, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
+    pub(crate) fn next(shared: &Shared, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         Arc::new(Self {
@@ -76,7 +76,7 @@ impl Connection {
     }
 
     /// Returns what stands for all connections of a token. Its origin is the same on each node.
-    pub(super) fn of_token(id: u64) -> Self {
+    pub(crate) fn of_token(id: u64) -> Self {
         Self {
             origin: Origin(hash::stable(&id.to_be_bytes())),
             ..Self::default()
@@ -84,37 +84,37 @@ impl Connection {
     }
 
     /// Returns the client's address. A connection within the process has none.
-    pub(super) fn address(&self) -> Option<IpAddr> {
+    pub(crate) fn address(&self) -> Option<IpAddr> {
         self.address
     }
 
-    pub(super) fn number(&self) -> u64 {
+    pub(crate) fn number(&self) -> u64 {
         self.number
     }
 
     /// Whether a member of the cluster has opened the connection. Only members may say whose calls they forward.
-    pub(super) fn is_member(&self, shared: &Shared) -> bool {
+    pub(crate) fn is_member(&self, shared: &Shared) -> bool {
         self.peer.is_some_and(|peer| shared.replica.is_member(&peer))
     }
 
     /// Whether the connection has no request in progress.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.requests.load(Ordering::Relaxed) == 0
     }
 
     /// Whether several requests on the connection have no complete response yet.
-    pub(super) fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         self.requests.load(Ordering::Relaxed) > 1
     }
 
     /// Closes the connection: the next read fails.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         self.is_ended.store(true, Ordering::Release);
         self.reader.wake();
     }
 
     /// Whether the connection was closed. Wakes the reader when that happens later.
-    pub(super) fn poll_ended(&self, cx: &Context<'_>) -> bool {
+    pub(crate) fn poll_ended(&self, cx: &Context<'_>) -> bool {
         self.reader.register(cx.waker());
         self.is_ended.load(Ordering::Acquire)
     }
@@ -122,10 +122,10 @@ impl Connection {
 
 /// A request in progress, until the end of its response.
 #[derive(Debug)]
-pub(super) struct InProgress(Arc<Connection>);
+pub(crate) struct InProgress(Arc<Connection>);
 
 impl InProgress {
-    pub(super) fn on(connection: Arc<Connection>) -> Self {
+    pub(crate) fn on(connection: Arc<Connection>) -> Self {
         connection.requests.fetch_add(1, Ordering::Relaxed);
         Self(connection)
     }
@@ -138,7 +138,7 @@ impl Drop for InProgress {
 }
 
 /// Source of a call.
-pub(super) enum Source {
+pub(crate) enum Source {
     /// Forwarded by another node, which has admitted it.
     Elsewhere(Origin),
     /// Received on a connection of this node.
@@ -148,7 +148,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    pub(super) fn of(headers: &HeaderMap, connection: Option<&Arc<Connection>>) -> Self {
+    pub(crate) fn of(headers: &HeaderMap, connection: Option<&Arc<Connection>>) -> Self {
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
         match headers.get(ORIGIN).and_then(number) {
             Some(origin) if headers.contains_key(FORWARDED_FOR) => Self::Elsewhere(Origin(origin)),
@@ -157,14 +157,14 @@ impl Source {
     }
 
     /// Counts a call for the caller's token instead of its connection.
-    pub(super) fn of_flow(self, flow: Option<Arc<Connection>>) -> Self {
+    pub(crate) fn of_flow(self, flow: Option<Arc<Connection>>) -> Self {
         match (self, flow) {
             (Self::Here(_), Some(flow)) => Self::Here(flow),
             (source, _) => source,
         }
     }
 
-    pub(super) fn origin(&self) -> Origin {
+    pub(crate) fn origin(&self) -> Origin {
         match self {
             Self::Elsewhere(origin) => *origin,
             Self::Here(connection) => connection.origin,
@@ -173,7 +173,7 @@ impl Source {
     }
 
     /// Admits a call. One client can use at most as many permits as it leaves free, so that others always get some.
-    pub(super) fn admit(self, calls: &Arc<Semaphore>) -> Result<Admitted, &'static str> {
+    pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<Admitted, &'static str> {
         let permit = calls.clone().try_acquire_owned();
         let permit = permit.map_err(|_| "too many calls are in progress on this node")?;
         let connection = match self {
@@ -196,7 +196,7 @@ impl Source {
 
 /// A call in progress.
 #[derive(Debug)]
-pub(super) struct Admitted {
+pub(crate) struct Admitted {
     connection: Option<Arc<Connection>>,
     _permit: OwnedSemaphorePermit,
 }

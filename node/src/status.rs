@@ -7,7 +7,7 @@ use sched_raft::ProposeError;
 use tonic::Status;
 
 /// Returns the failure that a client gets for a failed proposal.
-pub(super) fn failure(e: &ProposeError) -> Failure {
+pub(crate) fn failure(e: &ProposeError) -> Failure {
     match e {
         ProposeError::Reject(reject) => convert::reject(reject),
         ProposeError::NotLeader { leader } => {
@@ -24,12 +24,12 @@ pub(super) fn failure(e: &ProposeError) -> Failure {
 }
 
 /// Returns the status for a failed proposal.
-pub(super) fn refuse(e: &ProposeError) -> Status {
+pub(crate) fn refuse(e: &ProposeError) -> Status {
     convert::status(&failure(e))
 }
 
 /// Returns the status for a read that no quorum confirmed.
-pub(super) fn unconfirmed(e: &ProposeError) -> Status {
+pub(crate) fn unconfirmed(e: &ProposeError) -> Status {
     match e {
         ProposeError::Stopped => refuse(e),
         _ => {
@@ -40,32 +40,32 @@ pub(super) fn unconfirmed(e: &ProposeError) -> Status {
 }
 
 /// Returns the status for a reject.
-pub(super) fn rejected(reject: &Reject) -> Status {
+pub(crate) fn rejected(reject: &Reject) -> Status {
     convert::reject_status(reject)
 }
 
 /// Returns the status for something that does not exist.
-pub(super) fn not_found(what: impl Into<String>) -> Status {
+pub(crate) fn not_found(what: impl Into<String>) -> Status {
     rejected(&Reject::not_found(what))
 }
 
 /// Returns the status for an invalid field.
-pub(super) fn invalid(field: &str, problem: impl Into<String>) -> Status {
+pub(crate) fn invalid(field: &str, problem: impl Into<String>) -> Status {
     rejected(&Reject::invalid(field, problem))
 }
 
 /// Returns the status for an internal error, and logs it.
-pub(super) fn internal(text: &str) -> Status {
+pub(crate) fn internal(text: &str) -> Status {
     tracing::error!(text, "internal error");
     convert::status(&convert::failure(FailureKind::Internal, text))
 }
 
 /// Returns the status for calls to a node that is stopping.
-pub(super) fn stopping() -> Status {
+pub(crate) fn stopping() -> Status {
     refuse(&ProposeError::Stopped)
 }
 
 /// Returns the status for a call over a limit.
-pub(super) fn overloaded(what: &str, retry_after_ms: u64) -> Status {
+pub(crate) fn overloaded(what: &str, retry_after_ms: u64) -> Status {
     rejected(&Reject::overloaded(what, retry_after_ms))
 }

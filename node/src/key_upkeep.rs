@@ -1,7 +1,7 @@
 //! Upkeep while a node runs: the cluster's keys, the members, and the certificate for browsers.
 
-use super::Keys;
 use crate::clock;
+use crate::keys::Keys;
 use crate::shared::{OrStop, Shared, offload};
 use sched_core::access::Trust;
 use sched_core::codec::Kind;

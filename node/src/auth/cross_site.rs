@@ -22,11 +22,11 @@ const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
 /// Names of this node that a request may use, besides IP addresses and `localhost`.
 #[derive(Clone, Debug)]
-pub(super) struct WebNames(Vec<String>);
+pub(crate) struct WebNames(Vec<String>);
 
 impl WebNames {
     /// Returns the configured names of this node.
-    pub(super) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let advertised = config.advertise.rsplit_once(':').map(|(host, _)| host);
         let names = config.web_names.iter().map(String::as_str).chain(advertised);
         Self(names.chain([CLUSTER_HOST]).map(str::to_ascii_lowercase).collect())
@@ -42,7 +42,7 @@ impl WebNames {
     }
 
     /// Returns the error response for a request that must be rejected.
-    pub(super) fn refuse(&self, request: &request::Parts) -> Option<Response> {
+    pub(crate) fn refuse(&self, request: &request::Parts) -> Option<Response> {
         let (status, text) = self.judge(request).err()?;
         let is_grpc = is_grpc(&request.headers);
         tracing::debug!(path = request.uri.path(), %status, text, "request refused");
@@ -127,7 +127,7 @@ fn is_visit(request: &request::Parts) -> bool {
 }
 
 /// Whether a gRPC client sent the request.
-pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
     let rest = kind.and_then(|kind| kind.strip_prefix(GRPC.as_bytes()));
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))

@@ -3,7 +3,7 @@
 //! At the limit, a new connection replaces an idle one. So a flood locks no client out, and probes are answered. The clients of
 //! this project reconnect when needed.
 
-use super::origin::Connection;
+use crate::auth::origin::Connection;
 use crate::shared::Shared;
 use futures::Stream;
 use sched_trust::{Listener, Peer};

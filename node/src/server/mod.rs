@@ -1,0 +1,129 @@
+//! The client port: gRPC for clients and workers, and `/livez`, `/readyz` and `/metrics` over HTTP. All of it uses TLS; only health checks and
+//! the cluster's certificate are also served without.
+
+mod body_limits;
+mod connections;
+mod health;
+
+pub(crate) use health::plain;
+
+use crate::api::{Callers, Grpc, Service, has_one_message};
+use crate::auth;
+use crate::auth::cross_site::{self, WebNames};
+use crate::auth::origin::{Connection, InProgress};
+use crate::http::local::Local;
+use crate::shared::Shared;
+use axum::Router;
+use body_limits::{Memory, Receiving};
+use connections::Incoming;
+use http::{HeaderValue, Request, Response, Version, header};
+use http_body_util::BodyExt;
+use sched_trust::Listener;
+use std::convert::Infallible;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::transport::Server;
+use tower::{ServiceExt, service_fn};
+
+/// HTTP/2 window, large enough for a whole batch.
+const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// Maximum number of calls in progress per connection.
+const STREAMS_MAX: u32 = 1024;
+/// A dead connection is closed after the interval plus the timeout.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a call's metadata.
+const HEADER_BYTES_MAX: u32 = 32 * 1024;
+
+/// Everything that the client port serves.
+struct Port {
+    names: WebNames,
+    memory: Arc<Memory>,
+    grpc: Arc<Grpc>,
+    /// Health checks, metrics, the HTTP API and the dashboard.
+    web: Router,
+}
+
+impl Port {
+    /// Applies the checks of every request, and answers it.
+    async fn answer(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Infallible> {
+        let connection = request.extensions().get::<Arc<Connection>>().cloned();
+        let in_progress = connection.map(InProgress::on);
+        let (parts, body) = request.into_parts();
+        let body = if cross_site::is_grpc(&parts.headers) {
+            let single = has_one_message(parts.uri.path());
+            Receiving::new(body, single, self.memory.clone())
+        } else {
+            Receiving::plain(body, self.memory.clone())
+        };
+        let (version, is_read) = (parts.version, body.is_read());
+        let mut response = match (self.names.refuse(&parts), Service::of(parts.uri.path())) {
+            (Some(refused), _) => refused.map(Body::new),
+            (None, Some(service)) => {
+                self.grpc
+                    .answer(service, Request::from_parts(parts, Body::new(body)))
+                    .await
+            }
+            (None, None) => self
+                .web
+                .clone()
+                .oneshot(Request::from_parts(parts, body))
+                .await?
+                .map(Body::new),
+        };
+        if version < Version::HTTP_2 && !is_read.load(Ordering::Acquire) {
+            // The server closes such a connection, because the rest of the body is in the way of the next request. Without this header, the
+            // client may send that request nevertheless, and it fails.
+            response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                // Keep the request counted until the response is complete.
+                let _ = &in_progress;
+                frame
+            }))
+        }))
+    }
+}
+
+/// Serves the client port until `stop`, then finishes the calls in progress.
+pub(crate) async fn serve(
+    shared: Arc<Shared>,
+    listener: Listener,
+    stop: impl Future<Output = ()>,
+) -> Result<(), tonic::transport::Error> {
+    let grpc = Grpc::new(&shared, Callers::WithToken);
+    // The pages and the HTTP API have no gate of their own: their calls pass the one of gRPC.
+    let local = Local::new(grpc.clone().into_router());
+    let web = auth::guard(&shared, health::router(shared.clone()))
+        .merge(crate::http::routes(&shared, &local))
+        .merge(crate::ui::routes(&shared, &local))
+        .fallback(health::unknown_path)
+        // Prepares the routes once. Otherwise each request would.
+        .with_state(());
+    let port = Arc::new(Port {
+        names: WebNames::new(&shared.config),
+        memory: Memory::new(body_limits::MEMORY_BYTES_MAX),
+        grpc,
+        web,
+    });
+    // Boxed at once, because the server moves the future several times.
+    let service = service_fn(move |request| Box::pin(port.clone().answer(request)));
+    let incoming = Incoming::new(listener, shared.clone());
+    Server::builder()
+        .accept_http1(true)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(4 * WINDOW_BYTES)
+        .max_concurrent_streams(STREAMS_MAX)
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        .http2_max_header_list_size(HEADER_BYTES_MAX)
+        .serve_with_incoming_shutdown(service, incoming.accept(), stop)
+        .await
+}

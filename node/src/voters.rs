@@ -1,0 +1,80 @@
+//! Rules for the set of voters, which operators and the leader's own changes both follow.
+
+use sched_core::{NodeId, Reject};
+use sched_raft::Member;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Maximum number of voters. More would slow down every write and hardly add safety.
+pub(crate) const VOTERS_MAX: usize = 5;
+
+/// Maximum lag of a new voter. With more, it would delay every write as soon as its vote counts. This is about one second of entries at
+/// full load.
+const LAG_ENTRIES_MAX: u64 = 1000;
+
+/// Timeout for transferring leadership.
+pub(crate) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Checks that a member can vote without delaying the others.
+pub(crate) fn votes_next(member: &Member) -> Result<(), Reject> {
+    let node = member.node.0;
+    match member {
+        Member { voter: true, .. } => Ok(()),
+        Member {
+            reachable: Some(true),
+            lag_entries: Some(lag),
+            ..
+        } if *lag <= LAG_ENTRIES_MAX => Ok(()),
+        Member {
+            reachable: Some(true),
+            lag_entries: Some(lag),
+            ..
+        } => Err(wrong(
+            node,
+            &format!("{lag} entries behind"),
+            &format!("it may vote when it is within {LAG_ENTRIES_MAX}; wait and try again"),
+        )),
+        Member {
+            reachable: Some(true), ..
+        } => Err(wrong(
+            node,
+            "without data",
+            "it may vote when it has received a copy; wait and try again",
+        )),
+        _ => Err(wrong(node, "not reachable", "start it, wait and try again")),
+    }
+}
+
+/// Rejects a set of voters without a majority that the leader can reach: the change could commit, but nothing after it.
+pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Reject> {
+    let invalid = |problem: String| Reject::Invalid {
+        field: "change".to_owned(),
+        problem,
+    };
+    if after.is_empty() {
+        return Err(invalid("no voter would be left; promote another node first".to_owned()));
+    }
+    if after.len() > VOTERS_MAX {
+        let count = after.len();
+        return Err(invalid(format!(
+            "{count} nodes would vote; at most {VOTERS_MAX} can, demote or remove one first"
+        )));
+    }
+    let reached = members
+        .iter()
+        .filter(|member| after.contains(&member.node))
+        .filter(|member| member.node == this || member.reachable == Some(true))
+        .count();
+    let majority = after.len() / 2 + 1;
+    if reached < majority {
+        return Err(invalid(format!(
+            "of the {} voters afterwards the leader reaches {reached}, a majority is {majority}; start the others, or replace them first",
+            after.len()
+        )));
+    }
+    Ok(())
+}
+
+fn wrong(node: u64, state: &str, expected: &str) -> Reject {
+    Reject::wrong_state(format!("node {node}"), state, expected)
+}
