@@ -5,8 +5,8 @@
 //! when free space is below a reserve. While too few voters have space, the leader rejects new work ([`crate::leader`]). Commands that end,
 //! move or delete something still work, using the reserve.
 
-use crate::shared::{Shared, offload};
-use std::path::Path;
+use crate::offload::offload;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -71,13 +71,12 @@ pub(crate) fn free_bytes(folder: &Path) -> std::io::Result<u64> {
 }
 
 /// Monitors the disk until the node stops.
-pub(crate) async fn watch(shared: Arc<Shared>) {
-    let folder = shared.config.data_dir.clone();
+pub(crate) async fn watch(disk: Arc<Disk>, folder: PathBuf) {
     loop {
         // Offload the check, because a hanging disk would block the thread.
         let path = folder.clone();
         match offload(move || free_bytes(&path)).await {
-            Ok(Ok(free)) => update(&shared.disk, free, &folder),
+            Ok(Ok(free)) => update(&disk, free, &folder),
             Ok(Err(e)) => {
                 tracing::warn!(error = %e, folder = %folder.display(), "free disk space unknown")
             }

@@ -27,11 +27,11 @@ use text::Form;
 type Labels = Vec<(&'static str, String)>;
 
 /// Returns the page, in the form that the caller accepts.
-pub(crate) async fn answer(shared: Arc<Shared>, headers: &HeaderMap) -> Response {
+pub(crate) async fn answer(shared: Arc<Shared>, term: Option<Arc<Term>>, headers: &HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     let form = Form::of(accepted.unwrap_or_default());
     // It reads tasks, and can wait for the disk.
-    match offload(move || form.write(&page(&shared))).await {
+    match offload(move || form.write(&page(&shared, term.as_deref()))).await {
         Ok(text) => {
             let kind = HeaderValue::from_static(form.content_type());
             ([(header::CONTENT_TYPE, kind)], text).into_response()
@@ -41,7 +41,7 @@ pub(crate) async fn answer(shared: Arc<Shared>, headers: &HeaderMap) -> Response
 }
 
 /// Collects all metrics.
-fn page(shared: &Shared) -> Registry {
+fn page(shared: &Shared, term: Option<&Term>) -> Registry {
     let mut page = Page(Registry::with_prefix("sched"));
     this_node(shared, &mut page);
     cluster(shared, &mut page);
@@ -57,8 +57,8 @@ fn page(shared: &Shared) -> Registry {
         "Spans of traces that were dropped",
         shared.tracer.dropped(),
     );
-    if let Some(term) = shared.terms.current() {
-        leader(&term, &mut page);
+    if let Some(term) = term {
+        leader(term, &mut page);
     }
     monitored::add(shared, &mut page);
     page.0

@@ -204,7 +204,7 @@ impl Node {
         let zones = Arc::new(SystemZones::open());
         let connect = channels::connect(keys.clone());
         let services = Services::start(config, replica, clock, zones, keys, connect);
-        let shared = &services.shared;
+        let shared = &services.api.shared;
         shared.holds.get_or_init(|| consensus.holds.clone());
         if let Some(set) = set {
             shared.stateful_set.get_or_init(|| set);
@@ -214,13 +214,13 @@ impl Node {
         let tls = shared.keys.tls().with_web(web.clone());
         let listener = Listener::for_clients(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
-        let disk = tokio::spawn(disk::watch(shared.clone()));
+        let disk = tokio::spawn(disk::watch(shared.disk.clone(), shared.config.data_dir.clone()));
         let upkeep = tokio::spawn(upkeep(shared.clone(), web, plain));
         let catch_up = tokio::spawn(catch_up(shared.clone()));
         let server = tokio::spawn({
-            let (shared, stop) = (shared.clone(), server_stop.clone());
+            let (api, stop) = (services.api.clone(), server_stop.clone());
             async move {
-                if let Err(e) = server::serve(shared, listener, stop.cancelled_owned()).await {
+                if let Err(e) = server::serve(api, listener, stop.cancelled_owned()).await {
                     tracing::error!(error = %e, "client port failed");
                     std::process::exit(sched_raft::FATAL_EXIT_CODE);
                 }
@@ -245,27 +245,27 @@ impl Node {
 
     /// Returns this node's id, which was created with its data folder.
     pub fn id(&self) -> NodeId {
-        self.services.shared.replica.node()
+        self.services.api.replica.node()
     }
 
     /// Returns the fingerprint by which clients recognize the cluster.
     pub fn fingerprint(&self) -> String {
-        self.services.shared.keys.fingerprint().to_string()
+        self.services.api.keys.fingerprint().to_string()
     }
 
     /// Returns the configuration, with the actual ports.
     pub fn config(&self) -> &Config {
-        &self.services.shared.config
+        &self.services.api.config
     }
 
     /// Returns the fault that keeps this node's own worker from taking runs.
     pub fn worker_fault(&self) -> Option<String> {
-        self.services.shared.worker_fault.get()
+        self.services.api.worker_fault.get()
     }
 
     /// Returns the version of the time-zone data in use.
     pub fn zone_data(&self) -> String {
-        self.services.shared.zones.version().to_string()
+        self.services.api.zones.version().to_string()
     }
 
     /// Waits until the node knows a leader.
@@ -273,7 +273,7 @@ impl Node {
         // The channel stays open as long as this node lives.
         let _ = self
             .services
-            .shared
+            .api
             .replica
             .roles()
             .wait_for(|role| role.leader.is_some())
@@ -282,7 +282,7 @@ impl Node {
 
     /// Waits until this node cannot become part of a cluster, and returns the reason and the remedy.
     pub async fn refused(&self) -> String {
-        let mut bootstrap = self.services.shared.replica.bootstrap();
+        let mut bootstrap = self.services.api.replica.bootstrap();
         loop {
             if let Bootstrap::Failed { reason } = &*bootstrap.borrow_and_update() {
                 return reason.clone();
@@ -295,19 +295,19 @@ impl Node {
     /// Waits until this node was removed from the cluster and its worker's runs have ended. The node is useless then: [`stop`](Self::stop)
     /// it.
     pub async fn removed(&self) {
-        self.services.shared.replica.removed().await;
+        self.services.api.replica.removed().await;
         self.runs_ended().await;
     }
 
     /// Whether this node knows that it was removed from the cluster.
     pub fn is_removed(&self) -> bool {
-        self.services.shared.replica.removed().now_or_never().is_some()
+        self.services.api.replica.removed().now_or_never().is_some()
     }
 
     /// Waits some seconds for the removal of this node, if its StatefulSet has shrunk below it. Call it before [`stop`](Self::stop).
     pub async fn leave(&self) {
-        if let Some(set) = self.services.shared.stateful_set.get() {
-            set.leave(&self.services.shared).await;
+        if let Some(set) = self.services.api.stateful_set.get() {
+            set.leave(&self.services.api.replica).await;
         }
     }
 
@@ -329,7 +329,7 @@ impl Node {
     /// Shuts down cleanly: stops the worker and transfers leadership, then stops the servers and closes the log. Commands and containers
     /// continue if they can.
     pub async fn stop(self) {
-        let shared = self.services.shared.clone();
+        let shared = self.services.api.shared.clone();
         shared.stopping.cancel();
         let patience = Duration::from_millis(shared.config.drain_ms);
         let mut worker = self.worker.map(|worker| tokio::spawn(worker.stop(patience)));
@@ -365,7 +365,7 @@ impl Node {
         self.upkeep.abort();
         self.catch_up.abort();
         let node = shared.replica.node();
-        drop((shared, self.services.shared));
+        drop((shared, self.services.api));
         // Wait, so that the next node on this folder does not find it in use.
         if timeout(CLOSE_TIMEOUT, self.released).await.is_err() {
             tracing::warn!("data folder not released in time");
@@ -378,7 +378,7 @@ async fn catch_up(shared: Arc<Shared>) {
     shared.replica.caught_up().await;
     shared.has_caught_up.store(true, Ordering::Relaxed);
     if let Some(set) = shared.stateful_set.get() {
-        set.keep_key(&shared).await;
+        set.keep_key(&shared.config, &shared.keys.cluster()).await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Each node reports to the leader its own events: refused calls for the audit log, tokens that were used, and which cluster key it has
 //! stored.
 
-use crate::auth::own_call;
+use crate::auth::{Gate, own_call};
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use sched_core::NodeId;
@@ -27,7 +27,8 @@ const NOTES_PERIOD: Duration = Duration::from_secs(60);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports to the leader, whichever node that is, until it is aborted.
-pub(crate) async fn run(shared: Arc<Shared>) {
+pub(crate) async fn run(auth: Arc<Gate>) {
+    let shared = &auth.shared;
     let mut notes = Notes::default();
     let mut notes_at = Instant::now() + NOTES_PERIOD;
     loop {
@@ -35,9 +36,9 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         // Notes that could not be delivered are kept until they are, so an unreachable leader costs no memory.
         if notes == Notes::default() && Instant::now() >= notes_at {
             notes_at = Instant::now() + NOTES_PERIOD;
-            notes = shared.gate.notes().take();
+            notes = auth.notes().take();
         }
-        let key_epoch = new_key(&shared);
+        let key_epoch = new_key(shared);
         if key_epoch.is_none() && notes == Notes::default() {
             continue;
         }
@@ -48,7 +49,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             tokens_used: tokens_used.clone(),
             refused: refused.iter().map(refusal_to_wire).collect(),
         };
-        match deliver(&shared, report).await {
+        match deliver(shared, report).await {
             Ok(()) => notes = Notes::default(),
             Err(problem) => tracing::debug!(problem, "report not delivered, retrying"),
         }

@@ -3,7 +3,7 @@
 //! They open no socket and no file, and start no process: their dependencies are passed in. So the simulation runs them as they are.
 
 use crate::api;
-use crate::api::minutes::Forecast;
+use crate::api::ApiContext;
 use crate::auth::Gate;
 use crate::channels::Channels;
 use crate::clock::Clock;
@@ -12,7 +12,7 @@ use crate::counters::Counters;
 use crate::disk::Disk;
 use crate::events::Events;
 use crate::keys::Keys;
-use crate::leader::{self, Terms};
+use crate::leader::{self, Leadership};
 use crate::shared::{Shared, WorkerFault};
 use crate::watchers::Watchers;
 use crate::zones::SystemZones;
@@ -28,7 +28,7 @@ use tonic::service::Routes;
 
 /// The running services of a node.
 pub struct Services {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) api: Arc<ApiContext>,
     pub(crate) duties: JoinHandle<()>,
     duties_stop: CancellationToken,
 }
@@ -53,27 +53,25 @@ impl Services {
             zones,
             counters: Counters::default(),
             tracer: Tracer::start(&config.otlp_endpoint, "schednode", &config.name),
-            disk: Disk::new(config.disk_reserve_mib << 20),
+            disk: Arc::new(Disk::new(config.disk_reserve_mib << 20)),
             keys,
             channels: Channels::new(connect),
-            terms: Terms::default(),
             watchers: Arc::new(Watchers::default()),
             events: Arc::new(Events::new(applied)),
             stopping: CancellationToken::new(),
             has_caught_up: AtomicBool::new(false),
             worker_fault: WorkerFault::default(),
-            gate: Gate::default(),
             stateful_set: OnceLock::new(),
             holds: OnceLock::new(),
-            forecast: Forecast::default(),
             config,
         });
         // Ends with the replica.
         tokio::spawn(follow(changes, shared.watchers.clone(), shared.events.clone()));
         let duties_stop = CancellationToken::new();
-        let duties = tokio::spawn(leader::watch(shared.clone(), duties_stop.clone()));
+        let leadership = Arc::new(Leadership::new(Arc::new(Gate::new(shared))));
+        let duties = tokio::spawn(leader::watch(leadership.clone(), duties_stop.clone()));
         Self {
-            shared,
+            api: Arc::new(ApiContext::new(leadership)),
             duties,
             duties_stop,
         }
@@ -81,7 +79,7 @@ impl Services {
 
     /// Returns the gRPC services for clients and workers.
     pub fn grpc(&self) -> Routes {
-        api::grpc(&self.shared)
+        api::grpc(&self.api)
     }
 
     /// Asks the leader's duties to stop. Clients are still answered.

@@ -1,7 +1,5 @@
 //! State shared by all parts of the node.
 
-use crate::api::minutes::Forecast;
-use crate::auth::Gate;
 use crate::channels::Channels;
 use crate::clock::Clock;
 use crate::config::Config;
@@ -9,7 +7,6 @@ use crate::counters::Counters;
 use crate::disk::Disk;
 use crate::events::Events;
 use crate::keys::Keys;
-use crate::leader::Terms;
 pub(crate) use crate::offload::offload;
 use crate::state;
 use crate::watchers::Watchers;
@@ -42,12 +39,10 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
     /// Spans of runs, and of the attempts of this node's worker.
     pub(crate) tracer: Tracer,
-    pub(crate) disk: Disk,
+    pub(crate) disk: Arc<Disk>,
     pub(crate) keys: Arc<Keys>,
     /// Connections to the other nodes' client ports.
     pub(crate) channels: Channels,
-    /// The current term, while this node leads.
-    pub(crate) terms: Terms,
     pub(crate) watchers: Arc<Watchers>,
     pub(crate) events: Arc<Events>,
     /// Cancelled when the node begins to stop, so that waiting callers go to another node.
@@ -55,9 +50,6 @@ pub(crate) struct Shared {
     /// Set once a leader has reached this node since its start, and it has caught up.
     pub(crate) has_caught_up: AtomicBool,
     pub(crate) worker_fault: WorkerFault,
-    pub(crate) gate: Gate,
-    /// Expected starts, for charts.
-    pub(crate) forecast: Forecast,
     /// Set if this node is a pod of one.
     pub(crate) stateful_set: std::sync::OnceLock<Arc<crate::stateful_set::StatefulSet>>,
     /// Absent in the simulation, where consensus has no thread of its own.

@@ -9,8 +9,8 @@
 
 use crate::config::Config;
 use crate::kubernetes::{Api, ordinal};
-use crate::shared::Shared;
 use crate::voters::VOTERS_MAX;
+use sched_raft::Replica;
 use sched_trust::ClusterKey;
 use std::path::Path;
 use std::sync::Arc;
@@ -90,13 +90,13 @@ impl StatefulSet {
     }
 
     /// Creates the Secret from the key of the first pod, if it is missing. Reports one with another key.
-    pub(crate) async fn keep_key(&self, shared: &Shared) {
-        if self.ordinal > 0 || !shared.config.cluster_key_file.as_os_str().is_empty() {
+    pub(crate) async fn keep_key(&self, config: &Config, own: &ClusterKey) {
+        if self.ordinal > 0 || !config.cluster_key_file.as_os_str().is_empty() {
             return;
         }
-        let (own, secret) = (shared.keys.cluster(), self.secret());
+        let secret = self.secret();
         let stored = persist("the Secret", || async {
-            self.publish(&own).await?;
+            self.publish(own).await?;
             self.api.key(&secret).await
         });
         if stored.await.is_some_and(|stored| stored.to_pem() != own.to_pem()) {
@@ -108,12 +108,12 @@ impl StatefulSet {
     }
 
     /// Waits for the removal of this node, if the set has shrunk below it. A set without pods keeps its members.
-    pub(crate) async fn leave(&self, shared: &Shared) {
+    pub(crate) async fn leave(&self, replica: &Replica) {
         let removed = async {
             // No answer means unknown. The first pod is the last to go, so it need not ask.
             if self.ordinal > 0 && (1..=self.ordinal).contains(&persist("the number of pods", || self.replicas()).await)
             {
-                shared.replica.removed().await;
+                replica.removed().await;
             }
         };
         if timeout(REMOVAL_TIMEOUT, removed).await.is_err() {

@@ -5,11 +5,11 @@
 
 use super::asked::Asked;
 use super::changes::{CONFLICTS_MAX, Seen, look, other_call, stored_reply, wire};
-use super::{definitions, reads, submit};
+use super::{ApiContext, definitions, reads, submit};
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::{state, status};
 use sched_core::apply::{Position, apply_entry};
 use sched_core::call::Call;
@@ -34,25 +34,25 @@ struct Plan {
     items: Vec<Item>,
 }
 
-pub(super) async fn apply(shared: &Shared, caller: &Caller, mut call: ApplyRequest) -> Result<ApplyReply, Status> {
+pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequest) -> Result<ApplyReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     for _ in 0..CONFLICTS_MAX {
-        reads::barrier(shared).await?;
+        reads::barrier(api).await?;
         // Before any precondition: the first request has changed their subject.
-        if let Some(stored) = stored_reply(&shared.replica.view(), &asked).filter(|_| !call.dry_run) {
+        if let Some(stored) = stored_reply(&api.replica.view(), &asked).filter(|_| !call.dry_run) {
             let first_call = stored.call;
             let reply = wire(stored.for_request(first_call, asked.content))?;
-            return describe(shared, caller, &reply, first_call == Call::Submit, Vec::new()).await;
+            return describe(api, caller, &reply, first_call == Call::Submit, Vec::new()).await;
         }
-        let now = wire(shared.leader_time().await)?;
-        let plan = plan(shared, caller, &asked, &call, now).await?;
+        let now = wire(api.leader_time().await)?;
+        let plan = plan(api, caller, &asked, &call, now).await?;
         if call.dry_run {
-            return dry_run(shared, caller, plan, now).await;
+            return dry_run(api, caller, plan, now).await;
         }
         let is_created = plan.result == ApplyResult::Created;
-        let outcome = shared.propose(origin::current(), plan.items).await.pop();
+        let outcome = api.propose(origin::current(), plan.items).await.pop();
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
-            Ok(reply) => return describe(shared, caller, &reply, is_created, plan.changed).await,
+            Ok(reply) => return describe(api, caller, &reply, is_created, plan.changed).await,
             // Another change was faster. The next plan decides.
             Err(ProposeError::Reject(Reject::Conflict { .. })) => {}
             Err(ProposeError::Reject(Reject::NameTaken { .. })) if is_created => {}
@@ -63,15 +63,15 @@ pub(super) async fn apply(shared: &Shared, caller: &Caller, mut call: ApplyReque
 }
 
 async fn plan(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     asked: &Asked,
     call: &ApplyRequest,
     now: Timestamp,
 ) -> Result<Plan, Status> {
-    let (wanted, stored) = wanted_and_stored(shared, caller, call, now).await?;
+    let (wanted, stored) = wanted_and_stored(api, caller, call, now).await?;
     check_preconditions(call, stored.as_ref())?;
-    let is_parent_alive = |parent: &TaskRef| is_created_before(call, parent) || is_alive(shared, caller, parent);
+    let is_parent_alive = |parent: &TaskRef| is_created_before(call, parent) || is_alive(api, caller, parent);
     let (mut items, stored) = match stored {
         Some(ended) if has_outlived_parents(&ended, &wanted.spec, is_parent_alive) => {
             let task = TaskRef::Id(ended.id);
@@ -87,8 +87,8 @@ async fn plan(
         stored => (Vec::new(), stored),
     };
     let (mut command, changed) = match stored {
-        Some(stored) => update_command(shared, caller, asked, wanted, stored, now).await?,
-        None => (submit_command(shared, caller, asked, wanted, now).await?, Vec::new()),
+        Some(stored) => update_command(api, caller, asked, wanted, stored, now).await?,
+        None => (submit_command(api, caller, asked, wanted, now).await?, Vec::new()),
     };
     let result = match &command {
         Command::Submit { .. } => ApplyResult::Created,
@@ -108,7 +108,7 @@ async fn plan(
 
 /// Reads the requested definition, and the task that it is for.
 async fn wanted_and_stored(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     call: &ApplyRequest,
     now: Timestamp,
@@ -123,11 +123,11 @@ async fn wanted_and_stored(
             .transpose(),
     )?;
     let patched_task = match (&definition, &target) {
-        (Definition::Patch(_), Some(target)) => Some(look(shared, caller, target)?),
+        (Definition::Patch(_), Some(target)) => Some(look(api, caller, target)?),
         _ => None,
     };
     let (zones, base) = (
-        shared.zones.clone(),
+        api.zones.clone(),
         patched_task.as_ref().map(|seen| seen.task.spec.clone()),
     );
     let read = move || match (definition, base) {
@@ -142,12 +142,12 @@ async fn wanted_and_stored(
         ),
         (Definition::Patch(_), None) => Err(Reject::invalid("task", "is absent; a patch needs one")),
     };
-    let mut wanted = wire(shared.gate.effort.run(caller.principal, read).await?)?;
+    let mut wanted = wire(api.auth.effort.run(caller.principal, read).await?)?;
     wanted.late_ok |= call.late_ok;
     let namespace = wanted.spec.namespace.clone();
     let stored = match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
         _ if patched_task.is_some() => patched_task,
-        Some(target) => match look(shared, caller, &target) {
+        Some(target) => match look(api, caller, &target) {
             Err(status) if status.code() == tonic::Code::NotFound && matches!(target, TaskRef::Name { .. }) => None,
             stored => Some(stored?),
         },
@@ -183,8 +183,8 @@ fn has_outlived_parents(stored: &Seen, wanted: &TaskSpec, is_alive: impl Fn(&Tas
     state.is_ended() && state != TaskState::Terminated && parents.iter().any(is_alive)
 }
 
-fn is_alive(shared: &Shared, caller: &Caller, task: &TaskRef) -> bool {
-    let view = shared.replica.view();
+fn is_alive(api: &ApiContext, caller: &Caller, task: &TaskRef) -> bool {
+    let view = api.replica.view();
     let id = reads::resolve(&view, &caller.access, task).ok();
     let status = id.and_then(|id| state::status(&view, id).or_stop());
     status.is_some_and(|status| !status.state.is_ended())
@@ -205,30 +205,27 @@ fn drop_future_parents(spec: &mut TaskSpec, call: &ApplyRequest) {
 }
 
 async fn submit_command(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     asked: &Asked,
     wanted: Task,
     now: Timestamp,
 ) -> Result<Command, Status> {
-    wire(disk_guard::check(shared))?;
-    let (basis, asked) = (
-        submit::Basis::new(shared, caller, shared.replica.view(), now),
-        asked.clone(),
-    );
+    wire(disk_guard::check(&api.leadership))?;
+    let (basis, asked) = (submit::Basis::new(api, caller, api.replica.view(), now), asked.clone());
     let request = v1::SubmitRequest {
         task: Some(wanted.to_message()),
         late_ok: wanted.late_ok,
         ..Default::default()
     };
     let work = move || basis.command(&mut Compiled::default(), &asked, request);
-    wire(shared.gate.effort.run(caller.principal, work).await?)
+    wire(api.auth.effort.run(caller.principal, work).await?)
 }
 
 /// Returns the `Update` of a task, and the parts that it changes. An equal task gets one too, so that the answer is remembered: a
 /// repetition must not undo what others change meanwhile.
 async fn update_command(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     asked: &Asked,
     mut wanted: Task,
@@ -255,16 +252,16 @@ async fn update_command(
         late_ok: wanted.late_ok,
         ..Default::default()
     };
-    let basis = definitions::Basis::read(shared, caller, request.spec.as_ref())?;
-    let (zones, asked) = (shared.zones.clone(), asked.clone());
+    let basis = definitions::Basis::read(api, caller, request.spec.as_ref())?;
+    let (zones, asked) = (api.zones.clone(), asked.clone());
     let work = move || basis.updated(&zones, stored, &request, &asked, now);
-    let command = wire(shared.gate.effort.run(caller.principal, work).await?)?;
+    let command = wire(api.auth.effort.run(caller.principal, work).await?)?;
     Ok((command, changed.into_iter().map(str::to_owned).collect()))
 }
 
 /// Turns the reply to a command into that of the call.
 async fn describe(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     reply: &Reply,
     is_created: bool,
@@ -284,10 +281,10 @@ async fn describe(
         (false, true) => ApplyResult::Unchanged,
         (false, false) => ApplyResult::Updated,
     };
-    let (view, zones, access) = (shared.replica.view(), shared.zones.clone(), caller.access.clone());
+    let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
     let read = move || reads::task_on_wire(&view, &zones, &access, id);
     // The change was made, even if the task is gone by now.
-    let task = shared.gate.effort.run(caller.principal, read).await?;
+    let task = api.auth.effort.run(caller.principal, read).await?;
     let task = task.unwrap_or_else(|_| v1::Task {
         id: id.0,
         generation,
@@ -301,15 +298,15 @@ async fn describe(
     })
 }
 
-async fn dry_run(shared: &Shared, caller: &Caller, plan: Plan, now: Timestamp) -> Result<ApplyReply, Status> {
+async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) -> Result<ApplyReply, Status> {
     let Plan { result, changed, items } = plan;
-    let (view, zones, access) = (shared.replica.view(), shared.zones.clone(), caller.access.clone());
+    let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
     let work = move || {
         let mut tables = Staged::new(&view);
         let id = apply_staged(&mut tables, now, items)?;
         reads::task_on_wire(&tables, &zones, &access, id)
     };
-    let mut task = shared.gate.effort.run(caller.principal, work).await??;
+    let mut task = api.auth.effort.run(caller.principal, work).await??;
     if result == ApplyResult::Created {
         task.id = 0;
     }

@@ -4,11 +4,11 @@
 
 use super::asked::Asked;
 use super::changes::{change, other_call, remembered, wire};
-use super::hidden;
 use super::reads::barrier;
+use super::{ApiContext, hidden};
 use crate::auth::Caller;
 use crate::leader::disk_guard;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::sources::{self, Reading};
 use crate::status;
 use sched_core::access::{Access, NamespaceRules};
@@ -36,23 +36,23 @@ const READINGS_MAX: usize = 4;
 static READINGS: Semaphore = Semaphore::const_new(READINGS_MAX);
 
 pub(super) async fn set(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: SetCalendarRequest,
 ) -> Result<SetCalendarReply, Status> {
-    wire(disk_guard::check(shared))?;
+    wire(disk_guard::check(&api.leadership))?;
     let asked = wire(Asked::read(caller, &mut call))?;
     let (namespace, name) = wire(from_wire::calendar_name(call.namespace, call.name))?;
     let (mut calendar, mut warnings) = (wire(from_wire::calendar(call.calendar))?, Vec::new());
     wire(validate::calendar(&calendar))?;
     if let Some(source) = calendar.source.take() {
-        if let Some(reply) = remembered(&shared.replica.view(), &asked, Call::SetCalendar)? {
-            return set_reply(shared, (&namespace, &name), &reply, warnings);
+        if let Some(reply) = remembered(&api.replica.view(), &asked, Call::SetCalendar)? {
+            return set_reply(api, (&namespace, &name), &reply, warnings);
         }
-        Reading { calendar, warnings } = follow(shared, caller, &namespace, (calendar, *source)).await?;
+        Reading { calendar, warnings } = follow(api, caller, &namespace, (calendar, *source)).await?;
     }
     wire(
-        ClosedTimes::compile(&calendar, &*shared.zones).map_err(|e| Reject::Invalid {
+        ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Reject::Invalid {
             field: "calendar.zone".into(),
             problem: e.to_string(),
         }),
@@ -63,20 +63,20 @@ pub(super) async fn set(
         calendar: Box::new(calendar),
         generation: call.generation,
     };
-    let reply = change(shared, &asked, command).await?;
-    set_reply(shared, (&namespace, &name), &reply, warnings)
+    let reply = change(api, &asked, command).await?;
+    set_reply(api, (&namespace, &name), &reply, warnings)
 }
 
 /// Returns the answer to a change. The calendar may have changed again since.
 fn set_reply(
-    shared: &Shared,
+    api: &ApiContext,
     (namespace, name): (&str, &str),
     reply: &Reply,
     warnings: Vec<String>,
 ) -> Result<SetCalendarReply, Status> {
     let reply = to_wire::set_calendar_reply(reply).ok_or_else(other_call)?;
     let key = Key::Calendar(namespace, name);
-    let stored: Option<Calendar> = read_record(&shared.replica.view(), &key, Kind::Calendar).or_stop();
+    let stored: Option<Calendar> = read_record(&api.replica.view(), &key, Kind::Calendar).or_stop();
     let stored = stored.map(|calendar| to_wire::calendar_summary(name, &calendar));
     Ok(SetCalendarReply {
         days: stored.as_ref().map_or(0, |calendar| calendar.days),
@@ -88,7 +88,7 @@ fn set_reply(
 
 /// Reads the source of a new calendar, on behalf of its caller.
 async fn follow(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     namespace: &str,
     (calendar, source): (CalendarSpec, CalendarSource),
@@ -98,17 +98,17 @@ async fn follow(
         return Err(status::invalid("days", format!("days and intervals {problem}")));
     }
     let rules = {
-        let view = shared.replica.view();
+        let view = api.replica.view();
         let access = caller.on(&view, Call::SetCalendar)?;
         wire(access.allows(Call::SetCalendar, Some(namespace)))?;
         wire(access.allows_source(&source))?;
         NamespaceRules::read(&view, namespace).or_stop()
     };
-    let now = wire(shared.leader_time().await)?;
+    let now = wire(api.leader_time().await)?;
     let Ok(_place) = READINGS.try_acquire() else {
         return Err(status::overloaded("the leader is reading other calendars", 500));
     };
-    let reading = sources::read(&shared.zones, &rules, (calendar.description, source), now).await;
+    let reading = sources::read(&api.zones, &rules, (calendar.description, source), now).await;
     reading.map_err(|problem| status::invalid("url", problem))
 }
 
@@ -129,7 +129,7 @@ fn source_of(
 }
 
 pub(super) async fn delete(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: DeleteCalendarRequest,
 ) -> Result<DeleteCalendarReply, Status> {
@@ -140,18 +140,18 @@ pub(super) async fn delete(
         name,
         generation: call.generation,
     };
-    change(shared, &asked, command).await?;
+    change(api, &asked, command).await?;
     Ok(DeleteCalendarReply {})
 }
 
 pub(super) async fn get(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     call: GetCalendarRequest,
 ) -> Result<GetCalendarReply, Status> {
     let (namespace, name) = wire(from_wire::calendar_name(call.namespace, call.name))?;
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::GetCalendar)?;
     wire(access.allows(Call::GetCalendar, Some(&namespace)))?;
     let key = Key::Calendar(&namespace, &name);
@@ -176,14 +176,14 @@ pub(super) async fn get(
 }
 
 pub(super) async fn list(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     call: ListCalendarsRequest,
 ) -> Result<ListCalendarsReply, Status> {
     // The name is a placeholder; only the namespace is used.
     let (namespace, _) = wire(from_wire::calendar_name(call.namespace, "any".to_owned()))?;
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::ListCalendars)?;
     wire(access.allows(Call::ListCalendars, Some(&namespace)))?;
     let (from, to) = Key::calendars_of(&namespace);

@@ -1,12 +1,13 @@
 //! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
 
+use super::ApiContext;
 use super::asked::Asked;
 use super::reads::{self, after_pause, task_and_status};
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::recurrences::compile;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Principal;
@@ -33,16 +34,15 @@ use tonic::Status;
 /// Attempts to compute a change while the task keeps changing.
 pub(super) const CONFLICTS_MAX: usize = 5;
 
-pub(super) async fn propose(shared: &Shared, asked: &Asked, command: Command) -> Result<Reply, ProposeError> {
-    shared
-        .propose(origin::current(), vec![asked.item(command)])
+pub(super) async fn propose(api: &ApiContext, asked: &Asked, command: Command) -> Result<Reply, ProposeError> {
+    api.propose(origin::current(), vec![asked.item(command)])
         .await
         .pop()
         .unwrap_or(Err(ProposeError::Stopped))
 }
 
-pub(super) async fn change(shared: &Shared, asked: &Asked, command: Command) -> Result<Reply, Status> {
-    propose(shared, asked, command).await.map_err(|e| status::refuse(&e))
+pub(super) async fn change(api: &ApiContext, asked: &Asked, command: Command) -> Result<Reply, Status> {
+    propose(api, asked, command).await.map_err(|e| status::refuse(&e))
 }
 
 /// Returns the stored reply to an earlier call with the same request key.
@@ -80,44 +80,44 @@ pub(super) fn wire<T>(result: Result<T, Reject>) -> Result<T, Status> {
     result.map_err(|e| status::rejected(&e))
 }
 
-pub(super) async fn dequeue(shared: &Shared, caller: &Caller, mut call: DequeueRequest) -> Result<TaskReply, Status> {
+pub(super) async fn dequeue(api: &ApiContext, caller: &Caller, mut call: DequeueRequest) -> Result<TaskReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let task = wire(from_wire::task_ref(call.task))?;
-    task_reply(&change(shared, &asked, Command::Dequeue { task, kill: call.kill }).await?)
+    task_reply(&change(api, &asked, Command::Dequeue { task, kill: call.kill }).await?)
 }
 
-pub(super) async fn trigger(shared: &Shared, caller: &Caller, mut call: TriggerRequest) -> Result<RunReply, Status> {
-    wire(disk_guard::check(shared))?;
+pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: TriggerRequest) -> Result<RunReply, Status> {
+    wire(disk_guard::check(&api.leadership))?;
     let asked = wire(Asked::read(caller, &mut call))?;
     let task = wire(from_wire::task_ref(call.task))?;
     let params = from_wire::params(call.params);
     wire(validate::params(&params).and_then(|()| refuse_in_params(&params)))?;
-    run_reply(&change(shared, &asked, Command::Trigger { task, params }).await?)
+    run_reply(&change(api, &asked, Command::Trigger { task, params }).await?)
 }
 
-pub(super) async fn retry(shared: &Shared, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, Status> {
-    wire(disk_guard::check(shared))?;
+pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, Status> {
+    wire(disk_guard::check(&api.leadership))?;
     let asked = wire(Asked::read(caller, &mut call))?;
     let run = wire(from_wire::run_id(call.run))?;
-    run_reply(&change(shared, &asked, Command::Retry { run }).await?)
+    run_reply(&change(api, &asked, Command::Retry { run }).await?)
 }
 
-pub(super) async fn resolve(shared: &Shared, caller: &Caller, mut call: ResolveRequest) -> Result<RunReply, Status> {
+pub(super) async fn resolve(api: &ApiContext, caller: &Caller, mut call: ResolveRequest) -> Result<RunReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let run = wire(from_wire::run_id(call.run))?;
     let resolution = wire(from_wire::resolution(call.resolution))?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
-    run_reply(&change(shared, &asked, Command::Resolve { run, resolution }).await?)
+    run_reply(&change(api, &asked, Command::Resolve { run, resolution }).await?)
 }
 
 /// Sets the state's time back to leader time, which a majority's clocks confirm.
 pub(super) async fn reset_clock(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: ResetClockRequest,
 ) -> Result<ResetClockReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
-    let Some(to) = shared.terms.current().and_then(|term| term.state_ahead_of(shared)) else {
+    let Some(to) = api.leadership.term().and_then(|term| term.state_ahead_of(api)) else {
         return Err(status::rejected(&Reject::wrong_state(
             "the time of the state",
             "not known to be ahead of the clocks of a majority",
@@ -125,47 +125,47 @@ pub(super) async fn reset_clock(
         )));
     };
     tracing::warn!(%to, "state's time set back by an operator");
-    change(shared, &asked, Command::ResetClock { to }).await?;
+    change(api, &asked, Command::ResetClock { to }).await?;
     Ok(ResetClockReply {
         now_unix_ms: to.as_millis(),
     })
 }
 
-pub(super) async fn cancel(shared: &Shared, caller: &Caller, mut call: CancelRequest) -> Result<RunReply, Status> {
+pub(super) async fn cancel(api: &ApiContext, caller: &Caller, mut call: CancelRequest) -> Result<RunReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let run = wire(from_wire::run_id(call.run))?;
-    run_reply(&change(shared, &asked, Command::Cancel { run }).await?)
+    run_reply(&change(api, &asked, Command::Cancel { run }).await?)
 }
 
-pub(super) async fn pause(shared: &Shared, caller: &Caller, mut call: PauseRequest) -> Result<TaskReply, Status> {
+pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequest) -> Result<TaskReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let task = wire(from_wire::task_ref(call.task))?;
     let until = wire(call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose())?;
     wire(validate::text("note", &call.note))?;
     let note = call.note;
-    let reply = change(shared, &asked, Command::Pause { task, until, note }).await?;
-    after_pause(shared, task_reply(&reply)?).await
+    let reply = change(api, &asked, Command::Pause { task, until, note }).await?;
+    after_pause(api, task_reply(&reply)?).await
 }
 
 pub(super) async fn shutdown(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: ShutdownRequest,
 ) -> Result<ShutdownReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     wire(validate::text("message", &call.message))?;
-    change(shared, &asked, Command::Shutdown { message: call.message })
+    change(api, &asked, Command::Shutdown { message: call.message })
         .await
         .map(|_| ShutdownReply {})
 }
 
-pub(super) async fn start(shared: &Shared, caller: &Caller, mut call: StartRequest) -> Result<StartReply, Status> {
+pub(super) async fn start(api: &ApiContext, caller: &Caller, mut call: StartRequest) -> Result<StartReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
-    change(shared, &asked, Command::Start).await.map(|_| StartReply {})
+    change(api, &asked, Command::Start).await.map(|_| StartReply {})
 }
 
 pub(super) async fn drain_worker(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: DrainWorkerRequest,
 ) -> Result<DrainWorkerReply, Status> {
@@ -173,19 +173,19 @@ pub(super) async fn drain_worker(
     wire(validate::name("worker", &call.worker))?;
     wire(validate::text("note", &call.note))?;
     let (worker, note) = (call.worker, call.note);
-    change(shared, &asked, Command::DrainWorker { worker, note })
+    change(api, &asked, Command::DrainWorker { worker, note })
         .await
         .map(|_| DrainWorkerReply {})
 }
 
 pub(super) async fn undrain_worker(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: UndrainWorkerRequest,
 ) -> Result<UndrainWorkerReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     wire(validate::name("worker", &call.worker))?;
-    change(shared, &asked, Command::UndrainWorker { worker: call.worker })
+    change(api, &asked, Command::UndrainWorker { worker: call.worker })
         .await
         .map(|_| UndrainWorkerReply {})
 }
@@ -193,15 +193,15 @@ pub(super) async fn undrain_worker(
 /// Clears the spool in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues
 /// where the first one stopped.
 pub(super) async fn clear_spool(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: ClearSpoolRequest,
 ) -> Result<ClearSpoolReply, Status> {
     let mut asked = wire(Asked::read(caller, &mut call))?;
-    let upto = state::meta(&shared.replica.view()).or_stop().spool_tail;
+    let upto = state::meta(&api.replica.view()).or_stop().spool_tail;
     let mut removed = 0;
     loop {
-        let reply = propose(shared, &asked, Command::ClearSpool { upto }).await;
+        let reply = propose(api, &asked, Command::ClearSpool { upto }).await;
         asked.key = None;
         match reply.map_err(|e| status::refuse(&e))? {
             Reply::Count { count, more } => {
@@ -225,12 +225,12 @@ pub(super) struct Seen {
 }
 
 /// Returns a task as the caller may see it.
-pub(super) fn look(shared: &Shared, caller: &Caller, task: &TaskRef) -> Result<Seen, Status> {
-    let view = &shared.replica.view();
+pub(super) fn look(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Result<Seen, Status> {
+    let view = &api.replica.view();
     let id = reads::resolve(view, &caller.access, task)?;
     let (task, status) = task_and_status(view, id)?;
     let calendars = Compiled::default()
-        .of(view, &*shared.zones, &status.namespace, &status.bounds.calendars)
+        .of(view, &*api.zones, &status.namespace, &status.bounds.calendars)
         .or_stop();
     Ok(Seen {
         id,
@@ -242,7 +242,7 @@ pub(super) fn look(shared: &Shared, caller: &Caller, task: &TaskRef) -> Result<S
 
 /// Computes and proposes a change. Retries if the task changed meanwhile. A repeated call computes nothing.
 pub(super) async fn computed<T>(
-    shared: &Shared,
+    api: &ApiContext,
     (caller, asked): (&Caller, &Asked),
     task: TaskRef,
     (call, pinned): (Call, bool),
@@ -250,15 +250,15 @@ pub(super) async fn computed<T>(
     compute: impl Fn(&SystemZones, Seen, Timestamp) -> Result<Command, Reject> + Clone + Send + 'static,
 ) -> Result<T, Status> {
     for _ in 0..CONFLICTS_MAX {
-        if let Some(reply) = remembered(&shared.replica.view(), asked, call)? {
+        if let Some(reply) = remembered(&api.replica.view(), asked, call)? {
             return on_wire(&reply);
         }
-        let seen = look(shared, caller, &task)?;
-        let now = wire(shared.leader_time().await)?;
-        let (compute, zones) = (compute.clone(), shared.zones.clone());
+        let seen = look(api, caller, &task)?;
+        let now = wire(api.leader_time().await)?;
+        let (compute, zones) = (compute.clone(), api.zones.clone());
         let work = move || compute(&zones, seen, now);
-        let command = wire(shared.gate.effort.run(caller.principal, work).await?)?;
-        match propose(shared, asked, command).await {
+        let command = wire(api.auth.effort.run(caller.principal, work).await?)?;
+        match propose(api, asked, command).await {
             Err(ProposeError::Reject(Reject::Conflict { .. })) if !pinned => {}
             result => return on_wire(&result.map_err(|e| status::refuse(&e))?),
         }
@@ -266,7 +266,7 @@ pub(super) async fn computed<T>(
     Err(status::overloaded("the task changes too often", 100))
 }
 
-pub(super) async fn move_task(shared: &Shared, caller: &Caller, mut call: MoveRequest) -> Result<TaskReply, Status> {
+pub(super) async fn move_task(api: &ApiContext, caller: &Caller, mut call: MoveRequest) -> Result<TaskReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let task = wire(from_wire::task_ref(call.task))?;
     let start = call
@@ -274,7 +274,7 @@ pub(super) async fn move_task(shared: &Shared, caller: &Caller, mut call: MoveRe
         .ok_or_else(|| status::invalid("start", "is absent; expected an instant or a delay"))?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
     let reply = computed(
-        shared,
+        api,
         (caller, &asked),
         task,
         (Call::Move, pinned.is_some()),
@@ -294,7 +294,7 @@ pub(super) async fn move_task(shared: &Shared, caller: &Caller, mut call: MoveRe
         },
     )
     .await?;
-    after_pause(shared, reply).await
+    after_pause(api, reply).await
 }
 
 /// Returns the command that moves a task's start.
@@ -356,11 +356,11 @@ fn moved(
     })
 }
 
-pub(super) async fn resume(shared: &Shared, caller: &Caller, mut call: ResumeRequest) -> Result<TaskReply, Status> {
+pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRequest) -> Result<TaskReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let task = wire(from_wire::task_ref(call.task))?;
     computed(
-        shared,
+        api,
         (caller, &asked),
         task,
         (Call::Resume, false),
@@ -392,11 +392,11 @@ pub(super) async fn resume(shared: &Shared, caller: &Caller, mut call: ResumeReq
 }
 
 pub(super) async fn backfill(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: BackfillRequest,
 ) -> Result<BackfillReply, Status> {
-    wire(disk_guard::check(shared))?;
+    wire(disk_guard::check(&api.leadership))?;
     let asked = wire(Asked::read(caller, &mut call))?;
     let task = wire(from_wire::task_ref(call.task))?;
     let from = wire(from_wire::instant("from", call.from_unix_ms))?;
@@ -404,7 +404,7 @@ pub(super) async fn backfill(
     let at_once = call.at_once;
     let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(other_call);
     computed(
-        shared,
+        api,
         (caller, &asked),
         task,
         (Call::Backfill, false),

@@ -1,10 +1,11 @@
 //! Checks the cluster for problems and says how to fix them.
 
+use super::ApiContext;
 use super::members::hear;
 use super::overview::{self, forwarded, leader_elsewhere};
 use crate::auth::Caller;
 use crate::leader::{self, clocks};
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::state::{self, END};
 use crate::status;
 use sched_core::access::Access;
@@ -49,18 +50,18 @@ const DAY_MS: i64 = 86_400_000;
 const DISK_WARNING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
 pub(super) async fn check(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     metadata: &MetadataMap,
     call: CheckRequest,
 ) -> Result<CheckReply, Status> {
     let mut findings = Findings::default();
-    if let Some(mut leader) = leader_elsewhere(shared, metadata) {
-        let request = forwarded(shared, metadata, call);
+    if let Some(mut leader) = leader_elsewhere(api, metadata) {
+        let request = forwarded(api, metadata, call);
         let asked = timeout(LEADER_TIMEOUT, leader.check(request)).await;
         if let Ok(Ok(reply)) = asked {
             // The leader does not know this node's disk.
-            disk(shared, &mut findings);
+            disk(api, &mut findings);
             let mut reply = reply.into_inner();
             reply.findings.extend(findings.0);
             reply
@@ -75,24 +76,24 @@ pub(super) async fn check(
             text.to_owned(),
             "see the leader's log; try again",
         );
-    } else if is_forwarded(metadata) && !shared.replica.roles().borrow().leading {
+    } else if is_forwarded(metadata) && !api.replica.roles().borrow().leading {
         return Err(status::refuse(&sched_raft::ProposeError::NotLeader { leader: None }));
     }
-    quorum(shared, &mut findings).await;
-    hear(shared).await;
-    members(shared, &mut findings);
-    zone_data(shared, shared.clock.now(), &mut findings);
-    clock_differences(shared, &mut findings).await;
-    disk(shared, &mut findings);
-    let view = shared.replica.view();
+    quorum(api, &mut findings).await;
+    hear(api).await;
+    members(api, &mut findings);
+    zone_data(api, api.clock.now(), &mut findings);
+    clock_differences(api, &mut findings).await;
+    disk(api, &mut findings);
+    let view = api.replica.view();
     let access = caller.on(&view, Call::Check)?;
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::meta(&view).or_stop();
-    workers(shared, &meta, &mut findings);
+    workers(api, &meta, &mut findings);
     if sees_all {
         alarms(&view, &mut findings).or_stop();
     }
-    let now = shared.clock.now();
+    let now = api.clock.now();
     let (runs, complete) = offload(move || {
         let mut found = Findings::default();
         let seen = (&view, &access);
@@ -109,9 +110,9 @@ pub(super) async fn check(
     .await?;
     findings.0.extend(runs.0);
     findings.0.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-    let meta = state::meta(&shared.replica.view()).or_stop();
+    let meta = state::meta(&api.replica.view()).or_stop();
     let kept = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
-    let nodes = shared.replica.members().len();
+    let nodes = api.replica.members().len();
     let counts = format!(
         "{} tasks, {kept} runs, {} operations in the spool, ",
         meta.tasks,
@@ -152,8 +153,8 @@ impl Findings {
     }
 }
 
-async fn quorum(shared: &Shared, findings: &mut Findings) {
-    match &*shared.replica.bootstrap().borrow() {
+async fn quorum(api: &ApiContext, findings: &mut Findings) {
+    match &*api.replica.bootstrap().borrow() {
         Bootstrap::Done { .. } => {}
         Bootstrap::Waiting { waiting } => {
             let text = format!("the cluster is not formed yet: {}", waiting.join("; "));
@@ -171,14 +172,14 @@ async fn quorum(shared: &Shared, findings: &mut Findings) {
             );
         }
     }
-    if let Err(e) = shared.replica.read_barrier().await {
+    if let Err(e) = api.replica.read_barrier().await {
         let advice = "start enough nodes that more than half of the voters run and reach each other";
         findings.error("quorum", format!("no quorum confirmed this node: {e}"), advice);
     }
 }
 
-fn members(shared: &Shared, findings: &mut Findings) {
-    for member in shared.replica.members() {
+fn members(api: &ApiContext, findings: &mut Findings) {
+    for member in api.replica.members() {
         let (node, address) = (format!("{} ({})", member.name, member.node), &member.peer_address);
         if let Some(why) = &member.refuses {
             let text = format!("node {node} at {address} refuses this node's messages: {why}");
@@ -202,14 +203,14 @@ fn members(shared: &Shared, findings: &mut Findings) {
             );
         }
     }
-    for (node, address) in shared.replica.returned() {
+    for (node, address) in api.replica.returned() {
         let text = format!(
             "node {node} at {address} was removed from the cluster, and was started again within the last hour"
         );
         let advice = "stop it permanently, or empty its data folder and start it with --join as a new node";
         findings.warn("nodes", text, advice);
     }
-    let voters = shared.replica.members().iter().filter(|member| member.voter).count();
+    let voters = api.replica.members().iter().filter(|member| member.voter).count();
     if voters == 2 {
         let text = "two voters: the loss of either stops the cluster".to_owned();
         findings.warn("nodes", text, "use one, three or five");
@@ -217,9 +218,9 @@ fn members(shared: &Shared, findings: &mut Findings) {
 }
 
 /// Checks time zone data. If it differs between nodes, a new leader would compute other run times.
-fn zone_data(shared: &Shared, now: Timestamp, findings: &mut Findings) {
-    let role = shared.replica.roles().borrow().clone();
-    let nodes = overview::members(shared, &role);
+fn zone_data(api: &ApiContext, now: Timestamp, findings: &mut Findings) {
+    let role = api.replica.roles().borrow().clone();
+    let nodes = overview::members(api, &role);
     let known = nodes.iter().filter(|node| !node.zone_data.is_empty());
     // Version and source, such as `2026b (system)`.
     let versions: BTreeSet<&str> = known.filter_map(|node| node.zone_data.split(' ').next()).collect();
@@ -243,8 +244,8 @@ fn zone_data(shared: &Shared, now: Timestamp, findings: &mut Findings) {
     }
 }
 
-async fn clock_differences(shared: &Shared, findings: &mut Findings) {
-    if shared.terms.current().is_some_and(|term| term.clocks_apart()) {
+async fn clock_differences(api: &ApiContext, findings: &mut Findings) {
+    if api.leadership.term().is_some_and(|term| term.clocks_apart()) {
         let text = "no majority of the voters' clocks confirms leader time: no scheduled tasks are fired".to_owned();
         findings.error(
             "clock",
@@ -252,7 +253,7 @@ async fn clock_differences(shared: &Shared, findings: &mut Findings) {
             "correct the wrong clocks (NTP), or start the voters that are down",
         );
     }
-    for difference in clocks::compare(shared, usize::MAX).await {
+    for difference in clocks::compare(api, usize::MAX).await {
         let ms = difference.ahead_ms;
         if ms.saturating_abs() > CLOCK_MS_NOTE {
             let text = format!(
@@ -280,8 +281,8 @@ fn ahead(ms: i64) -> &'static str {
     }
 }
 
-fn disk(shared: &Shared, findings: &mut Findings) {
-    let folder = &shared.config.data_dir;
+fn disk(api: &ApiContext, findings: &mut Findings) {
+    let folder = &api.config.data_dir;
     let path = folder.display();
     match rustix::fs::statvfs(folder) {
         Ok(stat) => {
@@ -290,11 +291,11 @@ fn disk(shared: &Shared, findings: &mut Findings) {
                 format!(
                     "{path}: {} MiB free, the reserve is {} MiB",
                     free >> 20,
-                    shared.disk.reserve_bytes() >> 20
+                    api.disk.reserve_bytes() >> 20
                 ),
                 "free disk space: a full disk stops the node, and new work is rejected unless a majority of the voters has its reserve",
             );
-            if free < shared.disk.reserve_bytes() {
+            if free < api.disk.reserve_bytes() {
                 findings.error("disk", text, advice);
             } else if free < DISK_WARNING_BYTES {
                 findings.warn("disk", text, advice);
@@ -311,8 +312,8 @@ fn disk(shared: &Shared, findings: &mut Findings) {
     }
 }
 
-fn workers(shared: &Shared, meta: &Meta, findings: &mut Findings) {
-    for (node, fault) in super::workers::faults(shared) {
+fn workers(api: &ApiContext, meta: &Meta, findings: &mut Findings) {
+    for (node, fault) in super::workers::faults(api) {
         let text = format!(
             "worker {:?} of node {node} takes no runs: {}",
             fault.worker, fault.reason
@@ -323,7 +324,7 @@ fn workers(shared: &Shared, meta: &Meta, findings: &mut Findings) {
             "follow that advice; `schedcli runs --state lost` lists the runs that need `schedcli resolve`",
         );
     }
-    let Some(term) = shared.terms.current() else { return };
+    let Some(term) = api.leadership.term() else { return };
     let (workers, slots, free) = term.registry.capacity();
     if workers == 0 {
         let text = "no worker is connected: nothing can run".to_owned();

@@ -2,13 +2,13 @@
 
 use super::asked::Asked;
 use super::changes::{Seen, computed, other_call, propose, task_reply, wire};
-use super::reads;
 use super::submit::seed;
+use super::{ApiContext, reads};
 use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::recurrences::compile;
 use crate::rules::check_task;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::NamespaceRules;
@@ -33,17 +33,17 @@ use tonic::Status;
 /// Index entries of ended runs read per round.
 const READ_MAX: usize = 4096;
 
-pub(super) async fn update(shared: &Shared, caller: &Caller, mut call: UpdateRequest) -> Result<TaskReply, Status> {
+pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRequest) -> Result<TaskReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let task = wire(from_wire::task_ref(call.task.clone()))?;
     if call.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
         return Err(status::invalid("generation", problem));
     }
-    let basis = Basis::read(shared, caller, call.spec.as_ref())?;
+    let basis = Basis::read(api, caller, call.spec.as_ref())?;
     let by = asked.clone();
     let reply = computed(
-        shared,
+        api,
         (caller, &asked),
         task,
         (Call::Update, true),
@@ -51,7 +51,7 @@ pub(super) async fn update(shared: &Shared, caller: &Caller, mut call: UpdateReq
         move |zones, seen, now| basis.updated(zones, seen, &call, &by, now),
     )
     .await?;
-    reads::after_pause(shared, reply).await
+    reads::after_pause(api, reply).await
 }
 
 /// What the leader needs to know to settle a new definition.
@@ -65,8 +65,8 @@ pub(super) struct Basis {
 }
 
 impl Basis {
-    pub(super) fn read(shared: &Shared, caller: &Caller, spec: Option<&v1::TaskSpec>) -> Result<Self, Status> {
-        let view = shared.replica.view();
+    pub(super) fn read(api: &ApiContext, caller: &Caller, spec: Option<&v1::TaskSpec>) -> Result<Self, Status> {
+        let view = api.replica.view();
         // The name is a placeholder; only the namespace is used.
         let namespace = spec.map(|spec| spec.namespace.clone()).unwrap_or_default();
         let (namespace, _) = wire(from_wire::calendar_name(namespace, "any".to_owned()))?;
@@ -77,9 +77,7 @@ impl Basis {
         Ok(Self {
             defaults: Config::read(&view).or_stop().policy_defaults(),
             rules: NamespaceRules::read(&view, &namespace).or_stop(),
-            calendars: Compiled::default()
-                .of(&view, &*shared.zones, &namespace, names)
-                .or_stop(),
+            calendars: Compiled::default().of(&view, &*api.zones, &namespace, names).or_stop(),
         })
     }
 
@@ -149,7 +147,7 @@ fn with_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpec {
 /// Deletes in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues where the
 /// first one stopped.
 pub(super) async fn delete_history(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: DeleteHistoryRequest,
 ) -> Result<DeleteHistoryReply, Status> {
@@ -164,7 +162,7 @@ pub(super) async fn delete_history(
     let before = before.unwrap_or(Timestamp::MAX);
     // Delete ledger lines only together with runs of all outcomes: lines about missed and skipped occurrences have no outcome.
     let mut lines_before = (outcomes.len() == 2).then_some(before);
-    let id = reads::resolve(&shared.replica.view(), &caller.access, &task)?;
+    let id = reads::resolve(&api.replica.view(), &caller.access, &task)?;
     let mut scan = Scan {
         task: id,
         outcomes,
@@ -173,7 +171,7 @@ pub(super) async fn delete_history(
     };
     let mut reply = DeleteHistoryReply::default();
     loop {
-        let view = shared.replica.view();
+        let view = api.replica.view();
         let (runs, kept) = offload(move || scan.step(&view).map(|runs| (runs, scan)))
             .await?
             .or_stop();
@@ -185,7 +183,7 @@ pub(super) async fn delete_history(
                 runs,
                 lines_before: lines_before.take(),
             };
-            let done = propose(shared, &asked, command).await;
+            let done = propose(api, &asked, command).await;
             asked.key = None;
             match done.map_err(|e| status::refuse(&e))? {
                 Reply::History { runs, lines } => {
@@ -257,9 +255,9 @@ impl Scan {
     }
 }
 
-pub(super) async fn get_config(shared: &Shared, caller: &Caller, _: GetConfigRequest) -> Result<ConfigReply, Status> {
-    reads::barrier(shared).await?;
-    let view = shared.replica.view();
+pub(super) async fn get_config(api: &ApiContext, caller: &Caller, _: GetConfigRequest) -> Result<ConfigReply, Status> {
+    reads::barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::GetConfig)?;
     let mut reply = to_wire::config(&Config::read(&view).or_stop());
     if access.allows(Call::SetConfig, None).is_err() {
@@ -276,7 +274,7 @@ pub(super) async fn get_config(shared: &Shared, caller: &Caller, _: GetConfigReq
 }
 
 pub(super) async fn set_config(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: SetConfigRequest,
 ) -> Result<ConfigReply, Status> {
@@ -286,7 +284,7 @@ pub(super) async fn set_config(
         set: Box::new(set),
         unset,
     };
-    let done = propose(shared, &asked, command).await;
+    let done = propose(api, &asked, command).await;
     let reply = to_wire::config_reply(&done.map_err(|e| status::refuse(&e))?).ok_or_else(other_call)?;
     for param in &call.set {
         let value = if param.key == ALARMS { HIDDEN } else { &param.value };

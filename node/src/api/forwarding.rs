@@ -3,9 +3,9 @@
 //! A call is forwarded at most once, without decoding it, and with the caller's token. Every response names the leader, so that the client
 //! calls it directly next time.
 
+use super::ApiContext;
 use crate::auth::Caller;
 use crate::auth::origin::{self, Source};
-use crate::shared::Shared;
 use crate::status;
 use http::{HeaderValue, Request, Response};
 use sched_core::call::{AnsweredBy, Call, Length};
@@ -36,15 +36,15 @@ pub(crate) fn has_one_message(path: &str) -> bool {
 
 /// Admits a call, and has it answered by `service` or by the leader. `calls` limits the short calls of all services together.
 pub(super) async fn answer(
-    shared: &Shared,
+    api: &ApiContext,
     calls: &Arc<Semaphore>,
     request: Request<Body>,
     service: impl FnOnce(Request<Body>) -> BoxFuture<Response<Body>, Infallible>,
 ) -> Response<Body> {
-    let mut response = handle(shared, calls, request, service)
+    let mut response = handle(api, calls, request, service)
         .await
         .unwrap_or_else(Status::into_http);
-    if let Some(leader) = shared.leader_address()
+    if let Some(leader) = api.leader_address()
         && let Ok(value) = HeaderValue::try_from(leader)
     {
         response.headers_mut().insert(LEADER, value);
@@ -53,12 +53,12 @@ pub(super) async fn answer(
 }
 
 async fn handle(
-    shared: &Shared,
+    api: &ApiContext,
     calls: &Arc<Semaphore>,
     request: Request<Body>,
     service: impl FnOnce(Request<Body>) -> BoxFuture<Response<Body>, Infallible>,
 ) -> Result<Response<Body>, Status> {
-    shared.counters.calls.add(1);
+    api.counters.calls.add(1);
     let extensions = request.extensions();
     let (Some(call), Some(caller)) = (extensions.get::<Call>(), extensions.get::<Caller>()) else {
         return Err(status::internal("a call that has not passed the gate"));
@@ -69,34 +69,34 @@ async fn handle(
     }
     let unconfirmed = request.headers().contains_key(UNCONFIRMED);
     let source = Source::of(request.headers(), request.extensions().get());
-    let source = source.of_flow(shared.gate.flow(caller));
+    let source = source.of_flow(api.auth.flows.flow(caller));
     let origin = source.origin();
     let _admitted = match call.length() {
         // Long calls are limited where they are answered.
         Length::Short | Length::Slow => Some(source.admit(calls).map_err(|problem| {
-            shared.counters.overloaded.add(1);
+            api.counters.overloaded.add(1);
             status::overloaded(problem, RETRY_AFTER_MS)
         })?),
         Length::Long | Length::Stream => None,
     };
     let elsewhere = match place {
         AnsweredBy::AnyNode => None,
-        AnsweredBy::Leader if shared.replica.roles().borrow().leading => None,
+        AnsweredBy::Leader if api.replica.roles().borrow().leading => None,
         // Rare steps are boxed, because the state of each call is copied several times.
-        AnsweredBy::Leader => Box::pin(find_leader(shared, request.headers().contains_key(FORWARDED_FOR))).await?,
+        AnsweredBy::Leader => Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?,
     };
     match elsewhere {
         None => origin::reading(unconfirmed, origin::answering(origin, service(request)))
             .await
             .map_err(|never| match never {}),
-        Some(leader) => Box::pin(forward(shared, request, leader, origin)).await,
+        Some(leader) => Box::pin(forward(api, request, leader, origin)).await,
     }
 }
 
 /// Returns the leader to forward the call to, or `None` if this node leads. Waits for an election to end.
-async fn find_leader(shared: &Shared, forwarded: bool) -> Result<Option<Leader>, Status> {
-    let this = shared.replica.node();
-    let mut roles = shared.replica.roles();
+async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>, Status> {
+    let this = api.replica.node();
+    let mut roles = api.replica.roles();
     let decided = |role: &Role| {
         // This node won an election and is still applying entries. It will lead soon.
         let soon = !role.leading && role.leader.as_ref().is_some_and(|leader| leader.node == this);
@@ -122,24 +122,24 @@ async fn find_leader(shared: &Shared, forwarded: bool) -> Result<Option<Leader>,
 }
 
 async fn forward(
-    shared: &Shared,
+    api: &ApiContext,
     mut request: Request<Body>,
     leader: Leader,
     origin: Origin,
 ) -> Result<Response<Body>, Status> {
-    shared.counters.forwarded.add(1);
+    api.counters.forwarded.add(1);
     let unknown = |text: String| convert::status(&convert::failure(FailureKind::OutcomeUnknown, text));
     let address = leader.client_address;
     let channel = match request.extensions().get::<Call>() {
         // Streams of workers last, and would use up those of the shared connection.
-        Some(Call::Connect) => shared.channels.separate(&address),
-        _ => shared.channels.get(&address),
+        Some(Call::Connect) => api.channels.separate(&address),
+        _ => api.channels.get(&address),
     };
     let Some(channel) = channel else {
         return Err(unknown(format!("the leader's address {address:?} cannot be dialled")));
     };
-    let term = shared.replica.roles().borrow().term;
-    let mark = format!("{},{term}", shared.replica.node());
+    let term = api.replica.roles().borrow().term;
+    let mark = format!("{},{term}", api.replica.node());
     if let Ok(mark) = HeaderValue::try_from(mark) {
         request.headers_mut().insert(FORWARDED_FOR, mark);
     }
@@ -147,7 +147,7 @@ async fn forward(
     let answer = channel.oneshot(request);
     tokio::select! {
         answer = answer => answer.map_err(|e| unknown(format!("the leader at {address} did not answer: {}", e.message()))),
-        () = deposed(shared.replica.roles(), &address) => {
+        () = deposed(api.replica.roles(), &address) => {
             Err(unknown(format!("the leader at {address} was deposed before it answered")))
         }
     }

@@ -1,10 +1,11 @@
 //! The groups whose capacity is in use.
 
+use super::ApiContext;
 use super::lists::{Page, page_size};
 use super::reads::barrier;
 use super::task_lists::{cursor_of, position_in};
 use crate::auth::Caller;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use sched_core::Fault;
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -14,11 +15,15 @@ use sched_proto::v1::{Group, ListGroupsReply, ListGroupsRequest};
 use tonic::Status;
 
 /// Answers `ListGroups`.
-pub(super) async fn list(shared: &Shared, caller: &Caller, call: ListGroupsRequest) -> Result<ListGroupsReply, Status> {
+pub(super) async fn list(
+    api: &ApiContext,
+    caller: &Caller,
+    call: ListGroupsRequest,
+) -> Result<ListGroupsReply, Status> {
     let limit = page_size(call.limit)?;
     let (_, after) = position_in(&call.cursor)?;
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::ListGroups)?;
     Ok(page(&view, &access, after, limit).or_stop())
 }

@@ -3,12 +3,11 @@
 //! These steps are plain function calls. As layers of a router, each would clone and box the services and futures behind it, for every call.
 
 use super::access::AccessApi;
-use super::forwarding;
 use super::maintenance::MaintenanceApi;
 use super::service::Api;
+use super::{ApiContext, forwarding};
 use crate::auth;
 use crate::leader::Gateway;
-use crate::shared::Shared;
 use axum::Router;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
@@ -65,7 +64,7 @@ pub(crate) enum Callers {
 
 /// The services for clients and workers.
 pub(crate) struct Grpc {
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     callers: Callers,
     /// Limits the short calls of all services together.
     short: Arc<Semaphore>,
@@ -78,22 +77,22 @@ pub(crate) struct Grpc {
 }
 
 impl Grpc {
-    pub(crate) fn new(shared: &Arc<Shared>, callers: Callers) -> Arc<Self> {
-        let limit = || Arc::new(Semaphore::new(shared.config.calls_max as usize));
+    pub(crate) fn new(api: &Arc<ApiContext>, callers: Callers) -> Arc<Self> {
+        let limit = || Arc::new(Semaphore::new(api.config.calls_max as usize));
         let long = limit();
         Arc::new(Self {
-            shared: shared.clone(),
+            api: api.clone(),
             callers,
             short: limit(),
-            relays: Arc::new(Semaphore::new(shared.config.connections_max.div_ceil(4) as usize)),
-            scheduler: SchedulerServer::new(Api::new(shared.clone(), long.clone()))
+            relays: Arc::new(Semaphore::new(api.config.connections_max.div_ceil(4) as usize)),
+            scheduler: SchedulerServer::new(Api::new(api.clone(), long.clone()))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
-            access: AccessServer::new(AccessApi::new(shared.clone(), long.clone()))
+            access: AccessServer::new(AccessApi::new(api.clone(), long.clone()))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
-            maintenance: MaintenanceServer::new(MaintenanceApi::new(shared.clone(), long)),
-            workers: WorkerGatewayServer::new(Gateway::new(shared.clone()))
+            maintenance: MaintenanceServer::new(MaintenanceApi::new(api.clone(), long)),
+            workers: WorkerGatewayServer::new(Gateway::new(api.leadership.clone()))
                 .max_decoding_message_size(WORKER_MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(WORKER_MESSAGE_BYTES_MAX),
         })
@@ -114,8 +113,8 @@ impl Grpc {
             }
         };
         match self.callers {
-            Callers::WithToken => auth::check(&self.shared, request, admitted).await,
-            Callers::WithinProcess => match auth::admit_admin(&self.shared, &mut request) {
+            Callers::WithToken => auth::check(&self.api.auth, request, admitted).await,
+            Callers::WithinProcess => match auth::admit_admin(&self.api, &mut request) {
                 Ok(()) => Box::pin(admitted(request)).await,
                 Err(status) => status.into_http(),
             },
@@ -123,10 +122,7 @@ impl Grpc {
     }
 
     async fn forward(&self, service: Service, request: Request<Body>) -> Response<Body> {
-        forwarding::answer(&self.shared, &self.short, request, |request| {
-            self.call(service, request)
-        })
-        .await
+        forwarding::answer(&self.api, &self.short, request, |request| self.call(service, request)).await
     }
 
     /// Passes on the stream of a worker, which counts until the leader's side of it ends.

@@ -1,11 +1,11 @@
 //! Paged lists. Each page reads a bounded number of records, however few match the filters or are in a namespace of the caller.
 
-use super::hidden;
 use super::reads::{barrier, progress, resolve};
 use super::task_lists::Filter;
+use super::{ApiContext, hidden};
 use crate::auth::Caller;
 use crate::clock::Clock;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::state::{self, run_in};
 use crate::status;
 use sched_core::access::Access;
@@ -250,7 +250,7 @@ fn held(view: &impl View, (oldest, below): (&[u8], &[u8])) -> Result<Vec<(Positi
     Ok(found)
 }
 
-pub(super) async fn runs(shared: &Shared, caller: &Caller, call: ListRunsRequest) -> Result<ListRunsReply, Status> {
+pub(super) async fn runs(api: &ApiContext, caller: &Caller, call: ListRunsRequest) -> Result<ListRunsReply, Status> {
     let limit = page_size(call.limit)?;
     let mut states = Vec::new();
     for number in call.states {
@@ -273,13 +273,13 @@ pub(super) async fn runs(shared: &Shared, caller: &Caller, call: ListRunsRequest
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor());
     }
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::ListRuns)?;
     filter.tasks.check(&access, Call::ListRuns)?;
     let task = task.map(|task| resolve(&view, &access, &task)).transpose()?;
-    let term = shared.terms.current();
-    let sessions = shared.replica.view();
+    let term = api.leadership.term();
+    let sessions = api.replica.view();
     let shown = move |run: &Run, task: &OfTask| {
         let shown = v1::Run {
             progress: progress(term.as_deref(), run),
@@ -406,11 +406,11 @@ fn of_task<'a>(
 
 // ---- spool ----
 
-pub(super) async fn spool(shared: &Shared, caller: &Caller, call: ShowSpoolRequest) -> Result<ShowSpoolReply, Status> {
+pub(super) async fn spool(api: &ApiContext, caller: &Caller, call: ShowSpoolRequest) -> Result<ShowSpoolReply, Status> {
     let limit = page_size(call.limit)?;
     let first = cursor_number(&call.cursor)?.unwrap_or(0);
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::ShowSpool)?;
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }

@@ -1,9 +1,9 @@
 //! Output of runs. It is read from the worker that has it, through the leader, at the reader's pace.
 
+use super::ApiContext;
 use super::reads::{barrier, find_run};
 use crate::auth::Caller;
 use crate::leader::OutputError;
-use crate::shared::Shared;
 use crate::status;
 use bytes::Bytes;
 use futures::Stream;
@@ -41,7 +41,7 @@ type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 
 /// Reads the output of an attempt. `permit` is held until the reader or the output ends.
 pub(super) async fn stream(
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     caller: Caller,
     call: LogsRequest,
     permit: OwnedSemaphorePermit,
@@ -53,8 +53,8 @@ pub(super) async fn stream(
             format!("{tail}; expected at most {TAIL_BYTES_MAX}"),
         ));
     }
-    barrier(&shared).await?;
-    let view = shared.replica.view();
+    barrier(&api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::Logs)?;
     let run = find_run(&view, &access, id)?;
     drop(view);
@@ -69,7 +69,7 @@ pub(super) async fn stream(
     tokio::spawn(async move {
         let _held = permit;
         let reader = Reader {
-            shared,
+            api,
             access,
             id,
             attempt: call.attempt,
@@ -94,7 +94,7 @@ pub(super) async fn stream(
 }
 
 struct Reader {
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     /// What the caller may see. The gate ends the stream when the caller loses the right to it.
     access: Access,
     id: RunId,
@@ -204,12 +204,12 @@ impl Reader {
     }
 
     fn run(&self) -> Result<Run, Status> {
-        find_run(&self.shared.replica.view(), &self.access, self.id)
+        find_run(&self.api.replica.view(), &self.access, self.id)
     }
 
     /// Returns the attempt number, or 0 if there is no attempt and the reader does not follow.
     async fn started(&self) -> Result<u32, Status> {
-        let watch = self.shared.watchers.watch(self.id.task);
+        let watch = self.api.watchers.watch(self.id.task);
         loop {
             let mut changed = pin!(watch.changed());
             changed.as_mut().enable();
@@ -222,7 +222,7 @@ impl Reader {
             }
             tokio::select! {
                 () = changed => {}
-                () = self.shared.stopping.cancelled() => return Err(status::stopping()),
+                () = self.api.stopping.cancelled() => return Err(status::stopping()),
             }
         }
     }
@@ -275,16 +275,16 @@ impl Reader {
 
     /// Waits briefly for a change of the task. New output does not cause one.
     async fn changed(&self) -> Result<(), Status> {
-        let watch = self.shared.watchers.watch(self.id.task);
+        let watch = self.api.watchers.watch(self.id.task);
         tokio::select! {
             _ = timeout(ASK_AGAIN, watch.changed()) => Ok(()),
-            () = self.shared.stopping.cancelled() => Err(status::stopping()),
+            () = self.api.stopping.cancelled() => Err(status::stopping()),
         }
     }
 
     async fn ask(&self, run: &Run, attempt: u32, offset: u64, wait: bool) -> Result<OutputChunk, OutputError> {
         let worker = worker_of(run, attempt).ok_or(OutputError::Unreachable)?;
-        let term = self.shared.terms.current().ok_or(OutputError::Unreachable)?;
+        let term = self.api.leadership.term().ok_or(OutputError::Unreachable)?;
         let link = term.registry.link_of_worker(worker).ok_or(OutputError::Unreachable)?;
         let wait = if wait { FOLLOW_WAIT } else { Duration::ZERO };
         let request = OutputRequest {

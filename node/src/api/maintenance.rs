@@ -1,5 +1,6 @@
 //! The gRPC service for backups and upgrades.
 
+use super::ApiContext;
 use super::asked::Asked;
 use super::changes::{change, wire};
 use super::overview::forwarded;
@@ -7,7 +8,7 @@ use super::service::{Answer, admit_long};
 use crate::auth::{Caller, split, until_revoked};
 use crate::backup::{self, Pieces};
 use crate::leader::upgrade::supported;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::{state, status};
 use futures::StreamExt;
 use sched_core::Reject;
@@ -24,7 +25,7 @@ use tonic::{Request, Response, Status};
 
 /// The maintenance service, called after leader forwarding.
 pub(super) struct MaintenanceApi {
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     long: Arc<Semaphore>,
     /// Allows one backup at a time, because each keeps files on disk that the tables no longer need.
     copies: Arc<Semaphore>,
@@ -32,9 +33,9 @@ pub(super) struct MaintenanceApi {
 
 impl MaintenanceApi {
     /// `long` limits the calls that last as long as the caller wants.
-    pub(super) fn new(shared: Arc<Shared>, long: Arc<Semaphore>) -> Self {
+    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Semaphore>) -> Self {
         let copies = Arc::new(Semaphore::new(1));
-        Self { shared, long, copies }
+        Self { api, long, copies }
     }
 }
 
@@ -43,16 +44,16 @@ impl Maintenance for MaintenanceApi {
     type BackupStream = Pieces;
 
     async fn backup(&self, request: Request<BackupRequest>) -> Answer<Self::BackupStream> {
-        let permit = admit_long(&self.shared, &self.long)?;
+        let permit = admit_long(&self.api, &self.long)?;
         let only = self.copies.clone().try_acquire_owned();
         let only = only.map_err(|_| status::overloaded("this node already makes a backup", 5000))?;
         let metadata = request.metadata().clone();
         let (caller, call) = split(request)?;
-        caller.on(&self.shared.replica.view(), Call::Backup)?;
+        caller.on(&self.api.replica.view(), Call::Backup)?;
         tracing::info!(by = caller.access.name, "backup");
-        let call = forwarded(&self.shared, &metadata, call);
-        let pieces = backup::open(&self.shared, call, is_forwarded(&metadata)).await?;
-        let pieces = until_revoked(self.shared.clone(), caller.principal, Call::Backup, pieces);
+        let call = forwarded(&self.api, &metadata, call);
+        let pieces = backup::open(&self.api.shared, call, is_forwarded(&metadata)).await?;
+        let pieces = until_revoked(self.api.shared.clone(), caller.principal, Call::Backup, pieces);
         Ok(Response::new(Box::pin(pieces.map(move |piece| {
             // Held until the last piece is sent.
             let _ = (&permit, &only);
@@ -62,17 +63,17 @@ impl Maintenance for MaintenanceApi {
 
     async fn upgrade(&self, request: Request<UpgradeRequest>) -> Answer<UpgradeReply> {
         let (caller, call) = split(request)?;
-        Ok(Response::new(upgrade(&self.shared, &caller, call).await?))
+        Ok(Response::new(upgrade(&self.api, &caller, call).await?))
     }
 }
 
 /// Raises the feature level to the highest one that all members support. Does nothing if the cluster uses it already.
-async fn upgrade(shared: &Shared, caller: &Caller, mut call: UpgradeRequest) -> Result<UpgradeReply, Status> {
+async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) -> Result<UpgradeReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
-    let Some(term) = shared.terms.current() else {
+    let Some(term) = api.leadership.term() else {
         return Err(status::refuse(&ProposeError::NotLeader { leader: None }));
     };
-    let current = state::meta(&shared.replica.view()).or_stop().level;
+    let current = state::meta(&api.replica.view()).or_stop().level;
     let already = UpgradeReply {
         level: current,
         raised: false,
@@ -81,7 +82,7 @@ async fn upgrade(shared: &Shared, caller: &Caller, mut call: UpgradeRequest) -> 
     if current >= LEVEL {
         return Ok(already);
     }
-    let level = supported(shared, &term).map_err(|silent| {
+    let level = supported(api, &term).map_err(|silent| {
         status::rejected(&Reject::wrong_state(
             "the cluster",
             format!("waiting for nodes that do not answer: {}", silent.join(", ")),
@@ -91,6 +92,6 @@ async fn upgrade(shared: &Shared, caller: &Caller, mut call: UpgradeRequest) -> 
     if level <= current {
         return Ok(already);
     }
-    change(shared, &asked, Command::Upgrade { level, now: true }).await?;
+    change(api, &asked, Command::Upgrade { level, now: true }).await?;
     Ok(UpgradeReply { level, raised: true })
 }

@@ -1,8 +1,8 @@
 //! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership. Changes that would cost the quorum are
 //! rejected.
 
+use super::ApiContext;
 use crate::auth::Caller;
-use crate::shared::Shared;
 use crate::status;
 use crate::voters::{HAND_OVER_TIMEOUT, check_quorum, votes_next};
 use sched_core::call::Call;
@@ -37,14 +37,14 @@ struct Steps {
 /// # Errors
 /// The change would cost the quorum or is invalid, or this node no longer leads. In the last case the client repeats the call at the new
 /// leader.
-pub(super) async fn change(shared: &Shared, caller: &Caller, call: ChangeMembersRequest) -> Result<(), Status> {
+pub(super) async fn change(api: &ApiContext, caller: &Caller, call: ChangeMembersRequest) -> Result<(), Status> {
     // A change of members is no command, so `apply` does not decide about it.
-    caller.on(&shared.replica.view(), Call::ChangeMembers)?;
+    caller.on(&api.replica.view(), Call::ChangeMembers)?;
     let change = call
         .change
         .ok_or_else(|| status::invalid("change", "none; expected promote, demote, remove, replace or hand_over"))?;
-    let replica = &shared.replica;
-    hear(shared).await;
+    let replica = &api.replica;
+    hear(api).await;
     let members = replica.members();
     // In joint consensus both nodes vote, and the repeated call completes the change.
     if let Change::Replace(nodes) = change
@@ -61,7 +61,7 @@ pub(super) async fn change(shared: &Shared, caller: &Caller, call: ChangeMembers
             return Ok(());
         }
         // The new leader does the rest. The client repeats the call there.
-        let leader = shared.leader_elsewhere();
+        let leader = api.leader_elsewhere();
         return Err(convert::status(&convert::not_leader(leader.as_deref())));
     }
     if let Some(voters) = steps.voters {
@@ -79,23 +79,23 @@ pub(super) async fn change(shared: &Shared, caller: &Caller, call: ChangeMembers
 }
 
 /// Lets a newly elected leader hear from its members first. Until then it does not know which of them are reachable, and what they have.
-pub(super) async fn hear(shared: &Shared) {
-    let (until, this) = (Instant::now() + HEARD, shared.replica.node());
+pub(super) async fn hear(api: &ApiContext) {
+    let (until, this) = (Instant::now() + HEARD, api.replica.node());
     let is_silent =
         |member: &Member| member.reachable != Some(true) || (member.lag_entries.is_none() && member.node != this);
-    while leads_newly(shared) && Instant::now() < until && shared.replica.members().iter().any(is_silent) {
+    while leads_newly(api) && Instant::now() < until && api.replica.members().iter().any(is_silent) {
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
 
 /// Whether this node has led for so short a time that running members may still be silent.
-fn leads_newly(shared: &Shared) -> bool {
-    match shared.terms.current() {
+fn leads_newly(api: &ApiContext) -> bool {
+    match api.leadership.term() {
         Some(term) => term.began.elapsed() < HEARD,
         // If it leads, its duties are about to start.
         None => {
-            let role = shared.replica.roles().borrow().clone();
-            role.leader.is_some_and(|leader| leader.node == shared.replica.node())
+            let role = api.replica.roles().borrow().clone();
+            role.leader.is_some_and(|leader| leader.node == api.replica.node())
         }
     }
 }

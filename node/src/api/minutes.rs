@@ -2,12 +2,13 @@
 //!
 //! The past is a short record for each minute. The future is computed from the schedules on request, and kept for a minute.
 
+use super::ApiContext;
 use super::reads::barrier;
 use super::timeline::{occurrences, range};
 use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::clock::Clock;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::state::{self, END};
 use crate::zones::SystemZones;
 use sched_core::call::Call;
@@ -57,15 +58,15 @@ struct Ahead {
 }
 
 /// Answers `Minutes`.
-pub(super) async fn list(shared: &Shared, caller: &Caller, call: MinutesRequest) -> Result<MinutesReply, Status> {
+pub(super) async fn list(api: &ApiContext, caller: &Caller, call: MinutesRequest) -> Result<MinutesReply, Status> {
     let (from, to) = range(call.from_unix_ms, call.to_unix_ms)?;
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     caller.on(&view, Call::Minutes)?;
     let past = past(&view, from, to).or_stop();
-    let now = shared.clock.now();
+    let now = api.clock.now();
     let ahead = if to > now {
-        ahead(shared, now, to).await?
+        ahead(api, now, to).await?
     } else {
         Ahead::default()
     };
@@ -114,13 +115,13 @@ fn on_wire(begins: Timestamp, minute: &Minute) -> v1::Minute {
 }
 
 /// Returns the expected starts, computed at most a minute ago. Further callers wait for the one that computes them.
-async fn ahead(shared: &Shared, now: Timestamp, to: Timestamp) -> Result<Ahead, Status> {
-    let mut kept = shared.forecast.0.lock().await;
-    let boot = shared.clock.boot();
+async fn ahead(api: &ApiContext, now: Timestamp, to: Timestamp) -> Result<Ahead, Status> {
+    let mut kept = api.forecast.0.lock().await;
+    let boot = api.clock.boot();
     if let Some(kept) = kept.as_ref().filter(|kept| kept.until >= to && boot < kept.at + KEPT) {
         return Ok(kept.ahead.clone());
     }
-    let (view, zones, clock) = (shared.replica.view(), shared.zones.clone(), shared.clock.clone());
+    let (view, zones, clock) = (api.replica.view(), api.zones.clone(), api.clock.clone());
     let ahead = offload(move || expected(&view, &zones, &clock, (now, to)).or_stop()).await?;
     *kept = Some(Kept {
         at: boot,

@@ -15,7 +15,7 @@ mod lists;
 mod logs;
 mod maintenance;
 mod members;
-pub(crate) mod minutes;
+mod minutes;
 mod overview;
 mod problems;
 mod reads;
@@ -29,11 +29,42 @@ mod workers;
 pub(crate) use forwarding::has_one_message;
 pub(crate) use grpc::{Callers, Grpc, Service};
 
+use crate::auth::Gate;
+use crate::leader::Leadership;
 use crate::shared::Shared;
+use std::ops::Deref;
 use std::sync::Arc;
 use tonic::service::Routes;
 
+/// What the handlers of calls work with. It dereferences to the state that all layers share.
+pub(crate) struct ApiContext {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) auth: Arc<Gate>,
+    pub(crate) leadership: Arc<Leadership>,
+    /// Expected starts, for charts.
+    forecast: minutes::Forecast,
+}
+
+impl ApiContext {
+    pub(crate) fn new(leadership: Arc<Leadership>) -> Self {
+        Self {
+            shared: leadership.auth.shared.clone(),
+            auth: leadership.auth.clone(),
+            leadership,
+            forecast: Default::default(),
+        }
+    }
+}
+
+impl Deref for ApiContext {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.shared
+    }
+}
+
 /// Returns the gRPC services for callers within this process, who are admins.
-pub(crate) fn grpc(shared: &Arc<Shared>) -> Routes {
-    Routes::from(Grpc::new(shared, Callers::WithinProcess).into_router())
+pub(crate) fn grpc(api: &Arc<ApiContext>) -> Routes {
+    Routes::from(Grpc::new(api, Callers::WithinProcess).into_router())
 }

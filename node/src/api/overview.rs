@@ -1,12 +1,13 @@
 //! Status of the cluster and its nodes. The leader answers if it can, otherwise this node alone. The reply says whether a quorum confirmed
 //! it. The leader is asked with the caller's token, so it decides what the caller may see.
 
+use super::ApiContext;
 use super::members::hear;
 use super::problems::find_problems;
 use crate::auth::Caller;
 use crate::auth::origin::is_unconfirmed;
 use crate::channels::Channel;
-use crate::shared::{OrStop, Shared, cluster_of};
+use crate::shared::{OrStop, cluster_of};
 use crate::state;
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -30,76 +31,76 @@ const OF_CALLER: [&str; 2] = ["authorization", ADDRESS];
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns a connection to the leader, if that is another node and the call was not forwarded.
-pub(super) fn leader_elsewhere(shared: &Shared, metadata: &MetadataMap) -> Option<SchedulerClient<Channel>> {
+pub(super) fn leader_elsewhere(api: &ApiContext, metadata: &MetadataMap) -> Option<SchedulerClient<Channel>> {
     if is_forwarded(metadata) {
         return None;
     }
-    let leader = shared.leader_elsewhere()?;
-    Some(SchedulerClient::new(shared.channels.get(&leader)?))
+    let leader = api.leader_elsewhere()?;
+    Some(SchedulerClient::new(api.channels.get(&leader)?))
 }
 
 /// Marks a call as forwarded. `metadata` is that of the caller's own call.
-pub(super) fn forwarded<T>(shared: &Shared, metadata: &MetadataMap, message: T) -> Request<T> {
+pub(super) fn forwarded<T>(api: &ApiContext, metadata: &MetadataMap, message: T) -> Request<T> {
     let mut request = Request::new(message);
     for name in OF_CALLER {
         if let Some(value) = metadata.get(name) {
             request.metadata_mut().insert(name, value.clone());
         }
     }
-    let term = shared.replica.roles().borrow().term;
-    set_forwarded_for(request.metadata_mut(), shared.replica.node().0, term);
+    let term = api.replica.roles().borrow().term;
+    set_forwarded_for(request.metadata_mut(), api.replica.node().0, term);
     request
 }
 
-pub(super) async fn status(shared: &Shared, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
-    let mut reply = read_status(shared, caller, metadata).await?;
+pub(super) async fn status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
+    let mut reply = read_status(api, caller, metadata).await?;
     reply.problems = find_problems(&reply);
     Ok(reply)
 }
 
-async fn read_status(shared: &Shared, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
+async fn read_status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
     if is_unconfirmed() {
-        let view = shared.replica.view();
+        let view = api.replica.view();
         let access = caller.on(&view, Call::Status)?;
-        return Ok(local_status(shared, &view, &access, false));
+        return Ok(local_status(api, &view, &access, false));
     }
-    if let Some(mut leader) = leader_elsewhere(shared, metadata) {
-        let request = forwarded(shared, metadata, StatusRequest {});
+    if let Some(mut leader) = leader_elsewhere(api, metadata) {
+        let request = forwarded(api, metadata, StatusRequest {});
         let asked = timeout(ANSWER_TIMEOUT, leader.status(request)).await;
         if let Ok(Ok(reply)) = asked {
-            return Ok(with_this_node(shared, reply.into_inner()));
+            return Ok(with_this_node(api, reply.into_inner()));
         }
     }
     // A forwarded call asks for this node's own view, so do not wait for a quorum.
-    let confirmed = !is_forwarded(metadata) || shared.replica.roles().borrow().leading;
-    let confirmed = confirmed && is_confirmed(shared).await;
-    hear(shared).await;
-    let view = shared.replica.view();
+    let confirmed = !is_forwarded(metadata) || api.replica.roles().borrow().leading;
+    let confirmed = confirmed && is_confirmed(api).await;
+    hear(api).await;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::Status)?;
-    Ok(local_status(shared, &view, &access, confirmed))
+    Ok(local_status(api, &view, &access, confirmed))
 }
 
-async fn is_confirmed(shared: &Shared) -> bool {
-    matches!(timeout(ANSWER_TIMEOUT, shared.replica.read_barrier()).await, Ok(Ok(())))
+async fn is_confirmed(api: &ApiContext) -> bool {
+    matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())))
 }
 
 /// Adds this node's own data to the leader's reply.
-fn with_this_node(shared: &Shared, mut reply: StatusReply) -> StatusReply {
-    let this = shared.replica.node().0;
+fn with_this_node(api: &ApiContext, mut reply: StatusReply) -> StatusReply {
+    let this = api.replica.node().0;
     reply.node = this;
     reply.version = env!("CARGO_PKG_VERSION").to_owned();
-    reply.zone_data = shared.zones.version().to_string();
+    reply.zone_data = api.zones.version().to_string();
     for node in reply.nodes.iter_mut().filter(|node| node.id == this) {
         node.reachable = true;
-        node.disk_low = shared.disk.is_low();
-        node.worker_fault = shared.worker_fault();
-        node.zone_data = shared.zones.version().to_string();
+        node.disk_low = api.disk.is_low();
+        node.worker_fault = api.worker_fault();
+        node.zone_data = api.zones.version().to_string();
     }
     reply
 }
 
-fn local_status(shared: &Shared, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
-    let role = shared.replica.roles().borrow().clone();
+fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
+    let role = api.replica.roles().borrow().clone();
     let Meta {
         shutdown,
         waiting,
@@ -131,7 +132,7 @@ fn local_status(shared: &Shared, view: &impl View, access: &Access, confirmed: b
         shutdown_message: shutdown.unwrap_or_default(),
         leader: role.leader.as_ref().map(|leader| leader.node.0),
         term: role.term,
-        nodes: members(shared, &role),
+        nodes: members(api, &role),
         spooled,
         waiting,
         ready,
@@ -139,11 +140,11 @@ fn local_status(shared: &Shared, view: &impl View, access: &Access, confirmed: b
         failed,
         finished,
         confirmed,
-        node: shared.replica.node().0,
+        node: api.replica.node().0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        zone_data: shared.zones.version().to_string(),
-        cluster: cluster_of(&shared.replica.bootstrap().borrow()),
-        now_unix_ms: shared.clock.now().as_millis(),
+        zone_data: api.zones.version().to_string(),
+        cluster: cluster_of(&api.replica.bootstrap().borrow()),
+        now_unix_ms: api.clock.now().as_millis(),
         workers: u32::try_from(sessions).unwrap_or(u32::MAX),
         slots: u32::try_from(slots).unwrap_or(u32::MAX),
         delayed,
@@ -151,14 +152,14 @@ fn local_status(shared: &Shared, view: &impl View, access: &Access, confirmed: b
         missed,
         skipped,
         stale_reports,
-        lateness: shared
+        lateness: api
             .counters
             .lateness
             .buckets()
             .map(|(late_ms_max, runs)| LatenessBucket { late_ms_max, runs })
             .collect(),
-        refuses_work: shared.terms.current().is_some_and(|term| term.refuses_work()),
-        clocks_apart: shared.terms.current().is_some_and(|term| term.clocks_apart()),
+        refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
+        clocks_apart: api.leadership.term().is_some_and(|term| term.clocks_apart()),
         counts_hidden: false,
         failing,
         paused,
@@ -211,47 +212,47 @@ fn without_counts(reply: StatusReply) -> StatusReply {
     }
 }
 
-pub(super) async fn nodes(shared: &Shared, metadata: &MetadataMap) -> NodesReply {
-    if let Some(mut leader) = leader_elsewhere(shared, metadata) {
-        let request = forwarded(shared, metadata, NodesRequest {});
+pub(super) async fn nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesReply {
+    if let Some(mut leader) = leader_elsewhere(api, metadata) {
+        let request = forwarded(api, metadata, NodesRequest {});
         let asked = timeout(ANSWER_TIMEOUT, leader.nodes(request)).await;
         if let Ok(Ok(reply)) = asked {
             return reply.into_inner();
         }
     }
-    let confirmed = is_confirmed(shared).await;
-    hear(shared).await;
-    let role = shared.replica.roles().borrow().clone();
+    let confirmed = is_confirmed(api).await;
+    hear(api).await;
+    let role = api.replica.roles().borrow().clone();
     NodesReply {
-        nodes: members(shared, &role),
+        nodes: members(api, &role),
         confirmed,
     }
 }
 
 /// Returns the members as this node sees them. Before it belongs to a cluster, that is only itself.
-pub(super) fn members(shared: &Shared, role: &Role) -> Vec<Node> {
-    let members = shared.replica.members();
+pub(super) fn members(api: &ApiContext, role: &Role) -> Vec<Node> {
+    let members = api.replica.members();
     if members.is_empty() {
         let itself = Member {
-            node: shared.replica.node(),
-            name: shared.config.name.clone(),
-            peer_address: shared.config.peer_advertise.clone(),
-            client_address: shared.config.advertise.clone(),
+            node: api.replica.node(),
+            name: api.config.name.clone(),
+            peer_address: api.config.peer_advertise.clone(),
+            client_address: api.config.advertise.clone(),
             voter: false,
             reachable: Some(true),
             lag_entries: None,
             needs_snapshot: false,
             refuses: None,
         };
-        return vec![node(shared, role, itself)];
+        return vec![node(api, role, itself)];
     }
-    members.into_iter().map(|member| node(shared, role, member)).collect()
+    members.into_iter().map(|member| node(api, role, member)).collect()
 }
 
-fn node(shared: &Shared, role: &Role, member: Member) -> Node {
+fn node(api: &ApiContext, role: &Role, member: Member) -> Node {
     let leads = role.leader.as_ref().is_some_and(|leader| leader.node == member.node);
-    let is_this = member.node == shared.replica.node();
-    let term = shared.terms.current();
+    let is_this = member.node == api.replica.node();
+    let term = api.leadership.term();
     let part = match (leads, member.voter) {
         (true, _) => NodeRole::Leader,
         (false, false) => NodeRole::Learner,
@@ -260,7 +261,7 @@ fn node(shared: &Shared, role: &Role, member: Member) -> Node {
     };
     // A node knows its own data; the leader also knows what others reported.
     let zone_data = match &term {
-        _ if is_this => shared.zones.version().to_string(),
+        _ if is_this => api.zones.version().to_string(),
         Some(term) => {
             let told = term.members().get(&member.node.0).map(|node| node.zone_data.clone());
             told.unwrap_or_default()
@@ -275,9 +276,9 @@ fn node(shared: &Shared, role: &Role, member: Member) -> Node {
         reachable: is_this || member.reachable.unwrap_or(false),
         lag_entries: member.lag_entries,
         needs_snapshot: member.needs_snapshot,
-        disk_low: disk_low(shared, member.node.0),
+        disk_low: disk_low(api, member.node.0),
         worker_fault: if is_this {
-            shared.worker_fault()
+            api.worker_fault()
         } else {
             term.as_ref()
                 .and_then(|term| term.faulty_workers().get(&member.node.0).cloned())
@@ -293,12 +294,11 @@ fn node(shared: &Shared, role: &Role, member: Member) -> Node {
 }
 
 /// Whether a node's disk is low. Every node knows this of itself, and the leader of all voters.
-fn disk_low(shared: &Shared, node: u64) -> bool {
-    if node == shared.replica.node().0 {
-        return shared.disk.is_low();
+fn disk_low(api: &ApiContext, node: u64) -> bool {
+    if node == api.replica.node().0 {
+        return api.disk.is_low();
     }
-    shared
-        .terms
-        .current()
+    api.leadership
+        .term()
         .is_some_and(|term| term.low_disks().contains(&node))
 }

@@ -2,13 +2,13 @@
 //!
 //! The caller's rights are read from the same tables as the answer. Tasks and runs of other namespaces look like ones that do not exist.
 
-use super::hidden;
+use super::{ApiContext, hidden};
 use crate::auth::origin::is_unconfirmed;
 use crate::auth::{Caller, revoked};
 use crate::calendars::Compiled;
 use crate::leader::Term;
 use crate::recurrences::{compile, guarded};
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
@@ -38,11 +38,11 @@ use tonic::Status;
 const EXPLAINED_RUNS_MAX: usize = 10;
 
 /// Waits until this node has applied everything acknowledged before the call, unless the caller takes the tables as they are.
-pub(super) async fn barrier(shared: &Shared) -> Result<(), Status> {
+pub(super) async fn barrier(api: &ApiContext) -> Result<(), Status> {
     if is_unconfirmed() {
         return Ok(());
     }
-    shared.replica.read_barrier().await.map_err(|e| status::unconfirmed(&e))
+    api.replica.read_barrier().await.map_err(|e| status::unconfirmed(&e))
 }
 
 /// Returns the id of an existing task that is given by id or name.
@@ -120,10 +120,10 @@ pub(super) fn progress(term: Option<&Term>, run: &Run) -> Option<v1::Progress> {
     term?.registry.progress(run.id, token, session)
 }
 
-pub(super) async fn get_task(shared: &Shared, caller: &Caller, call: GetTaskRequest) -> Result<GetTaskReply, Status> {
+pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskRequest) -> Result<GetTaskReply, Status> {
     let task = from_wire::task_ref(call.task).map_err(|e| status::rejected(&e))?;
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::GetTask)?;
     let id = resolve(&view, &access, &task)?;
     let (task, status) = task_and_status(&view, id)?;
@@ -134,7 +134,7 @@ pub(super) async fn get_task(shared: &Shared, caller: &Caller, call: GetTaskRequ
         let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value).or_stop();
         ledger.push(to_wire::ledger_line(&line));
     }
-    let ahead = ahead(shared, id).await?;
+    let ahead = ahead(api, id).await?;
     let task = on_wire(&view, &access, id, (&task, &status)).or_stop();
     Ok(GetTaskReply {
         task: Some(with_ahead(task, ahead)),
@@ -142,13 +142,13 @@ pub(super) async fn get_task(shared: &Shared, caller: &Caller, call: GetTaskRequ
     })
 }
 
-pub(super) async fn get_run(shared: &Shared, caller: &Caller, call: GetRunRequest) -> Result<GetRunReply, Status> {
+pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunRequest) -> Result<GetRunReply, Status> {
     let id = from_wire::run_id(call.run).map_err(|e| status::rejected(&e))?;
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::GetRun)?;
     let run = find_run(&view, &access, id)?;
-    let progress = progress(shared.terms.current().as_deref(), &run);
+    let progress = progress(api.leadership.term().as_deref(), &run);
     Ok(GetRunReply {
         run: Some(v1::Run {
             progress,
@@ -159,15 +159,15 @@ pub(super) async fn get_run(shared: &Shared, caller: &Caller, call: GetRunReques
     })
 }
 
-pub(super) async fn explain(shared: &Shared, caller: &Caller, call: ExplainRequest) -> Result<ExplainReply, Status> {
-    barrier(shared).await?;
-    let view = shared.replica.view();
+pub(super) async fn explain(api: &ApiContext, caller: &Caller, call: ExplainRequest) -> Result<ExplainReply, Status> {
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::Explain)?;
     let (mut lines, runs) = match call.subject {
         Some(explain_request::Subject::Task(task)) => {
             let task = from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e))?;
             let id = resolve(&view, &access, &task)?;
-            let ahead = ahead(shared, id).await?;
+            let ahead = ahead(api, id).await?;
             let lines = explain::task(&view, id, &ahead).or_stop();
             let lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
             let live = task_and_status(&view, id)?.1.live;
@@ -182,7 +182,7 @@ pub(super) async fn explain(shared: &Shared, caller: &Caller, call: ExplainReque
         }
         None => return Err(status::invalid("subject", "is absent; expected a task or a run")),
     };
-    let term = shared.terms.current();
+    let term = api.leadership.term();
     lines.extend(runs.into_iter().filter_map(|id| {
         let message = progress(term.as_deref(), &state::run(&view, id).or_stop()?)?.message;
         (!message.is_empty()).then(|| format!("The worker of run {id} reports: {message}"))
@@ -222,8 +222,8 @@ pub(super) fn task_on_wire(
     Ok(with_ahead(on_wire(view, access, id, (&task, &status)).or_stop(), ahead))
 }
 
-async fn ahead(shared: &Shared, id: TaskId) -> Result<Ahead, Status> {
-    let (view, zones) = (shared.replica.view(), shared.zones.clone());
+async fn ahead(api: &ApiContext, id: TaskId) -> Result<Ahead, Status> {
+    let (view, zones) = (api.replica.view(), api.zones.clone());
     let (task, status) = task_and_status(&view, id)?;
     offload(move || look_ahead(&view, &zones, &mut Compiled::default(), &task, &status).or_stop()).await
 }
@@ -242,9 +242,9 @@ pub(super) fn with_ahead(mut task: v1::Task, ahead: Ahead) -> v1::Task {
 }
 
 /// Corrects the next run time of a paused task in the reply to a change.
-pub(super) async fn after_pause(shared: &Shared, mut reply: TaskReply) -> Result<TaskReply, Status> {
+pub(super) async fn after_pause(api: &ApiContext, mut reply: TaskReply) -> Result<TaskReply, Status> {
     // The task may be gone by now.
-    if let Ok(ahead) = ahead(shared, TaskId(reply.id)).await
+    if let Ok(ahead) = ahead(api, TaskId(reply.id)).await
         && let Some(next) = ahead.after_pause
     {
         reply.next_run = Some(to_wire::next_run(next));
@@ -258,7 +258,7 @@ enum Subject {
     Run(RunId),
 }
 
-pub(super) async fn wait(shared: &Shared, caller: &Caller, call: WaitRequest) -> Result<WaitReply, Status> {
+pub(super) async fn wait(api: &ApiContext, caller: &Caller, call: WaitRequest) -> Result<WaitReply, Status> {
     if call.timeout_ms > WAIT_MS_MAX {
         return Err(status::invalid(
             "timeout_ms",
@@ -266,11 +266,11 @@ pub(super) async fn wait(shared: &Shared, caller: &Caller, call: WaitRequest) ->
         ));
     }
     let until = Instant::now() + Duration::from_millis(call.timeout_ms);
-    barrier(shared).await?;
+    barrier(api).await?;
     let subject = match call.subject {
         Some(wait_request::Subject::Task(task)) => {
             let task = from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e))?;
-            let view = shared.replica.view();
+            let view = api.replica.view();
             Subject::Task(resolve(&view, &caller.on(&view, Call::Wait)?, &task)?)
         }
         Some(wait_request::Subject::Run(run)) => {
@@ -278,19 +278,19 @@ pub(super) async fn wait(shared: &Shared, caller: &Caller, call: WaitRequest) ->
         }
         None => return Err(status::invalid("subject", "is absent; expected a task or a run")),
     };
-    let watch = shared.watchers.watch(match subject {
+    let watch = api.watchers.watch(match subject {
         Subject::Task(task) => task,
         Subject::Run(run) => run.task,
     });
     // Its result may be waiting for an entry.
-    shared.replica.flush();
+    api.replica.flush();
     let mut timer = pin!(sleep_until(until));
-    let mut refused = pin!(revoked(shared, caller.principal, Call::Wait));
+    let mut refused = pin!(revoked(api, caller.principal, Call::Wait));
     loop {
         // Enable this before reading the state, so that no change is missed.
         let mut changed = pin!(watch.changed());
         changed.as_mut().enable();
-        let reply = look(&shared.replica.view(), caller, subject)?;
+        let reply = look(&api.replica.view(), caller, subject)?;
         if reply.ended {
             return Ok(reply);
         }
@@ -298,7 +298,7 @@ pub(super) async fn wait(shared: &Shared, caller: &Caller, call: WaitRequest) ->
             () = &mut changed => {}
             () = &mut timer => return Ok(reply),
             refusal = &mut refused => return Err(refusal),
-            () = shared.stopping.cancelled() => return Err(status::stopping()),
+            () = api.stopping.cancelled() => return Err(status::stopping()),
         }
     }
 }

@@ -1,11 +1,10 @@
 //! The gRPC service for clients. Each call delegates to a function in a neighbouring module.
 
 use super::{
-    apply, calendars, changes, check, definitions, groups, lists, logs, members, minutes, overview, reads, submit,
-    task_lists, timeline, watch, workers,
+    ApiContext, apply, calendars, changes, check, definitions, groups, lists, logs, members, minutes, overview, reads,
+    submit, task_lists, timeline, watch, workers,
 };
 use crate::auth::{split, until_revoked};
-use crate::shared::Shared;
 use crate::status;
 use futures::Stream;
 use sched_core::call::Call;
@@ -19,25 +18,25 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// The scheduler service, called after leader forwarding.
 pub(super) struct Api {
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     long: Arc<Semaphore>,
 }
 
 impl Api {
     /// `long` limits the calls that last as long as the caller wants.
-    pub(super) fn new(shared: Arc<Shared>, long: Arc<Semaphore>) -> Self {
-        Self { shared, long }
+    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Semaphore>) -> Self {
+        Self { api, long }
     }
 
     fn long(&self) -> Result<OwnedSemaphorePermit, Status> {
-        admit_long(&self.shared, &self.long)
+        admit_long(&self.api, &self.long)
     }
 }
 
 /// Admits a call that lasts as long as the caller wants.
-pub(super) fn admit_long(shared: &Shared, long: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
+pub(super) fn admit_long(api: &ApiContext, long: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
     long.clone().try_acquire_owned().map_err(|_| {
-        shared.counters.overloaded.add(1);
+        api.counters.overloaded.add(1);
         status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
     })
 }
@@ -54,7 +53,7 @@ macro_rules! serve {
         impl $service for $api {
             $(async fn $call(&self, request: Request<$request>) -> Answer<$reply> {
                 let (caller, request) = split(request)?;
-                Ok(Response::new($($function)::+(&self.shared, &caller, request).await?))
+                Ok(Response::new($($function)::+(&self.api, &caller, request).await?))
             })*
             $($others)*
         }
@@ -113,8 +112,8 @@ serve! {
         let permit = self.long()?;
         let (caller, requests) = split(request)?;
         let principal = caller.principal;
-        let answers = submit::streamed(self.shared.clone(), caller, requests, permit);
-        let answers = until_revoked(self.shared.clone(), principal, Call::SubmitStream, answers);
+        let answers = submit::streamed(self.api.clone(), caller, requests, permit);
+        let answers = until_revoked(self.api.shared.clone(), principal, Call::SubmitStream, answers);
         Ok(Response::new(Box::pin(answers)))
     }
 
@@ -122,50 +121,50 @@ serve! {
         let permit = self.long()?;
         let (caller, call) = split(request)?;
         let principal = caller.principal;
-        let answers = logs::stream(self.shared.clone(), caller, call, permit).await?;
-        let answers = until_revoked(self.shared.clone(), principal, Call::Logs, answers);
+        let answers = logs::stream(self.api.clone(), caller, call, permit).await?;
+        let answers = until_revoked(self.api.shared.clone(), principal, Call::Logs, answers);
         Ok(Response::new(Box::pin(answers)))
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> Answer<WaitReply> {
         let _permit = self.long()?;
         let (caller, call) = split(request)?;
-        Ok(Response::new(reads::wait(&self.shared, &caller, call).await?))
+        Ok(Response::new(reads::wait(&self.api, &caller, call).await?))
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> Answer<StatusReply> {
         let metadata = request.metadata().clone();
         let (caller, _) = split(request)?;
-        Ok(Response::new(overview::status(&self.shared, &caller, &metadata).await?))
+        Ok(Response::new(overview::status(&self.api, &caller, &metadata).await?))
     }
 
     async fn nodes(&self, request: Request<NodesRequest>) -> Answer<NodesReply> {
         let metadata = request.metadata().clone();
         split(request)?;
-        Ok(Response::new(overview::nodes(&self.shared, &metadata).await))
+        Ok(Response::new(overview::nodes(&self.api, &metadata).await))
     }
 
     async fn check(&self, request: Request<CheckRequest>) -> Answer<CheckReply> {
         let metadata = request.metadata().clone();
         let (caller, call) = split(request)?;
-        Ok(Response::new(check::check(&self.shared, &caller, &metadata, call).await?))
+        Ok(Response::new(check::check(&self.api, &caller, &metadata, call).await?))
     }
 
     async fn change_members(&self, request: Request<ChangeMembersRequest>) -> Answer<NodesReply> {
         let mut metadata = request.metadata().clone();
         let (caller, call) = split(request)?;
-        members::change(&self.shared, &caller, call).await?;
+        members::change(&self.api, &caller, call).await?;
         // Another node may lead now, and knows more.
         metadata.remove(FORWARDED_FOR);
-        Ok(Response::new(overview::nodes(&self.shared, &metadata).await))
+        Ok(Response::new(overview::nodes(&self.api, &metadata).await))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> Answer<Self::WatchStream> {
         let permit = self.long()?;
         let (caller, call) = split(request)?;
         let principal = caller.principal;
-        let events = watch::stream(self.shared.clone(), caller, call, permit).await?;
-        let events = until_revoked(self.shared.clone(), principal, Call::Watch, events);
+        let events = watch::stream(self.api.clone(), caller, call, permit).await?;
+        let events = until_revoked(self.api.shared.clone(), principal, Call::Watch, events);
         Ok(Response::new(Box::pin(events)))
     }
 }

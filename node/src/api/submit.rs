@@ -1,12 +1,13 @@
 //! Submission of tasks: one, several, or a stream.
 
+use super::ApiContext;
 use super::asked::Asked;
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::recurrences::compile;
 use crate::rules::check_task;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::status;
 use crate::zones::SystemZones;
 use futures::{Stream, StreamExt, stream};
@@ -47,8 +48,8 @@ enum Assign {
 }
 
 /// Submits one task.
-pub(super) async fn one(shared: &Shared, caller: &Caller, request: SubmitRequest) -> Result<SubmitReply, Status> {
-    match batch(shared, caller, vec![request], Assign::Now).await.pop() {
+pub(super) async fn one(api: &ApiContext, caller: &Caller, request: SubmitRequest) -> Result<SubmitReply, Status> {
+    match batch(api, caller, vec![request], Assign::Now).await.pop() {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(failure)) => Err(convert::status(&failure)),
         None => Err(status::internal("a submit without a result")),
@@ -57,7 +58,7 @@ pub(super) async fn one(shared: &Shared, caller: &Caller, request: SubmitRequest
 
 /// Submits several tasks, each of which is accepted or rejected separately.
 pub(super) async fn many(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     request: SubmitManyRequest,
 ) -> Result<SubmitManyReply, Status> {
@@ -65,7 +66,7 @@ pub(super) async fn many(
         let problem = format!("{} given, at most {SUBMIT_MANY_ITEMS_MAX}", request.items.len());
         return Err(status::invalid("items", problem));
     }
-    let results = batch(shared, caller, request.items, Assign::Later).await;
+    let results = batch(api, caller, request.items, Assign::Later).await;
     Ok(SubmitManyReply {
         results: results.into_iter().map(result).collect(),
     })
@@ -73,7 +74,7 @@ pub(super) async fn many(
 
 /// Submits tasks as they arrive, and replies as results are known. `permit` is held until the stream ends.
 pub(super) fn streamed(
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     caller: Caller,
     requests: Streaming<SubmitStreamRequest>,
     permit: OwnedSemaphorePermit,
@@ -81,8 +82,8 @@ pub(super) fn streamed(
     let origin = origin::current();
     batches(requests)
         .map(move |chunk| {
-            let (shared, caller) = (shared.clone(), caller.clone());
-            let chunk = async move { stream::iter(chunk_of(&shared, &caller, chunk).await) };
+            let (api, caller) = (api.clone(), caller.clone());
+            let chunk = async move { stream::iter(chunk_of(&api, &caller, chunk).await) };
             origin::answering(origin, chunk)
         })
         .buffer_unordered(STREAM_BATCHES_MAX)
@@ -103,7 +104,7 @@ fn batches<T>(requests: impl Stream<Item = T>) -> impl Stream<Item = Vec<T>> {
 }
 
 async fn chunk_of(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     chunk: Vec<Result<SubmitStreamRequest, Status>>,
 ) -> Vec<Result<SubmitStreamReply, Status>> {
@@ -117,7 +118,7 @@ async fn chunk_of(
             Err(status) => broken = Some(status),
         }
     }
-    let results = batch(shared, caller, items, Assign::Later).await;
+    let results = batch(api, caller, items, Assign::Later).await;
     let replies = numbers.into_iter().zip(results).map(|(seq, item)| {
         Ok(SubmitStreamReply {
             seq,
@@ -137,33 +138,33 @@ fn result(item: Result<SubmitReply, Failure>) -> SubmitResult {
 
 /// Validates tasks, proposes the valid ones together, and returns one result per task, in order.
 async fn batch(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     requests: Vec<SubmitRequest>,
     assign: Assign,
 ) -> Vec<Result<SubmitReply, Failure>> {
     let count = requests.len();
-    if let Err(full) = disk_guard::check(shared) {
+    if let Err(full) = disk_guard::check(&api.leadership) {
         return vec![Err(convert::reject(&full)); count];
     }
-    let Ok(requests) = read_documents(shared, caller, requests).await else {
+    let Ok(requests) = read_documents(api, caller, requests).await else {
         return vec![Err(unprepared()); count];
     };
     let now = if requests.iter().flatten().any(depends_on_time) {
-        match shared.leader_time().await {
+        match api.leader_time().await {
             Ok(now) => now,
             Err(reject) => return vec![Err(convert::reject(&reject)); count],
         }
     } else {
-        shared.clock.now()
+        api.clock.now()
     };
     // The leader's tables contain everything acknowledged.
-    let basis = Basis::new(shared, caller, shared.replica.shared_view(), now);
+    let basis = Basis::new(api, caller, api.replica.shared_view(), now);
     let is_expensive = requests.iter().flatten().any(is_expensive);
     let mut calendars = Compiled::default();
     let prepare = move |request: Result<_, _>| basis.prepare(&mut calendars, request?);
     let prepared = if is_expensive {
-        match shared.gate.effort.each(caller.principal, requests, prepare).await {
+        match api.auth.effort.each(caller.principal, requests, prepare).await {
             Ok(prepared) => prepared,
             Err(_) => return vec![Err(unprepared()); count],
         }
@@ -180,7 +181,7 @@ async fn batch(
             Err(reject) => Some(convert::reject(&reject)),
         });
     }
-    let term = shared.terms.current().filter(|_| assign == Assign::Now);
+    let term = api.leadership.term().filter(|_| assign == Assign::Now);
     let reservation = term
         .as_ref()
         .and_then(|term| term.registry.reserve(&demands_now(items.first()?)?));
@@ -189,12 +190,12 @@ async fn batch(
     let mut results = if items.is_empty() {
         Vec::new()
     } else {
-        shared.propose(origin::current(), items).await
+        api.propose(origin::current(), items).await
     }
     .into_iter();
     answers
         .into_iter()
-        .map(|refused| refused.map_or_else(|| accepted(shared, results.next()), Err))
+        .map(|refused| refused.map_or_else(|| accepted(api, results.next()), Err))
         .collect()
 }
 
@@ -204,14 +205,14 @@ fn unprepared() -> Failure {
 
 /// Replaces the documents of requests with their tasks.
 async fn read_documents(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     requests: Vec<SubmitRequest>,
 ) -> Result<Vec<Result<SubmitRequest, Reject>>, Status> {
     if requests.iter().all(|request| request.document.is_none()) {
         return Ok(requests.into_iter().map(Ok).collect());
     }
-    let (zones, now) = (shared.zones.clone(), shared.clock.now());
+    let (zones, now) = (api.zones.clone(), api.clock.now());
     let read = move |mut request: SubmitRequest| {
         if let Some(document) = request.document.take() {
             if request.task.is_some() {
@@ -226,7 +227,7 @@ async fn read_documents(
         }
         Ok(request)
     };
-    shared.gate.effort.each(caller.principal, requests, read).await
+    api.auth.effort.each(caller.principal, requests, read).await
 }
 
 /// Returns the demands of a task whose run is ready as soon as it is accepted.
@@ -238,10 +239,10 @@ fn demands_now(item: &Item) -> Option<Demands> {
     is_ready.then(|| Demands::of_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
 }
 
-fn accepted(shared: &Shared, result: Option<Result<Reply, sched_raft::ProposeError>>) -> Result<SubmitReply, Failure> {
+fn accepted(api: &ApiContext, result: Option<Result<Reply, sched_raft::ProposeError>>) -> Result<SubmitReply, Failure> {
     match result {
         Some(Ok(reply)) => {
-            shared.counters.submitted.add(1);
+            api.counters.submitted.add(1);
             to_wire::submit_reply(&reply)
                 .ok_or_else(|| convert::failure(FailureKind::Invalid, "the request key was used for another call"))
         }
@@ -296,13 +297,13 @@ pub(super) struct Basis<V> {
 }
 
 impl<V: View> Basis<V> {
-    pub(super) fn new(shared: &Shared, caller: &Caller, view: V, now: Timestamp) -> Self {
+    pub(super) fn new(api: &ApiContext, caller: &Caller, view: V, now: Timestamp) -> Self {
         Self {
             caller: caller.clone(),
             now,
             defaults: Config::read(&view).or_stop().policy_defaults(),
             view,
-            zones: shared.zones.clone(),
+            zones: api.zones.clone(),
         }
     }
 

@@ -1,12 +1,12 @@
 //! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the state
 //! QUEUED, which most tasks have.
 
-use super::hidden;
 use super::lists::{Page, SearchLimit, bad_cursor, instant, page_size};
 use super::reads::{barrier, look_ahead, on_wire, with_ahead};
+use super::{ApiContext, hidden};
 use crate::auth::Caller;
 use crate::calendars::Compiled;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::state::{self, END, run_in};
 use crate::status;
 use crate::zones::SystemZones;
@@ -336,7 +336,7 @@ pub(super) fn cursor_of((walk, key): &Position) -> String {
 }
 
 /// Answers `ListTasks`.
-pub(super) async fn list(shared: &Shared, caller: &Caller, call: ListTasksRequest) -> Result<ListTasksReply, Status> {
+pub(super) async fn list(api: &ApiContext, caller: &Caller, call: ListTasksRequest) -> Result<ListTasksReply, Status> {
     let limit = page_size(call.limit)?;
     let position = position_in(&call.cursor)?;
     let order = TaskOrder::try_from(call.order)
@@ -349,8 +349,8 @@ pub(super) async fn list(shared: &Shared, caller: &Caller, call: ListTasksReques
     states.dedup();
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
     let due_before = instant("due_before", call.due_before_unix_ms)?;
-    barrier(shared).await?;
-    let (view, zones) = (shared.replica.view(), shared.zones.clone());
+    barrier(api).await?;
+    let (view, zones) = (api.replica.view(), api.zones.clone());
     let access = caller.on(&view, Call::ListTasks)?;
     filter.check(&access, Call::ListTasks)?;
     let wanted = Wanted {
@@ -362,7 +362,7 @@ pub(super) async fn list(shared: &Shared, caller: &Caller, call: ListTasksReques
         paused: call.paused,
         due_before,
     };
-    let search = SearchLimit::new(shared.clock.clone());
+    let search = SearchLimit::new(api.clock.clone());
     offload(move || page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await
 }
 

@@ -1,12 +1,13 @@
 //! What tasks did in a range of time, and what they will do. The past comes from the keys of indexes, without reading a run.
 
+use super::ApiContext;
 use super::lists::{SearchLimit, page_size, position_at};
 use super::reads::{barrier, resolve};
 use super::task_lists::{Filter, STEP, cursor_of, named, position_in};
 use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::recurrences::{compile, guarded};
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
@@ -52,19 +53,19 @@ pub(super) fn range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Ti
 }
 
 /// Answers `Timeline`.
-pub(super) async fn read(shared: &Shared, caller: &Caller, call: TimelineRequest) -> Result<TimelineReply, Status> {
+pub(super) async fn read(api: &ApiContext, caller: &Caller, call: TimelineRequest) -> Result<TimelineReply, Status> {
     let range = range(call.from_unix_ms, call.to_unix_ms)?;
     let limit = page_size(call.limit)?;
     let task = call.task.map(|task| from_wire::task_ref(Some(task))).transpose();
     let task = task.map_err(|refusal| status::rejected(&refusal))?;
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
     let (_, after) = position_in(&call.cursor)?;
-    barrier(shared).await?;
-    let (view, zones) = (shared.replica.view(), shared.zones.clone());
+    barrier(api).await?;
+    let (view, zones) = (api.replica.view(), api.zones.clone());
     let access = caller.on(&view, Call::Timeline)?;
     filter.check(&access, Call::Timeline)?;
     let task = task.map(|task| resolve(&view, &access, &task)).transpose()?;
-    let search = SearchLimit::new(shared.clock.clone());
+    let search = SearchLimit::new(api.clock.clone());
     let read = move || {
         let past = match task {
             Some(id) => Past::of_task(&view, id, range)?,

@@ -4,10 +4,10 @@
 //! changes of one record may show the same.
 
 use super::reads::{find_run, on_wire, resolve, run_on_wire};
-use super::task_lists;
+use super::{ApiContext, task_lists};
 use crate::auth::Caller;
 use crate::events::{Change, Place};
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
@@ -43,7 +43,7 @@ struct Filter {
 }
 
 struct Watcher {
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     caller: Caller,
     filter: Filter,
     /// The place after the last event that was sent.
@@ -55,7 +55,7 @@ struct Watcher {
 
 /// Returns the events after the one that the caller has. `permit` is held until the stream ends.
 pub(super) async fn stream(
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     caller: Caller,
     call: WatchRequest,
     permit: OwnedSemaphorePermit,
@@ -68,7 +68,7 @@ pub(super) async fn stream(
         })?),
     };
     let tasks = task_lists::Filter::new(call.namespace, call.labels, "")?;
-    let view = shared.replica.view();
+    let view = api.replica.view();
     let access = caller.on(&view, Call::Watch)?;
     tasks.check(&access, Call::Watch)?;
     let task = match call.task {
@@ -87,11 +87,11 @@ pub(super) async fn stream(
     }
     if let Some(place) = place {
         // After the timeout, the place counts as lost: it may be one of another cluster.
-        let _ = timeout(CATCH_UP_TIMEOUT, shared.events.reached(place)).await;
+        let _ = timeout(CATCH_UP_TIMEOUT, api.events.reached(place)).await;
     }
     let watcher = Watcher {
-        place: place.unwrap_or_else(|| shared.events.newest()),
-        shared,
+        place: place.unwrap_or_else(|| api.events.newest()),
+        api,
         caller,
         filter: Filter { task, tasks, kinds },
         is_first: true,
@@ -114,12 +114,12 @@ impl Watcher {
             // Says where the watcher can continue, also when nothing happens for long.
             return Ok(vec![event(self.place, None)]);
         }
-        let mut changes = self.shared.events.changes();
+        let mut changes = self.api.events.changes();
         let mut heartbeat = std::pin::pin!(tokio::time::sleep(HEARTBEAT_INTERVAL));
         loop {
             changes.borrow_and_update();
-            let newest = self.shared.events.newest();
-            let found = match self.shared.events.after(self.place, BATCH) {
+            let newest = self.api.events.newest();
+            let found = match self.api.events.after(self.place, BATCH) {
                 Some(found) if self.place <= newest => found,
                 _ => {
                     self.place = newest;
@@ -142,7 +142,7 @@ impl Watcher {
                 // The sender lives as long as this node, so the wait cannot fail.
                 _ = changes.changed() => {}
                 () = &mut heartbeat => return Ok(vec![event(self.place, None)]),
-                () = self.shared.stopping.cancelled() => return Err(status::stopping()),
+                () = self.api.stopping.cancelled() => return Err(status::stopping()),
             }
         }
     }
@@ -152,7 +152,7 @@ impl Watcher {
         if changes.is_empty() {
             return Ok(Vec::new());
         }
-        let view = self.shared.replica.view();
+        let view = self.api.replica.view();
         let access = self.caller.on(&view, Call::Watch)?;
         let seen = changes.iter().filter_map(|(place, change)| {
             let found = self.filter.apply(&view, &access, *change)?;

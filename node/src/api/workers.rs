@@ -1,10 +1,11 @@
 //! The list of workers, from the tables and the leader's session registry.
 
+use super::ApiContext;
 use super::lists::page_size;
 use super::reads::barrier;
 use crate::auth::Caller;
 use crate::leader::registry::SessionContact;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::{state, status};
 use sched_core::call::Call;
 use sched_core::ids::SessionId;
@@ -15,18 +16,18 @@ use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Lists workers by name. They are few enough to be sorted at each call; pages are limited anyway.
-pub(super) async fn list(shared: &Shared, caller: &Caller, call: WorkersRequest) -> Result<WorkersReply, Status> {
+pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(status::invalid("cursor", "invalid; omit it to get the first page"));
     }
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     caller.on(&view, Call::Workers)?;
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
     let mut sessions = Vec::new();
     for (id, session) in state::sessions(&view).or_stop() {
-        let contact = shared.terms.current().and_then(|term| term.registry.contact(id));
+        let contact = api.leadership.term().and_then(|term| term.registry.contact(id));
         sessions.push((session.worker.clone(), id));
         // If a name has two sessions, the newer one wins, which comes later.
         let worker = worker(id, session, contact);
@@ -41,7 +42,7 @@ pub(super) async fn list(shared: &Shared, caller: &Caller, call: WorkersRequest)
         let worker = found.entry(drained.worker.clone()).or_insert_with(gone);
         worker.drain = Some(drain(drained));
     }
-    for (node, fault) in faults(shared) {
+    for (node, fault) in faults(api) {
         let named = || Worker {
             name: fault.worker.clone(),
             node: Some(node),
@@ -75,10 +76,10 @@ pub(super) async fn list(shared: &Shared, caller: &Caller, call: WorkersRequest)
 }
 
 /// Returns the faults that keep members' own workers from taking runs, by node id.
-pub(super) fn faults(shared: &Shared) -> BTreeMap<u64, WorkerFault> {
-    let term = shared.terms.current();
+pub(super) fn faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
+    let term = api.leadership.term();
     let mut faults = term.map(|term| term.faulty_workers().clone()).unwrap_or_default();
-    faults.extend(shared.worker_fault().map(|fault| (shared.replica.node().0, fault)));
+    faults.extend(api.worker_fault().map(|fault| (api.replica.node().0, fault)));
     faults
 }
 

@@ -92,31 +92,48 @@ fn unauthenticated(problem: impl Into<String>) -> Reject {
 }
 
 /// What the gate remembers between calls. It is lost with the process.
-#[derive(Default)]
 pub(crate) struct Gate {
+    pub(crate) shared: Arc<Shared>,
     notes: Mutex<Notes>,
     rates: Mutex<Rates>,
     /// Requests of the HTTP API that change something. Each node counts them, also those that never become a call.
     requests: Mutex<Rates>,
     pub(crate) effort: Effort,
-    /// Calls in progress of each token, whatever connection they came on.
-    flows: Mutex<HashMap<u64, Weak<Connection>>>,
+    pub(crate) flows: Flows,
     /// Limits how many calls are authenticated, decoded and checked at once.
     working: FairSemaphore,
 }
 
 impl Gate {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Self {
+            shared,
+            notes: Mutex::default(),
+            rates: Mutex::default(),
+            requests: Mutex::default(),
+            effort: Effort::default(),
+            flows: Flows::default(),
+            working: FairSemaphore::default(),
+        }
+    }
+
     /// Returns what happened on this node since the last report.
     pub(crate) fn notes(&self) -> MutexGuard<'_, Notes> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
 
+/// Calls in progress of each token, whatever connection they came on.
+#[derive(Default)]
+pub(crate) struct Flows(Mutex<HashMap<u64, Weak<Connection>>>);
+
+impl Flows {
     /// Returns the flow of a caller's token, for fair queuing. Callers with the cluster key are told apart by their connections.
     pub(crate) fn flow(&self, caller: &Caller) -> Option<Arc<Connection>> {
         let Principal::Token(id) = caller.principal else {
             return None;
         };
-        let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(flow) = flows.get(&id).and_then(Weak::upgrade) {
             return Some(flow);
         }
@@ -153,7 +170,7 @@ pub(crate) fn authenticate(shared: &Shared, bearer: &str) -> Result<Access, Stat
 ///
 /// # Errors
 /// There is no token, or it is damaged, unknown, revoked or expired. It may not make the change, or not yet.
-pub(crate) async fn recognize(shared: &Shared, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
+pub(crate) async fn recognize(auth: &Gate, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
     let connection = request.extensions.get::<Arc<Connection>>();
     let sender = Sender {
         address: connection.and_then(|connection| connection.address()),
@@ -162,11 +179,11 @@ pub(crate) async fn recognize(shared: &Shared, request: &Parts, calls: &[Call]) 
     };
     let known = async {
         let token = bearer(&request.headers)?;
-        known(shared, &token, &sender).await
+        known(&auth.shared, &token, &sender).await
     };
     let refused = |principal, call: Option<&Call>, refusal| {
         if let Some(call) = call {
-            shared.gate.notes().refuse(principal, sender.address, *call);
+            auth.notes().refuse(principal, sender.address, *call);
         }
         status::rejected(&refusal)
     };
@@ -179,8 +196,8 @@ pub(crate) async fn recognize(shared: &Shared, request: &Parts, calls: &[Call]) 
         allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal))?;
     }
     if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
-        let mut requests = shared.gate.requests.lock().unwrap_or_else(PoisonError::into_inner);
-        let counted = requests.count(id, most, shared.clock.boot());
+        let mut requests = auth.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let counted = requests.count(id, most, auth.shared.clock.boot());
         counted.map_err(|refusal| status::rejected(&refusal))?;
     }
     Ok(access)
@@ -265,12 +282,12 @@ pub(crate) fn split<T>(request: tonic::Request<T>) -> Result<(Caller, T), Status
 }
 
 /// Adds the gate to routes: all of them need a token, except for [`OPEN_PATHS`].
-pub(crate) fn guard(shared: &Arc<Shared>, routes: Router) -> Router {
-    async fn checked(State(shared): State<Arc<Shared>>, request: axum::extract::Request, next: Next) -> Response<Body> {
+pub(crate) fn guard(auth: &Arc<Gate>, routes: Router) -> Router {
+    async fn checked(State(auth): State<Arc<Gate>>, request: axum::extract::Request, next: Next) -> Response<Body> {
         let next = |request| async move { next.run(request).await.map(Body::new) };
-        check(&shared, request, next).await
+        check(&auth, request, next).await
     }
-    routes.route_layer(middleware::from_fn_with_state(shared.clone(), checked))
+    routes.route_layer(middleware::from_fn_with_state(auth.clone(), checked))
 }
 
 /// Adds an admin as the caller to a request that this process has made.
@@ -309,7 +326,7 @@ fn call_of(path: &str) -> Option<Call> {
 
 /// Passes a request to `next` if its caller may make the call.
 pub(crate) async fn check<B, F: Future<Output = Response<Body>>>(
-    shared: &Shared,
+    auth: &Gate,
     mut request: Request<B>,
     next: impl FnOnce(Request<B>) -> F,
 ) -> Response<Body> {
@@ -321,23 +338,23 @@ pub(crate) async fn check<B, F: Future<Output = Response<Body>>>(
         let unknown = Status::unimplemented(format!("unknown method {}", request.uri().path()));
         return refuse(&unknown, is_grpc(request.headers()));
     };
-    let sender = sender(shared, &mut request);
+    let sender = sender(&auth.shared, &mut request);
     // The caller is not known yet, so connections are told apart.
     let origin = Source::of(request.headers(), request.extensions().get()).origin();
-    let permit = shared.gate.working.acquire(origin).await;
-    let passed = pin!(pass(shared, request, next, call, &sender));
+    let permit = auth.working.acquire(origin).await;
+    let passed = pin!(pass(auth, request, next, call, &sender));
     permit.until_it_waits(passed).await
 }
 
 async fn pass<B, F: Future<Output = Response<Body>>>(
-    shared: &Shared,
+    auth: &Gate,
     mut request: Request<B>,
     next: impl FnOnce(Request<B>) -> F,
     call: Call,
     sender: &Sender,
 ) -> Response<Body> {
     let is_grpc = is_grpc(request.headers());
-    let (principal, status, response) = match admit(shared, request.headers(), call, sender).await {
+    let (principal, status, response) = match admit(auth, request.headers(), call, sender).await {
         Ok(caller) => {
             let principal = caller.principal;
             request.extensions_mut().insert(call);
@@ -356,7 +373,7 @@ async fn pass<B, F: Future<Output = Response<Body>>>(
         status.is_some_and(|status| matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated));
     // A forwarded call is counted where it arrived first.
     if is_refused && !sender.is_forwarded {
-        shared.gate.notes().refuse(principal, sender.address, call);
+        auth.notes().refuse(principal, sender.address, call);
     }
     response
 }
@@ -400,23 +417,23 @@ fn sender<B>(shared: &Shared, request: &mut Request<B>) -> Sender {
 
 /// Authenticates the caller and checks that it may make the call. An error names the caller, if its token is valid.
 async fn admit(
-    shared: &Shared,
+    auth: &Gate,
     headers: &HeaderMap,
     call: Call,
     sender: &Sender,
 ) -> Result<Caller, (Option<Principal>, Reject)> {
     let nobody = |refusal| (None, refusal);
     let token = bearer(headers).map_err(nobody)?;
-    let Known { access, token } = known(shared, &token, sender).await.map_err(nobody)?;
+    let Known { access, token } = known(&auth.shared, &token, sender).await.map_err(nobody)?;
     let principal = access.principal;
     let refused = |refusal| (Some(principal), refusal);
     access.allows(call, None).map_err(refused)?;
     if let (Principal::Token(id), Some(token)) = (principal, token) {
-        shared.gate.notes().used(id, &token, shared.clock.now());
-        let is_limited = shared.terms.current().is_some();
+        auth.notes().used(id, &token, auth.shared.clock.now());
+        let is_limited = auth.shared.replica.roles().borrow().leading;
         if let Some(most) = token.calls_per_second_max.filter(|_| is_limited) {
-            let mut rates = shared.gate.rates.lock().unwrap_or_else(PoisonError::into_inner);
-            rates.count(id, most, shared.clock.boot()).map_err(refused)?;
+            let mut rates = auth.rates.lock().unwrap_or_else(PoisonError::into_inner);
+            rates.count(id, most, auth.shared.clock.boot()).map_err(refused)?;
         }
     }
     Ok(Caller {

@@ -193,23 +193,23 @@ async fn a_stream_also_ends_by_itself() {
 
 #[test]
 fn refused_calls_and_used_tokens_are_reported_once() {
-    let gate = Gate::default();
+    let mut notes = Notes::default();
     let now = Timestamp::from_millis(86_400_000);
     let mut state = State::default();
     let token = state.token(Rights::of(Role::Viewer), None);
     let record = crate::state::access_token(&state.tables, token.id).unwrap().unwrap();
-    gate.notes().used(token.id, &record, now);
-    gate.notes().used(token.id, &record, now);
+    notes.used(token.id, &record, now);
+    notes.used(token.id, &record, now);
     let used_today = AccessToken {
         last_used: Some(now),
         ..record
     };
-    gate.notes().used(8, &used_today, now);
+    notes.used(8, &used_today, now);
     for _ in 0..3 {
-        gate.notes().refuse(None, None, Call::Submit);
+        notes.refuse(None, None, Call::Submit);
     }
-    let (refusals, tokens) = gate.notes().take();
+    let (refusals, tokens) = notes.take();
     assert_eq!(tokens, [token.id]);
     assert_eq!((refusals.len(), refusals[0].times), (1, 3));
-    assert_eq!(gate.notes().take(), (Vec::new(), Vec::new()));
+    assert_eq!(notes.take(), (Vec::new(), Vec::new()));
 }

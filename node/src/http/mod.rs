@@ -22,6 +22,7 @@ mod watch;
 
 pub(crate) use self::route::read_yaml;
 
+use crate::api::ApiContext;
 use crate::shared::Shared;
 use axum::Router;
 use axum::extract::Request;
@@ -39,7 +40,7 @@ use std::sync::Arc;
 pub(crate) const PREFIX: &str = "/v1";
 
 /// Returns the routes under `/v1`.
-pub(crate) fn routes(shared: &Arc<Shared>, local: &Local) -> Router {
+pub(crate) fn routes(shared: &Arc<ApiContext>, local: &Local) -> Router {
     let api = Api {
         shared: shared.clone(),
         local: local.clone(),

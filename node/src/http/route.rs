@@ -4,6 +4,7 @@ use super::errors::Problem;
 use super::key::{IDEMPOTENCY_KEY, Key};
 use super::local::{Local, Transport};
 use super::parameter::{Parameter, Values};
+use crate::api::ApiContext;
 use crate::auth::effort::BODY_MEMORY_BYTES_MAX;
 use crate::auth::recognize;
 use crate::shared::Shared;
@@ -169,7 +170,7 @@ impl Route {
 /// State shared by all handlers.
 #[derive(Clone)]
 pub(super) struct Api {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<ApiContext>,
     pub(super) local: Local,
 }
 
@@ -208,7 +209,7 @@ impl Api {
         now: Timestamp,
     ) -> Result<Input, Problem> {
         let (mut parts, body) = request.into_parts();
-        let access = recognize(&self.shared, &parts, route.calls).await?;
+        let access = recognize(&self.shared.auth, &parts, route.calls).await?;
         let path = RawPathParams::from_request_parts(&mut parts, &()).await;
         let path = path.map_err(|error| Problem::malformed("path", error.to_string()))?;
         let path = path.iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
@@ -235,13 +236,13 @@ impl Api {
             let memory = memory_of(&bytes, is_json(content_type(&input.parts)))?;
             // Nothing is made of such a body, and a request that waits would keep the memory from others.
             if !matches!(route.body, Content::Nothing) {
-                input.memory = Some(shared.gate.effort.reserve(memory)?);
+                input.memory = Some(shared.auth.effort.reserve(memory)?);
             }
             let parse = move || input.parse(&route.body, &bytes).map(|fields| (input, fields));
             let fields;
             (input, fields) = match is_quick {
                 true => parse()?,
-                false => shared.gate.effort.run(access.principal, parse).await??,
+                false => shared.auth.effort.run(access.principal, parse).await??,
             };
             values.extend(fields);
         }
@@ -456,7 +457,7 @@ impl Input {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        Ok(self.api.shared.gate.effort.run(self.principal, work).await?)
+        Ok(self.api.shared.auth.effort.run(self.principal, work).await?)
     }
 
     pub(super) fn scheduler(&self) -> SchedulerClient<Transport> {

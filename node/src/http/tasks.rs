@@ -66,7 +66,7 @@ async fn read_tasks(input: &mut Input) -> Result<Vec<Task>, Problem> {
     let tasks = input
         .api
         .shared
-        .gate
+        .auth
         .effort
         .each(input.principal, documents, read)
         .await?;

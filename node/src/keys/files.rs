@@ -19,7 +19,7 @@ use std::sync::Arc;
 const MEMBERS: &str = "members";
 
 /// The folder of a node's keys.
-pub(super) struct Folder {
+pub(crate) struct Folder {
     data: PathBuf,
     path: PathBuf,
 }
@@ -100,7 +100,7 @@ impl Folder {
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    pub(super) fn store_members(&self, members: &[(String, KeyHash)]) -> io::Result<()> {
+    pub(crate) fn store_members(&self, members: &[(String, KeyHash)]) -> io::Result<()> {
         let new = self.path.join(".new-members");
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);

@@ -3,7 +3,7 @@
 //! New work is rejected while a voter's disk is low and no majority is known to have free space. A single full disk blocks nothing: its
 //! node stops, and the others continue. But a leader with low disk space hands over to a voter that has space.
 
-use super::Term;
+use super::{Leadership, Term};
 use crate::leader::clocks;
 use crate::shared::Shared;
 use futures::StreamExt as _;
@@ -64,8 +64,8 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 ///
 /// # Errors
 /// A temporary error, because the call may repeat an earlier one with unknown outcome; a final one would say that nothing was done.
-pub(crate) fn check(shared: &Shared) -> Result<(), Reject> {
-    let Some(term) = shared.terms.current().filter(|term| term.refuses_work()) else {
+pub(crate) fn check(leadership: &Leadership) -> Result<(), Reject> {
+    let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
         return Ok(());
     };
     let nodes: Vec<String> = term.low_disks().iter().map(ToString::to_string).collect();

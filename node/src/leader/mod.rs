@@ -32,6 +32,7 @@ pub(crate) use keys::seal_again;
 pub(crate) use link::OutputError;
 pub(crate) use sessions::Gateway;
 
+use crate::auth::Gate;
 use crate::reporter;
 use crate::shared::{OrStop, Shared};
 use registry::Registry;
@@ -128,25 +129,34 @@ impl Term {
     }
 }
 
-/// The current term, while this node leads.
-#[derive(Default)]
-pub(crate) struct Terms {
-    current: Mutex<Option<Arc<Term>>>,
+/// The leader's layer of a node.
+pub(crate) struct Leadership {
+    pub(crate) auth: Arc<Gate>,
+    term: Mutex<Option<Arc<Term>>>,
 }
 
-impl Terms {
-    pub(crate) fn current(&self) -> Option<Arc<Term>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+impl Leadership {
+    pub(crate) fn new(auth: Arc<Gate>) -> Self {
+        Self {
+            auth,
+            term: Mutex::default(),
+        }
     }
 
-    fn set(&self, term: Option<Arc<Term>>) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = term;
+    /// Returns the current term, while this node leads.
+    pub(crate) fn term(&self) -> Option<Arc<Term>> {
+        self.term.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_term(&self, term: Option<Arc<Term>>) {
+        *self.term.lock().unwrap_or_else(PoisonError::into_inner) = term;
     }
 }
 
 /// Starts and stops duties as leadership comes and goes, until `stop`. Meanwhile this node reports to the leader.
-pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
-    let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(shared.clone())));
+pub(crate) async fn watch(leadership: Arc<Leadership>, stop: CancellationToken) {
+    let shared = &leadership.auth.shared;
+    let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
     let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum::run(shared.clone())));
     let mut roles = shared.replica.roles();
     let mut duties: Option<Duties> = None;
@@ -157,10 +167,10 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
         };
         if duties.as_ref().map(|duties| duties.term.number) != wanted {
             if let Some(old) = duties.take() {
-                old.stop(&shared).await;
+                old.stop(&leadership).await;
             }
             if let Some(number) = wanted {
-                duties = Some(Duties::start(shared.clone(), number));
+                duties = Some(Duties::start(&leadership, number));
             }
         }
         tokio::select! {
@@ -174,7 +184,7 @@ pub(crate) async fn watch(shared: Arc<Shared>, stop: CancellationToken) {
         }
     }
     if let Some(old) = duties.take() {
-        old.stop(&shared).await;
+        old.stop(&leadership).await;
     }
 }
 
@@ -196,7 +206,8 @@ struct Duties {
 }
 
 impl Duties {
-    fn start(shared: Arc<Shared>, number: u64) -> Self {
+    fn start(leadership: &Leadership, number: u64) -> Self {
+        let shared = &leadership.auth.shared;
         // Subscribe to effects before reading the tables, so that none is missed.
         let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.effects());
         let (reports, queue) = reports::queue();
@@ -241,14 +252,15 @@ impl Duties {
         tasks.spawn(alarms::run(shared.clone(), term.clone()));
         tasks.spawn(upgrade::run(shared.clone(), term.clone()));
         tasks.spawn(membership::run(shared.clone(), term.clone()));
-        shared.terms.set(Some(term.clone()));
+        leadership.set_term(Some(term.clone()));
         Self { term, tasks }
     }
 
     /// Stops all duties. Each is dropped at an await point, so its last proposal may or may not commit. The next leader finds out from the
     /// tables.
-    async fn stop(mut self, shared: &Shared) {
-        shared.terms.set(None);
+    async fn stop(mut self, leadership: &Leadership) {
+        let shared = &leadership.auth.shared;
+        leadership.set_term(None);
         self.tasks.shutdown().await;
         self.term.registry.close(shared.leader_elsewhere().unwrap_or_default());
         shared.clock.end_term();

@@ -7,8 +7,8 @@ use super::effects::{held_message, send_in_parts};
 use super::link::Link;
 use super::registry::{HEARTBEAT, LEASE, Opened, redirect};
 use super::reports::{Kind, Report};
-use super::{Term, propose_item};
-use crate::auth::{self, Caller};
+use super::{Leadership, Term, propose_item};
+use crate::auth::{self, Caller, Gate};
 use crate::shared::{OrStop, Shared, cluster_of};
 use crate::state;
 use sched_core::access::Principal;
@@ -43,12 +43,12 @@ const TRY_AGAIN_MS: u32 = 500;
 
 /// The gRPC service for workers, on every node.
 pub(crate) struct Gateway {
-    shared: Arc<Shared>,
+    leadership: Arc<Leadership>,
 }
 
 impl Gateway {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
+    pub(crate) fn new(leadership: Arc<Leadership>) -> Self {
+        Self { leadership }
     }
 }
 
@@ -59,23 +59,24 @@ impl WorkerGateway for Gateway {
     async fn connect(&self, request: Request<Streaming<FromWorker>>) -> Result<Response<Self::ConnectStream>, Status> {
         let (link, rx) = Link::new();
         let (caller, inbound) = auth::split(request)?;
-        let shared = self.shared.clone();
+        let leadership = self.leadership.clone();
         // Ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with it.
-        tokio::spawn(async move { serve(&shared, caller, inbound, link).await });
+        tokio::spawn(async move { serve(&leadership, caller, inbound, link).await });
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 }
 
-async fn serve(shared: &Shared, caller: Caller, mut inbound: Streaming<FromWorker>, link: Arc<Link>) {
+async fn serve(leadership: &Leadership, caller: Caller, mut inbound: Streaming<FromWorker>, link: Arc<Link>) {
+    let shared = &*leadership.auth.shared;
     let Ok(Ok(Some(first))) = timeout(HELLO_TIMEOUT, inbound.message()).await else {
         return;
     };
-    let Some(term) = shared.terms.current() else {
+    let Some(term) = leadership.term() else {
         link.send_last(redirect(shared.leader_elsewhere().unwrap_or_default()));
         return;
     };
     let mut revoked = pin!(auth::revoked(shared, caller.principal, Call::Connect));
-    let connected = match open(shared, &term, &caller, first, &link).await {
+    let connected = match open(&leadership.auth, &term, &caller, first, &link).await {
         Ok(connected) => connected,
         Err(last) => return link.send_last(last),
     };
@@ -166,12 +167,13 @@ fn refuse_other_cluster(shared: &Shared, hello: &pb::Hello) -> Option<ToWorker> 
 
 /// Opens the session and binds the connection to it. An error is the last message to the worker.
 async fn open(
-    shared: &Shared,
+    auth: &Gate,
     term: &Term,
     caller: &Caller,
     first: FromWorker,
     link: &Arc<Link>,
 ) -> Result<Connected, ToWorker> {
+    let shared = &*auth.shared;
     let hello = first
         .hello
         .ok_or_else(|| refused("the first message must be a Hello", 0))?;
@@ -243,7 +245,7 @@ async fn open(
         Err(ProposeError::Reject(reject)) => {
             if matches!(reject, Reject::Denied { .. } | Reject::Unauthenticated { .. }) {
                 let (principal, address) = (Some(caller.principal), caller.address);
-                shared.gate.notes().refuse(principal, address, Call::Connect);
+                auth.notes().refuse(principal, address, Call::Connect);
             }
             return Err(refused(reject.to_string(), 10 * TRY_AGAIN_MS));
         }

@@ -1,5 +1,6 @@
 //! Health checks and metrics over HTTP.
 
+use crate::api::ApiContext;
 use crate::metrics;
 use crate::shared::Shared;
 use axum::Router;
@@ -13,13 +14,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Returns the routes.
-pub(super) fn router(shared: Arc<Shared>) -> Router {
+pub(super) fn router(api: Arc<ApiContext>) -> Router {
     Router::new()
         .route("/livez", get(live))
         .route("/readyz", get(ready))
         .route("/trust", get(certificates))
         .route("/metrics", get(page))
-        .with_state(shared)
+        .with_state(api)
 }
 
 /// Handles unknown paths, over HTTP and gRPC.
@@ -40,15 +41,15 @@ async fn live() -> &'static str {
     "alive\n"
 }
 
-async fn ready(State(shared): State<Arc<Shared>>) -> Response {
-    match readiness(&shared) {
+async fn ready(State(api): State<Arc<ApiContext>>) -> Response {
+    match readiness(&api) {
         Ok(text) => text.into_response(),
         Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
     }
 }
 
-async fn certificates(State(shared): State<Arc<Shared>>) -> String {
-    shared.keys.issuer().certificates()
+async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
+    api.keys.issuer().certificates()
 }
 
 /// Returns the answers to clients without TLS.
@@ -97,6 +98,6 @@ fn has_place(shared: &Shared) -> bool {
 }
 
 /// Returns the metrics for Prometheus.
-async fn page(State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Response {
-    metrics::answer(shared, &headers).await
+async fn page(State(api): State<Arc<ApiContext>>, headers: HeaderMap) -> Response {
+    metrics::answer(api.shared.clone(), api.leadership.term(), &headers).await
 }

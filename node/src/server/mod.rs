@@ -7,7 +7,7 @@ mod health;
 
 pub(crate) use health::plain;
 
-use crate::api::{Callers, Grpc, Service, has_one_message};
+use crate::api::{ApiContext, Callers, Grpc, Service, has_one_message};
 use crate::auth;
 use crate::auth::cross_site::{self, WebNames};
 use crate::auth::origin::{Connection, InProgress};
@@ -94,16 +94,17 @@ impl Port {
 
 /// Serves the client port until `stop`, then finishes the calls in progress.
 pub(crate) async fn serve(
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     listener: Listener,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let grpc = Grpc::new(&shared, Callers::WithToken);
+    let shared = api.shared.clone();
+    let grpc = Grpc::new(&api, Callers::WithToken);
     // The pages and the HTTP API have no gate of their own: their calls pass the one of gRPC.
     let local = Local::new(grpc.clone().into_router());
-    let web = auth::guard(&shared, health::router(shared.clone()))
-        .merge(crate::http::routes(&shared, &local))
-        .merge(crate::ui::routes(&shared, &local))
+    let web = auth::guard(&api.auth, health::router(api.clone()))
+        .merge(crate::http::routes(&api, &local))
+        .merge(crate::ui::routes(&api, &local))
         .fallback(health::unknown_path)
         // Prepares the routes once. Otherwise each request would.
         .with_state(());

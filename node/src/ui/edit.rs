@@ -187,7 +187,7 @@ async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
         };
         document.task(&Context::remote(&*zones, now, "default"))
     };
-    Ok(visit.ui.shared.gate.effort.run(visit.access.principal, read).await??)
+    Ok(visit.ui.shared.auth.effort.run(visit.access.principal, read).await??)
 }
 
 /// Stores the task, unless another one has its name or it has changed since the form was shown. Returns its id and what was done.
@@ -262,7 +262,7 @@ async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Probl
         let failed = || Reject::invalid("schedule", "cannot be computed because of an internal error");
         guarded(look).ok_or_else(failed)
     };
-    let (starts, meaning, clock_changes) = visit.ui.shared.gate.effort.run(visit.access.principal, look).await??;
+    let (starts, meaning, clock_changes) = visit.ui.shared.auth.effort.run(visit.access.principal, look).await??;
     page.has_preview = true;
     page.meaning = meaning;
     page.clock_changes = clock_changes;

@@ -3,6 +3,7 @@
 use super::Ui;
 use super::renders::Renders;
 use super::visit::{Visit, confirm};
+use crate::api::ApiContext;
 use crate::auth;
 use crate::shared::Shared;
 use axum::extract::{Request, State};
@@ -30,7 +31,7 @@ const REFRESH: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_secs(5);
 
 /// Counts changes until the node stops: at most one a second, whatever happens.
-pub(super) async fn count(shared: Arc<Shared>, renders: Arc<Renders>, changes: watch::Sender<u64>) {
+pub(super) async fn count(shared: Arc<ApiContext>, renders: Arc<Renders>, changes: watch::Sender<u64>) {
     let (mut effects, mut roles) = (shared.replica.effects(), shared.replica.roles());
     let mut has_quorum = true;
     loop {

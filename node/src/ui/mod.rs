@@ -34,6 +34,7 @@ mod timeline;
 mod visit;
 mod words;
 
+use crate::api::ApiContext;
 use crate::http::errors::Problem;
 use crate::http::local::Local;
 use crate::shared::Shared;
@@ -53,7 +54,7 @@ use visit::{Content, Visit};
 /// State shared by all pages.
 #[derive(Clone)]
 struct Ui {
-    shared: Arc<Shared>,
+    shared: Arc<ApiContext>,
     local: Local,
     renders: Arc<Renders>,
     /// Counts changes, at most one a second.
@@ -61,7 +62,7 @@ struct Ui {
 }
 
 /// Returns the routes of the dashboard.
-pub(crate) fn routes(shared: &Arc<Shared>, local: &Local) -> Router {
+pub(crate) fn routes(shared: &Arc<ApiContext>, local: &Local) -> Router {
     let (renders, (sender, changes)) = (Arc::new(Renders::default()), watch::channel(0));
     tokio::spawn(live::count(shared.clone(), renders.clone(), sender));
     let ui = Ui {

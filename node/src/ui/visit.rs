@@ -138,7 +138,7 @@ impl Visit {
         let is_confirmed = confirm(&ui.shared).await;
         let root = session::root(&ui.shared, &parts);
         let is_session = session::authorize(&mut parts, &root);
-        let access = auth::recognize(&ui.shared, &parts, &[]).await?;
+        let access = auth::recognize(&ui.shared.auth, &parts, &[]).await?;
         let query = Fields::parse(parts.uri.query().unwrap_or_default().as_bytes());
         let (zone, name) = zone(&ui, &parts, &query);
         let now = ui.shared.clock.now().as_millis();

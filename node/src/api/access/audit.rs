@@ -1,10 +1,11 @@
 //! Reads the audit log.
 
+use crate::api::ApiContext;
 use crate::api::changes::wire;
 use crate::api::lists::page_size;
 use crate::api::reads::barrier;
 use crate::auth::Caller;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::{state, status};
 use sched_core::access::{AuditLine, first_since};
 use sched_core::call::Call;
@@ -36,17 +37,17 @@ struct Query {
     limit: usize,
 }
 
-pub(super) async fn read(shared: &Shared, caller: &Caller, call: AuditRequest) -> Result<AuditReply, Status> {
+pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) -> Result<AuditReply, Status> {
     if call.wait_ms > WAIT_MS_MAX {
         let problem = format!("{}; expected at most {WAIT_MS_MAX}", call.wait_ms);
         return Err(status::invalid("wait_ms", problem));
     }
     let until = Instant::now() + Duration::from_millis(call.wait_ms.into());
     let query = query(&call)?;
-    barrier(shared).await?;
+    barrier(api).await?;
     loop {
         let (lines, next) = {
-            let view = shared.replica.view();
+            let view = api.replica.view();
             caller.on(&view, Call::Audit)?;
             query.lines(&view).or_stop()
         };
@@ -61,7 +62,7 @@ pub(super) async fn read(shared: &Shared, caller: &Caller, call: AuditRequest) -
         }
         tokio::select! {
             () = sleep(LOOK_AGAIN) => {}
-            () = shared.stopping.cancelled() => return Err(status::stopping()),
+            () = api.stopping.cancelled() => return Err(status::stopping()),
         }
     }
 }

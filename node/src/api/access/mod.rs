@@ -9,8 +9,8 @@ mod trust;
 
 use super::changes;
 use super::service::{Answer, admit_long, serve};
+use crate::api::ApiContext;
 use crate::auth::split;
-use crate::shared::Shared;
 use crate::{reporter, status};
 use sched_core::Reject;
 use sched_core::access::Principal;
@@ -22,14 +22,14 @@ use tonic::{Request, Response};
 
 /// The access service, called after leader forwarding.
 pub(super) struct AccessApi {
-    shared: Arc<Shared>,
+    api: Arc<ApiContext>,
     long: Arc<Semaphore>,
 }
 
 impl AccessApi {
     /// `long` limits the calls that last as long as the caller wants.
-    pub(super) fn new(shared: Arc<Shared>, long: Arc<Semaphore>) -> Self {
-        Self { shared, long }
+    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Semaphore>) -> Self {
+        Self { api, long }
     }
 }
 
@@ -51,9 +51,9 @@ serve! {
     }
 
     async fn audit(&self, request: Request<AuditRequest>) -> Answer<AuditReply> {
-        let _permit = admit_long(&self.shared, &self.long)?;
+        let _permit = admit_long(&self.api, &self.long)?;
         let (caller, call) = split(request)?;
-        Ok(Response::new(audit::read(&self.shared, &caller, call).await?))
+        Ok(Response::new(audit::read(&self.api, &caller, call).await?))
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Answer<ReportReply> {
@@ -63,7 +63,7 @@ serve! {
             let problem = "only nodes report, which have the cluster key".to_owned();
             return changes::wire(Err(Reject::Denied { problem }));
         }
-        let recorded = reporter::record(&self.shared, &call).await;
+        let recorded = reporter::record(&self.api, &call).await;
         recorded.map_err(|e| status::refuse(&e))?;
         Ok(Response::new(ReportReply {}))
     }

@@ -1,10 +1,11 @@
 //! Rules of namespaces.
 
+use crate::api::ApiContext;
 use crate::api::asked::Asked;
 use crate::api::changes::{change, wire};
 use crate::api::reads::barrier;
 use crate::auth::Caller;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use sched_core::access::Namespace;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -19,7 +20,7 @@ use sched_proto::v1::{
 use tonic::Status;
 
 pub(super) async fn set(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: SetNamespaceRequest,
 ) -> Result<SetNamespaceReply, Status> {
@@ -30,9 +31,9 @@ pub(super) async fn set(
         rules: Box::new(rules),
         generation: call.generation,
     };
-    change(shared, &asked, Command::Access(Box::new(set))).await?;
+    change(api, &asked, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
-    let namespace: Option<Namespace> = read_record(&shared.replica.view(), &key, Kind::Namespace).or_stop();
+    let namespace: Option<Namespace> = read_record(&api.replica.view(), &key, Kind::Namespace).or_stop();
     // It may have been deleted meanwhile.
     Ok(SetNamespaceReply {
         generation: namespace.map_or(0, |namespace| namespace.generation),
@@ -40,23 +41,23 @@ pub(super) async fn set(
 }
 
 pub(super) async fn delete(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: DeleteNamespaceRequest,
 ) -> Result<DeleteNamespaceReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let delete = AccessChange::DeleteNamespace { namespace: call.name };
-    change(shared, &asked, Command::Access(Box::new(delete))).await?;
+    change(api, &asked, Command::Access(Box::new(delete))).await?;
     Ok(DeleteNamespaceReply {})
 }
 
 pub(super) async fn list(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     _: ListNamespacesRequest,
 ) -> Result<ListNamespacesReply, Status> {
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     caller.on(&view, Call::ListNamespaces)?;
     let (from, to) = Key::namespaces();
     let most = usize::try_from(NAMESPACES_MAX).unwrap_or(usize::MAX);

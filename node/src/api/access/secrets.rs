@@ -1,11 +1,12 @@
 //! Secrets. Their values are encrypted before they are proposed, and no call returns them.
 
+use crate::api::ApiContext;
 use crate::api::asked::Asked;
 use crate::api::changes::{change, propose, remembered, wire};
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::secrets::{Place, key_of, newest_key, seal};
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::{state, status};
 use bytes::Bytes;
 use sched_core::access::{Access, AllowList, Secret};
@@ -41,7 +42,7 @@ fn namespace_of(name: String) -> String {
 }
 
 pub(super) async fn set(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: SetSecretRequest,
 ) -> Result<SetSecretReply, Status> {
@@ -56,20 +57,20 @@ pub(super) async fn set(
     };
     wire(caller.access.allows(Call::SetSecret, Some(&new.namespace)))?;
     wire(new.check())?;
-    asked.content = new.content(&shared.keys.cluster(), asked.content);
+    asked.content = new.content(&api.keys.cluster(), asked.content);
     for _ in 0..CONFLICTS_MAX {
         let (version, command) = {
-            let view = shared.replica.view();
+            let view = api.replica.view();
             let version = version_of(&view, &new.namespace, &new.name).or_stop();
             if remembered(&view, &asked, Call::SetSecret)?.is_some() {
                 return Ok(SetSecretReply { version });
             }
-            let (epoch, key) = wire(newest_key(&shared.keys, &state::trust(&view).or_stop()))?;
+            let (epoch, key) = wire(newest_key(&api.keys, &state::trust(&view).or_stop()))?;
             let sealed = new.sealed((epoch, &*key), version + 1);
             let command = sealed.ok_or_else(|| status::internal("a secret could not be encrypted"))?;
             (version + 1, command)
         };
-        match propose(shared, &asked, command).await {
+        match propose(api, &asked, command).await {
             Err(ProposeError::Reject(Reject::Changed { .. })) => {}
             result => {
                 result.map_err(|e| status::refuse(&e))?;
@@ -130,7 +131,7 @@ impl NewSecret {
 }
 
 pub(super) async fn delete(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: DeleteSecretRequest,
 ) -> Result<DeleteSecretReply, Status> {
@@ -139,24 +140,24 @@ pub(super) async fn delete(
         namespace: namespace_of(call.namespace),
         name: call.name,
     };
-    change(shared, &asked, Command::Access(Box::new(delete))).await?;
+    change(api, &asked, Command::Access(Box::new(delete))).await?;
     Ok(DeleteSecretReply {})
 }
 
 pub(super) async fn list(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     call: ListSecretsRequest,
 ) -> Result<ListSecretsReply, Status> {
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     let access = caller.on(&view, Call::ListSecrets)?;
     let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
         wire(access.allows(Call::ListSecrets, Some(namespace)))?;
     }
     let trust = state::trust(&view).or_stop();
-    let keys = shared.keys.clone();
+    let keys = api.keys.clone();
     let secrets = offload(move || {
         let is_locked = |secret: &Secret| key_of(&keys, &trust, secret.value.epoch).is_none();
         secrets_in(&view, &access, namespace.as_deref(), is_locked).or_stop()

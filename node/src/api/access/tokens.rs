@@ -1,11 +1,12 @@
 //! Access tokens. The caller makes the secret of a token and sends only its hash.
 
+use crate::api::ApiContext;
 use crate::api::asked::Asked;
 use crate::api::changes::{change, other_call, wire};
 use crate::api::lists::page_size;
 use crate::api::reads::barrier;
 use crate::auth::Caller;
-use crate::shared::{OrStop, Shared};
+use crate::shared::OrStop;
 use crate::{state, status};
 use sched_core::access::{AccessToken, Principal};
 use sched_core::call::Call;
@@ -21,40 +22,40 @@ use sched_proto::v1::{
 use tonic::Status;
 
 /// Proposes a change and returns the id of the token that it created.
-async fn created(shared: &Shared, asked: &Asked, access: AccessChange) -> Result<u64, Status> {
-    match change(shared, asked, Command::Access(Box::new(access))).await? {
+async fn created(api: &ApiContext, asked: &Asked, access: AccessChange) -> Result<u64, Status> {
+    match change(api, asked, Command::Access(Box::new(access))).await? {
         Reply::AccessToken { id } => Ok(id),
         _ => Err(other_call()),
     }
 }
 
 pub(super) async fn create(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: CreateTokenRequest,
 ) -> Result<CreateTokenReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let token = wire(new_token_from_wire(call))?;
-    let id = created(shared, &asked, AccessChange::CreateToken(token)).await?;
+    let id = created(api, &asked, AccessChange::CreateToken(token)).await?;
     Ok(CreateTokenReply { id })
 }
 
 pub(super) async fn revoke(
-    shared: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     mut call: RevokeTokenRequest,
 ) -> Result<RevokeTokenReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let revoke = AccessChange::RevokeToken { id: call.id };
-    change(shared, &asked, Command::Access(Box::new(revoke))).await?;
+    change(api, &asked, Command::Access(Box::new(revoke))).await?;
     Ok(RevokeTokenReply {})
 }
 
-pub(super) async fn login(shared: &Shared, caller: &Caller, mut call: LoginRequest) -> Result<LoginReply, Status> {
+pub(super) async fn login(api: &ApiContext, caller: &Caller, mut call: LoginRequest) -> Result<LoginReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let hash = wire(secret_hash_from_wire(&call.secret_sha256))?;
     let id = created(
-        shared,
+        api,
         &asked,
         AccessChange::Login {
             hash,
@@ -62,7 +63,7 @@ pub(super) async fn login(shared: &Shared, caller: &Caller, mut call: LoginReque
         },
     )
     .await?;
-    let token = state::access_token(&shared.replica.view(), id).or_stop();
+    let token = state::access_token(&api.replica.view(), id).or_stop();
     let token = token.ok_or_else(|| status::not_found(format!("token {id}")))?;
     Ok(LoginReply {
         token: Some(token_to_wire(id, &token)),
@@ -70,7 +71,7 @@ pub(super) async fn login(shared: &Shared, caller: &Caller, mut call: LoginReque
 }
 
 /// Revokes the caller's own token. Holders of the cluster key have none.
-pub(super) async fn logout(shared: &Shared, caller: &Caller, mut call: LogoutRequest) -> Result<LogoutReply, Status> {
+pub(super) async fn logout(api: &ApiContext, caller: &Caller, mut call: LogoutRequest) -> Result<LogoutReply, Status> {
     let asked = wire(Asked::read(caller, &mut call))?;
     let Principal::Token(id) = caller.principal else {
         return wire(Err(Reject::wrong_state(
@@ -80,14 +81,18 @@ pub(super) async fn logout(shared: &Shared, caller: &Caller, mut call: LogoutReq
         )));
     };
     let revoke = AccessChange::RevokeToken { id };
-    change(shared, &asked, Command::Access(Box::new(revoke))).await?;
+    change(api, &asked, Command::Access(Box::new(revoke))).await?;
     Ok(LogoutReply {})
 }
 
-pub(super) async fn list(shared: &Shared, caller: &Caller, call: ListTokensRequest) -> Result<ListTokensReply, Status> {
+pub(super) async fn list(
+    api: &ApiContext,
+    caller: &Caller,
+    call: ListTokensRequest,
+) -> Result<ListTokensReply, Status> {
     let limit = page_size(call.limit)?;
-    barrier(shared).await?;
-    let view = shared.replica.view();
+    barrier(api).await?;
+    let view = api.replica.view();
     caller.on(&view, Call::ListTokens)?;
     let (from, to) = Key::access_tokens(call.after.saturating_add(1));
     let mut pairs = view.scan(Table::Access, &from, &to, limit + 1).or_stop();

@@ -10,12 +10,13 @@
 //! The old key signs the new one, so the fingerprints that clients know stay valid. With `now`, the new key stands alone, and the older ones are
 //! invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the leader.
 
+use crate::api::ApiContext;
 use crate::api::asked::Asked;
 use crate::api::changes::{change, remembered, wire};
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::leader::seal_again;
-use crate::shared::{OrStop, Shared, offload};
+use crate::shared::{OrStop, offload};
 use crate::{state, status};
 use sched_core::access::{Secret, Trust};
 use sched_core::call::Call;
@@ -38,15 +39,15 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Secrets read at once. Each has up to 32 KiB.
 const PAGE: usize = 100;
 
-pub(super) async fn get(shared: &Shared, caller: &Caller, _: GetTrustRequest) -> Result<TrustReply, Status> {
-    barrier(shared).await?;
-    caller.on(&shared.replica.view(), Call::GetTrust)?;
-    current(shared).await
+pub(super) async fn get(api: &ApiContext, caller: &Caller, _: GetTrustRequest) -> Result<TrustReply, Status> {
+    barrier(api).await?;
+    caller.on(&api.replica.view(), Call::GetTrust)?;
+    current(api).await
 }
 
-async fn current(shared: &Shared) -> Result<TrustReply, Status> {
-    let members = shared.replica.members().into_iter().map(|member| member.node);
-    let (view, members) = (shared.replica.view(), members.collect::<Vec<NodeId>>());
+async fn current(api: &ApiContext) -> Result<TrustReply, Status> {
+    let members = api.replica.members().into_iter().map(|member| member.node);
+    let (view, members) = (api.replica.view(), members.collect::<Vec<NodeId>>());
     offload(move || reply(&view, &members).or_stop()).await
 }
 
@@ -82,51 +83,51 @@ fn secrets_left(view: &impl View, epoch: u32) -> Result<u64, Fault> {
 }
 
 pub(super) async fn rotate(
-    shared: &Arc<Shared>,
+    api: &Arc<ApiContext>,
     caller: &Caller,
     mut call: RotateKeyRequest,
 ) -> Result<TrustReply, Status> {
     let mut asked = wire(Asked::read(caller, &mut call))?;
-    if remembered(&shared.replica.view(), &asked, Call::RotateKey)?.is_none() {
-        let fingerprint = match begun(shared) {
+    if remembered(&api.replica.view(), &asked, Call::RotateKey)?.is_none() {
+        let fingerprint = match begun(api) {
             Some(fingerprint) => fingerprint,
-            None => new_key(shared, call.now).await?,
+            None => new_key(api, call.now).await?,
         };
         tracing::warn!(%fingerprint, by = caller.access.name, "the cluster gets a new key");
-        add(shared, &asked, fingerprint, false).await?;
+        add(api, &asked, fingerprint, false).await?;
     }
     if call.now {
-        stored_by_majority(shared).await?;
-        seal_again(shared).await.map_err(|e| status::refuse(&e))?;
+        stored_by_majority(api).await?;
+        seal_again(api).await.map_err(|e| status::refuse(&e))?;
         asked.key = None;
-        add(shared, &asked, shared.keys.fingerprint(), true).await?;
+        add(api, &asked, api.keys.fingerprint(), true).await?;
         tracing::warn!(by = caller.access.name, "the older cluster keys were invalidated");
     }
     // The caller may have authenticated with a key that is invalid now, and needs the new fingerprint.
-    current(shared).await
+    current(api).await
 }
 
-async fn add(shared: &Shared, asked: &Asked, fingerprint: Fingerprint, alone: bool) -> Result<(), Status> {
+async fn add(api: &ApiContext, asked: &Asked, fingerprint: Fingerprint, alone: bool) -> Result<(), Status> {
     let add = AccessChange::AddKey {
         fingerprint: fingerprint.0,
         alone,
     };
-    change(shared, asked, Command::Access(Box::new(add))).await.map(|_| ())
+    change(api, asked, Command::Access(Box::new(add))).await.map(|_| ())
 }
 
 /// Returns the fingerprint of a key that the leader has stored, and could not record yet.
-fn begun(shared: &Shared) -> Option<Fingerprint> {
-    let trust = state::trust(&shared.replica.view()).or_stop();
-    let own = shared.keys.fingerprint();
+fn begun(api: &ApiContext) -> Option<Fingerprint> {
+    let trust = state::trust(&api.replica.view()).or_stop();
+    let own = api.keys.fingerprint();
     let is_new = trust.epoch_of(&own.0).is_none() && !trust.invalid.contains(&own.0);
     (is_new && !trust.keys.is_empty()).then_some(own)
 }
 
 /// Makes and stores a new cluster key, and returns its fingerprint. `alone` says that the old key does not sign it.
-async fn new_key(shared: &Arc<Shared>, alone: bool) -> Result<Fingerprint, Status> {
-    let trust = state::trust(&shared.replica.view()).or_stop();
-    let keys = shared.keys.clone();
-    let (stored, members) = stored(shared);
+async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, Status> {
+    let trust = state::trust(&api.replica.view()).or_stop();
+    let keys = api.keys.clone();
+    let (stored, members) = stored(api);
     wire(check(&trust, keys.fingerprint(), stored > members / 2))?;
     let stored = offload(move || {
         let old = keys.cluster();
@@ -165,18 +166,18 @@ fn check(trust: &Trust, own: Fingerprint, is_safe: bool) -> Result<(), Reject> {
 }
 
 /// Returns how many members have stored the newest key, and how many there are.
-fn stored(shared: &Shared) -> (usize, usize) {
-    let stored_by = state::trust(&shared.replica.view()).or_stop().stored_by;
-    let members = shared.replica.members();
+fn stored(api: &ApiContext) -> (usize, usize) {
+    let stored_by = state::trust(&api.replica.view()).or_stop().stored_by;
+    let members = api.replica.members();
     let stored = members.iter().filter(|member| stored_by.contains(&member.node)).count();
     (stored, members.len())
 }
 
 /// Waits until a majority of the members has stored the newest key.
-async fn stored_by_majority(shared: &Shared) -> Result<(), Status> {
+async fn stored_by_majority(api: &ApiContext) -> Result<(), Status> {
     let until = Instant::now() + STORED_TIMEOUT;
     loop {
-        let (stored, members) = stored(shared);
+        let (stored, members) = stored(api);
         if stored > members / 2 {
             return Ok(());
         }
