@@ -1,6 +1,7 @@
 //! Tasks: their definition, and their run-time state.
 
 mod action;
+mod compile;
 mod notify;
 mod placement;
 mod policy;
@@ -9,6 +10,7 @@ mod status;
 mod value;
 
 pub use action::{EncodedAction, Site};
+pub use compile::{catch_panic, compile_schedule};
 pub use notify::{Notify, NotifyOn, NotifyTo};
 pub use placement::{Group, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicyForm, PolicySpec, RunPolicy};

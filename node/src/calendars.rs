@@ -1,12 +1,12 @@
 //! The calendars of tasks, read from the tables and compiled with this machine's zone data.
 
-use crate::recurrences::guarded;
 use crate::state;
 use sched_core::Fault;
 use sched_core::calendar::{Calendar, CalendarSpec};
 use sched_core::codec::Kind;
 use sched_core::schedule::{Calendars, ClosedTimes, Zones};
 use sched_core::tables::{Key, View, read_record};
+use sched_core::task::catch_panic;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ fn compiled(view: &impl View, zones: &dyn Zones, namespace: &str, name: &str) ->
     let Some(Calendar { spec, .. }) = calendar else {
         return Ok(ClosedTimes::default());
     };
-    if let Some(Ok(closed)) = guarded(|| ClosedTimes::compile(&spec, zones)) {
+    if let Some(Ok(closed)) = catch_panic(|| ClosedTimes::compile(&spec, zones)) {
         return Ok(closed);
     }
     // The zone was known to the node that accepted the calendar. Days that are hours off are better than no holidays or no runs.
@@ -70,7 +70,7 @@ fn compiled(view: &impl View, zones: &dyn Zones, namespace: &str, name: &str) ->
         zone: "UTC".to_owned(),
         ..spec
     };
-    Ok(guarded(|| ClosedTimes::compile(&utc, zones))
+    Ok(catch_panic(|| ClosedTimes::compile(&utc, zones))
         .and_then(Result::ok)
         .unwrap_or_default())
 }

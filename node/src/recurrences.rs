@@ -1,4 +1,4 @@
-//! Compiles schedules, and caches them for tasks that fire often.
+//! Caches the compiled schedules of tasks that fire often.
 
 use sched_core::Reject;
 use sched_core::ids::TaskId;
@@ -9,47 +9,9 @@ use std::collections::{HashMap, VecDeque};
 /// Maximum number of cached schedules, of some KiB each: some tens of MiB in total.
 const KEPT_MAX: usize = 4096;
 
-/// Compiles a task's schedule. `H` in a cron expression is a hash of the task's name. Without a name it is a hash of the schedule's text,
-/// because the task has no id yet when its first run time is computed.
-///
-/// # Errors
-/// Names the invalid part of the schedule and says what is accepted.
-pub(crate) fn compile(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence, Reject> {
-    let text;
-    let hash_key = match (&spec.name, &spec.schedule) {
-        (Some(name), _) => name.as_str(),
-        (None, Schedule::Cron { .. }) => {
-            text = spec.schedule.to_string();
-            text.as_str()
-        }
-        (None, _) => "",
-    };
-    let invalid = |problem| Reject::Invalid {
-        field: "schedule".into(),
-        problem,
-    };
-    match guarded(|| Recurrence::compile(&spec.schedule, hash_key, zones)) {
-        Some(compiled) => compiled
-            .map(|recurrence| recurrence.within(&spec.bounds))
-            .map_err(|e| invalid(e.to_string())),
-        None => Err(invalid("cannot be compiled because of an internal error".to_owned())),
-    }
-}
-
 /// Retry delay, in milliseconds, for a schedule that does not compile or whose search fails. A system update may bring back its time zone,
 /// or a new release may fix the bug.
 pub(crate) const TRY_AGAIN_MS: i64 = 60 * 60 * 1000;
-
-/// Runs a schedule computation and catches panics, so that a bug there does not stop all other tasks. Returns `None` after a panic, which
-/// is logged.
-pub(crate) fn guarded<T>(compute: impl FnOnce() -> T) -> Option<T> {
-    // The closure only reads what it borrows, so a panic leaves nothing half-changed.
-    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(compute));
-    if result.is_err() {
-        tracing::error!("schedule computation panicked");
-    }
-    result.ok()
-}
 
 /// Cache of the most recently used schedules. The key has the task's generation, so a changed task gets a new entry.
 #[derive(Debug, Default)]
@@ -121,8 +83,8 @@ mod tests {
 
     #[test]
     fn a_panic_in_a_search_is_caught() {
-        assert_eq!(guarded(|| 7), Some(7));
-        assert_eq!(guarded(|| -> u64 { panic!("on purpose") }), None);
+        assert_eq!(catch_panic(|| 7), Some(7));
+        assert_eq!(catch_panic(|| -> u64 { panic!("on purpose") }), None);
     }
 
     #[test]

@@ -6,7 +6,6 @@ use super::reads::{self, after_pause, task_and_status};
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
-use crate::recurrences::compile;
 use crate::shared::OrStop;
 use crate::zones::SystemZones;
 use crate::{state, status};
@@ -18,7 +17,7 @@ use sched_core::ids::{TaskId, TaskRef};
 use sched_core::plan::{first_run, paused_range, plan_backfill, run_time_anew};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, View, read_record};
-use sched_core::task::{NextRun, Task, TaskStatus};
+use sched_core::task::{NextRun, Task, TaskStatus, compile_schedule};
 use sched_core::{Reject, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::hidden::refuse_in_params;
@@ -343,7 +342,7 @@ fn moved(
     };
     task.spec.schedule = schedule.clone();
     validate::task_spec(&task.spec, &status.policy)?;
-    let recurrence = compile(&task.spec, zones)?;
+    let recurrence = compile_schedule(&task.spec, zones)?;
     // `apply` rejects the change if the task has ended or changed by then.
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let next = first_run(&schedule, &occurrences, &status.policy, late_ok, now)?;
@@ -366,7 +365,7 @@ pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRe
         (Call::Resume, false),
         task_reply,
         |zones, seen, now| {
-            let (next, paused) = match compile(&seen.task.spec, zones) {
+            let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
                 Ok(recurrence) => (
                     run_time_anew(&seen.task.spec.schedule, &recurrence, now),
                     paused_range(&seen.status, &mut Occurrences::new(&recurrence, &seen.calendars), now),
@@ -410,7 +409,7 @@ pub(super) async fn backfill(
         (Call::Backfill, false),
         on_wire,
         move |zones, seen, now| {
-            let recurrence = compile(&seen.task.spec, zones)?;
+            let recurrence = compile_schedule(&seen.task.spec, zones)?;
             Ok(Command::Backfill {
                 task: TaskRef::Id(seen.id),
                 generation: seen.status.generation,

@@ -6,7 +6,6 @@ use super::submit::seed;
 use super::{ApiContext, reads};
 use crate::auth::Caller;
 use crate::calendars::Compiled;
-use crate::recurrences::compile;
 use crate::rules::check_task;
 use crate::shared::{OrStop, offload};
 use crate::zones::SystemZones;
@@ -20,7 +19,7 @@ use sched_core::limits::{ROUND_ITEMS_MAX, TASK_CALENDARS_MAX};
 use sched_core::plan::first_run;
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, Table, View, decode_u64};
-use sched_core::task::{Policy, TaskOutcome, TaskSpec};
+use sched_core::task::{Policy, TaskOutcome, TaskSpec, compile_schedule};
 use sched_core::{Fault, Reject, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::hidden::HIDDEN;
@@ -116,7 +115,7 @@ impl Basis {
         let next = if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
             None
         } else {
-            let recurrence = compile(&spec, zones)?;
+            let recurrence = compile_schedule(&spec, zones)?;
             if matches!(spec.schedule, Schedule::In { .. }) {
                 spec.schedule = spec.schedule.resolved(now);
             }

@@ -7,7 +7,6 @@ use crate::auth::origin::is_unconfirmed;
 use crate::auth::{Caller, revoked};
 use crate::calendars::Compiled;
 use crate::leader::Term;
-use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, offload};
 use crate::zones::SystemZones;
 use crate::{state, status};
@@ -20,7 +19,7 @@ use sched_core::limits::LEDGER_LINES_MAX;
 use sched_core::run::{LedgerLine, Run};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{Key, Table, View, decode_record};
-use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
+use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Fault, Reject};
 use sched_proto::convert::to_wire::OfTask;
 use sched_proto::convert::{from_wire, to_wire};
@@ -203,11 +202,11 @@ pub(super) fn look_ahead(
     }
     let calendars = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
     let look = || {
-        let recurrence = compile(&task.spec, zones).ok()?;
+        let recurrence = compile_schedule(&task.spec, zones).ok()?;
         Some(Ahead::of(status, &mut Occurrences::new(&recurrence, &calendars)))
     };
     // If the time zone is missing, the answer omits this part.
-    Ok(guarded(look).flatten().unwrap_or_default())
+    Ok(catch_panic(look).flatten().unwrap_or_default())
 }
 
 /// Reads a task with what its pause and calendars make of its next occurrence. That is a search, so it blocks.

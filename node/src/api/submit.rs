@@ -5,7 +5,6 @@ use super::asked::Asked;
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
-use crate::recurrences::compile;
 use crate::rules::check_task;
 use crate::shared::OrStop;
 use crate::status;
@@ -19,7 +18,7 @@ use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey};
 use sched_core::plan::{Demands, first_run};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::View;
-use sched_core::task::Policy;
+use sched_core::task::{Policy, compile_schedule};
 use sched_core::{Reject, Timestamp, validate};
 use sched_document::{Context, Document};
 use sched_proto::convert::{self, from_wire, to_wire};
@@ -329,7 +328,7 @@ impl<V: View> Basis<V> {
         if let Some(jitter) = &mut spec.bounds.jitter {
             jitter.seed = seed(spec.name.as_deref(), asked);
         }
-        let recurrence = compile(&spec, &*self.zones)?;
+        let recurrence = compile_schedule(&spec, &*self.zones)?;
         // `Now` stays as it is: such a task becomes ready in the log entry that accepts it.
         if matches!(spec.schedule, Schedule::In { .. }) {
             spec.schedule = spec.schedule.resolved(self.now);

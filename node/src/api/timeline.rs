@@ -6,7 +6,6 @@ use super::reads::{barrier, resolve};
 use super::task_lists::{Filter, STEP, cursor_of, named, position_in};
 use crate::auth::Caller;
 use crate::calendars::Compiled;
-use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, offload};
 use crate::zones::SystemZones;
 use crate::{state, status};
@@ -20,7 +19,7 @@ use sched_core::schedule::{Calendars, Next, Occurrences, Recurrence};
 use sched_core::tables::{
     Key, Table, View, Waiting, decode_due, decode_ended, decode_record, decode_run, decode_waiting, scan_waiting,
 };
-use sched_core::task::{NextRun, ScheduleKind, Task, TaskOutcome, TaskStatus};
+use sched_core::task::{NextRun, ScheduleKind, Task, TaskOutcome, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Fault, Timestamp};
 use sched_proto::convert::from_wire;
 use sched_proto::v1::{RunState, TimelineReply, TimelineRequest, TimelineRun, TimelineTask};
@@ -279,10 +278,10 @@ pub(super) fn occurrences(
         return (Vec::new(), false);
     }
     let search = || {
-        let recurrence = compile(&task.spec, zones).ok()?;
+        let recurrence = compile_schedule(&task.spec, zones).ok()?;
         Some(search(&recurrence, calendars, status, range, most))
     };
-    guarded(search).flatten().unwrap_or_default()
+    catch_panic(search).flatten().unwrap_or_default()
 }
 
 fn search(

@@ -5,13 +5,12 @@ use super::errors::Problem;
 use super::key::Key;
 use super::route::{Answer, Condition, Input};
 use super::wait::wait;
-use crate::recurrences::compile;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use prost::Message;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, ScheduleError, explain as in_words};
-use sched_core::task::TaskSpec;
+use sched_core::task::{TaskSpec, compile_schedule};
 use sched_core::{Reject, TaskId, Timestamp, hash};
 use sched_document::view::{Applied, Deleted, Handle, RunHandle, TaskDetails, TaskView, occurrences, run_id, spec_of};
 use sched_document::{Context, Document, Explained, Task, differences, next_occurrences, patched};
@@ -382,7 +381,7 @@ pub(super) async fn next(input: Input) -> Answer {
             Ok::<_, Reject>((name, Arc::new(closed)))
         });
         let calendars = Calendars::new(closed.collect::<Result<_, _>>()?, 0);
-        let recurrence = compile(&spec, &*zones)?;
+        let recurrence = compile_schedule(&spec, &*zones)?;
         let (times, _) = next_occurrences(&Occurrences::new(&recurrence, &calendars), after, count);
         let name = spec.name.clone().unwrap_or_else(|| spec.schedule.to_string());
         let meaning = in_words(&spec.schedule, &name, &*zones).map_err(invalid)?;

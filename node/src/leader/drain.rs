@@ -2,7 +2,6 @@
 
 use super::ticker::later;
 use super::{RETRY, Term, propose_one};
-use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
@@ -10,7 +9,7 @@ use sched_core::command::{Command, DrainItem, SpoolAction};
 use sched_core::ids::TaskId;
 use sched_core::plan::run_time_anew;
 use sched_core::tables::View;
-use sched_core::task::NextRun;
+use sched_core::task::{NextRun, catch_panic, compile_schedule};
 use sched_core::{Fault, Timestamp};
 use std::sync::Arc;
 
@@ -67,12 +66,12 @@ fn run_time(view: &impl View, zones: &SystemZones, id: TaskId, now: Timestamp) -
     let Some((task, status)) = state::task(view, id)?.zip(state::status(view, id)?) else {
         return Ok((0, NextRun::Never));
     };
-    let compiled = compile(&task.spec, zones);
+    let compiled = compile_schedule(&task.spec, zones);
     if let Err(e) = &compiled {
         tracing::error!(task = %id, error = %e, "schedule does not compile, will retry later");
     }
     let next = compiled
         .ok()
-        .and_then(|compiled| guarded(|| run_time_anew(&task.spec.schedule, &compiled, now)));
+        .and_then(|compiled| catch_panic(|| run_time_anew(&task.spec.schedule, &compiled, now)));
     Ok((status.generation, next.unwrap_or_else(|| later(now, now))))
 }

@@ -5,7 +5,6 @@
 
 use super::{Term, propose_in_full, propose_one};
 use crate::calendars::Compiled;
-use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state::{self, END};
 use crate::zones::SystemZones;
@@ -16,7 +15,7 @@ use sched_core::limits::ROUND_ITEMS_MAX;
 use sched_core::plan::{next_after_reset, next_anew};
 use sched_core::schedule::{Occurrences, OnClosed, Schedule};
 use sched_core::tables::{Key, Table, View, Waiting, decode_label_task, decode_task, decode_waiting, scan_waiting};
-use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus};
+use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -201,8 +200,8 @@ fn page(
             continue;
         }
         let closed = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
-        let next = guarded(|| {
-            let recurrence = compile(&task.spec, zones).ok()?;
+        let next = catch_panic(|| {
+            let recurrence = compile_schedule(&task.spec, zones).ok()?;
             let occurrences = Occurrences::new(&recurrence, &closed);
             if which == Which::All {
                 next_after_reset(&status, &occurrences, now)

@@ -9,7 +9,7 @@ use super::{PACE, RETRY, Term};
 use crate::calendars::Compiled;
 use crate::clock::Clock;
 use crate::counters::Counters;
-use crate::recurrences::{Recurrences, TRY_AGAIN_MS, compile, guarded};
+use crate::recurrences::{Recurrences, TRY_AGAIN_MS};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
@@ -19,7 +19,7 @@ use sched_core::limits::{LATE_NOT_MISSED_MS, ROUND_ITEMS_MAX};
 use sched_core::plan::{Demands, decision_time, next_run, paused_range, plan_fire, plan_fire_alone, run_time_anew};
 use sched_core::schedule::{Calendars, DECISION_STEPS_MAX, Occurrences, Recurrence};
 use sched_core::tables::{Key, Table, View, Waiting, decode_waiting};
-use sched_core::task::{NextRun, Overlap, ScheduleKind, TaskStatus};
+use sched_core::task::{NextRun, Overlap, ScheduleKind, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Fault, Reject, Timestamp};
 use sched_raft::ProposeError;
 use std::collections::BTreeMap;
@@ -439,7 +439,7 @@ impl Planner {
             match self.recurrence(view, id, &status)? {
                 Ok(recurrence) => {
                     let mut due = Occurrences::new(&recurrence, &calendars);
-                    let item = guarded(|| plan_fire(id, &status, &mut due, as_of));
+                    let item = catch_panic(|| plan_fire(id, &status, &mut due, as_of));
                     round.steps += u64::from(due.steps_taken());
                     item.unwrap_or_else(|| alone(&"the search failed"))
                 }
@@ -470,7 +470,7 @@ impl Planner {
         let found = self
             .recurrences
             .get((id, status.generation), || match state::task(view, id) {
-                Ok(Some(task)) => compile(&task.spec, &*zones).map_err(Some),
+                Ok(Some(task)) => compile_schedule(&task.spec, &*zones).map_err(Some),
                 Ok(None) => {
                     fault = Some(Fault::Inconsistent(format!("task {id} waits and has no definition")));
                     Err(None)
@@ -509,7 +509,7 @@ impl Planner {
             let paused = paused_range(status, &mut Occurrences::new(&compiled, &calendars), now);
             (next, paused)
         };
-        let found = compiled.and_then(|compiled| guarded(|| anew(compiled)));
+        let found = compiled.and_then(|compiled| catch_panic(|| anew(compiled)));
         Ok(found.unwrap_or_else(|| (later(now, now), None)))
     }
 
@@ -524,7 +524,7 @@ impl Planner {
         round: &mut Round,
     ) -> Result<(), Fault> {
         let compiled = self.recurrence(view, id, status)?.ok();
-        let next = compiled.and_then(|compiled| guarded(|| next_run(compiled.next_after(searched_until), now)));
+        let next = compiled.and_then(|compiled| catch_panic(|| next_run(compiled.next_after(searched_until), now)));
         let next = next.unwrap_or_else(|| later(searched_until, now));
         round.gave_up += u64::from(matches!(next, NextRun::GaveUp { .. }));
         round.others.push(Command::SearchedAgain {

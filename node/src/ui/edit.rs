@@ -9,7 +9,6 @@ use super::{Ui, failed, refused};
 use crate::calendars::Compiled;
 use crate::http::errors::Problem;
 use crate::http::read_yaml;
-use crate::recurrences::{compile, guarded};
 use crate::shared::OrStop;
 use askama::Template;
 use axum::body::Body;
@@ -18,6 +17,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use sched_core::call::Call;
 use sched_core::schedule::{Next, Occurrences, explain};
+use sched_core::task::{catch_panic, compile_schedule};
 use sched_core::{Reject, Timestamp};
 use sched_document::view::spec_of;
 use sched_document::{Context, Task, differences};
@@ -238,7 +238,7 @@ async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Probl
         let calendars = Compiled::default()
             .of(&shared.replica.view(), zones, &spec.namespace, names)
             .or_stop();
-        let recurrence = compile(spec, zones)?;
+        let recurrence = compile_schedule(spec, zones)?;
         let look = || {
             let due = Occurrences::new(&recurrence, &calendars);
             let mut starts = Vec::new();
@@ -260,7 +260,7 @@ async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Probl
             (starts, meaning, changes.into_iter().map(|change| change.text).collect())
         };
         let failed = || Reject::invalid("schedule", "cannot be computed because of an internal error");
-        guarded(look).ok_or_else(failed)
+        catch_panic(look).ok_or_else(failed)
     };
     let (starts, meaning, clock_changes) = visit.ui.shared.auth.effort.run(visit.access.principal, look).await??;
     page.has_preview = true;

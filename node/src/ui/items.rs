@@ -3,9 +3,9 @@
 use super::charts::strip;
 use super::visit::Visit;
 use super::words::{escape, length};
-use crate::recurrences::guarded;
 use sched_core::call::Call;
 use sched_core::schedule::explain;
+use sched_core::task::catch_panic;
 use sched_document::view::{run_id, run_state, spec_of, task_state};
 use sched_proto::v1::{self, Mark, RunState, TaskState, next_run::Next};
 
@@ -72,7 +72,7 @@ pub(super) fn schedule_of(visit: &Visit, task: &v1::Task) -> String {
     let text = spec.schedule.to_string();
     let key = spec.name.as_deref().unwrap_or(&text);
     let zones = &*visit.ui.shared.zones;
-    guarded(|| explain(&spec.schedule, key, zones).ok())
+    catch_panic(|| explain(&spec.schedule, key, zones).ok())
         .flatten()
         .unwrap_or(text)
 }

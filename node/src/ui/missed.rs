@@ -5,13 +5,13 @@ use super::now::tasks;
 use super::visit::Visit;
 use crate::calendars::Compiled;
 use crate::http::errors::Problem;
-use crate::recurrences::{compile, guarded};
 use crate::shared::{OrStop, offload};
 use crate::state;
 use futures::future::join_all;
 use sched_core::command::MissedRange;
 use sched_core::plan::paused_range;
 use sched_core::schedule::Occurrences;
+use sched_core::task::{catch_panic, compile_schedule};
 use sched_core::{TaskId, Timestamp};
 use sched_proto::v1::{self, TaskOrder, ledger_line::Fact};
 
@@ -80,8 +80,8 @@ async fn in_pauses(visit: &Visit, tasks: Vec<v1::Task>) -> Result<Vec<Missed>, P
             let status = state::status(&view, id).or_stop()?;
             let names = &status.bounds.calendars;
             let calendars = calendars.of(&view, &*shared.zones, &status.namespace, names).or_stop();
-            let recurrence = compile(&spec, &*shared.zones).ok()?;
-            let starts = guarded(|| paused_range(&status, &mut Occurrences::new(&recurrence, &calendars), now));
+            let recurrence = compile_schedule(&spec, &*shared.zones).ok()?;
+            let starts = catch_panic(|| paused_range(&status, &mut Occurrences::new(&recurrence, &calendars), now));
             Some(Missed {
                 task,
                 starts: starts.flatten()?,

@@ -5,11 +5,11 @@ use super::items::{RunRow, id_ref, namespace_of, ran_ms, run_link, schedule_of, 
 use super::visit::{Content, Visit};
 use super::words::{Clock, escape, length};
 use crate::http::errors::Problem;
-use crate::recurrences::{compile, guarded};
 use askama::Template;
 use sched_core::Timestamp;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
+use sched_core::task::{catch_panic, compile_schedule};
 use sched_document::view::{run_id, run_state, spec_of};
 use sched_document::{Document, yaml};
 use sched_proto::convert::to_wire;
@@ -184,12 +184,12 @@ fn clock_changes(visit: &Visit, task: &v1::Task) -> Vec<String> {
     let changes = || {
         let spec = spec_of(task)?;
         let zone = spec.time_zone().unwrap_or("UTC");
-        let recurrence = compile(&spec, &*visit.ui.shared.zones).ok()?;
+        let recurrence = compile_schedule(&spec, &*visit.ui.shared.zones).ok()?;
         let now = Timestamp::from_millis(visit.clock.now);
         let changes = recurrence.clock_changes(now, now.plus_millis(CHANGES_MS), zone);
         Some(changes.into_iter().map(|change| change.text).collect())
     };
-    guarded(changes).flatten().unwrap_or_default()
+    catch_panic(changes).flatten().unwrap_or_default()
 }
 
 /// Returns the marks to draw, oldest first.

@@ -1,0 +1,39 @@
+//! Compiles the schedule of a task.
+
+use super::TaskSpec;
+use crate::error::Reject;
+use crate::schedule::{Recurrence, Schedule, Zones};
+
+/// Compiles a task's schedule. `H` in a cron expression is a hash of the task's name. Without a name it is a hash of the schedule's text,
+/// because the task has no id yet when its first run time is computed.
+///
+/// # Errors
+/// Names the invalid part of the schedule and says what is accepted.
+pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence, Reject> {
+    let text;
+    let hash_key = match (&spec.name, &spec.schedule) {
+        (Some(name), _) => name.as_str(),
+        (None, Schedule::Cron { .. }) => {
+            text = spec.schedule.to_string();
+            text.as_str()
+        }
+        (None, _) => "",
+    };
+    let invalid = |problem| Reject::Invalid {
+        field: "schedule".into(),
+        problem,
+    };
+    match catch_panic(|| Recurrence::compile(&spec.schedule, hash_key, zones)) {
+        Some(compiled) => compiled
+            .map(|recurrence| recurrence.within(&spec.bounds))
+            .map_err(|e| invalid(e.to_string())),
+        None => Err(invalid("cannot be compiled because of an internal error".to_owned())),
+    }
+}
+
+/// Runs a schedule computation and catches panics, so that a bug there does not stop all other tasks. Returns `None` after a panic, which
+/// the panic hook has printed.
+pub fn catch_panic<T>(compute: impl FnOnce() -> T) -> Option<T> {
+    // The closure only reads what it borrows, so a panic leaves nothing half-changed.
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(compute)).ok()
+}
