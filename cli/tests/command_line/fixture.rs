@@ -468,6 +468,7 @@ fn fill(task: &mut v1::Task) {
     task.finished = 1;
     task.failed = 1;
     task.pause = Some(v1::Pause {
+        missed: None,
         note: "month end".into(),
         until_unix_ms: Some(T + 86_400_000),
         since_unix_ms: T,

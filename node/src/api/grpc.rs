@@ -149,13 +149,17 @@ impl Grpc {
         }
     }
 
-    /// Returns the services as a router, for callers that have no connection.
+    /// Answers a call that has no connection of its own.
+    pub(crate) async fn route(&self, request: Request<Body>) -> Response<Body> {
+        match Service::of(request.uri().path()) {
+            Some(service) => self.answer(service, request).await,
+            None => Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http(),
+        }
+    }
+
+    /// Returns the services as a router.
     pub(crate) fn into_router(self: Arc<Self>) -> Router {
-        Router::new().fallback(move |request: axum::extract::Request| async move {
-            match Service::of(request.uri().path()) {
-                Some(service) => self.answer(service, request.map(Body::new)).await,
-                None => Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http(),
-            }
-        })
+        Router::new()
+            .fallback(move |request: axum::extract::Request| async move { self.route(request.map(Body::new)).await })
     }
 }

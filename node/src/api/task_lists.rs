@@ -17,12 +17,14 @@ use sched_core::codec::Kind;
 use sched_core::command::{SpoolAction, SpoolOp};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::NAME_BYTES_MAX;
+use sched_core::plan::paused_range;
 use sched_core::run::{Run, RunState};
+use sched_core::schedule::Occurrences;
 use sched_core::tables::{
     Key, Pair, Table, TaskList, View, Waiting, decode_label_task, decode_listed, decode_record, decode_task,
     decode_u64, decode_waiting, scan_waiting,
 };
-use sched_core::task::{NextRun, Task, TaskOutcome, TaskState, TaskStatus};
+use sched_core::task::{NextRun, Task, TaskOutcome, TaskState, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Fault, Timestamp};
 use sched_proto::convert::to_wire::OfTask;
 use sched_proto::convert::{from_wire, to_wire};
@@ -361,6 +363,7 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: ListTasksReque
         failing: call.failing,
         paused: call.paused,
         due_before,
+        now: api.clock.now(),
     };
     let search = SearchLimit::new(api.clock.clone());
     offload(move || page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await
@@ -378,6 +381,8 @@ struct Wanted {
     failing: bool,
     paused: bool,
     due_before: Option<Timestamp>,
+    /// When the list is read.
+    now: Timestamp,
 }
 
 impl Wanted {
@@ -443,6 +448,9 @@ fn page(
                 let mut shown = with_ahead(on_wire(view, access, entry.task, (&task, &status))?, ahead);
                 if order == TaskOrder::Failing {
                     shown.last_failure = last_failure(view, access, entry.task, (&task, &status))?;
+                }
+                if let Some(pause) = shown.pause.as_mut().filter(|_| order == TaskOrder::Paused) {
+                    pause.missed = missed_in_pause(view, zones, &mut calendars, (&task, &status), wanted.now)?;
                 }
                 page.push(shown);
                 shown_count += 1;
@@ -524,6 +532,27 @@ fn last_failure(
         }
     }
     Ok(None)
+}
+
+/// Returns the occurrences that have fallen into a task's pause so far.
+fn missed_in_pause(
+    view: &impl View,
+    zones: &SystemZones,
+    calendars: &mut Compiled,
+    (task, status): (&Task, &TaskStatus),
+    now: Timestamp,
+) -> Result<Option<v1::LedgerMissed>, Fault> {
+    let calendars = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
+    let search = || {
+        let recurrence = compile_schedule(&task.spec, zones).ok()?;
+        paused_range(status, &mut Occurrences::new(&recurrence, &calendars), now)
+    };
+    Ok(catch_panic(search).flatten().map(|range| v1::LedgerMissed {
+        first_unix_ms: range.first.as_millis(),
+        last_unix_ms: range.last.as_millis(),
+        count: range.count,
+        reason: range.reason,
+    }))
 }
 
 #[cfg(test)]

@@ -18,8 +18,6 @@ const THREADS_MAX: usize = 4;
 const TURN: Duration = Duration::from_millis(20);
 /// Memory for all bodies that are parsed, or whose requests are being answered.
 const MEMORY_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Memory for one of them.
-pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Smaller amounts are not counted, so that large requests cannot keep small ones out.
 const MEMORY_BYTES_MIN: usize = 64 * 1024;
 /// Retry delay when there is no memory.

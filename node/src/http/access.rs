@@ -63,7 +63,7 @@ pub(super) async fn create_token(input: Input) -> Answer {
         ..v1::CreateTokenRequest::default()
     };
     let id = input.access().create_token(request).await?.into_inner().id;
-    let token = Token::new(input.api.shared.keys.fingerprint(), id, secret);
+    let token = Token::new(input.node.fingerprint(), id, secret);
     Ok(json(&NewToken {
         id,
         name: values.text_or_empty("name"),

@@ -1,14 +1,15 @@
 //! The HTTP API: the calls of the gRPC services as JSON, under `/v1`.
 //!
-//! [`table`] lists all routes. A handler converts a document to a message, and calls the node's own services through the gate ([`local`]). The
+//! [`table`] lists all routes. A handler converts a document to a message, and makes a call. The
 //! documents are those of the crate `sched-document`, which the command line uses, too.
 
 mod access;
 mod answer;
+pub(crate) mod backend;
 mod cluster;
 pub(crate) mod errors;
 mod key;
-pub(crate) mod local;
+pub(crate) mod occurrences;
 mod openapi;
 mod output;
 mod parameter;
@@ -22,16 +23,15 @@ mod watch;
 
 pub(crate) use self::route::read_yaml;
 
-use crate::api::ApiContext;
 use crate::shared::Shared;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
+use backend::Backend;
 use errors::Problem;
-use local::Local;
-use route::{Api, Route};
+use route::Route;
 use sched_core::text::shortened;
 use sched_proto::v1::FailureKind;
 use std::sync::Arc;
@@ -40,15 +40,11 @@ use std::sync::Arc;
 pub(crate) const PREFIX: &str = "/v1";
 
 /// Returns the routes under `/v1`.
-pub(crate) fn routes(shared: &Arc<ApiContext>, local: &Local) -> Router {
-    let api = Api {
-        shared: shared.clone(),
-        local: local.clone(),
-    };
+pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     let mut router = Router::new();
     for route in table::routes() {
-        let api = api.clone();
-        let answer = move |request: Request| api.clone().answer(route, request);
+        let node = node.clone();
+        let answer = move |request: Request| route.answer(node.clone(), request);
         // The table has only usual methods.
         let Ok(method) = MethodFilter::try_from(route.method.clone()) else {
             continue;

@@ -1,13 +1,9 @@
 //! A route of the API, and how a request becomes the input of its handler.
 
+use super::backend::{BODY_MEMORY_BYTES_MAX, Backend, Transport, compute};
 use super::errors::Problem;
 use super::key::{IDEMPOTENCY_KEY, Key};
-use super::local::{Local, Transport};
 use super::parameter::{Parameter, Values};
-use crate::api::ApiContext;
-use crate::auth::effort::BODY_MEMORY_BYTES_MAX;
-use crate::auth::recognize;
-use crate::shared::Shared;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::extract::{FromRequestParts, RawPathParams, Request};
 use axum::http::request::Parts;
@@ -167,18 +163,11 @@ impl Route {
     }
 }
 
-/// State shared by all handlers.
-#[derive(Clone)]
-pub(super) struct Api {
-    pub(super) shared: Arc<ApiContext>,
-    pub(super) local: Local,
-}
-
-impl Api {
+impl Route {
     /// Answers a request to a route.
-    pub(super) async fn answer(self, route: &'static Route, request: Request) -> Response {
-        let now = self.shared.clock.now();
-        let key = match route.changes() {
+    pub(super) async fn answer(&'static self, node: Arc<dyn Backend>, request: Request) -> Response {
+        let now = node.now();
+        let key = match self.changes() {
             true => Key::of(request.headers(), now).map(Some),
             false => Ok(None),
         };
@@ -187,8 +176,8 @@ impl Api {
             Err(problem) => return problem.into_response(),
         };
         let header = key.as_ref().and_then(Key::header);
-        let answer = match self.read(route, request, key, now).await {
-            Ok(input) => (route.handler)(input).await,
+        let answer = match self.read(node, request, key, now).await {
+            Ok(input) => (self.handler)(input).await,
             Err(problem) => Err(problem),
         };
         let mut response = answer.unwrap_or_else(Problem::into_response);
@@ -202,22 +191,22 @@ impl Api {
     }
 
     async fn read(
-        self,
-        route: &'static Route,
+        &'static self,
+        node: Arc<dyn Backend>,
         request: Request,
         key: Option<Key>,
         now: Timestamp,
     ) -> Result<Input, Problem> {
         let (mut parts, body) = request.into_parts();
-        let access = recognize(&self.shared.auth, &parts, route.calls).await?;
+        let access = node.authenticate(&parts, self.calls).await?;
         let path = RawPathParams::from_request_parts(&mut parts, &()).await;
         let path = path.map_err(|error| Problem::malformed("path", error.to_string()))?;
         let path = path.iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
         let path = path.collect();
-        let mut values = Values::of_query(parts.uri.query().unwrap_or_default(), &route.query)?;
-        let condition = Condition::of(&parts, route.compares)?;
+        let mut values = Values::of_query(parts.uri.query().unwrap_or_default(), &self.query)?;
+        let condition = Condition::of(&parts, self.compares)?;
         let mut input = Input {
-            api: self,
+            node: node.clone(),
             path,
             values: Values::default(),
             documents: Vec::new(),
@@ -229,20 +218,19 @@ impl Api {
             parts,
             memory: None,
         };
-        if !(matches!(route.body, Content::Nothing) && body.is_end_stream()) {
+        if !(matches!(self.body, Content::Nothing) && body.is_end_stream()) {
             let bytes = bytes(&input.parts, body).await?;
-            let shared = input.api.shared.clone();
             let is_quick = bytes.len() <= IN_PLACE_BYTES_MAX && is_json(content_type(&input.parts));
             let memory = memory_of(&bytes, is_json(content_type(&input.parts)))?;
             // Nothing is made of such a body, and a request that waits would keep the memory from others.
-            if !matches!(route.body, Content::Nothing) {
-                input.memory = Some(shared.auth.effort.reserve(memory)?);
+            if !matches!(self.body, Content::Nothing) {
+                input.memory = Some(node.reserve_memory(memory)?);
             }
-            let parse = move || input.parse(&route.body, &bytes).map(|fields| (input, fields));
+            let parse = move || input.parse(&self.body, &bytes).map(|fields| (input, fields));
             let fields;
             (input, fields) = match is_quick {
                 true => parse()?,
-                false => shared.auth.effort.run(access.principal, parse).await??,
+                false => compute(&*node, access.principal, parse).await??,
             };
             values.extend(fields);
         }
@@ -407,7 +395,7 @@ impl Condition {
 
 /// A request whose parameters and body were read.
 pub(super) struct Input {
-    pub(super) api: Api,
+    pub(super) node: Arc<dyn Backend>,
     pub(super) parts: Parts,
     path: Vec<(String, String)>,
     /// Parameters of the query, and fields of the body.
@@ -457,15 +445,15 @@ impl Input {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        Ok(self.api.shared.auth.effort.run(self.principal, work).await?)
+        Ok(self.api.compute(&*node, self.principal, work).await?)
     }
 
     pub(super) fn scheduler(&self) -> SchedulerClient<Transport> {
-        self.api.local.scheduler(&self.parts)
+        SchedulerClient::new(Transport::new(&self.node, &self.parts))
     }
 
     pub(super) fn access(&self) -> AccessClient<Transport> {
-        self.api.local.access(&self.parts)
+        AccessClient::new(Transport::new(&self.node, &self.parts))
     }
 
     /// Returns a part of the path.

@@ -1,8 +1,10 @@
 //! Routes of tasks.
 
 use super::answer::{json, page, with_generation, with_status};
+use super::backend::Transport;
 use super::errors::Problem;
 use super::key::Key;
+use super::occurrences::explain_schedule;
 use super::route::{Answer, Condition, Input};
 use super::wait::wait;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -28,14 +30,12 @@ const LEDGER_READINGS_MAX: u32 = 5;
 /// Occurrences when the caller does not say how many.
 const OCCURRENCES_DEFAULT: u32 = 5;
 
-/// Returns a function that gives work the context of a request. A document from the network has no folder of its own.
-fn with_context<I, T, F: Fn(I, &Context<'_>) -> T>(
-    input: &Input,
-    namespace: &str,
-    work: F,
-) -> impl Fn(I) -> T + use<I, T, F> {
-    let (zones, now, namespace) = (input.api.shared.zones.clone(), input.now, namespace.to_owned());
-    move |item| work(item, &Context::remote(&*zones, now, &namespace))
+/// Checks a document of a request.
+async fn check_document(input: &Input, document: Document) -> Result<Result<Task, Reject>, Problem> {
+    let (zones, now, namespace) = (input.node.zones(), input.now, input.namespace().to_owned());
+    input
+        .compute(move || document.task(&Context::remote(&*zones, now, &namespace)))
+        .await
 }
 
 /// Checks the only document of a request.
@@ -43,10 +43,7 @@ async fn read_task(input: &mut Input) -> Result<Task, Problem> {
     let Ok([document]) = <[Document; 1]>::try_from(std::mem::take(&mut input.documents)) else {
         return Err(Reject::invalid("body", "has several tasks; expected one, or POST /v1/batch").into());
     };
-    let read = with_context(input, input.namespace(), |document: Document, context| {
-        document.task(context)
-    });
-    Ok(input.compute(move || read(document)).await??)
+    Ok(check_document(input, document).await??)
 }
 
 /// Checks the documents of a request. A mistake in one refuses all of them.
@@ -59,23 +56,14 @@ async fn read_tasks(input: &mut Input) -> Result<Vec<Task>, Problem> {
         );
         return Err(Reject::invalid("body", problem).into());
     }
-    let read = with_context(input, input.namespace(), |document: Document, context| {
-        document.task(context)
-    });
-    let tasks = input
-        .api
-        .shared
-        .auth
-        .effort
-        .each(input.principal, documents, read)
-        .await?;
-    let numbered = |(index, task): (usize, Result<Task, Reject>)| {
-        task.map_err(|reject| match reject {
+    let mut tasks = Vec::with_capacity(documents.len());
+    for (index, document) in documents.into_iter().enumerate() {
+        tasks.push(check_document(input, document).await?.map_err(|reject| match reject {
             Reject::Invalid { field, problem } => Reject::invalid(format!("[{index}].{field}"), problem),
             reject => reject,
-        })
-    };
-    Ok(tasks.into_iter().enumerate().map(numbered).collect::<Result<_, _>>()?)
+        })?);
+    }
+    Ok(tasks)
 }
 
 fn submission(task: &Task, key: &Key) -> v1::SubmitRequest {
@@ -353,41 +341,14 @@ pub(super) async fn ledger(input: Input) -> Answer {
 
 /// Returns the next occurrences of a task, and a description of its schedule.
 pub(super) async fn next(input: Input) -> Answer {
-    let (_, mut spec) = definition(&input, &input.task()).await?;
-    // The jitter of a task without a name is known only to the cluster.
-    spec.bounds.jitter = spec.bounds.jitter.zip(spec.name.as_ref()).map(|(mut jitter, name)| {
-        jitter.seed = hash::stable(name.as_bytes());
-        jitter
-    });
+    let (_, spec) = definition(&input, &input.task()).await?;
     let count = input.values.number("count")?.unwrap_or(OCCURRENCES_DEFAULT);
-    let mut named = Vec::new();
-    for name in &spec.bounds.calendars {
-        let request = v1::GetCalendarRequest {
-            namespace: spec.namespace.clone(),
-            name: name.clone(),
-        };
-        let calendar = input.scheduler().get_calendar(request).await?.into_inner().calendar;
-        named.push((name.clone(), from_wire::calendar(calendar)?));
-    }
     let after = input
         .values
         .instant("after", input.now)
         .map_or(input.now, Timestamp::from_millis);
-    let zones = input.api.shared.zones.clone();
-    let explained = input.compute(move || {
-        let invalid = |error: ScheduleError| Reject::invalid("schedule", error.to_string());
-        let closed = named.into_iter().map(|(name, calendar)| {
-            let closed = ClosedTimes::compile(&calendar, &*zones).map_err(invalid)?;
-            Ok::<_, Reject>((name, Arc::new(closed)))
-        });
-        let calendars = Calendars::new(closed.collect::<Result<_, _>>()?, 0);
-        let recurrence = compile_schedule(&spec, &*zones)?;
-        let (times, _) = next_occurrences(&Occurrences::new(&recurrence, &calendars), after, count);
-        let name = spec.name.clone().unwrap_or_else(|| spec.schedule.to_string());
-        let meaning = in_words(&spec.schedule, &name, &*zones).map_err(invalid)?;
-        Ok::<_, Reject>(Explained::new(&spec.schedule, &recurrence, after, meaning, times))
-    });
-    Ok(json(&explained.await??))
+    let caller = (input.principal, Transport::new(&input.node, &input.parts));
+    Ok(json(&explain_schedule(&*input.node, caller, spec, after, count).await?))
 }
 
 pub(super) async fn delete_history(input: Input) -> Answer {

@@ -4,6 +4,7 @@
 mod body_limits;
 mod connections;
 mod health;
+mod web;
 
 pub(crate) use health::plain;
 
@@ -11,7 +12,7 @@ use crate::api::{ApiContext, Callers, Grpc, Service, has_one_message};
 use crate::auth;
 use crate::auth::cross_site::{self, WebNames};
 use crate::auth::origin::{Connection, InProgress};
-use crate::http::local::Local;
+use crate::http::backend::Backend;
 use crate::shared::Shared;
 use axum::Router;
 use body_limits::{Memory, Receiving};
@@ -101,10 +102,13 @@ pub(crate) async fn serve(
     let shared = api.shared.clone();
     let grpc = Grpc::new(&api, Callers::WithToken);
     // The pages and the HTTP API have no gate of their own: their calls pass the one of gRPC.
-    let local = Local::new(grpc.clone().into_router());
+    let node: Arc<dyn Backend> = Arc::new(web::WebBackend {
+        api: api.clone(),
+        grpc: grpc.clone(),
+    });
     let web = auth::guard(&api.auth, health::router(api.clone()))
-        .merge(crate::http::routes(&api, &local))
-        .merge(crate::ui::routes(&api, &local))
+        .merge(crate::http::routes(&node))
+        .merge(crate::ui::routes(&node))
         .fallback(health::unknown_path)
         // Prepares the routes once. Otherwise each request would.
         .with_state(());

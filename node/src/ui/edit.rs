@@ -6,10 +6,10 @@ use super::task::{definition, task_ref};
 use super::visit::{Content, Visit, read_form};
 use super::words::number;
 use super::{Ui, failed, refused};
-use crate::calendars::Compiled;
+use crate::http::backend::{Transport, compute};
 use crate::http::errors::Problem;
+use crate::http::occurrences::explain_schedule;
 use crate::http::read_yaml;
-use crate::shared::OrStop;
 use askama::Template;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -26,7 +26,7 @@ use sched_proto::v1::{self, FailureKind};
 use std::path::Path;
 
 /// Starts that are shown before a task is saved.
-const STARTS: usize = 5;
+const STARTS: u32 = 5;
 const MINUTE_MS: i64 = 60_000;
 /// Field of the whole document in messages.
 const DOCUMENT: &str = "document";
@@ -177,7 +177,7 @@ async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
 
 /// Reads the document, which has to describe one task.
 async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
-    let (zones, now) = (visit.ui.shared.zones.clone(), Timestamp::from_millis(visit.clock.now));
+    let (zones, now) = (visit.ui.node.zones(), Timestamp::from_millis(visit.clock.now));
     let text = text.to_owned();
     let read = move || {
         let documents = read_yaml("task.yaml", &text).map_err(|problem| Reject::invalid(DOCUMENT, problem))?;
@@ -187,7 +187,7 @@ async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
         };
         document.task(&Context::remote(&*zones, now, "default"))
     };
-    Ok(visit.ui.shared.auth.effort.run(visit.access.principal, read).await??)
+    Ok(compute(&*visit.ui.node, visit.access.principal, read).await??)
 }
 
 /// Stores the task, unless another one has its name or it has changed since the form was shown. Returns its id and what was done.
@@ -230,43 +230,17 @@ async fn write(
 /// Adds the next starts to the page.
 async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Problem> {
     visit.access.allows(Call::Submit, Some(&task.spec.namespace))?;
-    let shared = visit.ui.shared.clone();
-    let now = Timestamp::from_millis(visit.clock.now);
-    let look = move || {
-        let (spec, zones) = (&task.spec, &*shared.zones);
-        let names = &spec.bounds.calendars;
-        let calendars = Compiled::default()
-            .of(&shared.replica.view(), zones, &spec.namespace, names)
-            .or_stop();
-        let recurrence = compile_schedule(spec, zones)?;
-        let look = || {
-            let due = Occurrences::new(&recurrence, &calendars);
-            let mut starts = Vec::new();
-            let mut after = now;
-            while let Next::At(at) = due.next_open(after) {
-                starts.push(at.as_millis());
-                after = at;
-                if starts.len() == STARTS {
-                    break;
-                }
-            }
-            let text = spec.schedule.to_string();
-            let meaning = explain(&spec.schedule, spec.name.as_deref().unwrap_or(&text), zones).unwrap_or(text);
-            let changes = recurrence.clock_changes(
-                now,
-                now.plus_millis(366 * 86_400_000),
-                spec.time_zone().unwrap_or("UTC"),
-            );
-            (starts, meaning, changes.into_iter().map(|change| change.text).collect())
-        };
-        let failed = || Reject::invalid("schedule", "cannot be computed because of an internal error");
-        catch_panic(look).ok_or_else(failed)
-    };
-    let (starts, meaning, clock_changes) = visit.ui.shared.auth.effort.run(visit.access.principal, look).await??;
+    let (node, now) = (&visit.ui.node, Timestamp::from_millis(visit.clock.now));
+    let caller = (visit.access.principal, Transport::new(node, &visit.parts));
+    let explained = explain_schedule(&**node, caller, task.spec, now, STARTS).await?;
     page.has_preview = true;
-    page.meaning = meaning;
-    page.clock_changes = clock_changes;
-    for at in starts {
+    page.meaning = explained.meaning;
+    page.clock_changes = explained.clock_changes.into_iter().map(|change| change.text).collect();
+    for at in explained
+        .times
+        .iter()
+        .flat_map(|at| at.parse().map(Timestamp::as_millis))
+    {
         page.starts.push(Start {
             at: visit.clock.exact(at),
             others: others(visit, at).await?,

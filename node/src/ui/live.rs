@@ -3,20 +3,19 @@
 use super::Ui;
 use super::renders::Renders;
 use super::visit::{Visit, confirm};
-use crate::api::ApiContext;
-use crate::auth;
-use crate::shared::Shared;
+use crate::http::backend::Backend;
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use sched_core::call::Call;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::watch;
+use tokio::task::unconstrained;
 use tokio::time::sleep;
 use tokio_stream::wrappers::WatchStream;
 
@@ -31,38 +30,36 @@ const REFRESH: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_secs(5);
 
 /// Counts changes until the node stops: at most one a second, whatever happens.
-pub(super) async fn count(shared: Arc<ApiContext>, renders: Arc<Renders>, changes: watch::Sender<u64>) {
-    let (mut effects, mut roles) = (shared.replica.effects(), shared.replica.roles());
+pub(super) async fn count(node: Arc<dyn Backend>, renders: Arc<Renders>, changes: watch::Sender<u64>) {
+    let mut of_node = node.changes();
     let mut has_quorum = true;
     loop {
         tokio::select! {
-            () = shared.stopping.cancelled() => return,
-            effect = effects.recv() => if matches!(effect, Err(RecvError::Closed)) {
+            () = node.stopping() => return,
+            change = of_node.next() => if change.is_none() {
                 return;
             },
-            // Another leader, or none.
-            role = roles.changed() => if role.is_err() {
-                return;
-            },
-            () = quorum_changed(&shared, &renders, &mut has_quorum) => {}
+            () = quorum_changed(&*node, &renders, &mut has_quorum) => {}
             () = sleep(REFRESH) => {}
         }
         // Everything up to here is in the pages that are rendered from now on.
-        while !matches!(effects.try_recv(), Err(TryRecvError::Empty | TryRecvError::Closed)) {}
+        while let Some(change) = unconstrained(of_node.next()).now_or_never() {
+            let Some(()) = change else { return };
+        }
         changes.send_modify(|changes| *changes += 1);
         let pause = renders.took().saturating_mul(PAUSE_PER_RENDER);
         tokio::select! {
-            () = shared.stopping.cancelled() => return,
+            () = node.stopping() => return,
             () = sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)) => {}
         }
     }
 }
 
 /// Waits until the quorum is lost or back, or until a page wrongly shows that it is lost.
-async fn quorum_changed(shared: &Shared, renders: &Renders, has_quorum: &mut bool) {
+async fn quorum_changed(node: &dyn Backend, renders: &Renders, has_quorum: &mut bool) {
     loop {
         sleep(LOOK).await;
-        let had_quorum = std::mem::replace(has_quorum, confirm(shared).await);
+        let had_quorum = std::mem::replace(has_quorum, confirm(node).await);
         let has_doubt = renders.take_doubt();
         if *has_quorum != had_quorum || *has_quorum && has_doubt {
             return;
@@ -76,11 +73,11 @@ pub(super) async fn events(State(ui): State<Ui>, request: Request) -> Response {
         Ok(visit) => visit,
         Err(problem) => return problem.into_response(),
     };
-    let (shared, principal) = (ui.shared.clone(), visit.access.principal);
+    let (node, principal) = (ui.node.clone(), visit.access.principal);
     let end = async move {
         tokio::select! {
-            _ = auth::revoked(&shared, principal, Call::Status) => {}
-            () = shared.stopping.cancelled() => {}
+            () = node.revoked(principal) => {}
+            () = node.stopping() => {}
         }
     };
     let changes = WatchStream::new(ui.changes);

@@ -3,10 +3,7 @@
 use super::items::id_ref;
 use super::now::tasks;
 use super::visit::Visit;
-use crate::calendars::Compiled;
 use crate::http::errors::Problem;
-use crate::shared::{OrStop, offload};
-use crate::state;
 use futures::future::join_all;
 use sched_core::command::MissedRange;
 use sched_core::plan::paused_range;
@@ -20,7 +17,7 @@ const DAY_MS: i64 = 86_400_000;
 /// Missed starts of a task.
 pub(super) struct Missed {
     pub(super) task: v1::Task,
-    pub(super) starts: MissedRange,
+    pub(super) starts: v1::LedgerMissed,
     /// It is still paused, and misses more.
     pub(super) is_paused: bool,
 }
@@ -37,12 +34,19 @@ pub(super) async fn missed(visit: &Visit) -> Result<Vec<Missed>, Problem> {
         .into_iter()
         .filter_map(Result::transpose)
         .collect::<Result<_, _>>()?;
-    let in_pauses = in_pauses(visit, paused).await?;
-    missed.extend(
-        in_pauses
-            .into_iter()
-            .filter(|missed| missed.starts.last.as_millis() > since),
-    );
+    let in_pause = |task: v1::Task| {
+        let starts = task
+            .pause
+            .clone()?
+            .missed
+            .filter(|starts| starts.last_unix_ms > since)?;
+        Some(Missed {
+            task,
+            starts,
+            is_paused: true,
+        })
+    };
+    missed.extend(paused.into_iter().filter_map(in_pause));
     let made_up = join_all(missed.iter().map(|missed| is_made_up_for(visit, missed))).await;
     let made_up: Vec<bool> = made_up.into_iter().collect::<Result<_, _>>()?;
     let left = missed.into_iter().zip(made_up).filter(|(_, made_up)| !made_up);
@@ -57,45 +61,16 @@ async fn newest_in_ledger(visit: &Visit, task: v1::Task) -> Result<Option<Missed
         Some(Fact::Missed(line)) => Some(line),
         _ => None,
     });
-    Ok(line.map(|line| Missed {
+    Ok(line.map(|starts| Missed {
         task,
-        starts: MissedRange {
-            first: Timestamp::from_millis(line.first_unix_ms),
-            last: Timestamp::from_millis(line.last_unix_ms),
-            count: line.count,
-            reason: line.reason,
-        },
+        starts,
         is_paused: false,
     }))
 }
 
-/// Returns the starts that have fallen into pauses so far. The ledger gets its line when the task is resumed.
-async fn in_pauses(visit: &Visit, tasks: Vec<v1::Task>) -> Result<Vec<Missed>, Problem> {
-    let (shared, now) = (visit.ui.shared.clone(), Timestamp::from_millis(visit.clock.now));
-    let look = move || {
-        let (view, mut calendars) = (shared.replica.view(), Compiled::default());
-        let missed = tasks.into_iter().filter_map(|task| {
-            let id = TaskId(task.id);
-            let spec = state::task(&view, id).or_stop()?.spec;
-            let status = state::status(&view, id).or_stop()?;
-            let names = &status.bounds.calendars;
-            let calendars = calendars.of(&view, &*shared.zones, &status.namespace, names).or_stop();
-            let recurrence = compile_schedule(&spec, &*shared.zones).ok()?;
-            let starts = catch_panic(|| paused_range(&status, &mut Occurrences::new(&recurrence, &calendars), now));
-            Some(Missed {
-                task,
-                starts: starts.flatten()?,
-                is_paused: true,
-            })
-        });
-        missed.collect::<Vec<_>>()
-    };
-    Ok(offload(look).await?)
-}
-
 /// Whether the last of the missed starts has a run by now.
 async fn is_made_up_for(visit: &Visit, missed: &Missed) -> Result<bool, Problem> {
-    let last = missed.starts.last.as_millis();
+    let last = missed.starts.last_unix_ms;
     let request = visit.read(v1::ListRunsRequest {
         task: id_ref(missed.task.id),
         limit: 1,

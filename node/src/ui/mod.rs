@@ -1,7 +1,7 @@
 //! The dashboard: pages under `/ui`, rendered by the node and readable without a script.
 //!
 //! A request becomes a [`Visit`](visit::Visit): the caller, the filters of its link, and its time zone. A page first brings this node's
-//! tables up to date, and then reads them with the usual calls ([`Local`]). Without a quorum it shows the contents of the tables, with a
+//! tables up to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a
 //! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`renders`]).
 //!
 //! Everything that changes something is a form, which is carried out once however often it arrives ([`act`], [`session`]). A stream
@@ -34,9 +34,8 @@ mod timeline;
 mod visit;
 mod words;
 
-use crate::api::ApiContext;
+use crate::http::backend::Backend;
 use crate::http::errors::Problem;
-use crate::http::local::Local;
 use crate::shared::Shared;
 use askama::Template;
 use axum::Router;
@@ -54,20 +53,18 @@ use visit::{Content, Visit};
 /// State shared by all pages.
 #[derive(Clone)]
 struct Ui {
-    shared: Arc<ApiContext>,
-    local: Local,
+    node: Arc<dyn Backend>,
     renders: Arc<Renders>,
     /// Counts changes, at most one a second.
     changes: watch::Receiver<u64>,
 }
 
 /// Returns the routes of the dashboard.
-pub(crate) fn routes(shared: &Arc<ApiContext>, local: &Local) -> Router {
+pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     let (renders, (sender, changes)) = (Arc::new(Renders::default()), watch::channel(0));
-    tokio::spawn(live::count(shared.clone(), renders.clone(), sender));
+    tokio::spawn(live::count(node.clone(), renders.clone(), sender));
     let ui = Ui {
-        shared: shared.clone(),
-        local: local.clone(),
+        node: node.clone(),
         renders,
         changes,
     };
@@ -104,7 +101,7 @@ fn redirect(to: &str) -> Response {
 /// right.
 async fn enter(State(ui): State<Ui>, request: Request) -> Response {
     let (parts, _) = request.into_parts();
-    match session::root(&ui.shared, &parts).as_str() {
+    match session::root(&*ui.node, &parts).as_str() {
         "/" => redirect("ui/now"),
         root => redirect(&format!("{root}ui/now")),
     }
@@ -196,7 +193,7 @@ async fn render(visit: &Visit) -> Result<Arc<Content>, Problem> {
     let mut warning = String::new();
     if !visit.is_confirmed {
         visit.ui.renders.doubt();
-        warning = visit.warning();
+        warning = visit.warning().await;
     }
     content.map(|content| Arc::new(Content { warning, ..content }))
 }

@@ -231,7 +231,7 @@ fn of_missed(visit: &Visit, missed: &[Missed]) -> Table {
     let clock = &visit.clock;
     let row = |missed: &Missed| {
         let (task, starts) = (&missed.task, &missed.starts);
-        let (id, first, last) = (task.id, starts.first.as_millis(), starts.last.as_millis());
+        let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
         let (row, action) = if missed.is_paused {
             let resume = button(visit.may(Call::Resume), &format!("resume {id}"), "Resume", "");
             (format!("paused-{id}"), resume)

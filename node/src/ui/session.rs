@@ -11,8 +11,8 @@ use super::assets::{self, respond};
 use super::fields::Fields;
 use super::visit::{html, read_form};
 use super::{Ui, redirect};
+use crate::http::backend::{Backend, Transport};
 use crate::http::errors::Problem;
-use crate::shared::Shared;
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -23,6 +23,7 @@ use data_encoding::HEXLOWER;
 use ring::hmac;
 use sched_core::hash;
 use sched_proto::convert::is_worth_another_try;
+use sched_proto::rpc::Stub;
 use sched_proto::v1::{CallerKey, FailureKind, LoginRequest, LogoutRequest, RequestKey, request_key};
 use sched_trust::{Secret, Token};
 use std::time::Duration;
@@ -49,10 +50,10 @@ pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 
 /// Returns the path under which the browser sees this node, with a slash at its end. It is the path of `--web-url` if the request has come
 /// to its host: then a reverse proxy has removed the path.
-pub(super) fn root(shared: &Shared, request: &Parts) -> String {
+pub(super) fn root(node: &dyn Backend, request: &Parts) -> String {
     let host = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
     let host = request.uri.authority().cloned().or_else(host);
-    let seen = Uri::try_from(&shared.config.web_url).ok();
+    let seen = Uri::try_from(node.public_url()).ok();
     let seen = seen.filter(|seen| host.is_some() && seen.authority() == host.as_ref());
     let path = seen.as_ref().map_or("", Uri::path);
     format!("{}/", path.trim_end_matches('/'))
@@ -184,7 +185,7 @@ pub(super) async fn log_in(State(ui): State<Ui>, request: Request) -> Response {
     let to = form.get("to");
     match exchange(&ui, &mut parts, form.get("token")).await {
         Ok(token) => {
-            let cookie = session(&root(&ui.shared, &parts), &token.to_text(), SESSION_S);
+            let cookie = session(&root(&*ui.node, &parts), &token.to_text(), SESSION_S);
             with_cookie(redirect(target(to)), cookie)
         }
         Err(problem) => login_page(problem.status, to, &problem.failure.message),
@@ -208,10 +209,7 @@ async fn exchange(ui: &Ui, parts: &mut Parts, given: &str) -> Result<Token, Prob
     };
     let parts = &*parts;
     // The same key: the token is used once.
-    let reply = until_known(|| {
-        let (mut access, request) = (ui.local.access(parts), request.clone());
-        async move { access.login(request).await }
-    });
+    let reply = until_known(|| Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone())));
     let id = reply.await?.into_inner().token.map_or(0, |token| token.id);
     Ok(Token::new(one_time.cluster, id, secret))
 }
@@ -233,7 +231,7 @@ async fn until_known<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -
 /// Ends a session on all nodes. This browser forgets it in any case.
 pub(super) async fn log_out(State(ui): State<Ui>, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
-    let root = root(&ui.shared, &parts);
+    let root = root(&*ui.node, &parts);
     // The token of `schedcli ui` is not a session, and stays.
     let is_session = authorize(&mut parts, &root);
     let form = match read_form(body).await {
@@ -259,10 +257,7 @@ async fn end(ui: &Ui, parts: &Parts) -> Result<(), Problem> {
     let request = LogoutRequest {
         request: request_key_of(format!("logout-{:032x}", rand::random::<u128>())),
     };
-    let reply = until_known(|| {
-        let (mut access, request) = (ui.local.access(parts), request.clone());
-        async move { access.logout(request).await }
-    });
+    let reply = until_known(|| Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone())));
     match reply.await {
         // It was revoked already, perhaps by a try whose answer was lost.
         Err(problem) if !problem.is(FailureKind::Unauthenticated) => Err(problem),

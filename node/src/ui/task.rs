@@ -184,7 +184,7 @@ fn clock_changes(visit: &Visit, task: &v1::Task) -> Vec<String> {
     let changes = || {
         let spec = spec_of(task)?;
         let zone = spec.time_zone().unwrap_or("UTC");
-        let recurrence = compile_schedule(&spec, &*visit.ui.shared.zones).ok()?;
+        let recurrence = compile_schedule(&spec, &*visit.ui.node.zones()).ok()?;
         let now = Timestamp::from_millis(visit.clock.now);
         let changes = recurrence.clock_changes(now, now.plus_millis(CHANGES_MS), zone);
         Some(changes.into_iter().map(|change| change.text).collect())

@@ -5,9 +5,8 @@ use super::fields::Fields;
 use super::session::{self, FormKey, with_cookie};
 use super::words::{Clock, escape, length};
 use super::{Ui, redirect};
+use crate::http::backend::{Backend, Transport};
 use crate::http::errors::Problem;
-use crate::http::local::Transport;
-use crate::shared::{OrStop, Shared};
 use crate::{auth, state};
 use askama::Template;
 use axum::body::{Body, to_bytes};
@@ -19,8 +18,8 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::schedule::Zones;
 use sched_proto::metadata::{UNCONFIRMED, set_here};
-use sched_proto::v1::FailureKind;
 use sched_proto::v1::scheduler_client::SchedulerClient;
+use sched_proto::v1::{FailureKind, StatusReply, StatusRequest};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
@@ -135,13 +134,13 @@ impl Visit {
     /// # Errors
     /// The caller has no valid token.
     pub(super) async fn open(ui: Ui, mut parts: Parts) -> Result<Self, Problem> {
-        let is_confirmed = confirm(&ui.shared).await;
-        let root = session::root(&ui.shared, &parts);
+        let is_confirmed = confirm(&*ui.node).await;
+        let root = session::root(&*ui.node, &parts);
         let is_session = session::authorize(&mut parts, &root);
-        let access = auth::recognize(&ui.shared.auth, &parts, &[]).await?;
+        let access = ui.node.authenticate(&parts, &[]).await?;
         let query = Fields::parse(parts.uri.query().unwrap_or_default().as_bytes());
         let (zone, name) = zone(&ui, &parts, &query);
-        let now = ui.shared.clock.now().as_millis();
+        let now = ui.node.now().as_millis();
         Ok(Self {
             up: up(parts.uri.path()),
             clock: Clock { zone, name, now },
@@ -157,7 +156,7 @@ impl Visit {
 
     /// Returns a client with the caller's rights.
     pub(super) fn scheduler(&self) -> SchedulerClient<Transport> {
-        self.ui.local.scheduler(&self.parts)
+        SchedulerClient::new(Transport::new(&self.ui.node, &self.parts))
     }
 
     /// Returns a call that this node answers from its own tables. They were brought up to date once for all calls of a page.
@@ -179,11 +178,18 @@ impl Visit {
     }
 
     /// Returns a warning with the age of a page's data, if no quorum has confirmed it.
-    pub(super) fn warning(&self) -> String {
-        let shared = &self.ui.shared;
-        let known = state::meta(&shared.replica.view()).or_stop().now.as_millis();
-        let (node, age) = (shared.replica.node().0, length(self.clock.now.abs_diff(known)));
-        let problem = match shared.replica.roles().borrow().leader {
+    pub(super) async fn warning(&self) -> String {
+        let Ok(status) = self.scheduler().status(self.read(StatusRequest {})).await else {
+            return "No quorum has confirmed this page. Changes are not possible.".to_owned();
+        };
+        let StatusReply {
+            node,
+            leader,
+            state_unix_ms: known,
+            ..
+        } = status.into_inner();
+        let age = length(self.clock.now.abs_diff(known));
+        let problem = match leader {
             Some(_) => "The leader does not answer.",
             None => "There is no leader.",
         };
@@ -288,11 +294,8 @@ impl Visit {
 }
 
 /// Brings this node's tables up to date. Returns whether a quorum confirmed them in time.
-pub(super) async fn confirm(shared: &Shared) -> bool {
-    matches!(
-        timeout(CONFIRM_TIMEOUT, shared.replica.read_barrier()).await,
-        Ok(Ok(()))
-    )
+pub(super) async fn confirm(node: &dyn Backend) -> bool {
+    timeout(CONFIRM_TIMEOUT, node.confirm()).await.unwrap_or(false)
 }
 
 /// Returns the way from a page to the folder of all pages.
@@ -309,7 +312,7 @@ fn zone(ui: &Ui, parts: &Parts, query: &Fields) -> (TimeZone, String) {
     let known = names
         .into_iter()
         .flatten()
-        .find_map(|name| Some((ui.shared.zones.zone(&name)?, name)));
+        .find_map(|name| Some((ui.node.zones().zone(&name)?, name)));
     known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
 }
 

@@ -235,6 +235,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         periodic: matches!(status.kind, ScheduleKind::Periodic | ScheduleKind::Chained),
         next_run: Some(next_run(status.next)),
         pause: status.pause.as_ref().map(|pause| v1::Pause {
+            missed: None,
             note: pause.note.clone(),
             until_unix_ms: pause.until.map(Timestamp::as_millis),
             since_unix_ms: pause.since.as_millis(),

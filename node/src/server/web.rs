@@ -1,0 +1,76 @@
+//! This node as the HTTP API and the dashboard see it.
+
+use crate::api::{ApiContext, Grpc};
+use crate::auth;
+use crate::http::backend::Backend;
+use futures::stream::{self, BoxStream, StreamExt};
+use http::request::Parts;
+use http::{Request, Response};
+use sched_core::Timestamp;
+use sched_core::access::{Access, Principal};
+use sched_core::call::Call;
+use sched_core::schedule::Zones;
+use sched_trust::Fingerprint;
+use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_stream::wrappers::{BroadcastStream, WatchStream};
+use tonic::Status;
+use tonic::body::Body;
+
+pub(super) struct WebBackend {
+    pub(super) api: Arc<ApiContext>,
+    pub(super) grpc: Arc<Grpc>,
+}
+
+#[tonic::async_trait]
+impl Backend for WebBackend {
+    async fn call(&self, request: Request<Body>) -> Response<Body> {
+        self.grpc.route(request).await
+    }
+
+    async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
+        auth::recognize(&self.api.auth, request, calls).await
+    }
+
+    async fn revoked(&self, caller: Principal) {
+        auth::revoked(&self.api, caller, Call::Status).await;
+    }
+
+    async fn stopping(&self) {
+        self.api.stopping.cancelled().await;
+    }
+
+    async fn confirm(&self) -> bool {
+        self.api.replica.read_barrier().await.is_ok()
+    }
+
+    fn changes(&self) -> BoxStream<'static, ()> {
+        let effects = BroadcastStream::new(self.api.replica.effects()).map(drop);
+        let roles = WatchStream::from_changes(self.api.replica.roles()).map(drop);
+        stream::select(effects, roles).boxed()
+    }
+
+    async fn run_blocking(&self, caller: Principal, work: Box<dyn FnOnce() + Send>) -> Result<(), Status> {
+        self.api.auth.effort.run(caller, work).await
+    }
+
+    fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
+        self.api.auth.effort.reserve(bytes)
+    }
+
+    fn now(&self) -> Timestamp {
+        self.api.clock.now()
+    }
+
+    fn zones(&self) -> Arc<dyn Zones + Send + Sync> {
+        self.api.zones.clone()
+    }
+
+    fn fingerprint(&self) -> Fingerprint {
+        self.api.keys.fingerprint()
+    }
+
+    fn public_url(&self) -> &str {
+        &self.api.config.web_url
+    }
+}
