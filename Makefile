@@ -47,7 +47,8 @@ golden: build ## rewrite the expected output of golden tests; review the diff
 	@export UPDATE_GOLDEN=1
 	cargo test --locked -p sched-core -p sched-engine --test golden --test encoding
 	cargo test --locked -p sched-import --test files
-	cargo test --locked -p schednode --lib -- openapi the_page_about_settings
+	cargo test --locked -p sched-web openapi
+	cargo test --locked -p schednode --lib -- the_page_about_settings
 	cargo test --locked -p schedcli
 	git --no-pager diff --stat
 

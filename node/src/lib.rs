@@ -7,7 +7,7 @@
 //! - [`services`] the client API and the leader's duties, without sockets, files and worker
 //! - `leader` the leader's duties: ticker, dispatcher, session registry, spool, retention
 //! - [`keys`] the node's own key and those of the cluster; `enter` decides which new nodes get the latter
-//! - `api` the client port: gRPC, health; `http` the same calls as JSON over HTTP; `metrics` the page for Prometheus
+//! - `server` the client port, which also serves `sched-web`; `api` the handlers of gRPC; `auth` tokens and fair queuing; `metrics`
 //! - `embedded` this node's own worker, of `sched-worker`
 //! - [`inspect`] checks the data folder of a stopped node
 //! - `backup` copies of the state, and [`restore`] new clusters from them
@@ -37,7 +37,6 @@ mod disk;
 mod embedded;
 mod enter;
 mod events;
-mod http;
 pub mod inspect;
 mod key_upkeep;
 pub mod keys;
@@ -59,7 +58,6 @@ mod sources;
 mod state;
 pub mod stateful_set;
 mod status;
-mod ui;
 mod voters;
 mod watchers;
 pub mod zones;

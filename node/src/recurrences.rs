@@ -82,12 +82,6 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_in_a_search_is_caught() {
-        assert_eq!(catch_panic(|| 7), Some(7));
-        assert_eq!(catch_panic(|| -> u64 { panic!("on purpose") }), None);
-    }
-
-    #[test]
     fn the_cache_is_bounded_and_keeps_used_schedules() {
         let mut kept = Recurrences::default();
         let mut compiled = 0;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Folders to check; build output is elsewhere.
-const FOLDERS: [&str; 21] = [
-    "core", "storage", "proto", "trust", "raft", "clients", "document", "import", "worker", "node", "cli", "deploy",
-    "tests", "bench", "fuzz", "sim", "scripts", "findings", "docs", ".ci", ".github",
+const FOLDERS: [&str; 22] = [
+    "core", "storage", "proto", "trust", "raft", "clients", "document", "import", "worker", "web", "node", "cli",
+    "deploy", "tests", "bench", "fuzz", "sim", "scripts", "findings", "docs", ".ci", ".github",
 ];
 
 /// A text file of the repository.
@@ -196,6 +196,7 @@ fn only_one_file_reads_the_wall_clock() {
                 "trust/src/",
                 "raft/src/",
                 "worker/src/",
+                "web/src/",
                 "node/src/",
             ]
             .iter()

@@ -37,3 +37,14 @@ pub fn catch_panic<T>(compute: impl FnOnce() -> T) -> Option<T> {
     // The closure only reads what it borrows, so a panic leaves nothing half-changed.
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(compute)).ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_in_a_search_is_caught() {
+        assert_eq!(catch_panic(|| 7), Some(7));
+        assert_eq!(catch_panic(|| -> u64 { panic!("on purpose") }), None);
+    }
+}

@@ -111,7 +111,7 @@ mod tests {
         let all = effort.reserve(MEMORY_BYTES_MAX).unwrap();
         assert!(effort.reserve(MEMORY_BYTES_MIN).is_err() && effort.reserve(MEMORY_BYTES_MIN - 1).is_ok());
         drop(all);
-        assert!(effort.reserve(BODY_MEMORY_BYTES_MAX).is_ok());
+        assert!(effort.reserve(MEMORY_BYTES_MAX).is_ok());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

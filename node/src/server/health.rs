@@ -29,8 +29,8 @@ pub(super) async fn unknown_path(request: Request) -> Response {
     if content.is_some_and(|content| content.starts_with(b"application/grpc")) {
         return tonic::Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
     }
-    if request.uri().path().starts_with(crate::http::PREFIX) {
-        return crate::http::unknown_path(&request);
+    if request.uri().path().starts_with(sched_web::PREFIX) {
+        return sched_web::unknown_path(&request);
     }
     let text = "not found: open /ui, use GET /livez, /readyz or /metrics, or call gRPC\n";
     (StatusCode::NOT_FOUND, text).into_response()

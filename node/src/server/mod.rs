@@ -12,7 +12,6 @@ use crate::api::{ApiContext, Callers, Grpc, Service, has_one_message};
 use crate::auth;
 use crate::auth::cross_site::{self, WebNames};
 use crate::auth::origin::{Connection, InProgress};
-use crate::http::backend::Backend;
 use crate::shared::Shared;
 use axum::Router;
 use body_limits::{Memory, Receiving};
@@ -20,6 +19,7 @@ use connections::Incoming;
 use http::{HeaderValue, Request, Response, Version, header};
 use http_body_util::BodyExt;
 use sched_trust::Listener;
+use sched_web::Backend;
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
@@ -107,8 +107,7 @@ pub(crate) async fn serve(
         grpc: grpc.clone(),
     });
     let web = auth::guard(&api.auth, health::router(api.clone()))
-        .merge(crate::http::routes(&node))
-        .merge(crate::ui::routes(&node))
+        .merge(sched_web::routes(&node))
         .fallback(health::unknown_path)
         // Prepares the routes once. Otherwise each request would.
         .with_state(());

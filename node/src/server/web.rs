@@ -2,7 +2,6 @@
 
 use crate::api::{ApiContext, Grpc};
 use crate::auth;
-use crate::http::backend::Backend;
 use futures::stream::{self, BoxStream, StreamExt};
 use http::request::Parts;
 use http::{Request, Response};
@@ -11,6 +10,7 @@ use sched_core::access::{Access, Principal};
 use sched_core::call::Call;
 use sched_core::schedule::Zones;
 use sched_trust::Fingerprint;
+use sched_web::Backend;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_stream::wrappers::{BroadcastStream, WatchStream};

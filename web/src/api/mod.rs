@@ -1,0 +1,92 @@
+//! The HTTP API: the calls of the gRPC services as JSON, under `/v1`.
+//!
+//! [`table`] lists all routes. A handler converts a document to a message, and makes a call. The
+//! documents are those of the crate `sched-document`, which the command line uses, too.
+
+mod access;
+mod answer;
+mod cluster;
+mod key;
+mod openapi;
+mod output;
+mod parameter;
+mod route;
+mod runs;
+mod table;
+mod tasks;
+mod upcoming;
+mod wait;
+mod watch;
+
+pub(crate) use self::route::read_yaml;
+
+use crate::backend::Backend;
+use crate::problem::Problem;
+use axum::Router;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, on};
+use route::Route;
+use sched_core::text::shortened;
+use sched_proto::v1::FailureKind;
+use std::sync::Arc;
+
+/// Prefix of all paths.
+pub const PREFIX: &str = "/v1";
+
+/// Returns the routes under `/v1`.
+pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
+    let mut router = Router::new();
+    for route in table::routes() {
+        let node = node.clone();
+        let answer = move |request: Request| route.answer(node.clone(), request);
+        // The table has only usual methods.
+        let Ok(method) = MethodFilter::try_from(route.method.clone()) else {
+            continue;
+        };
+        router = router.route(&format!("{PREFIX}{}", route.path), on(method, answer));
+    }
+    router.method_not_allowed_fallback(wrong_method)
+}
+
+/// Answers a request whose path has no such method. The router adds the header `Allow`.
+async fn wrong_method(request: Request) -> Response {
+    let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
+    // Like the router, this prefers a fixed path such as `/runs/retry` to `/runs/{run}`.
+    let is_fixed = table::routes().iter().any(|route| route.path == path);
+    let is_meant = |route: &&Route| route.has_path(path) && (route.path == path || !is_fixed);
+    let known = table::routes().iter().filter(is_meant);
+    let methods: Vec<&str> = known.map(|route| route.method.as_str()).collect();
+    let detail = format!(
+        "{} is not accepted here; expected {}",
+        request.method(),
+        methods.join(", ")
+    );
+    let problem = Problem::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED);
+    problem.into_response()
+}
+
+/// Answers a request to a path that does not exist.
+pub fn unknown_path(request: &Request) -> Response {
+    let path = request.uri().path();
+    let detail = format!(
+        "{:?} is not a path of this API; GET {PREFIX}/openapi.json describes all of them",
+        shortened(path)
+    );
+    Problem::new(FailureKind::NotFound, detail).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_recognized_by_their_parts() {
+        let matching = |path: &str| table::routes().iter().filter(|route| route.has_path(path)).count();
+        assert_eq!(matching("/tasks/42"), 4);
+        assert_eq!(matching("/tasks/42/pause"), 1);
+        assert_eq!(matching("/tasks//pause"), 0);
+        assert_eq!(matching("/tasks/42/pause/x"), 0);
+    }
+}

@@ -1,0 +1,290 @@
+//! The description of the API as OpenAPI 3.1, generated from the table of routes and the types of the documents.
+
+use super::key::IDEMPOTENCY_KEY;
+use super::parameter::{Kind, Parameter};
+use super::route::{Answer, Content, Input, Output, Route};
+use super::table::routes;
+use crate::problem;
+use axum::http::{Method, header};
+use axum::response::IntoResponse;
+use sched_document::Document;
+use schemars::SchemaGenerator;
+use schemars::generate::SchemaSettings;
+use serde_json::{Map, Value, json};
+use std::sync::LazyLock;
+
+static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", describe()));
+
+pub(super) async fn get(_: Input) -> Answer {
+    Ok(([(header::CONTENT_TYPE, "application/json")], TEXT.as_str()).into_response())
+}
+
+fn describe() -> Value {
+    let settings = SchemaSettings::draft2020_12().for_serialize().with(|settings| {
+        settings.definitions_path = "/components/schemas".into();
+        settings.meta_schema = None;
+    });
+    let mut generator = settings.into_generator();
+    let problem = generator.subschema_for::<problem::Document<'_>>().to_value();
+    let mut paths = Map::new();
+    for route in routes() {
+        let path = paths.entry(route.path).or_insert_with(|| json!({}));
+        path[route.method.as_str().to_lowercase()] = operation(route, &mut generator, &problem);
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "sched",
+            "version": "1",
+            "description": "The calls of the gRPC API as JSON. docs/http.md has examples.",
+            "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
+        },
+        // Relative to this document, so that it holds behind any path prefix.
+        "servers": [{ "url": "../v1" }],
+        "security": [{ "token": [] }],
+        "paths": paths,
+        "components": {
+            "schemas": generator.take_definitions(true),
+            "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
+        },
+    })
+}
+
+/// Returns the name of an operation: `get_tasks_task` for `GET /tasks/{task}`.
+pub(super) fn name_of(route: &Route) -> String {
+    let path = route.path.trim_end_matches(".json").replace(['{', '}'], "");
+    format!(
+        "{}{}",
+        route.method.as_str().to_lowercase(),
+        path.replace(['/', '-'], "_")
+    )
+}
+
+fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
+    let names = route
+        .path
+        .split('/')
+        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let mut parameters: Vec<Value> = names
+        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": in_path(name) }))
+        .collect();
+    parameters.extend(route.query.iter().map(in_query));
+    if route.changes() {
+        let text = "Makes it safe to repeat the request for 24 hours: the same key gets the first answer";
+        let schema = json!({ "type": "string", "pattern": "^[ -~]{1,200}$" });
+        parameters.push(in_header(IDEMPOTENCY_KEY, text, &schema));
+    }
+    if route.compares {
+        let text = "The ETag of the state that is to be changed; PUT and PATCH of tasks also take *";
+        let schema = json!({ "type": "string", "pattern": "^(\"[1-9][0-9]{0,18}\"|\\*)$" });
+        parameters.push(in_header("if-match", text, &schema));
+        parameters.push(in_header("if-none-match", "* only creates", &json!({ "enum": ["*"] })));
+    }
+    let mut operation = json!({
+        "operationId": name_of(route),
+        "summary": route.summary,
+        "parameters": parameters,
+        "responses": {
+            (success(route)): answer(route, generator, problem),
+            "default": {
+                "description": "Why it failed",
+                "content": { (problem::PROBLEM_JSON): { "schema": problem } },
+            },
+        },
+    });
+    if let Some(schema) = body(&route.body, generator) {
+        let is_required = match &route.body {
+            Content::Fields(fields) => fields.iter().any(|field| field.is_required),
+            _ => true,
+        };
+        let mut content = json!({ "schema": schema });
+        if matches!(route.body, Content::Task) {
+            content["example"] = json!({ "action": { "sample": "ok" } });
+        }
+        operation["requestBody"] = json!({
+            "required": is_required,
+            "content": { "application/json": content },
+        });
+    }
+    operation
+}
+
+/// Returns the schema of a part of the path.
+fn in_path(name: &str) -> Value {
+    match name {
+        "run" => json!({ "type": "string", "pattern": "^[0-9]{1,19}:[0-9]{1,9}$" }),
+        // Many readers would round it as a number.
+        "node" => json!({ "type": "string", "pattern": "^[0-9]{1,20}$" }),
+        "token" => Kind::Number(u64::MAX).schema(),
+        _ => json!({ "type": "string", "minLength": 1 }),
+    }
+}
+
+fn in_query(parameter: &Parameter) -> Value {
+    let schema = match parameter.kind {
+        Kind::Map => json!({ "type": "array", "items": { "type": "string", "pattern": "^[^=]+=" } }),
+        kind => kind.schema(),
+    };
+    let mut described =
+        json!({ "name": parameter.name, "in": "query", "description": parameter.help, "schema": schema });
+    if parameter.kind == Kind::Flag {
+        // `?failing` is enough.
+        described["allowEmptyValue"] = true.into();
+    }
+    described
+}
+
+fn in_header(name: &str, text: &str, schema: &Value) -> Value {
+    json!({ "name": name, "in": "header", "description": text, "schema": schema })
+}
+
+/// Adds `null` to the values of a field. It stands for an absent one.
+fn or_null(mut schema: Value) -> Value {
+    match schema.get_mut("enum").and_then(Value::as_array_mut) {
+        Some(words) => words.push(Value::Null),
+        None => schema["type"] = json!([schema["type"], "null"]),
+    }
+    schema
+}
+
+fn body(content: &Content, generator: &mut SchemaGenerator) -> Option<Value> {
+    let task = |generator: &mut SchemaGenerator| generator.subschema_for::<Document>().to_value();
+    Some(match content {
+        Content::Nothing => return None,
+        Content::Task => task(generator),
+        Content::Patch => json!({
+            "type": "object",
+            "description": "Changed fields of the TaskDocument; null removes a field",
+            "additionalProperties": true,
+        }),
+        Content::Tasks => json!({ "type": "array", "items": task(generator), "minItems": 1, "maxItems": 1000 }),
+        Content::Settings => json!({
+            "type": "object",
+            "additionalProperties": { "anyOf": [
+                { "type": ["string", "number", "boolean", "null"] },
+                { "type": "array", "items": { "type": "string" } },
+            ] },
+        }),
+        Content::Fields(fields) => {
+            let mut properties = Map::new();
+            for field in fields {
+                let mut schema = or_null(field.kind.schema());
+                schema["description"] = field.help.into();
+                properties.insert(field.name.to_owned(), schema);
+            }
+            let required = fields.iter().filter(|field| field.is_required);
+            let required: Vec<&str> = required.map(|field| field.name).collect();
+            json!({
+                "type": "object",
+                "properties": properties,
+                "required": required,
+                "additionalProperties": false,
+            })
+        }
+    })
+}
+
+/// Returns the status of an answer without an error.
+fn success(route: &Route) -> &'static str {
+    match (&route.method, route.path) {
+        (&Method::POST, "/tasks" | "/tasks/{task}/run") => "2XX",
+        (&Method::PUT, "/tasks/{task}") => "2XX",
+        _ => "200",
+    }
+}
+
+fn answer(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
+    let (kind, schema) = match route.output {
+        Output::Text(kind) => (kind, json!({ "type": "string" })),
+        Output::One(schema) if matches!(route.body, Content::Tasks) => {
+            let results = json!({ "type": "array", "items": { "anyOf": [schema(generator), problem] } });
+            let batch = json!({ "type": "object", "properties": { "results": results }, "required": ["results"] });
+            ("application/json", batch)
+        }
+        Output::One(schema) => ("application/json", schema(generator).to_value()),
+        Output::Page(name, schema) => {
+            let items = schema(generator).to_value();
+            let page = json!({
+                "type": "object",
+                "properties": {
+                    (name): { "type": "array", "items": items },
+                    "next_cursor": { "type": ["string", "null"] },
+                },
+                "required": [name, "next_cursor"],
+            });
+            ("application/json", page)
+        }
+    };
+    let mut answer = json!({ "description": "Done", "content": { (kind): { "schema": schema } } });
+    if let Some(links) = links(route) {
+        answer["links"] = links;
+    }
+    answer
+}
+
+/// Returns the links to operations on the task or run of an answer.
+fn links(route: &Route) -> Option<Value> {
+    let (path, id) = match (&route.method, route.path) {
+        (&Method::POST, "/tasks") | (&Method::PUT, "/tasks/{task}") => ("task", "$response.body#/id"),
+        (&Method::POST, "/tasks/{task}/run") => ("run", "$response.body#/run"),
+        _ => return None,
+    };
+    let uses = |other: &&Route| other.path.contains(&format!("{{{path}}}"));
+    let link = |other: &Route| {
+        (
+            name_of(other),
+            json!({ "operationId": name_of(other), "parameters": { (path): id } }),
+        )
+    };
+    Some(routes().iter().filter(uses).map(link).collect::<Map<_, _>>().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    #[test]
+    fn each_operation_has_a_name_of_its_own() {
+        let names: BTreeSet<String> = routes().iter().map(name_of).collect();
+        assert_eq!(names.len(), routes().len());
+        assert!(
+            names.contains("get_tasks_task") && names.contains("post_nodes_hand_over"),
+            "{names:?}"
+        );
+    }
+
+    #[test]
+    fn references_lead_to_schemas() {
+        fn check(value: &Value, all: &Value) {
+            if let Some(reference) = value.get("$ref").and_then(Value::as_str) {
+                assert!(all.pointer(reference.trim_start_matches('#')).is_some(), "{reference}");
+            }
+            match value {
+                Value::Object(fields) => fields.values().for_each(|value| check(value, all)),
+                Value::Array(items) => items.iter().for_each(|value| check(value, all)),
+                _ => {}
+            }
+        }
+        let all = describe();
+        check(&all, &all);
+        assert!(
+            all.pointer("/components/schemas/TaskDocument/properties/policy")
+                .is_some()
+        );
+    }
+
+    /// `UPDATE_GOLDEN=1` rewrites the file; read the diff.
+    #[test]
+    fn the_description_is_kept_in_a_file() {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/openapi.json");
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            std::fs::write(&path, TEXT.as_str()).unwrap();
+        }
+        let kept = std::fs::read_to_string(&path).unwrap_or_default();
+        let differs = kept.lines().zip(TEXT.lines()).find(|(kept, now)| kept != now);
+        assert_eq!(differs, None, "UPDATE_GOLDEN=1 rewrites docs/openapi.json");
+        assert_eq!(kept.lines().count(), TEXT.lines().count());
+    }
+}

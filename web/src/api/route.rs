@@ -1,0 +1,569 @@
+//! A route of the API, and how a request becomes the input of its handler.
+
+use super::key::{IDEMPOTENCY_KEY, Key};
+use super::parameter::{Parameter, Values};
+use crate::backend::{BODY_MEMORY_BYTES_MAX, Backend, Transport, compute};
+use crate::problem::Problem;
+use axum::body::{Body, Bytes, HttpBody, to_bytes};
+use axum::extract::{FromRequestParts, RawPathParams, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
+use http_body_util::LengthLimitError;
+use sched_core::access::Principal;
+use sched_core::call::Call;
+use sched_core::ids::TaskRef;
+use sched_core::text::shortened;
+use sched_core::{Reject, Timestamp};
+use sched_document::Document;
+use sched_proto::limits::MESSAGE_BYTES_MAX;
+use sched_proto::v1::access_client::AccessClient;
+use sched_proto::v1::scheduler_client::SchedulerClient;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde_json::{Map, Value};
+use std::error::Error;
+use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// Memory that a value of JSON or YAML takes at most once it is parsed, without its text.
+const VALUE_BYTES: usize = 320;
+/// Largest body in JSON that is parsed in place. That takes less time than to wake a thread.
+const IN_PLACE_BYTES_MAX: usize = 4096;
+/// Largest product of the length of a text in YAML and its brackets. The parser's time grows with both; this is about a second.
+const YAML_WORK_MAX: usize = 1 << 30;
+
+/// Result of a handler.
+pub(super) type Answer = Result<Response, Problem>;
+/// Answers a request whose parameters and body were read.
+type Handler = fn(Input) -> BoxFuture<'static, Answer>;
+/// Returns the schema of a body.
+type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
+
+/// A route: the router, OpenAPI and the errors about wrong requests come from it.
+#[derive(Clone)]
+pub(super) struct Route {
+    pub(super) method: Method,
+    /// Below `/v1`.
+    pub(super) path: &'static str,
+    /// The gRPC calls that it makes.
+    pub(super) calls: &'static [Call],
+    pub(super) summary: &'static str,
+    pub(super) query: Vec<Parameter>,
+    pub(super) body: Content,
+    /// Whether it compares the generation with `If-Match`.
+    pub(super) compares: bool,
+    pub(super) output: Output,
+    pub(super) handler: Handler,
+}
+
+/// Content of a request's body.
+#[derive(Clone, Debug)]
+pub(super) enum Content {
+    Nothing,
+    /// A JSON object with these fields.
+    Fields(Vec<Parameter>),
+    /// One task document.
+    Task,
+    /// A list of task documents.
+    Tasks,
+    /// A merge patch of a task document.
+    Patch,
+    /// Settings and their values.
+    Settings,
+}
+
+/// Content of an answer.
+#[derive(Clone, Copy)]
+pub(super) enum Output {
+    /// A document.
+    One(SchemaOf),
+    /// A page of documents, under this name.
+    Page(&'static str, SchemaOf),
+    /// Text of this type.
+    Text(&'static str),
+}
+
+fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
+    generator.subschema_for::<T>()
+}
+
+impl Route {
+    /// Describes a route without parameters and body, which answers with a document.
+    pub(super) fn new<T: JsonSchema>(
+        method: Method,
+        path: &'static str,
+        calls: &'static [Call],
+        summary: &'static str,
+        handler: Handler,
+    ) -> Self {
+        Self {
+            method,
+            path,
+            calls,
+            summary,
+            query: Vec::new(),
+            body: Content::Nothing,
+            compares: false,
+            output: Output::One(schema_of::<T>),
+            handler,
+        }
+    }
+
+    /// Adds parameters of the query.
+    pub(super) fn query(mut self, parameters: &[Parameter]) -> Self {
+        self.query.extend(parameters);
+        self
+    }
+
+    /// Adds fields of the body.
+    pub(super) fn fields(self, parameters: &[Parameter]) -> Self {
+        self.body(Content::Fields(parameters.to_vec()))
+    }
+
+    pub(super) fn body(self, body: Content) -> Self {
+        Self { body, ..self }
+    }
+
+    pub(super) fn compares(self) -> Self {
+        Self { compares: true, ..self }
+    }
+
+    /// Answers with pages of documents, under this name.
+    pub(super) fn pages(self, name: &'static str) -> Self {
+        let output = match self.output {
+            Output::One(schema) | Output::Page(_, schema) => Output::Page(name, schema),
+            text @ Output::Text(_) => text,
+        };
+        Self { output, ..self }
+    }
+
+    /// Answers with text.
+    pub(super) fn text(self, content_type: &'static str) -> Self {
+        let output = Output::Text(content_type);
+        Self { output, ..self }
+    }
+
+    /// Whether it changes something.
+    pub(super) fn changes(&self) -> bool {
+        self.method != Method::GET
+    }
+
+    /// Whether it has this path. A name in braces stands for any part.
+    pub(super) fn has_path(&self, path: &str) -> bool {
+        let (mut own, mut given) = (self.path.split('/'), path.split('/'));
+        loop {
+            match (own.next(), given.next()) {
+                (None, None) => return true,
+                (Some(own), Some(given)) if own == given || (own.starts_with('{') && !given.is_empty()) => {}
+                _ => return false,
+            }
+        }
+    }
+}
+
+impl Route {
+    /// Answers a request to a route.
+    pub(super) async fn answer(&'static self, node: Arc<dyn Backend>, request: Request) -> Response {
+        let now = node.now();
+        let key = match self.changes() {
+            true => Key::of(request.headers(), now).map(Some),
+            false => Ok(None),
+        };
+        let key = match key {
+            Ok(key) => key,
+            Err(problem) => return problem.into_response(),
+        };
+        let header = key.as_ref().and_then(Key::header);
+        let answer = match self.read(node, request, key, now).await {
+            Ok(input) => (self.handler)(input).await,
+            Err(problem) => Err(problem),
+        };
+        let mut response = answer.unwrap_or_else(Problem::into_response);
+        let headers = response.headers_mut();
+        if let Some(key) = header {
+            headers.insert(IDEMPOTENCY_KEY, key);
+        }
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        response
+    }
+
+    async fn read(
+        &'static self,
+        node: Arc<dyn Backend>,
+        request: Request,
+        key: Option<Key>,
+        now: Timestamp,
+    ) -> Result<Input, Problem> {
+        let (mut parts, body) = request.into_parts();
+        let access = node.authenticate(&parts, self.calls).await?;
+        let path = RawPathParams::from_request_parts(&mut parts, &()).await;
+        let path = path.map_err(|error| Problem::malformed("path", error.to_string()))?;
+        let path = path.iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
+        let path = path.collect();
+        let mut values = Values::of_query(parts.uri.query().unwrap_or_default(), &self.query)?;
+        let condition = Condition::of(&parts, self.compares)?;
+        let mut input = Input {
+            node: node.clone(),
+            path,
+            values: Values::default(),
+            documents: Vec::new(),
+            json: Value::Null,
+            key: key.unwrap_or(Key::Given(String::new())),
+            condition,
+            principal: access.principal,
+            now,
+            parts,
+            memory: None,
+        };
+        if !(matches!(self.body, Content::Nothing) && body.is_end_stream()) {
+            let bytes = bytes(&input.parts, body).await?;
+            let is_quick = bytes.len() <= IN_PLACE_BYTES_MAX && is_json(content_type(&input.parts));
+            let memory = memory_of(&bytes, is_json(content_type(&input.parts)))?;
+            // Nothing is made of such a body, and a request that waits would keep the memory from others.
+            if !matches!(self.body, Content::Nothing) {
+                input.memory = Some(node.reserve_memory(memory)?);
+            }
+            let parse = move || input.parse(&self.body, &bytes).map(|fields| (input, fields));
+            let fields;
+            (input, fields) = match is_quick {
+                true => parse()?,
+                false => compute(&*node, access.principal, parse).await??,
+            };
+            values.extend(fields);
+        }
+        input.values = values;
+        Ok(input)
+    }
+}
+
+/// Estimates the memory for a body and all that is made of it.
+fn memory_of(body: &[u8], is_json: bool) -> Result<usize, Problem> {
+    // YAML has more line breaks than JSON, and begins items without one. The last three bytes end NEL, LS and PS.
+    let marks: &[u8] = if is_json { b"{[,\n" } else { b"{[,\n\r-?\x85\xa8\xa9" };
+    let values = body.iter().filter(|byte| marks.contains(byte)).count();
+    let memory = 4 * body.len() + VALUE_BYTES * values;
+    if memory > BODY_MEMORY_BYTES_MAX {
+        let problem = format!("has about {values} values and lines, which is too many; send several requests");
+        return Err(Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE));
+    }
+    Ok(memory)
+}
+
+fn not_an_object() -> Problem {
+    Reject::invalid("body", "is not a JSON object; expected for example {}").into()
+}
+
+/// Reads a body. The port limits its time and memory.
+async fn bytes(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
+    let too_large = || {
+        let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send the tasks in several requests");
+        Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+    };
+    let length = parts.headers.get(header::CONTENT_LENGTH);
+    let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
+    if length.is_some_and(|length| length > MESSAGE_BYTES_MAX) {
+        return Err(too_large());
+    }
+    to_bytes(body, MESSAGE_BYTES_MAX)
+        .await
+        .map_err(|error| match error.source() {
+            Some(source) if source.is::<LengthLimitError>() => too_large(),
+            _ => {
+                Problem::malformed("body", format!("did not arrive: {error}")).with_status(StatusCode::REQUEST_TIMEOUT)
+            }
+        })
+}
+
+/// Returns the type of a body, without its parameters. A body without a type is JSON.
+fn content_type(parts: &Parts) -> &str {
+    let value = parts.headers.get(header::CONTENT_TYPE);
+    let value = value.map_or("application/json", |value| value.to_str().unwrap_or_default());
+    value.split(';').next().unwrap_or_default().trim()
+}
+
+fn is_json(kind: &str) -> bool {
+    kind.eq_ignore_ascii_case("application/json") || kind.to_ascii_lowercase().ends_with("+json")
+}
+
+fn wrong_type(kind: &str, expected: &str) -> Problem {
+    let problem = format!(
+        "{:?} is not accepted; expected {expected}, for example with `curl --json`",
+        shortened(kind)
+    );
+    Problem::malformed("Content-Type", problem).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
+}
+
+fn json(parts: &Parts, bytes: &[u8]) -> Result<Value, Problem> {
+    let kind = content_type(parts);
+    if !is_json(kind) {
+        return Err(wrong_type(kind, "application/json"));
+    }
+    serde_json::from_slice(bytes).map_err(|error| Problem::malformed("body", format!("is not JSON: {error}")))
+}
+
+/// Reads task documents, as JSON or YAML.
+fn documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
+    let kind = content_type(parts);
+    if is_json(kind) {
+        return sched_document::parse(bytes).map_err(|error| match error.is_malformed {
+            true => Problem::malformed("body", format!("is not JSON: {}", error.problem)),
+            false => {
+                let field = if error.field.is_empty() { "body" } else { &error.field };
+                Reject::invalid(field, error.problem).into()
+            }
+        });
+    }
+    if !["application/yaml", "application/x-yaml", "text/yaml"].contains(&kind) {
+        return Err(wrong_type(kind, "application/json or application/yaml"));
+    }
+    let text = std::str::from_utf8(bytes).map_err(|error| Problem::malformed("body", error.to_string()))?;
+    read_yaml("body.yaml", text).map_err(|problem| Reject::invalid("body", problem).into())
+}
+
+/// Reads task documents from the network, as YAML that cannot unfold into a much larger text.
+///
+/// # Errors
+/// Names the invalid part and its position.
+pub(crate) fn read_yaml(name: &str, text: &str) -> Result<Vec<Document>, String> {
+    if sched_document::may_repeat(text) {
+        return Err("repeats parts of itself with &NAME and *NAME; write them out".to_owned());
+    }
+    let brackets = text.bytes().filter(|byte| b"{[".contains(byte)).count();
+    if brackets.saturating_mul(text.len()) > YAML_WORK_MAX {
+        return Err("has too many brackets for YAML of its length; send it as JSON, or in several requests".to_owned());
+    }
+    sched_document::read(name, text)
+}
+
+/// A precondition of a change on the stored object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Condition {
+    None,
+    /// `If-Match: "7"`: this generation.
+    Generation(u64),
+    /// `If-Match: *`: it exists.
+    Exists,
+    /// `If-None-Match: *`: it does not exist.
+    Absent,
+}
+
+impl Condition {
+    fn of(parts: &Parts, is_known: bool) -> Result<Self, Problem> {
+        let (wanted, unwanted) = (
+            parts.headers.get(header::IF_MATCH),
+            parts.headers.get(header::IF_NONE_MATCH),
+        );
+        if parts.method == Method::GET || (wanted.is_none() && unwanted.is_none()) {
+            return Ok(Self::None);
+        }
+        if !is_known {
+            return Err(Problem::malformed("If-Match", "this request compares no generations"));
+        }
+        let text = |value: &HeaderValue| value.to_str().unwrap_or_default().trim().to_owned();
+        let problem = |name: &str, expected: &str| Err(Reject::invalid(name, format!("expected {expected}")).into());
+        match (wanted.map(text).as_deref(), unwanted.map(text).as_deref()) {
+            (Some("*"), None) => Ok(Self::Exists),
+            (None, Some("*")) => Ok(Self::Absent),
+            (Some(tag), None) => match tag.trim_matches('"').parse::<u64>() {
+                // Generations begin at 1.
+                Ok(generation) if generation > 0 => Ok(Self::Generation(generation)),
+                _ => problem("If-Match", "the ETag of an answer, for example \"7\", or *"),
+            },
+            _ => problem("If-None-Match", "*, without If-Match"),
+        }
+    }
+
+    /// Returns the generation that a call must find; 0 stands for an object that does not exist.
+    ///
+    /// # Errors
+    /// `If-Match: *`, which calls cannot compare.
+    pub(super) fn generation(self) -> Result<Option<u64>, Problem> {
+        match self {
+            Self::None => Ok(None),
+            Self::Generation(generation) => Ok(Some(generation)),
+            Self::Absent => Ok(Some(0)),
+            Self::Exists => {
+                let problem = "* is not accepted here; expected the ETag of an answer, for example \"7\"";
+                Err(Reject::invalid("If-Match", problem).into())
+            }
+        }
+    }
+}
+
+/// A request whose parameters and body were read.
+pub(super) struct Input {
+    pub(super) node: Arc<dyn Backend>,
+    pub(super) parts: Parts,
+    path: Vec<(String, String)>,
+    /// Parameters of the query, and fields of the body.
+    pub(super) values: Values,
+    pub(super) documents: Vec<Document>,
+    /// The body of a patch.
+    pub(super) json: Value,
+    /// Only for changes.
+    pub(super) key: Key,
+    pub(super) condition: Condition,
+    /// The caller.
+    pub(super) principal: Principal,
+    /// When the request arrived, by this node's clock.
+    pub(super) now: Timestamp,
+    /// Reserved for the body.
+    memory: Option<OwnedSemaphorePermit>,
+}
+
+impl Input {
+    /// Takes the documents or the patch from a body, or returns its fields.
+    fn parse(&mut self, content: &Content, bytes: &[u8]) -> Result<Values, Problem> {
+        let is_empty = bytes.trim_ascii().is_empty();
+        match content {
+            Content::Nothing if is_empty => {}
+            Content::Nothing => return Err(Problem::malformed("body", "this request has no body")),
+            // A request without fields needs no body.
+            Content::Fields(known) if is_empty => return Values::of_fields(&Map::new(), known),
+            Content::Fields(known) => {
+                let Value::Object(fields) = json(&self.parts, bytes)? else {
+                    return Err(not_an_object());
+                };
+                return Values::of_fields(&fields, known);
+            }
+            Content::Task | Content::Tasks => self.documents = documents(&self.parts, bytes)?,
+            Content::Patch | Content::Settings => {
+                self.json = json(&self.parts, bytes)?;
+                if !self.json.is_object() {
+                    return Err(not_an_object());
+                }
+            }
+        }
+        Ok(Values::default())
+    }
+
+    /// Does work that grows with the request on another thread.
+    pub(super) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        compute(&*self.node, self.principal, work).await
+    }
+
+    pub(super) fn scheduler(&self) -> SchedulerClient<Transport> {
+        SchedulerClient::new(Transport::new(&self.node, &self.parts))
+    }
+
+    pub(super) fn access(&self) -> AccessClient<Transport> {
+        AccessClient::new(Transport::new(&self.node, &self.parts))
+    }
+
+    /// Returns a part of the path.
+    pub(super) fn part(&self, name: &str) -> &str {
+        let found = self.path.iter().find(|(own, _)| own == name);
+        found.map_or("", |(_, text)| text.as_str())
+    }
+
+    /// Returns a number in the path.
+    pub(super) fn number(&self, name: &str) -> Result<u64, Problem> {
+        let text = self.part(name);
+        let problem = || format!("{:?} is not a number, for example 7", shortened(text));
+        text.parse().map_err(|_| Reject::invalid(name, problem()).into())
+    }
+
+    /// Returns the namespace of names, which is `default` unless the query has another.
+    pub(super) fn namespace(&self) -> &str {
+        self.values.text("namespace").unwrap_or("default")
+    }
+
+    /// Returns the namespace that limits a filter. With a task there is none: the parameter `namespace` then belongs to the task's name.
+    pub(super) fn namespace_of_tasks(&self, task: Option<&TaskRef>) -> Option<String> {
+        let namespace = self.values.text("namespace").filter(|_| task.is_none());
+        namespace.map(str::to_owned)
+    }
+
+    /// Returns the task of the path: digits are an id, everything else is a name.
+    pub(super) fn task(&self) -> TaskRef {
+        self.task_named(self.part("task"))
+    }
+
+    pub(super) fn task_named(&self, word: &str) -> TaskRef {
+        TaskRef::read(word, self.namespace())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parts(method: Method, headers: &[(&str, &str)]) -> Parts {
+        let mut request = Request::builder().method(method);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        request.body(Body::empty()).unwrap().into_parts().0
+    }
+
+    #[test]
+    fn every_way_to_begin_a_value_counts_towards_the_memory_of_a_body() {
+        for (item, is_json) in [
+            ("1,", true),
+            ("-\n", false),
+            ("a:\r", false),
+            ("- ", false),
+            ("a:\u{2028}", false),
+        ] {
+            let memory = memory_of(item.repeat(10).as_bytes(), is_json).unwrap();
+            assert!(memory >= 10 * VALUE_BYTES, "{item:?}: {memory}");
+        }
+    }
+
+    #[test]
+    fn conditions_compare_generations() {
+        let read = |headers: &[(&str, &str)]| Condition::of(&parts(Method::PUT, headers), true);
+        assert_eq!(read(&[]).unwrap(), Condition::None);
+        assert_eq!(read(&[("if-match", "\"7\"")]).unwrap(), Condition::Generation(7));
+        assert_eq!(read(&[("if-match", "*")]).unwrap(), Condition::Exists);
+        assert_eq!(read(&[("if-none-match", "*")]).unwrap(), Condition::Absent);
+        for wrong in [
+            &[("if-match", "W/\"7\"")][..],
+            // It would stand for an object that does not exist.
+            &[("if-match", "\"0\"")],
+            &[("if-none-match", "\"7\"")],
+            &[("if-match", "\"7\""), ("if-none-match", "*")],
+        ] {
+            let status = read(wrong).unwrap_err().status;
+            assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY, "{wrong:?}");
+        }
+        assert_eq!(Condition::Absent.generation().unwrap(), Some(0));
+        assert!(Condition::Exists.generation().is_err());
+        let put = parts(Method::PUT, &[("if-match", "\"7\"")]);
+        assert!(Condition::of(&put, false).is_err());
+    }
+
+    #[test]
+    fn bodies_have_a_type_that_is_known() {
+        let read = |kind: Option<&str>, text: &str| {
+            let headers = kind.map(|kind| ("content-type", kind));
+            documents(&parts(Method::POST, headers.as_slice()), text.as_bytes()).map(|documents| documents.len())
+        };
+        let json = r#"{"action":{"sample":"ok"}}"#;
+        for kind in [
+            None,
+            Some("application/json"),
+            Some("Application/JSON; charset=utf-8"),
+            Some("application/x+json"),
+        ] {
+            assert_eq!(read(kind, json).unwrap(), 1, "{kind:?}");
+        }
+        assert_eq!(read(Some("application/yaml"), "action: {sample: ok}").unwrap(), 1);
+        for kind in ["text/plain", "application/x-www-form-urlencoded", ""] {
+            assert_eq!(read(Some(kind), json).unwrap_err().status.as_u16(), 415, "{kind}");
+        }
+        let repeated = read(Some("application/yaml"), "- &a {action: {sample: ok}}\n- *a");
+        assert_eq!(repeated.unwrap_err().status.as_u16(), 422);
+        assert_eq!(read(None, "{").unwrap_err().status.as_u16(), 400);
+        let problem = read(None, r#"{"policy":{"tries":"x"}}"#).unwrap_err();
+        assert_eq!(
+            (problem.status.as_u16(), problem.failure.field.as_str()),
+            (422, "policy.tries")
+        );
+    }
+}

@@ -1,0 +1,120 @@
+//! All that the HTTP API and the dashboard know of their node.
+
+use crate::problem::Problem;
+use axum::http::request::Parts;
+use axum::http::{Extensions, HeaderMap, Request, Response, header};
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use sched_core::Timestamp;
+use sched_core::access::{Access, Principal};
+use sched_core::call::Call;
+use sched_core::schedule::Zones;
+use sched_proto::metadata::TRACEPARENT;
+use sched_proto::v1::FailureKind;
+use sched_trust::Fingerprint;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tonic::Status;
+use tonic::body::Body;
+use tower::Service;
+
+/// Memory for one request body and all that is made of it.
+pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// A node. Its state is reached only by calls, so tokens, fair queuing, leader forwarding, limits and errors are those of gRPC.
+#[tonic::async_trait]
+pub trait Backend: Send + Sync {
+    /// Answers a gRPC call as if it had arrived on the client port.
+    async fn call(&self, request: Request<Body>) -> Response<Body>;
+
+    /// Authenticates the caller of a request before its body is read. A request for a change needs the right to all of `calls`, and counts
+    /// against the token's rate.
+    async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status>;
+
+    /// Waits until a caller's token has ended.
+    async fn revoked(&self, caller: Principal);
+
+    /// Waits until the node begins to stop.
+    async fn stopping(&self);
+
+    /// Brings the node's tables up to date. Returns whether a quorum has confirmed them.
+    async fn confirm(&self) -> bool;
+
+    /// Returns an item for each change of the state or of the leader.
+    fn changes(&self) -> BoxStream<'static, ()>;
+
+    /// Does blocking work on another thread, when the caller has its turn. It fails if the work panics.
+    async fn run_blocking(&self, caller: Principal, work: Box<dyn FnOnce() + Send>) -> Result<(), Status>;
+
+    /// Reserves memory until the result is dropped. It fails if other requests have it.
+    fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status>;
+
+    /// Returns the time of the node's clock.
+    fn now(&self) -> Timestamp;
+
+    /// Returns its time zone data.
+    fn zones(&self) -> Arc<dyn Zones + Send + Sync>;
+
+    /// Returns the fingerprint of the cluster key, for new tokens.
+    fn fingerprint(&self) -> Fingerprint;
+
+    /// Returns the address at which browsers see the dashboard; empty if none is set.
+    fn public_url(&self) -> &str;
+}
+
+/// Does work that grows with a request on another thread, and returns its result.
+pub(crate) async fn compute<T: Send + 'static>(
+    node: &dyn Backend,
+    caller: Principal,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Problem> {
+    let (sender, result) = oneshot::channel();
+    node.run_blocking(caller, Box::new(move || drop(sender.send(work()))))
+        .await?;
+    result
+        .await
+        .map_err(|_| Problem::new(FailureKind::Internal, "the work has no result"))
+}
+
+/// Carries calls to the node, with the token, trace and connection of a request. Without a token, each is refused.
+#[derive(Clone)]
+pub(crate) struct Transport {
+    node: Arc<dyn Backend>,
+    headers: HeaderMap,
+    extensions: Extensions,
+}
+
+impl Transport {
+    pub(crate) fn new(node: &Arc<dyn Backend>, request: &Parts) -> Self {
+        let is_passed_on = |name: &header::HeaderName| name == header::AUTHORIZATION || name == TRACEPARENT;
+        let headers = request.headers.iter().filter(|(name, _)| is_passed_on(name));
+        Self {
+            node: node.clone(),
+            headers: headers.map(|(name, value)| (name.clone(), value.clone())).collect(),
+            extensions: request.extensions.clone(),
+        }
+    }
+}
+
+impl Service<Request<Body>> for Transport {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let Self {
+            node,
+            headers,
+            extensions,
+        } = self.clone();
+        request.headers_mut().extend(headers);
+        request.extensions_mut().extend(extensions);
+        Box::pin(async move { Ok(node.call(request).await) })
+    }
+}

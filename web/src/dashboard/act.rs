@@ -1,0 +1,680 @@
+//! Actions: each form is posted here, and redirected back to its page.
+//!
+//! The button names the action, for example `retry 42:317`, `pause` for the selected rows, or `all pause` for everything that the page's
+//! filter finds. Each item is a call of its own under a key of its own. So a form that arrives twice, or again after an unknown outcome,
+//! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
+
+use super::fields::Fields;
+use super::items::{id_ref, task_name};
+use super::output::run_of;
+use super::runs::{self, hash_of, instant_of};
+use super::session::{FormKey, with_cookie};
+use super::task::task_ref;
+use super::visit::{Content, Visit, ZONE, read_form};
+use super::words::{count, number};
+use super::{Ui, failed, redirect, tasks};
+use crate::problem::Problem;
+use askama::Template;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use futures::{StreamExt, stream};
+use sched_document::view::run_id;
+use sched_proto::convert::is_worth_another_try;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum number of concurrent changes. Concurrent changes share log entries.
+const AT_ONCE: usize = 64;
+/// Maximum number of items in one step: one page of a list.
+const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
+/// How long changes are tried again while the cluster elects a leader.
+const PATIENCE: Duration = Duration::from_secs(20);
+const BETWEEN_TRIES: Duration = Duration::from_millis(500);
+/// Above this number of items, the user confirms by typing the number.
+const TYPED_ABOVE: usize = 10;
+/// Items that are listed with the reason why they were left out.
+const SKIPPED_MAX: usize = 50;
+
+/// An action of the dashboard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Verb {
+    Run,
+    Pause,
+    Resume,
+    Dequeue,
+    Move,
+    Backfill,
+    History,
+    Retry,
+    Cancel,
+    Failed,
+    Finished,
+    Again,
+    Drain,
+    Undrain,
+    Start,
+    Shutdown,
+    ClearSpool,
+}
+
+/// The subject of an action.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Subject {
+    Task,
+    Run,
+    Worker,
+    Scheduler,
+}
+
+/// A verb with its name in forms, its subject, its result message, and its confirmation question if it cannot be undone.
+type Entry = (
+    Verb,
+    &'static str,
+    Subject,
+    &'static str,
+    Option<(&'static str, &'static str)>,
+);
+
+const VERBS: [Entry; 17] = [
+    (Verb::Run, "run", Subject::Task, "started", None),
+    (Verb::Pause, "pause", Subject::Task, "paused", None),
+    (Verb::Resume, "resume", Subject::Task, "resumed", None),
+    (
+        Verb::Dequeue,
+        "dequeue",
+        Subject::Task,
+        "dequeued",
+        Some((
+            "Dequeue",
+            "There are no further starts, and no way to resume. Runs in progress continue.",
+        )),
+    ),
+    (Verb::Move, "move", Subject::Task, "moved", None),
+    (
+        Verb::Backfill,
+        "backfill",
+        Subject::Task,
+        "started for the missed times",
+        None,
+    ),
+    (
+        Verb::History,
+        "history",
+        Subject::Task,
+        "without its history",
+        Some((
+            "Delete the history of",
+            "All ended runs with their output, and the ledger, are deleted.",
+        )),
+    ),
+    (Verb::Retry, "retry", Subject::Run, "retried", None),
+    (
+        Verb::Cancel,
+        "cancel",
+        Subject::Run,
+        "cancelled",
+        Some(("Cancel", "All processes are ended. Later starts stay as planned.")),
+    ),
+    (Verb::Failed, "failed", Subject::Run, "marked as failed", None),
+    (Verb::Finished, "finished", Subject::Run, "marked as finished", None),
+    (Verb::Again, "again", Subject::Run, "started again", None),
+    (Verb::Drain, "drain", Subject::Worker, "drained", None),
+    (Verb::Undrain, "undrain", Subject::Worker, "given runs again", None),
+    (Verb::Start, "start", Subject::Scheduler, "started", None),
+    (
+        Verb::Shutdown,
+        "shutdown",
+        Subject::Scheduler,
+        "shut down",
+        Some((
+            "Shut down",
+            "No task starts until the scheduler is started again. Runs in progress continue.",
+        )),
+    ),
+    (
+        Verb::ClearSpool,
+        "clear-spool",
+        Subject::Scheduler,
+        "rid of all waiting operations",
+        Some((
+            "Clear the spool of",
+            "Operations that were accepted and wait are deleted, new tasks among them.",
+        )),
+    ),
+];
+
+impl Subject {
+    fn word(self) -> &'static str {
+        match self {
+            Subject::Task => "task",
+            Subject::Run => "run",
+            Subject::Worker => "worker",
+            Subject::Scheduler => "scheduler",
+        }
+    }
+}
+
+/// An action as a form asks for it.
+struct Action {
+    entry: Entry,
+    /// Tasks, runs or workers.
+    items: Vec<String>,
+    /// Where the next step continues, if there are more items.
+    cursor: String,
+    fields: Fields,
+    key: FormKey,
+    /// Calls that fail after this instant are not tried again.
+    until: Instant,
+}
+
+/// Carries out the action of a form.
+pub(super) async fn act(State(ui): State<Ui>, request: Request) -> Response {
+    let (parts, body) = request.into_parts();
+    let visit = match Visit::open(ui, parts).await {
+        Ok(visit) => visit,
+        Err(problem) => return problem.into_response(),
+    };
+    let response = handle(&visit, body).await;
+    response.unwrap_or_else(|problem| failed(&visit, &problem))
+}
+
+async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
+    let form = read_form(body).await?;
+    let key = FormKey::of(&visit.parts.headers, &form)?;
+    let back = back(&form);
+    let action = match Action::read(visit, &form, key).await? {
+        Some(action) => action,
+        None => return Ok(visit.redirect(&back, false, "Unknown action.")),
+    };
+    if action.items.is_empty() {
+        let problem = match form.get("do").starts_with("all ") {
+            true => "Nothing matches any more.",
+            false => "Select something first.",
+        };
+        return Ok(visit.redirect(&back, false, problem));
+    }
+    if let Some(question) = action.question() {
+        return confirm(visit, &action, question, &back).await;
+    }
+    let outcome = action.carry_out(visit).await;
+    if outcome.skipped.is_empty() && action.cursor.is_empty() {
+        let anchor = match action.items.as_slice() {
+            // The row that the button was in.
+            [item] if matches!(action.entry.2, Subject::Task | Subject::Run) => format!("{back}#{item}"),
+            _ => back,
+        };
+        return Ok(visit.redirect(&anchor, true, &outcome.text(&action)));
+    }
+    if let ([(item, problem)], 0) = (outcome.skipped.as_slice(), outcome.done) {
+        return Ok(visit.redirect(&back, false, &format!("{item}: {problem}")));
+    }
+    result(visit, &action, &outcome, &back)
+}
+
+/// Returns the page that a form is on. Only pages of the dashboard are taken.
+fn back(form: &Fields) -> String {
+    let back = form.get("back");
+    let page = back.split(['/', '?', '#']).next().unwrap_or_default();
+    let is_page = ["now", "tasks", "runs", "timeline", "cluster"].contains(&page);
+    if is_page { back.to_owned() } else { "now".to_owned() }
+}
+
+impl Action {
+    /// Reads an action and finds its items. Returns `None` for an unknown one.
+    async fn read(visit: &Visit, form: &Fields, key: FormKey) -> Result<Option<Self>, Problem> {
+        let mut words = form.get("do").split_whitespace();
+        let mut word = words.next().unwrap_or_default();
+        let is_all = word == "all";
+        if is_all {
+            word = words.next().unwrap_or_default();
+        }
+        let Some(entry) = VERBS.into_iter().find(|(_, name, ..)| *name == word) else {
+            return Ok(None);
+        };
+        let mut fields = form.clone();
+        // `backfill 42 FROM TO` names the range, too.
+        let named: Vec<&str> = words.collect();
+        if let (Verb::Backfill, [_, from, to]) = (entry.0, named.as_slice()) {
+            fields = fields.with("from", from).with("to", to);
+        }
+        let (items, cursor) = match (is_all, entry.2) {
+            (_, Subject::Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
+            (true, Subject::Task) => all_tasks(visit, form).await?,
+            (true, _) => all_runs(visit, form).await?,
+            // Names of workers can contain spaces.
+            (false, Subject::Worker) => (vec![named.join(" ")], String::new()),
+            (false, _) => match named.first() {
+                Some(item) => (vec![(*item).to_owned()], String::new()),
+                None => (
+                    form.all("item").take(ITEMS_MAX).map(str::to_owned).collect(),
+                    String::new(),
+                ),
+            },
+        };
+        Ok(Some(Self {
+            entry,
+            items,
+            cursor,
+            fields,
+            key,
+            until: Instant::now() + PATIENCE,
+        }))
+    }
+
+    /// Returns the confirmation question, unless the user has confirmed this number of items.
+    fn question(&self) -> Option<(&'static str, &'static str)> {
+        let sure = self.fields.get("sure");
+        // The number of the first step also holds for the following ones.
+        let is_sure =
+            sure == self.items.len().to_string() || (!sure.is_empty() && !self.fields.get("cursor").is_empty());
+        self.entry.4.filter(|_| !is_sure)
+    }
+
+    async fn carry_out(&self, visit: &Visit) -> Outcome {
+        let one = |item: String| async move {
+            let outcome = self.one(visit, &item).await;
+            (item, outcome)
+        };
+        let mut outcomes = stream::iter(self.items.clone()).map(one).buffer_unordered(AT_ONCE);
+        let mut outcome = Outcome::default();
+        while let Some((item, done)) = outcomes.next().await {
+            match done {
+                Ok(text) => {
+                    outcome.done += 1;
+                    outcome.last = text;
+                }
+                Err(problem) => outcome.skipped.push((item, problem.failure.message)),
+            }
+        }
+        outcome.skipped.sort();
+        outcome
+    }
+
+    /// Changes one item, and retries until the outcome is known. The key makes sure that it happens once.
+    async fn one(&self, visit: &Visit, item: &str) -> Result<String, Problem> {
+        loop {
+            match self.call(visit, item).await {
+                Err(problem) if is_worth_another_try(problem.failure.kind()) && Instant::now() < self.until => {
+                    let asked = Duration::from_millis(problem.failure.retry_after_ms);
+                    tokio::time::sleep(asked.clamp(BETWEEN_TRIES / 5, BETWEEN_TRIES)).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Makes one call. Returns what happened, in words.
+    async fn call(&self, visit: &Visit, item: &str) -> Result<String, Problem> {
+        let (verb, name, _, done, _) = self.entry;
+        let request = self.key.step(&format!("{name} {item}"));
+        let task = || id_ref(item.parse().unwrap_or(0));
+        let fields = &self.fields;
+        let at = |field: &str| instant_of(field, fields.get(field), &visit.clock);
+        let mut scheduler = visit.scheduler();
+        let reply = match verb {
+            Verb::Run => {
+                let call = v1::TriggerRequest {
+                    request,
+                    task: task(),
+                    params: Vec::new(),
+                };
+                let run = scheduler.trigger(call).await?.into_inner().run;
+                return Ok(match run {
+                    Some(run) => format!("Run {} was created.", run_id(run)),
+                    None => "It runs when the scheduler is started.".to_owned(),
+                });
+            }
+            Verb::Pause => {
+                let call = v1::PauseRequest {
+                    request,
+                    task: task(),
+                    until_unix_ms: at("until")?,
+                    note: fields.get("note").to_owned(),
+                };
+                scheduler.pause(call).await?.into_inner().name
+            }
+            Verb::Resume => {
+                let task = task();
+                scheduler
+                    .resume(v1::ResumeRequest { request, task })
+                    .await?
+                    .into_inner()
+                    .name
+            }
+            Verb::Dequeue => {
+                let call = v1::DequeueRequest {
+                    request,
+                    task: task(),
+                    kill: false,
+                };
+                scheduler.dequeue(call).await?.into_inner().name
+            }
+            Verb::Move => {
+                let start = at("at")?.ok_or_else(|| Problem::malformed("at", "Choose the new start first."))?;
+                let call = v1::MoveRequest {
+                    request,
+                    task: task(),
+                    start: Some(v1::move_request::Start::AtUnixMs(start)),
+                    ..v1::MoveRequest::default()
+                };
+                scheduler.r#move(call).await?.into_inner().name
+            }
+            Verb::Backfill => {
+                let (Some(from), Some(to)) = (at("from")?, at("to")?) else {
+                    return Err(Problem::malformed(
+                        "from",
+                        "Choose the first and the last start to run.",
+                    ));
+                };
+                let call = v1::BackfillRequest {
+                    request,
+                    task: task(),
+                    from_unix_ms: from,
+                    to_unix_ms: to,
+                    at_once: false,
+                };
+                let runs = scheduler.backfill(call).await?.into_inner().runs;
+                return Ok(format!("{} created.", count(runs.len() as u64, "run")));
+            }
+            Verb::History => {
+                let call = v1::DeleteHistoryRequest {
+                    request,
+                    task: task(),
+                    ..v1::DeleteHistoryRequest::default()
+                };
+                let deleted = scheduler.delete_history(call).await?.into_inner();
+                return Ok(format!("{} deleted.", count(deleted.runs, "run")));
+            }
+            Verb::Retry => {
+                let run = Some(run_of(item)?);
+                scheduler.retry(v1::RetryRequest { request, run }).await?;
+                None
+            }
+            Verb::Cancel => {
+                let run = Some(run_of(item)?);
+                scheduler.cancel(v1::CancelRequest { request, run }).await?;
+                None
+            }
+            Verb::Failed | Verb::Finished | Verb::Again => {
+                let resolution = match verb {
+                    Verb::Failed => v1::Resolution::Failed,
+                    Verb::Finished => v1::Resolution::Finished,
+                    _ => v1::Resolution::Retry,
+                };
+                let call = v1::ResolveRequest {
+                    request,
+                    run: Some(run_of(item)?),
+                    resolution: resolution.into(),
+                };
+                scheduler.resolve(call).await?;
+                None
+            }
+            Verb::Drain => {
+                let call = v1::DrainWorkerRequest {
+                    request,
+                    worker: item.to_owned(),
+                    note: fields.get("note").to_owned(),
+                };
+                scheduler.drain_worker(call).await?;
+                None
+            }
+            Verb::Undrain => {
+                let worker = item.to_owned();
+                scheduler
+                    .undrain_worker(v1::UndrainWorkerRequest { request, worker })
+                    .await?;
+                None
+            }
+            Verb::Start => {
+                scheduler.start(v1::StartRequest { request }).await?;
+                None
+            }
+            Verb::Shutdown => {
+                let message = format!("by {} in the dashboard", visit.access.name);
+                scheduler.shutdown(v1::ShutdownRequest { request, message }).await?;
+                None
+            }
+            Verb::ClearSpool => {
+                let removed = scheduler
+                    .clear_spool(v1::ClearSpoolRequest { request })
+                    .await?
+                    .into_inner()
+                    .removed;
+                return Ok(format!("{} deleted.", count(removed, "operation")));
+            }
+        };
+        let name = reply.unwrap_or_else(|| item.to_owned());
+        Ok(format!("{name}: {done}."))
+    }
+
+    /// Returns the fields with which the form is sent again.
+    fn repeated(&self, cursor: &str) -> Vec<Field> {
+        let own = ["key", "proof", "back", "sure", "cursor"];
+        let fields = self.fields.iter().filter(|(name, _)| !own.contains(name));
+        let field = |(name, value): (&str, &str)| Field {
+            name: name.to_owned(),
+            value: value.to_owned(),
+        };
+        let mut fields: Vec<Field> = fields.map(field).collect();
+        if !cursor.is_empty() {
+            fields.push(field(("cursor", cursor)));
+            fields.push(field(("sure", self.fields.get("sure"))));
+        }
+        fields
+    }
+}
+
+/// Finds the tasks of a page's filter, as it was when the page was rendered.
+async fn all_tasks(visit: &Visit, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+    let filter = Fields::parse(form.get("filter").as_bytes());
+    let rendered = filter.get("before").parse().unwrap_or(i64::MAX);
+    let request = v1::ListTasksRequest {
+        limit: PAGE_ITEMS_MAX,
+        cursor: form.get("cursor").to_owned(),
+        ..tasks::request(&filter)
+    };
+    let reply = visit.scheduler().list_tasks(request).await?.into_inner();
+    let old = reply.tasks.iter().filter(|task| task.created_at_unix_ms <= rendered);
+    Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
+}
+
+/// Finds the runs of a page's filter, or of one reason among them.
+async fn all_runs(visit: &Visit, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+    let filter = Fields::parse(form.get("filter").as_bytes());
+    let rendered = instant_of("until", filter.get("until"), &visit.clock)?.unwrap_or(i64::MAX);
+    let mut request = runs::request(&filter, &visit.clock)?;
+    if !form.get("cursor").is_empty() {
+        form.get("cursor").clone_into(&mut request.cursor);
+    }
+    let reply = visit.scheduler().list_runs(request).await?.into_inner();
+    let reason = form.get("reason");
+    let matching = reply.runs.iter().filter(|run| {
+        let is_old = run.ended_at_unix_ms.is_none_or(|at| at <= rendered);
+        is_old && (reason.is_empty() || hash_of(run) == reason)
+    });
+    let runs = matching.filter_map(|run| run.id.map(run_id)).collect();
+    Ok((runs, reply.cursor))
+}
+
+/// Outcome of the items.
+#[derive(Default, Debug)]
+struct Outcome {
+    done: u64,
+    /// Result message of the last item.
+    last: String,
+    /// Items with the reason why nothing was changed.
+    skipped: Vec<(String, String)>,
+}
+
+impl Outcome {
+    fn text(&self, action: &Action) -> String {
+        let (_, _, subject, done, _) = action.entry;
+        match self.done {
+            1 => self.last.clone(),
+            all => format!("{} {done}.", count(all, subject.word())),
+        }
+    }
+}
+
+struct Field {
+    name: String,
+    value: String,
+}
+
+#[derive(Template)]
+#[template(path = "confirm.html")]
+struct Confirm<'a> {
+    question: String,
+    lines: Vec<String>,
+    fields: Vec<Field>,
+    asks_number: bool,
+    number: usize,
+    button: String,
+    back: &'a str,
+}
+
+/// Returns the task, by its name.
+async fn named(visit: &Visit, task: &str) -> String {
+    let request = v1::GetTaskRequest {
+        task: Some(task_ref(visit, task)),
+    };
+    let reply = visit.scheduler().get_task(visit.read(request)).await;
+    let found = reply.ok().and_then(|reply| reply.into_inner().task);
+    found.as_ref().map_or_else(|| format!("task {task}"), task_name)
+}
+
+/// Asks for confirmation of an action that cannot be undone.
+async fn confirm(
+    visit: &Visit,
+    action: &Action,
+    (question, consequence): (&str, &str),
+    back: &str,
+) -> Result<Response, Problem> {
+    let (all, subject) = (action.items.len(), action.entry.2);
+    let what = match (action.items.as_slice(), subject) {
+        ([item], Subject::Task) => named(visit, item).await,
+        ([item], Subject::Run) => format!("run {item}"),
+        ([item], _) => item.clone(),
+        _ => count(all as u64, subject.word()),
+    };
+    let mut lines = vec![consequence.to_owned()];
+    if !action.cursor.is_empty() {
+        lines.push(format!(
+            "These are the first {}. The others follow step by step.",
+            number(all as u64)
+        ));
+    }
+    let page = Confirm {
+        question: format!("{question} {what}?"),
+        lines,
+        fields: action.repeated(""),
+        asks_number: all > TYPED_ABOVE,
+        number: all,
+        button: format!("{question} {what}"),
+        back,
+    };
+    Ok(visit.respond_with(&Content::new(&page.question, &page)?, &action.key, back))
+}
+
+#[derive(Template)]
+#[template(path = "result.html")]
+struct ResultPage<'a> {
+    heading: String,
+    summary: String,
+    skipped: Vec<Field>,
+    has_more: bool,
+    fields: Vec<Field>,
+    back: &'a str,
+}
+
+/// Shows the result of one step, and offers the next one.
+fn result(visit: &Visit, action: &Action, outcome: &Outcome, back: &str) -> Result<Response, Problem> {
+    let (_, _, subject, done, _) = action.entry;
+    let skipped = outcome.skipped.len();
+    let mut summary = vec![format!("{} {done}", count(outcome.done, subject.word()))];
+    if skipped > 0 {
+        summary.push(format!("{} skipped", number(skipped as u64)));
+    }
+    let has_more = !action.cursor.is_empty();
+    if has_more {
+        summary.push("there are more".to_owned());
+    }
+    let lines = outcome.skipped.iter().take(SKIPPED_MAX);
+    let page = ResultPage {
+        heading: format!("{} {done}", count(outcome.done, subject.word())),
+        summary: format!("{}.", summary.join(", ")),
+        skipped: lines
+            .map(|(name, value)| Field {
+                name: name.clone(),
+                value: value.clone(),
+            })
+            .collect(),
+        has_more,
+        fields: action.repeated(&action.cursor),
+        back,
+    };
+    Ok(visit.respond_with(&Content::new(&page.heading, &page)?, &action.key, back))
+}
+
+/// Remembers the viewer's time zone, and returns to the page.
+pub(super) async fn set_zone(request: Request) -> Response {
+    let form = match read_form(request.into_body()).await {
+        Ok(form) => form,
+        Err(problem) => return problem.into_response(),
+    };
+    let back = back(&form);
+    let (page, query) = back.split_once('?').unwrap_or((&back, ""));
+    let fields = Fields::parse(query.as_bytes()).with("tz", "");
+    // Written as a field, so that every name is valid in a cookie.
+    let name = Fields::default().with(form.get("tz"), "1").to_query();
+    let name = name.strip_suffix("=1").unwrap_or_default();
+    let cookie = format!("{ZONE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");
+    with_cookie(redirect(&fields.link(page)), cookie)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forms_lead_back_to_their_page() {
+        let of = |text: &str| back(&Fields::default().with("back", text));
+        for page in ["now", "tasks?q=a%20b", "runs/42:1?from=7", "tasks/42"] {
+            assert_eq!(of(page), page);
+        }
+        for foreign in [
+            "",
+            "//example.org",
+            "https://example.org",
+            "/ui/now",
+            "../login",
+            "nowhere",
+        ] {
+            assert_eq!(of(foreign), "now", "{foreign}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_taken_back_is_confirmed_with_its_number() {
+        let action = |verb: &str, items: usize, fields: &str| Action {
+            entry: VERBS.into_iter().find(|(_, name, ..)| *name == verb).unwrap(),
+            items: vec![String::new(); items],
+            cursor: String::new(),
+            fields: Fields::parse(fields.as_bytes()),
+            key: FormKey {
+                key: String::new(),
+                proof: String::new(),
+            },
+            until: Instant::now(),
+        };
+        assert!(action("retry", 1000, "").question().is_none());
+        assert!(action("dequeue", 1, "").question().is_some());
+        assert!(action("dequeue", 12, "sure=11").question().is_some());
+        assert!(action("dequeue", 12, "sure=12").question().is_none());
+        assert!(action("dequeue", 7, "sure=1000&cursor=x").question().is_none());
+        assert!(action("dequeue", 7, "cursor=x").question().is_some());
+    }
+}

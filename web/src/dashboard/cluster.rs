@@ -1,0 +1,399 @@
+//! The cluster page: problems, nodes, workers and settings.
+
+use super::now::status;
+use super::visit::{Content, Visit};
+use super::words::{Clock, count, escape, length, number};
+use crate::backend::Transport;
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::rpc::Stub;
+use sched_proto::v1::{self, FailureKind, NodeRole, Severity, WorkerState};
+
+/// Rows of each table. The command line has the rest.
+const ROWS_MAX: u32 = 100;
+/// Number of objects to show for a line of the audit log. Batches can have many.
+const OBJECTS_MAX: usize = 5;
+
+#[derive(Template)]
+#[template(path = "cluster.html")]
+struct Page {
+    is_bad: bool,
+    headline: String,
+    checked: String,
+    findings: Vec<Finding>,
+    may_manage: bool,
+    is_shut_down: bool,
+    tables: Vec<Table>,
+}
+
+struct Finding {
+    kind: &'static str,
+    area: String,
+    text: String,
+    advice: String,
+}
+
+struct Table {
+    id: &'static str,
+    name: &'static str,
+    /// HTML.
+    note: String,
+    columns: Vec<&'static str>,
+    /// HTML of the cells.
+    rows: Vec<Vec<String>>,
+    empty: &'static str,
+    /// Buttons below the table, as HTML.
+    actions: String,
+}
+
+impl Table {
+    fn new<const N: usize>(
+        (id, name): (&'static str, &'static str),
+        columns: [&'static str; N],
+        rows: impl IntoIterator<Item = [String; N]>,
+        empty: &'static str,
+    ) -> Self {
+        Self {
+            id,
+            name,
+            note: String::new(),
+            columns: columns.into(),
+            rows: rows.into_iter().map(Into::into).collect(),
+            empty,
+            actions: String::new(),
+        }
+    }
+
+    fn noted(self, note: String) -> Self {
+        Self { note, ..self }
+    }
+}
+
+fn state(text: &str, kind: &str) -> String {
+    format!("<span class=\"state {kind}\">{}</span>", escape(text))
+}
+
+/// Returns a button, if the caller may press it.
+fn button(may: bool, action: &str, subject: &str, text: &str) -> String {
+    if !may {
+        return String::new();
+    }
+    let value = escape(&format!("{action} {subject}"));
+    format!("<button name=\"do\" value=\"{}\">{text}</button>", value.trim_end())
+}
+
+pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
+    let (status, check) = tokio::try_join!(status(visit), check(visit))?;
+    let clock = &visit.clock;
+    let tables = [
+        Some(nodes(&status)),
+        Some(workers(visit).await?),
+        allowed(groups(visit).await)?,
+        allowed(spool(visit).await)?,
+        allowed(calendars(visit).await)?,
+        allowed(settings(visit).await)?,
+        // The newest lines matter, and reading them needs a leader.
+        if visit.may(Call::Audit) {
+            allowed(audit(visit, clock).await)?
+        } else {
+            None
+        },
+    ];
+    let findings: Vec<_> = check.findings.into_iter().map(finding).collect();
+    let is_shut_down = status.state() == v1::SchedulerState::Shutdown;
+    let page = Page {
+        is_bad: findings.iter().any(|finding| !finding.kind.is_empty()) || !visit.is_confirmed || is_shut_down,
+        headline: match (visit.is_confirmed, findings.len() as u64, is_shut_down) {
+            (false, ..) => "The cluster was not checked, because no quorum answers.".to_owned(),
+            (_, _, true) => format!(
+                "The scheduler is shut down, and starts nothing. {}",
+                status.shutdown_message
+            ),
+            (_, 0, _) => "All is well.".to_owned(),
+            (_, findings, _) => format!("{}.", count(findings, "finding")),
+        },
+        checked: match check.summary.as_str() {
+            "" => String::new(),
+            summary => format!("Checked: {summary}. The command schedcli check looks deeper."),
+        },
+        findings,
+        may_manage: visit.may(Call::Shutdown),
+        is_shut_down,
+        tables: tables.into_iter().flatten().collect(),
+    };
+    Content::new("Cluster", &page)
+}
+
+/// Leaves out what the caller may not see.
+fn allowed(table: Result<Table, Problem>) -> Result<Option<Table>, Problem> {
+    match table {
+        Err(problem) if problem.is(FailureKind::Denied) => Ok(None),
+        table => table.map(Some),
+    }
+}
+
+async fn check(visit: &Visit) -> Result<v1::CheckReply, Problem> {
+    if !visit.is_confirmed {
+        return Ok(v1::CheckReply::default());
+    }
+    Ok(visit
+        .scheduler()
+        .check(v1::CheckRequest { quick: true })
+        .await?
+        .into_inner())
+}
+
+fn finding(finding: v1::Finding) -> Finding {
+    Finding {
+        kind: match finding.severity() {
+            Severity::Error | Severity::Warning => "failed",
+            Severity::Note | Severity::Unspecified => "",
+        },
+        area: finding.area,
+        text: finding.text,
+        advice: finding.advice,
+    }
+}
+
+fn nodes(status: &v1::StatusReply) -> Table {
+    let rows = status.nodes.iter().map(|node| {
+        let role = match node.role() {
+            NodeRole::Leader => state("LEADER", ""),
+            NodeRole::Follower => state("FOLLOWER", "off"),
+            NodeRole::Learner => state("LEARNER", "off"),
+            NodeRole::Candidate | NodeRole::Unspecified => state("CANDIDATE", "failed"),
+        };
+        let reach = if node.reachable {
+            String::new()
+        } else {
+            state("NO ANSWER", "failed")
+        };
+        let disk = if node.disk_low {
+            state("DISK FULL", "failed")
+        } else {
+            String::new()
+        };
+        [
+            format!("{} {}", node.id, escape(&node.name)),
+            format!("{role} {reach} {disk}"),
+            escape(&node.client_address),
+            match node.lag_entries {
+                _ if node.needs_snapshot => "needs a snapshot".to_owned(),
+                lag => lag.map(number).unwrap_or_default(),
+            },
+            node.clock_ahead_ms.map(|ms| format!("{ms:+} ms")).unwrap_or_default(),
+            escape(&node.zone_data),
+        ]
+    });
+    let columns = ["Node", "Role", "Address", "Entries behind", "Clock", "Time zones"];
+    let note = format!(
+        "node {} shows this page, version {}",
+        status.node,
+        escape(&status.version)
+    );
+    Table::new(("nodes", "Nodes"), columns, rows, "").noted(note)
+}
+
+async fn workers(visit: &Visit) -> Result<Table, Problem> {
+    let request = visit.ask(v1::WorkersRequest {
+        limit: ROWS_MAX,
+        ..v1::WorkersRequest::default()
+    });
+    let reply = visit.scheduler().workers(request).await?.into_inner();
+    let (may, clock) = (visit.may(Call::DrainWorker), &visit.clock);
+    let rows = reply.workers.iter().map(|worker| {
+        let word = worker.state().as_str_name().trim_start_matches("WORKER_STATE_");
+        let kind = match worker.state() {
+            WorkerState::Connected => "",
+            WorkerState::Leaving | WorkerState::Gone => "off",
+            WorkerState::Disconnected | WorkerState::Faulty | WorkerState::Unspecified => "failed",
+        };
+        let labels = worker.labels.iter().map(|(label, value)| format!("{label}={value}"));
+        let labels: Vec<String> = labels
+            .chain(worker.queues.iter().map(|queue| format!("queue {queue}")))
+            .collect();
+        let drained = worker.drain.as_ref().map(|drain| {
+            let since = clock.time(drain.since_unix_ms);
+            format!("{} since {since} {}", state("DRAINED", "off"), escape(&drain.note))
+        });
+        let action = match &worker.drain {
+            Some(_) => button(may, "undrain", &worker.name, "Give it runs again"),
+            None => button(may, "drain", &worker.name, "Drain"),
+        };
+        [
+            escape(&worker.name),
+            format!("{} {}", state(word, kind), drained.unwrap_or_default()),
+            format!("{} of {}", worker.running, worker.slots),
+            escape(&labels.join(" ")),
+            worker
+                .last_contact_ms
+                .map(|ms| format!("{} ago", length(ms)))
+                .unwrap_or_default(),
+            escape(&worker.fault),
+            action,
+        ]
+    });
+    let columns = ["Worker", "State", "Slots in use", "Labels", "Last contact", "Fault", ""];
+    Ok(Table::new(
+        ("workers", "Workers"),
+        columns,
+        rows,
+        "No worker is connected.",
+    ))
+}
+
+async fn groups(visit: &Visit) -> Result<Table, Problem> {
+    let request = v1::ListGroupsRequest {
+        limit: ROWS_MAX,
+        ..v1::ListGroupsRequest::default()
+    };
+    let reply = visit.scheduler().list_groups(visit.read(request)).await?;
+    let groups = reply.into_inner().groups;
+    let rows = groups.iter().map(|group| {
+        [
+            escape(&group.name),
+            escape(&group.namespace),
+            number(group.taken),
+            number(group.blocked),
+        ]
+    });
+    let columns = ["Group", "Namespace", "Runs that use it", "Runs that wait for it"];
+    Ok(Table::new(
+        ("groups", "Groups"),
+        columns,
+        rows,
+        "No group's capacity is in use.",
+    ))
+}
+
+async fn spool(visit: &Visit) -> Result<Table, Problem> {
+    let request = v1::ShowSpoolRequest {
+        limit: ROWS_MAX,
+        ..v1::ShowSpoolRequest::default()
+    };
+    let reply = visit.scheduler().show_spool(visit.read(request)).await?.into_inner();
+    let clock = &visit.clock;
+    let rows = reply.ops.iter().map(|op| {
+        let name = op.task_name.clone().unwrap_or_else(|| format!("task {}", op.task));
+        [
+            escape(&op.kind),
+            escape(&name),
+            clock.exact(op.accepted_at_unix_ms),
+            escape(&op.principal),
+        ]
+    });
+    let columns = ["Operation", "Task", "Accepted", "By"];
+    let clear = button(
+        visit.may(Call::ClearSpool) && !reply.ops.is_empty(),
+        "clear-spool",
+        "",
+        "Clear…",
+    );
+    Ok(Table {
+        actions: clear,
+        ..Table::new(("spool", "Spool"), columns, rows, "No operation waits.")
+    })
+}
+
+async fn calendars(visit: &Visit) -> Result<Table, Problem> {
+    let request = visit.read(v1::ListCalendarsRequest::default());
+    let calendars = visit.scheduler().list_calendars(request).await?.into_inner().calendars;
+    let clock = &visit.clock;
+    let rows = calendars.iter().map(|calendar| {
+        [
+            escape(&calendar.name),
+            escape(&calendar.description),
+            format!(
+                "{}, {}",
+                count(calendar.days.into(), "day"),
+                count(calendar.intervals.into(), "interval")
+            ),
+            escape(&calendar.zone),
+            clock.time(calendar.changed_at_unix_ms),
+            calendar.source.as_ref().map_or_else(String::new, |source| {
+                let read = format!("read {}", clock.time(source.read_at_unix_ms));
+                if source.failures == 0 {
+                    return read;
+                }
+                format!("{read}; {} {}", state("FAILING", "failed"), escape(&source.problem))
+            }),
+        ]
+    });
+    let columns = ["Calendar", "Description", "Closed", "Zone", "Changed", "Source"];
+    let note = "of the namespace default".to_owned();
+    Ok(Table::new(("calendars", "Calendars"), columns, rows, "There is no calendar.").noted(note))
+}
+
+async fn settings(visit: &Visit) -> Result<Table, Problem> {
+    let request = visit.read(v1::GetConfigRequest {});
+    let settings = visit.scheduler().get_config(request).await?.into_inner().settings;
+    let rows = settings.iter().map(|setting| {
+        let value = escape(&setting.value);
+        [
+            escape(&setting.key),
+            if setting.set { format!("<b>{value}</b>") } else { value },
+            escape(&setting.built_in),
+        ]
+    });
+    let note = "change them with <code>schedcli config set</code>".to_owned();
+    Ok(Table::new(("settings", "Settings"), ["Setting", "Value", "Built in"], rows, "").noted(note))
+}
+
+async fn audit(visit: &Visit, clock: &Clock) -> Result<Table, Problem> {
+    let request = v1::AuditRequest {
+        since_unix_ms: Some(clock.now - 86_400_000),
+        limit: ROWS_MAX,
+        ..v1::AuditRequest::default()
+    };
+    let lines = Stub::new(Transport::new(&visit.ui.node, &visit.parts))
+        .unary(visit.read(request))
+        .await?
+        .into_inner()
+        .lines;
+    let rows = lines.iter().rev().map(|line| {
+        let call = escape(&line.call);
+        [
+            clock.exact(line.at_unix_ms),
+            escape(&line.name),
+            escape(&line.address),
+            if line.refused > 0 {
+                format!("{call} {}", state("REFUSED", "failed"))
+            } else {
+                call
+            },
+            escape(&objects(&line.objects)),
+        ]
+    });
+    let columns = ["Time", "Who", "From", "Call", "What"];
+    let note = "the first lines of the last 24 h; <code>schedcli audit</code> has all".to_owned();
+    Ok(Table::new(
+        ("audit", "Audit"),
+        columns,
+        rows,
+        "Nothing was changed in the last 24 h.",
+    )
+    .noted(note))
+}
+
+/// Returns the first objects, and how many more there are.
+fn objects(all: &[String]) -> String {
+    let shown: Vec<&str> = all.iter().take(OBJECTS_MAX).map(String::as_str).collect();
+    match all.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {} more", shown.join(", "), number(more as u64)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lists_of_objects_are_cut() {
+        let of = |count: u64| objects(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>());
+        assert_eq!(of(0), "");
+        assert_eq!(of(5), "task 1, task 2, task 3, task 4, task 5");
+        assert_eq!(of(1005), "task 1, task 2, task 3, task 4, task 5 and 1,000 more");
+    }
+}

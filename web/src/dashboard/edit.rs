@@ -1,0 +1,259 @@
+//! The task editor: the document of `schedcli enqueue -f`, with errors, the next starts, and other starts at the same time.
+
+use super::items::{id_ref, task_name};
+use super::session::FormKey;
+use super::task::{definition, task_ref};
+use super::visit::{Content, Visit, read_form};
+use super::words::number;
+use super::{Ui, failed, refused};
+use crate::api::read_yaml;
+use crate::backend::{Transport, compute};
+use crate::occurrences::explain_schedule;
+use crate::problem::Problem;
+use askama::Template;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use sched_core::call::Call;
+use sched_core::{Reject, Timestamp};
+use sched_document::{Context, Task};
+use sched_proto::v1;
+
+/// Starts that are shown before a task is saved.
+const STARTS: u32 = 5;
+const MINUTE_MS: i64 = 60_000;
+/// Field of the whole document in messages.
+const DOCUMENT: &str = "document";
+
+/// Initial text of the form for a new task.
+const EXAMPLE: &str = "\
+name: nightly
+schedule: {cron: \"H 3 * * *\", tz: ZONE}
+action: {command: [/usr/bin/backup, --all]}
+policy: {tries: 3, time_limit: 2h}
+";
+
+#[derive(Template)]
+#[template(path = "edit.html")]
+struct Page {
+    heading: String,
+    action: String,
+    document: String,
+    generation: u64,
+    save: &'static str,
+    cancel: String,
+    has_problem: bool,
+    field: String,
+    problem: String,
+    has_preview: bool,
+    meaning: String,
+    starts: Vec<Start>,
+    clock_changes: Vec<String>,
+}
+
+struct Start {
+    at: String,
+    others: String,
+}
+
+/// The task that a form changes. Absent for a new one.
+type Stored = Option<v1::Task>;
+
+async fn stored(visit: &Visit) -> Result<Stored, Problem> {
+    let path = visit.parts.uri.path();
+    let Some(task) = path
+        .strip_prefix("/ui/tasks/")
+        .and_then(|path| path.strip_suffix("/edit"))
+    else {
+        return Ok(None);
+    };
+    let task = Some(task_ref(visit, &super::decoded(task)));
+    let request = visit.read(v1::GetTaskRequest { task });
+    Ok(visit.scheduler().get_task(request).await?.into_inner().task)
+}
+
+fn page(visit: &Visit, stored: &Stored, document: String, generation: u64) -> Page {
+    let up = &visit.up;
+    let (heading, action, cancel) = match stored {
+        Some(task) => {
+            let id = task.id;
+            (
+                format!("Edit {}", task_name(task)),
+                format!("{up}tasks/{id}/edit"),
+                format!("{up}tasks/{id}"),
+            )
+        }
+        None => ("New task".to_owned(), format!("{up}tasks/new"), format!("{up}tasks")),
+    };
+    Page {
+        heading,
+        action,
+        document,
+        generation,
+        save: if stored.is_some() { "Save" } else { "Create" },
+        cancel,
+        has_problem: false,
+        field: String::new(),
+        problem: String::new(),
+        has_preview: false,
+        meaning: String::new(),
+        starts: Vec::new(),
+        clock_changes: Vec::new(),
+    }
+}
+
+/// Shows the form.
+pub(super) async fn show(State(ui): State<Ui>, request: Request) -> Response {
+    let (parts, _) = request.into_parts();
+    let (method, uri) = (parts.method.clone(), parts.uri.clone());
+    let visit = match Visit::open(ui, parts).await {
+        Ok(visit) => visit,
+        Err(problem) => return refused(&problem, &method, &uri),
+    };
+    let shown = async {
+        let stored = stored(&visit).await?;
+        let (document, generation) = match &stored {
+            Some(task) => (definition(task)?, task.generation),
+            None => (EXAMPLE.replace("ZONE", &visit.clock.name), 0),
+        };
+        let page = page(&visit, &stored, document, generation);
+        Content::new(&page.heading, &page)
+    };
+    match shown.await {
+        Ok(content) => visit.respond(&content),
+        Err(problem) => failed(&visit, &problem),
+    }
+}
+
+/// Checks or saves the submitted document.
+pub(super) async fn save(State(ui): State<Ui>, request: Request) -> Response {
+    let (parts, body) = request.into_parts();
+    let visit = match Visit::open(ui, parts).await {
+        Ok(visit) => visit,
+        Err(problem) => return problem.into_response(),
+    };
+    let response = handle(&visit, body).await;
+    response.unwrap_or_else(|problem| failed(&visit, &problem))
+}
+
+async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
+    let form = read_form(body).await?;
+    let key = FormKey::of(&visit.parts.headers, &form)?;
+    let stored = stored(visit).await?;
+    // Browsers end lines with CR LF.
+    let text = form.get(DOCUMENT).replace("\r\n", "\n");
+    let generation = form.get("generation").parse().unwrap_or(0);
+    let mut page = page(visit, &stored, format!("{text}\n"), generation);
+    let outcome = match read_task(visit, &text).await {
+        Ok(task) if form.get("do") == "save" => write(visit, &key, &stored, task, generation).await.map(Some),
+        Ok(task) => preview(visit, task, &mut page).await.map(|()| None),
+        Err(problem) => Err(problem),
+    };
+    match outcome {
+        Ok(Some((id, message))) => {
+            return Ok(visit.redirect(&format!("{}tasks/{id}", visit.up), true, &message));
+        }
+        Ok(None) => {}
+        Err(problem) => {
+            page.has_problem = true;
+            page.field = problem.failure.field;
+            page.problem = problem.failure.message;
+        }
+    }
+    let status = if page.has_problem {
+        StatusCode::UNPROCESSABLE_ENTITY
+    } else {
+        StatusCode::OK
+    };
+    let content = Content::new(&page.heading, &page)?;
+    Ok(visit.respond_with(&Content { status, ..content }, &key, form.get("back")))
+}
+
+/// Reads the document, which has to describe one task.
+async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
+    let (zones, now) = (visit.ui.node.zones(), Timestamp::from_millis(visit.clock.now));
+    let text = text.to_owned();
+    let read = move || {
+        let documents = read_yaml("task.yaml", &text).map_err(|problem| Reject::invalid(DOCUMENT, problem))?;
+        let [document] = documents.as_slice() else {
+            let problem = format!("has {} tasks; expected one", documents.len());
+            return Err(Reject::invalid(DOCUMENT, problem));
+        };
+        document.task(&Context::remote(&*zones, now, "default"))
+    };
+    Ok(compute(&*visit.ui.node, visit.access.principal, read).await??)
+}
+
+/// Stores the task, unless another one has its name or it has changed since the form was shown. Returns its id and what was done.
+async fn write(
+    visit: &Visit,
+    key: &FormKey,
+    stored: &Stored,
+    task: Task,
+    generation: u64,
+) -> Result<(u64, String), Problem> {
+    let Some(old) = stored else {
+        let request = v1::SubmitRequest {
+            request: key.step("create"),
+            task: Some(task.to_message()),
+            late_ok: task.late_ok,
+            document: None,
+        };
+        let reply = visit.scheduler().submit(request).await?.into_inner();
+        let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));
+        return Ok((reply.id, format!("{name} was created.")));
+    };
+    let request = v1::ApplyRequest {
+        request: key.step("update"),
+        task: id_ref(old.id),
+        definition: Some(v1::apply_request::Definition::Spec(task.to_message())),
+        late_ok: task.late_ok,
+        generation: Some(generation),
+        ..Default::default()
+    };
+    let reply = visit.scheduler().apply(request).await?.into_inner();
+    let message = match reply.result() {
+        v1::ApplyResult::Created => "It had ended with the tasks that it follows, and was created anew.".to_owned(),
+        v1::ApplyResult::Unchanged => "Nothing was changed.".to_owned(),
+        _ if reply.changed.is_empty() => "Saved.".to_owned(),
+        _ => format!("Changed: {}.", reply.changed.join(", ")),
+    };
+    Ok((reply.task.unwrap_or_default().id, message))
+}
+
+/// Adds the next starts to the page.
+async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Problem> {
+    visit.access.allows(Call::Submit, Some(&task.spec.namespace))?;
+    let (node, now) = (&visit.ui.node, Timestamp::from_millis(visit.clock.now));
+    let caller = (visit.access.principal, Transport::new(node, &visit.parts));
+    let explained = explain_schedule(&**node, caller, task.spec, now, STARTS).await?;
+    page.has_preview = true;
+    page.meaning = explained.meaning;
+    page.clock_changes = explained.clock_changes.into_iter().map(|change| change.text).collect();
+    for at in explained
+        .times
+        .iter()
+        .flat_map(|at| at.parse().map(Timestamp::as_millis))
+    {
+        page.starts.push(Start {
+            at: visit.clock.exact(at),
+            others: others(visit, at).await?,
+        });
+    }
+    Ok(())
+}
+
+/// Returns how many starts are expected in the same minute, if the caller may know.
+async fn others(visit: &Visit, at: i64) -> Result<String, Problem> {
+    if !visit.may(Call::Minutes) {
+        return Ok(String::new());
+    }
+    let from = at - at.rem_euclid(MINUTE_MS);
+    let request = v1::MinutesRequest {
+        from_unix_ms: from,
+        to_unix_ms: from + MINUTE_MS,
+    };
+    let reply = visit.scheduler().minutes(visit.read(request)).await?.into_inner();
+    Ok(number(reply.ahead.iter().map(|minute| minute.starts).sum()))
+}

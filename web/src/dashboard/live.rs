@@ -1,0 +1,89 @@
+//! Live updates: one stream for each browser that signals only that something has changed. The page then loads itself again.
+
+use super::Ui;
+use super::renders::Renders;
+use super::visit::{Visit, confirm};
+use crate::backend::Backend;
+use axum::extract::{Request, State};
+use axum::http::HeaderValue;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use futures::{FutureExt, StreamExt};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::unconstrained;
+use tokio::time::sleep;
+use tokio_stream::wrappers::WatchStream;
+
+/// Viewers are notified of changes at most this often.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Pages that take long are loaded less often: rendering takes at most a tenth of the time.
+const PAUSE_PER_RENDER: u32 = 10;
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Times on the pages grow old even if nothing changes.
+const REFRESH: Duration = Duration::from_secs(60);
+/// How often a node without changes checks for a quorum. A follower that is alone keeps its role, so it has no other way to notice.
+const LOOK: Duration = Duration::from_secs(5);
+
+/// Counts changes until the node stops: at most one a second, whatever happens.
+pub(super) async fn count(node: Arc<dyn Backend>, renders: Arc<Renders>, changes: watch::Sender<u64>) {
+    let mut of_node = node.changes();
+    let mut has_quorum = true;
+    loop {
+        tokio::select! {
+            () = node.stopping() => return,
+            change = of_node.next() => if change.is_none() {
+                return;
+            },
+            () = quorum_changed(&*node, &renders, &mut has_quorum) => {}
+            () = sleep(REFRESH) => {}
+        }
+        // Everything up to here is in the pages that are rendered from now on.
+        while let Some(change) = unconstrained(of_node.next()).now_or_never() {
+            let Some(()) = change else { return };
+        }
+        changes.send_modify(|changes| *changes += 1);
+        let pause = renders.took().saturating_mul(PAUSE_PER_RENDER);
+        tokio::select! {
+            () = node.stopping() => return,
+            () = sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)) => {}
+        }
+    }
+}
+
+/// Waits until the quorum is lost or back, or until a page wrongly shows that it is lost.
+async fn quorum_changed(node: &dyn Backend, renders: &Renders, has_quorum: &mut bool) {
+    loop {
+        sleep(LOOK).await;
+        let had_quorum = std::mem::replace(has_quorum, confirm(node).await);
+        let has_doubt = renders.take_doubt();
+        if *has_quorum != had_quorum || *has_quorum && has_doubt {
+            return;
+        }
+    }
+}
+
+/// Notifies a browser of changes until its login ends.
+pub(super) async fn events(State(ui): State<Ui>, request: Request) -> Response {
+    let visit = match Visit::open(ui.clone(), request.into_parts().0).await {
+        Ok(visit) => visit,
+        Err(problem) => return problem.into_response(),
+    };
+    let (node, principal) = (ui.node.clone(), visit.access.principal);
+    let end = async move {
+        tokio::select! {
+            () = node.revoked(principal) => {}
+            () = node.stopping() => {}
+        }
+    };
+    let changes = WatchStream::new(ui.changes);
+    let events = changes.map(|change| Ok::<_, Infallible>(Event::default().data(change.to_string())));
+    let events = Sse::new(events.take_until(Box::pin(end))).keep_alive(KeepAlive::default());
+    let mut response = events.into_response();
+    // Reverse proxies would buffer events.
+    let headers = response.headers_mut();
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+}

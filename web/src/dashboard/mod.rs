@@ -1,0 +1,223 @@
+//! The dashboard: pages under `/ui`, rendered by the node and readable without a script.
+//!
+//! A request becomes a [`Visit`](visit::Visit): the caller, the filters of its link, and its time zone. A page first brings this node's
+//! tables up to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a
+//! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`renders`]).
+//!
+//! Everything that changes something is a form, which is carried out once however often it arrives ([`act`], [`session`]). A stream
+//! notifies browsers of changes, and the script loads the page again ([`live`]).
+//!
+//! Templates only place texts. A field that a template marks as `safe` was made by [`words`], [`charts`] or [`text`], which escape
+//! untrusted text.
+
+mod act;
+mod assets;
+mod charts;
+mod cluster;
+mod edit;
+mod fields;
+mod find;
+mod items;
+mod live;
+mod missed;
+mod now;
+mod output;
+mod renders;
+mod run;
+mod runs;
+mod search;
+mod session;
+mod task;
+mod tasks;
+mod text;
+mod timeline;
+mod visit;
+mod words;
+
+use crate::backend::Backend;
+use crate::problem::Problem;
+use askama::Template;
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::map_response;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use renders::Renders;
+use sched_proto::v1::FailureKind;
+use std::sync::Arc;
+use tokio::sync::watch;
+use visit::{Content, Visit};
+
+/// State shared by all pages.
+#[derive(Clone)]
+struct Ui {
+    node: Arc<dyn Backend>,
+    renders: Arc<Renders>,
+    /// Counts changes, at most one a second.
+    changes: watch::Receiver<u64>,
+}
+
+/// Returns the routes of the dashboard.
+pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
+    let (renders, (sender, changes)) = (Arc::new(Renders::default()), watch::channel(0));
+    tokio::spawn(live::count(node.clone(), renders.clone(), sender));
+    let ui = Ui {
+        node: node.clone(),
+        renders,
+        changes,
+    };
+    Router::new()
+        .route("/", get(enter))
+        .route("/ui", get(|| async { redirect("ui/now") }))
+        .route("/ui/", get(|| async { redirect("now") }))
+        .route("/login", get(session::form).post(session::log_in))
+        .route("/logout", post(session::log_out))
+        .route("/ui/style.css", get(assets::get))
+        .route("/ui/app.js", get(assets::get))
+        .route("/ui/icon.svg", get(assets::get))
+        .route("/ui/events", get(live::events))
+        .route("/ui/find", get(find::find))
+        .route("/ui/act", get(|| async { redirect("now") }).post(act::act))
+        .route("/ui/zone", post(act::set_zone))
+        .route("/ui/runs/{run}/output", get(output::output))
+        .route("/ui/tasks/new", get(edit::show).post(edit::save))
+        .route("/ui/tasks/{task}/edit", get(edit::show).post(edit::save))
+        .route("/ui/{*page}", get(page))
+        .route_layer(map_response(assets::secure))
+        .with_state(ui)
+}
+
+/// Redirects the browser to another page. The target is relative, so that it works behind any path prefix.
+fn redirect(to: &str) -> Response {
+    match HeaderValue::try_from(to) {
+        Ok(to) => (StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response(),
+        Err(_) => StatusCode::BAD_REQUEST.into_response(),
+    }
+}
+
+/// Redirects to the first page. Where a proxy has removed a path, this one may have had no slash at its end, so only the whole path is
+/// right.
+async fn enter(State(ui): State<Ui>, request: Request) -> Response {
+    let (parts, _) = request.into_parts();
+    match session::root(&*ui.node, &parts).as_str() {
+        "/" => redirect("ui/now"),
+        root => redirect(&format!("{root}ui/now")),
+    }
+}
+
+/// Shows a page.
+async fn page(State(ui): State<Ui>, request: Request) -> Response {
+    let (parts, _) = request.into_parts();
+    let (method, uri) = (parts.method.clone(), parts.uri.clone());
+    let visit = match Visit::open(ui, parts).await {
+        Ok(visit) => visit,
+        Err(problem) => return refused(&problem, &method, &uri),
+    };
+    let change = *visit.ui.changes.borrow();
+    // The viewer's own action is on the page that follows it.
+    let rendered = if visit.has_message() {
+        render(&visit).await
+    } else {
+        let renders = visit.ui.renders.clone();
+        let rendered = renders.get(visit.view_key(), change, render(&visit)).await;
+        let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
+        match rendered {
+            // The error may concern the token of another viewer who asked first. So may `Overloaded`, but rendering once more for each
+            // viewer would add to the load.
+            Err(problem) if of_token.into_iter().any(|kind| problem.is(kind)) => render(&visit).await,
+            rendered => rendered,
+        }
+    };
+    match rendered {
+        Ok(content) => visit.respond(&content),
+        Err(problem) => failed(&visit, &problem),
+    }
+}
+
+/// Answers a request without a valid login: with the login page, or an error for a script.
+fn refused(problem: &Problem, method: &Method, uri: &Uri) -> Response {
+    if problem.status == StatusCode::UNAUTHORIZED && method == Method::GET {
+        return redirect(&session::login_link(uri, &visit::up(uri.path())));
+    }
+    problem.clone().into_response()
+}
+
+#[derive(Template)]
+#[template(path = "error.html")]
+struct ErrorPage<'a> {
+    heading: &'a str,
+    text: &'a str,
+    back: String,
+}
+
+/// Shows why a page cannot be shown.
+fn failed(visit: &Visit, problem: &Problem) -> Response {
+    let heading = match problem.status {
+        StatusCode::NOT_FOUND => "Not found",
+        StatusCode::FORBIDDEN => "Not allowed",
+        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => "Not possible now",
+        _ => "This did not work",
+    };
+    let page = ErrorPage {
+        heading,
+        text: &problem.failure.message,
+        back: format!("{}now", visit.up),
+    };
+    match Content::new(heading, &page) {
+        Ok(content) => visit.respond(&Content {
+            status: problem.status,
+            retry_after_s: problem.retry_after_s(),
+            ..content
+        }),
+        Err(problem) => problem.into_response(),
+    }
+}
+
+/// Renders the page that a request names.
+async fn render(visit: &Visit) -> Result<Arc<Content>, Problem> {
+    let path = visit.parts.uri.path().strip_prefix("/ui/").unwrap_or_default();
+    let parts: Vec<String> = path.split('/').map(decoded).collect();
+    let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+    let content = match parts.as_slice() {
+        ["now"] => now::show(visit).await,
+        ["tasks"] => tasks::show(visit).await,
+        ["tasks", task] => task::show(visit, task).await,
+        ["runs"] => runs::show(visit).await,
+        ["runs", run] => run::show(visit, run).await,
+        ["timeline"] => timeline::show(visit).await,
+        ["cluster"] => cluster::show(visit).await,
+        _ => Err(Problem::new(FailureKind::NotFound, "There is no such page.")),
+    };
+    let mut warning = String::new();
+    if !visit.is_confirmed {
+        visit.ui.renders.doubt();
+        warning = visit.warning().await;
+    }
+    content.map(|content| Arc::new(Content { warning, ..content }))
+}
+
+/// Decodes a part of a path.
+fn decoded(part: &str) -> String {
+    // A plus sign is literal in paths, and a space in queries.
+    let pair = format!("={}", part.replace('+', "%2B"));
+    let text = form_urlencoded::parse(pair.as_bytes()).next();
+    text.map_or_else(String::new, |(_, text)| text.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_of_paths_are_decoded() {
+        for (part, text) in [
+            ("42:1", "42:1"),
+            ("a%2Fb+c%20d", "a/b+c d"),
+            ("a%26b%3Dc", "a&b=c"),
+            ("", ""),
+        ] {
+            assert_eq!(decoded(part), text);
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! The first page: what needs attention, and what the last and the next day look like.
+
+use super::charts::{Range, minutes, strip};
+use super::items::{failures_in_a_row, name_of, ran_ms, run_link, task_name};
+use super::missed::{Missed, missed};
+use super::visit::{Content, Visit};
+use super::words::{Clock, count, escape, length, number};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_document::view::{is_too_long, run_id};
+use sched_proto::v1::{self, RunState, TaskOrder};
+
+/// Rows of each section. The heading links to the rest.
+const ROWS_MAX: u32 = 10;
+/// Maximum number of runs to check for ones that take too long.
+const RUNNING_MAX: u32 = 1000;
+const DAY_MS: i64 = 86_400_000;
+const MINUTE_MS: i64 = 60_000;
+/// A minute with more starts than this, and many times the average, is worth spreading.
+const PEAK_MIN: u64 = 20;
+const PEAK_TIMES: u64 = 10;
+
+#[derive(Template)]
+#[template(path = "now.html")]
+struct Page {
+    at: String,
+    needs_attention: bool,
+    tasks: String,
+    health: String,
+    findings: Vec<String>,
+    tables: [Table; 3],
+    past_note: String,
+    past: String,
+    ahead_note: String,
+    ahead: String,
+}
+
+/// Tasks or runs that need attention.
+struct Table {
+    id: &'static str,
+    /// HTML.
+    heading: String,
+    /// Stands for a table without rows, as HTML.
+    empty: String,
+    columns: &'static [&'static str],
+    rows: Vec<Row>,
+}
+
+impl Table {
+    /// Whether runs can be selected, to be retried together.
+    fn has_picks(&self) -> bool {
+        self.rows.iter().any(|row| row.has_pick)
+    }
+}
+
+struct Row {
+    id: String,
+    task: u64,
+    name: String,
+    /// The cells between name and buttons, as HTML.
+    cells: String,
+    has_pick: bool,
+    /// Links and buttons, as HTML.
+    actions: String,
+}
+
+/// Returns a button if the caller may press it. The key is empty for none.
+fn button(may: bool, action: &str, text: &str, key: &str) -> String {
+    if !may {
+        return String::new();
+    }
+    let action = escape(action);
+    format!("<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>")
+}
+
+pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
+    let (status, failing, missed, running, charts) = tokio::try_join!(
+        status(visit),
+        tasks(visit, TaskOrder::Failing),
+        missed(visit),
+        running(visit),
+        charts(visit),
+    )?;
+    let clock = &visit.clock;
+    let shown = failing.len() as u64;
+    // Callers with some namespaces do not get the counts.
+    let failing_count = if status.counts_hidden { shown } else { status.failing };
+    // A pause is deliberate.
+    let missed_count = missed.iter().filter(|missed| !missed.is_paused).count() as u64;
+    let findings = status.problems.clone();
+    let tasks = match (failing_count, missed_count) {
+        (0, 0) => "No task needs attention.".to_owned(),
+        (0, missed) => format!("{} missed starts.", count(missed, "task")),
+        (failing, 0) => format!("{} failing.", are(failing, "task")),
+        (failing, 1) => format!("{} failing, 1 has missed starts.", are(failing, "task")),
+        (failing, missed) => format!("{} failing, {missed} have missed starts.", are(failing, "task")),
+    };
+    let (past_note, past, ahead_note, ahead) = charts.unwrap_or_default();
+    let page = Page {
+        at: clock.exact(clock.now),
+        needs_attention: failing_count > 0 || missed_count > 0 || !findings.is_empty(),
+        tasks,
+        health: health(&status),
+        findings,
+        tables: [
+            of_failing(visit, &failing, failing_count),
+            of_missed(visit, &missed),
+            of_long(visit, running),
+        ],
+        past_note,
+        past,
+        ahead_note,
+        ahead,
+    };
+    Content::new("Now", &page)
+}
+
+fn are(number: u64, thing: &str) -> String {
+    let verb = if number == 1 { "is" } else { "are" };
+    format!("{} {verb}", count(number, thing))
+}
+
+pub(super) async fn status(visit: &Visit) -> Result<v1::StatusReply, Problem> {
+    let request = visit.ask(v1::StatusRequest {});
+    Ok(visit.scheduler().status(request).await?.into_inner())
+}
+
+fn health(status: &v1::StatusReply) -> String {
+    let reachable = status.nodes.iter().filter(|node| node.reachable).count();
+    let mut parts = vec![format!("{reachable} of {}", count(status.nodes.len() as u64, "node"))];
+    if status.slots > 0 {
+        let free = u64::from(status.slots).saturating_sub(status.running);
+        parts.push(count(status.workers.into(), "worker"));
+        if !status.counts_hidden {
+            parts.push(format!(
+                "{} of {} slots free",
+                number(free),
+                number(status.slots.into())
+            ));
+        }
+    }
+    parts.extend(punctuality(&status.lateness));
+    let verdict = if status.problems.is_empty() {
+        "The scheduler is healthy"
+    } else {
+        "The scheduler has a problem"
+    };
+    format!("{verdict}: {}.", parts.join(", "))
+}
+
+/// Returns the 99th percentile of lateness.
+fn punctuality(lateness: &[v1::LatenessBucket]) -> Option<String> {
+    let all: u64 = lateness.iter().map(|bucket| bucket.runs).sum();
+    let mut left = all / 100;
+    // From the latest ones on, leave out one in a hundred.
+    let slowest = lateness.iter().rev().find(|bucket| {
+        let is_left_out = bucket.runs <= left;
+        left = left.saturating_sub(bucket.runs);
+        !is_left_out
+    });
+    let most = slowest?.late_ms_max;
+    Some(most.map_or_else(
+        || "late starts".to_owned(),
+        |ms| format!("starts within {}", length(ms)),
+    ))
+}
+
+/// Returns the newest tasks of a list.
+pub(super) async fn tasks(visit: &Visit, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
+    let request = visit.read(v1::ListTasksRequest {
+        order: order.into(),
+        limit: ROWS_MAX,
+        ..v1::ListTasksRequest::default()
+    });
+    Ok(visit.scheduler().list_tasks(request).await?.into_inner().tasks)
+}
+
+fn of_failing(visit: &Visit, tasks: &[v1::Task], all: u64) -> Table {
+    let row = |task: &v1::Task| {
+        let failed = task.last_failure.as_ref();
+        let run = failed.and_then(|run| run.id).map(run_id);
+        // A lost run is resolved instead.
+        let has_pick = failed.is_some_and(|run| run.state() != RunState::Lost) && visit.may(Call::Retry);
+        let why = failed.map_or("its start was missed", |run| run.reason.as_str());
+        let line = failed.map_or("", |run| run.last_line.as_str());
+        let output = run.as_ref().map(|run| run_link(visit, run, "Output"));
+        let id = run.unwrap_or_else(|| format!("failing-{}", task.id));
+        Row {
+            task: task.id,
+            name: task_name(task),
+            cells: format!(
+                "<td>{}<td>{}<td class=\"why\">{} <samp>{}</samp>",
+                strip(&task.recent),
+                failing_since(&visit.clock, task),
+                escape(why),
+                escape(line)
+            ),
+            has_pick,
+            actions: output.unwrap_or_default() + " " + &button(has_pick, &format!("retry {id}"), "Retry", "r"),
+            id,
+        }
+    };
+    let all = format!("<a href=\"tasks?show=failing\">all {}</a>", number(all));
+    Table {
+        id: "failing",
+        heading: format!("Failing <small>newest first · {all} · <a href=\"runs?state=failed\">by reason</a></small>"),
+        empty: "<b>Failing</b> no task".to_owned(),
+        columns: &["Last 16", "Failing", "Why"],
+        rows: tasks.iter().map(row).collect(),
+    }
+}
+
+/// Returns since when a task has been failing, as HTML.
+fn failing_since(clock: &Clock, task: &v1::Task) -> String {
+    let mut since = match failures_in_a_row(task) {
+        0 => String::new(),
+        16 => "16 or more in a row, ".to_owned(),
+        failures => format!("{failures} in a row, "),
+    };
+    if let Some(at) = task.failing_since_unix_ms {
+        since.push_str(&format!("since {}", clock.time(at)));
+    }
+    if let Some(at) = task.finished_at_unix_ms {
+        since.push_str(&format!(", last success {}", clock.time(at)));
+    }
+    since
+}
+
+fn of_missed(visit: &Visit, missed: &[Missed]) -> Table {
+    let clock = &visit.clock;
+    let row = |missed: &Missed| {
+        let (task, starts) = (&missed.task, &missed.starts);
+        let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
+        let (row, action) = if missed.is_paused {
+            let resume = button(visit.may(Call::Resume), &format!("resume {id}"), "Resume", "");
+            (format!("paused-{id}"), resume)
+        } else {
+            // A task that occurs once has ended, and can be retried as a whole only by hand.
+            let may = task.periodic && visit.may(Call::Backfill);
+            let repair = button(may, &format!("backfill {id} {first} {last}"), "Run them", "");
+            (id.to_string(), repair)
+        };
+        Row {
+            id: row,
+            task: id,
+            name: task_name(task),
+            cells: format!(
+                "<td>{}<td>{}, {}<td class=\"why\">{}",
+                strip(&task.recent),
+                count(starts.count, "start"),
+                clock.span(first, last),
+                escape(&starts.reason)
+            ),
+            has_pick: false,
+            actions: action,
+        }
+    };
+    let links = "<a href=\"tasks?show=missed\">all</a> · <a href=\"tasks?show=paused\">paused tasks</a>";
+    Table {
+        id: "missed",
+        heading: format!("Missed <small>in the last 24 h · {links}</small>"),
+        empty: "<b>Missed</b> nothing in the last 24 h".to_owned(),
+        columns: &["Last 16", "Missed", "Why"],
+        rows: missed.iter().map(row).collect(),
+    }
+}
+
+async fn running(visit: &Visit) -> Result<Vec<v1::Run>, Problem> {
+    let request = visit.ask(v1::ListRunsRequest {
+        states: vec![RunState::Running.into()],
+        limit: RUNNING_MAX,
+        ..v1::ListRunsRequest::default()
+    });
+    Ok(visit.scheduler().list_runs(request).await?.into_inner().runs)
+}
+
+/// Shows the runs that take much longer than usual, the longest first.
+fn of_long(visit: &Visit, running: Vec<v1::Run>) -> Table {
+    let under_way = count(running.len() as u64, "run");
+    let long = running.into_iter().filter_map(|run| {
+        let (ran, usual) = (ran_ms(visit, &run)?, run.usual_ms?);
+        is_too_long(ran, usual).then_some((ran, usual, run))
+    });
+    let mut long: Vec<_> = long.collect();
+    long.sort_by_key(|(ran, ..)| std::cmp::Reverse(*ran));
+    long.truncate(ROWS_MAX as usize);
+    let row = |(ran, usual, run): (u64, u64, v1::Run)| {
+        let id = run.id.unwrap_or_default();
+        let text = run_id(id);
+        let cancel = button(visit.may(Call::Cancel), &format!("cancel {text}"), "Cancel…", "");
+        Row {
+            task: id.task,
+            name: name_of(run.task_name.as_deref(), id.task),
+            cells: format!(
+                "<td>{}<td data-as=\"usually\">{}<td data-as=\"on\">{}<td>{}",
+                length(ran),
+                length(usual),
+                escape(&run.worker),
+                progress(&run)
+            ),
+            has_pick: false,
+            actions: format!("{} {cancel}", run_link(visit, &text, "Output")),
+            id: text,
+        }
+    };
+    let link = |text: &str| format!("<a href=\"runs?state=running\">{text}</a>");
+    Table {
+        id: "long",
+        heading: format!(
+            "Too long <small>runs longer than usual · {}</small>",
+            link("all that run")
+        ),
+        empty: format!("<b>Too long</b> none · {}", link(&format!("{under_way} under way"))),
+        columns: &["Runs for", "Usually", "Worker", "Progress"],
+        rows: long.into_iter().map(row).collect(),
+    }
+}
+
+/// Returns the progress of a run, as HTML.
+pub(super) fn progress(run: &v1::Run) -> String {
+    let Some(progress) = &run.progress else {
+        return String::new();
+    };
+    let message = escape(&progress.message);
+    match progress.percent {
+        Some(percent) => {
+            format!(
+                "<progress max=\"100\" value=\"{percent}\" aria-label=\"Progress\"></progress> {percent} % {message}"
+            )
+        }
+        None => message,
+    }
+}
+
+/// Draws the last and the next day, each with a note. Callers with some namespaces get no charts, because they count all tasks.
+async fn charts(visit: &Visit) -> Result<Option<(String, String, String, String)>, Problem> {
+    if !visit.may(Call::Minutes) {
+        return Ok(None);
+    }
+    let clock = &visit.clock;
+    let minute = clock.now - clock.now.rem_euclid(MINUTE_MS);
+    let request = v1::MinutesRequest {
+        from_unix_ms: minute - DAY_MS,
+        to_unix_ms: minute + DAY_MS,
+    };
+    let reply = visit.scheduler().minutes(visit.read(request)).await?.into_inner();
+    let range = |from, to| Range { from, to };
+    let (past, ahead) = (reply.past, reply.ahead);
+    let peak = ahead.iter().map(|minute| (minute.starts, minute.begins_unix_ms)).max();
+    let all: u64 = ahead.iter().map(|minute| minute.starts).sum();
+    let estimated = if reply.estimated { ", estimated" } else { "" };
+    let ahead_note = match peak {
+        None => "no starts".to_owned(),
+        Some((starts, at)) => {
+            let link = format!("timeline?from={at}&amp;to={}", at + MINUTE_MS);
+            let spread = if starts >= PEAK_MIN && starts > PEAK_TIMES * (all / 1440) {
+                ". To spread them, write <code>H</code> in place of the minute in cron, or set a jitter"
+            } else {
+                ""
+            };
+            let (time, starts) = (clock.time(at), count(starts, "start"));
+            format!("most at {time}: <a href=\"{link}\">{starts} in one minute</a>{estimated}{spread}")
+        }
+    };
+    let only = |past, ahead| v1::MinutesReply {
+        past,
+        ahead,
+        ..v1::MinutesReply::default()
+    };
+    Ok(Some((
+        "starts per 5 minutes, failed ones at the bottom; a bar of full height: no leader".to_owned(),
+        minutes(&only(past, Vec::new()), range(minute - DAY_MS, minute), clock, ""),
+        ahead_note,
+        minutes(&only(Vec::new(), ahead), range(minute, minute + DAY_MS), clock, ""),
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_late_start_in_a_hundred_does_not_count() {
+        let bucket = |late_ms_max, runs| v1::LatenessBucket { late_ms_max, runs };
+        let of = punctuality;
+        assert_eq!(of(&[]), None);
+        assert_eq!(of(&[bucket(Some(5), 0), bucket(None, 0)]), None);
+        let most = [bucket(Some(5), 198), bucket(Some(1000), 1), bucket(None, 1)];
+        assert_eq!(of(&most).as_deref(), Some("starts within 5 ms"));
+        let some = [bucket(Some(5), 190), bucket(Some(1000), 9), bucket(None, 1)];
+        assert_eq!(of(&some).as_deref(), Some("starts within 1 s"));
+        assert_eq!(
+            of(&[bucket(Some(5), 1), bucket(None, 1)]).as_deref(),
+            Some("late starts")
+        );
+    }
+}

@@ -1,0 +1,176 @@
+//! Rendered pages of the last second, so that many viewers of a page cost as much as one.
+//!
+//! If a page cannot be rendered because of overload, rendering is not tried again for each viewer. All viewers get the last good page, with
+//! its age.
+
+use super::visit::Content;
+use super::words::length;
+use crate::problem::Problem;
+use sched_proto::v1::FailureKind;
+use std::collections::HashMap;
+use std::future::Future;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
+
+/// How long a page is sent again.
+const AGE_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of cached pages.
+const PAGES_MAX: usize = 256;
+/// Number of old pages to keep. They are sent only while the node is too busy for new ones.
+const OLD_PAGES_MAX: usize = 32;
+
+type Rendered = Result<Arc<Content>, Problem>;
+
+/// Pages by the key of their view.
+#[derive(Default)]
+pub(super) struct Renders {
+    kept: Mutex<HashMap<String, Arc<Entry>>>,
+    /// How long the newest page took, in milliseconds.
+    took_ms: AtomicU64,
+    /// A page was rendered without the confirmation of a quorum.
+    has_doubt: AtomicBool,
+}
+
+struct Entry {
+    began: Instant,
+    /// Number of changes that viewers knew of.
+    change: u64,
+    page: OnceCell<Rendered>,
+    /// The last good page before this one, and when it was begun.
+    last: Option<(Instant, Arc<Content>)>,
+}
+
+impl Entry {
+    /// Returns the newest good page.
+    fn newest(&self) -> Option<(Instant, Arc<Content>)> {
+        match self.page.get() {
+            Some(Ok(content)) if content.retry_after_s.is_none() => Some((self.began, content.clone())),
+            _ => self.last.clone(),
+        }
+    }
+
+    /// Returns the last good page again, with its age, or else the problem.
+    fn instead(&self, problem: Problem) -> Rendered {
+        let Some((began, content)) = &self.last else {
+            return Err(problem);
+        };
+        let age = length(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
+        let mut warning = format!("Too many calls at the moment. This page is {age} old.");
+        if !content.warning.is_empty() {
+            warning = format!("{warning} {}", content.warning);
+        }
+        Ok(Arc::new(Content {
+            warning,
+            retry_after_s: problem.retry_after_s(),
+            ..Content::clone(content)
+        }))
+    }
+}
+
+impl Renders {
+    /// Returns a page that contains all changes up to `change`, and renders it unless another caller has done so or is doing it.
+    pub(super) async fn get(&self, key: String, change: u64, render: impl Future<Output = Rendered>) -> Rendered {
+        let entry = self.entry(key, change);
+        let rendered = entry.page.get_or_init(|| async {
+            let rendered = match render.await {
+                // That was fast, but viewers should not load pages more often because of it.
+                Err(problem) if problem.is(FailureKind::Overloaded) => return entry.instead(problem),
+                rendered => rendered,
+            };
+            let took = u64::try_from(entry.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+            self.took_ms.store(took, Ordering::Relaxed);
+            rendered
+        });
+        rendered.await.clone()
+    }
+
+    fn entry(&self, key: String, change: u64) -> Arc<Entry> {
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new = |entry: &Arc<Entry>| entry.change >= change && entry.began.elapsed() < AGE_MAX;
+        let before = kept.get(&key);
+        if let Some(entry) = before.filter(|entry| is_new(entry)) {
+            return entry.clone();
+        }
+        let last = before.and_then(|entry| entry.newest());
+        if kept.len() >= OLD_PAGES_MAX {
+            kept.retain(|_, entry| is_new(entry));
+        }
+        let entry = Arc::new(Entry {
+            began: Instant::now(),
+            change,
+            page: OnceCell::new(),
+            last,
+        });
+        if kept.len() < PAGES_MAX {
+            kept.insert(key, entry.clone());
+        }
+        entry
+    }
+
+    /// Returns how long the newest page took.
+    pub(super) fn took(&self) -> Duration {
+        Duration::from_millis(self.took_ms.load(Ordering::Relaxed))
+    }
+
+    /// Records that a page was rendered without the confirmation of a quorum.
+    pub(super) fn doubt(&self) {
+        self.has_doubt.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether there was such a page since the last call.
+    pub(super) fn take_doubt(&self) -> bool {
+        self.has_doubt.swap(false, Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::future::{join_all, ready};
+    use std::sync::atomic::AtomicU32;
+
+    #[tokio::test(start_paused = true)]
+    async fn viewers_share_a_page_until_something_changes() {
+        let renders = Renders::default();
+        let count = AtomicU32::new(0);
+        let get = |key: &str, change| {
+            renders.get(key.to_owned(), change, async {
+                tokio::task::yield_now().await;
+                count.fetch_add(1, Ordering::Relaxed);
+                Ok(Arc::default())
+            })
+        };
+        join_all((0..20).map(|_| get("now", 1))).await;
+        assert_eq!(count.load(Ordering::Relaxed), 1);
+        for (key, change, expected) in [("tasks", 1, 2), ("now", 2, 3), ("now", 2, 3)] {
+            get(key, change).await.unwrap();
+            assert_eq!(count.load(Ordering::Relaxed), expected);
+        }
+        tokio::time::advance(AGE_MAX).await;
+        get("now", 2).await.unwrap();
+        assert_eq!(count.load(Ordering::Relaxed), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_too_much_to_do_viewers_get_the_last_good_page_with_its_age() {
+        let renders = Renders::default();
+        let get = |change, rendered| renders.get("now".to_owned(), change, ready(rendered));
+        let overloaded = || Err(Problem::new(FailureKind::Overloaded, "too many calls"));
+        assert!(get(1, overloaded()).await.is_err());
+        let good = Content {
+            html: "rows".to_owned(),
+            ..Content::default()
+        };
+        get(2, Ok(Arc::new(good))).await.unwrap();
+        for (change, age) in [(3, "5 s"), (4, "10 s")] {
+            tokio::time::advance(Duration::from_secs(5)).await;
+            let page = get(change, overloaded()).await.unwrap();
+            assert_eq!((page.html.as_str(), page.retry_after_s), ("rows", Some(1)));
+            let expected = format!("Too many calls at the moment. This page is {age} old.");
+            assert_eq!(page.warning, expected);
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! One run: why it failed, the end of its output, and how it differs from the last one that finished.
+
+use super::items::{id_ref, kind_of, late, name_of, ran_ms};
+use super::now::progress;
+use super::output::{WINDOW_BYTES, Window, run_of, window};
+use super::task::explain;
+use super::visit::{Content, Visit};
+use super::words::{count, escape, length, link};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_document::view::{run_id, run_state};
+use sched_proto::v1::explain_request::Subject;
+use sched_proto::v1::{self, RunState};
+
+/// Attempts with a link. A run can have hundreds.
+const ATTEMPTS_MAX: u32 = 10;
+/// Failed runs that a failure is compared with.
+const FAILURES_MAX: u32 = 100;
+
+#[derive(Template)]
+#[template(path = "run.html")]
+struct Page {
+    up: String,
+    id: String,
+    task: u64,
+    name: String,
+    state: String,
+    kind: &'static str,
+    is_bad: bool,
+    reason: String,
+    summary: String,
+    lines: Vec<String>,
+    buttons: Vec<Button>,
+    neighbours: String,
+    output_links: String,
+    has_output: bool,
+    is_end: bool,
+    /// Source of new output while the run is in progress.
+    follow: String,
+    output: String,
+    no_output: &'static str,
+    facts: Vec<Fact>,
+    result: String,
+    success: String,
+    differences: Vec<Fact>,
+}
+
+struct Button {
+    value: &'static str,
+    name: &'static str,
+    is_retry: bool,
+}
+
+/// A name with its value as HTML.
+pub(super) struct Fact {
+    pub(super) name: String,
+    pub(super) value: String,
+}
+
+fn fact(name: &str, value: String) -> Fact {
+    let name = name.to_owned();
+    Fact { name, value }
+}
+
+pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
+    let id = run_of(run)?;
+    let (reply, newest, success, failed, lines) = tokio::try_join!(
+        read(visit, id),
+        newest(visit, id.task, None, 1),
+        newest(visit, id.task, Some(RunState::Finished), 1),
+        newest(visit, id.task, Some(RunState::Failed), FAILURES_MAX),
+        explain(visit, Subject::Run(id)),
+    )?;
+    let run = reply.run.unwrap_or_default();
+    let state = run.state();
+    let is_over = matches!(state, RunState::Finished | RunState::Failed | RunState::Terminated);
+    let query = &visit.query;
+    let attempt: u32 = query.get("attempt").parse().unwrap_or(0);
+    let from: Option<u64> = query.get("from").parse().ok();
+    let read = match run.attempts_count {
+        0 => None,
+        _ => window(visit, id, attempt, from).await,
+    };
+    let has_worker = read.is_some();
+    let output = read.unwrap_or_else(|| Window {
+        // The record keeps the end of the newest attempt.
+        data: if attempt == 0 {
+            reply.output_tail.to_vec()
+        } else {
+            Vec::new()
+        },
+        is_tail: true,
+        ..Window::default()
+    });
+    let success = success.into_iter().find(|success| success.id != run.id);
+    let differences = success
+        .as_ref()
+        .map(|success| differences(visit, &run, success))
+        .unwrap_or_default();
+    let result = String::from_utf8_lossy(&reply.result).into_owned();
+    let file = format!("{}runs/{}/output", visit.up, run_id(id));
+    let text = run_id(id);
+    let page = Page {
+        up: visit.up.clone(),
+        task: id.task,
+        name: name_of(run.task_name.as_deref(), id.task),
+        state: run_state(state),
+        kind: kind_of(state),
+        is_bad: matches!(state, RunState::Failed | RunState::Lost),
+        reason: run.reason.clone(),
+        summary: summary(visit, &run),
+        lines: match state {
+            RunState::Failed => vec![other_failures(visit, &run, &failed)],
+            // The reason is enough.
+            _ if is_over => Vec::new(),
+            _ => lines,
+        },
+        buttons: buttons(visit, &run),
+        neighbours: neighbours(visit, id, newest.first(), success.as_ref()),
+        output_links: output_links(&run, attempt, &output, &file),
+        has_output: !output.data.is_empty() || (!is_over && has_worker),
+        is_end: from.is_none(),
+        follow: match !is_over && has_worker && attempt == 0 && !output.has_more {
+            true => format!("{file}?lines=1&from={}", output.to()),
+            false => String::new(),
+        },
+        output: output.html(),
+        no_output: match run.attempts_count {
+            0 => "It has not started yet.",
+            _ if has_worker => "It wrote nothing.",
+            _ => "The worker that has the output does not answer.",
+        },
+        facts: facts(visit, &run),
+        result,
+        success: success
+            .and_then(|success| success.id)
+            .map(|id| run_link(visit, id))
+            .unwrap_or_default(),
+        differences,
+        id: text.clone(),
+    };
+    Content::new(&text, &page)
+}
+
+fn run_link(visit: &Visit, run: v1::RunId) -> String {
+    let run = run_id(run);
+    link(&format!("{}runs/{run}", visit.up), &run)
+}
+
+/// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
+async fn read(visit: &Visit, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
+    let request = || v1::GetRunRequest { run: Some(run) };
+    let reply = visit.scheduler().get_run(visit.read(request())).await?.into_inner();
+    if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)
+        && let Ok(newer) = visit.scheduler().get_run(request()).await
+    {
+        return Ok(newer.into_inner());
+    }
+    Ok(reply)
+}
+
+/// Returns the newest runs of a task, in any state or in one.
+async fn newest(visit: &Visit, task: u64, state: Option<RunState>, limit: u32) -> Result<Vec<v1::Run>, Problem> {
+    let request = v1::ListRunsRequest {
+        task: id_ref(task),
+        states: state.into_iter().map(i32::from).collect(),
+        limit,
+        ..v1::ListRunsRequest::default()
+    };
+    let runs = visit
+        .scheduler()
+        .list_runs(visit.read(request))
+        .await?
+        .into_inner()
+        .runs;
+    Ok(runs)
+}
+
+/// Describes whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.
+fn other_failures(visit: &Visit, run: &v1::Run, failed: &[v1::Run]) -> String {
+    let others: Vec<&v1::Run> = failed.iter().filter(|other| other.id != run.id).collect();
+    let Some(oldest) = others.last() else {
+        return "No other run in the history of this task has failed.".to_owned();
+    };
+    format!(
+        "{} of this task failed since {}, {} for the same reason.",
+        count(others.len() as u64, "other run"),
+        visit.clock.short(oldest.scheduled_at_unix_ms),
+        others.iter().filter(|other| other.reason == run.reason).count()
+    )
+}
+
+fn summary(visit: &Visit, run: &v1::Run) -> String {
+    let mut parts = vec![format!("due {}", visit.clock.short(run.scheduled_at_unix_ms))];
+    if run.attempts_count > 0 {
+        parts.push(count(run.attempts_count.into(), "attempt"));
+    }
+    if let Some(ran) = ran_ms(visit, run) {
+        parts.push(length(ran));
+    }
+    if !run.worker.is_empty() {
+        parts.push(format!("on {}", run.worker));
+    }
+    format!("{}.", parts.join(", "))
+}
+
+fn buttons(visit: &Visit, run: &v1::Run) -> Vec<Button> {
+    let button = |value, name| Button {
+        value,
+        name,
+        is_retry: value == "retry",
+    };
+    match run.state() {
+        RunState::Failed | RunState::Terminated if visit.may(Call::Retry) => vec![button("retry", "Retry")],
+        RunState::Pending | RunState::Assigned | RunState::Running if visit.may(Call::Cancel) && !run.cancelling => {
+            vec![button("cancel", "Cancel…")]
+        }
+        RunState::Lost if visit.may(Call::Resolve) => vec![
+            button("failed", "It has failed"),
+            button("finished", "It has finished"),
+            button("again", "Start it again"),
+        ],
+        _ => Vec::new(),
+    }
+}
+
+/// Returns links to the runs before and after, and to the last one that finished.
+fn neighbours(visit: &Visit, run: v1::RunId, newest: Option<&v1::Run>, success: Option<&v1::Run>) -> String {
+    let of = |number: u64| format!("{}runs/{}:{number}", visit.up, run.task);
+    let mut links = Vec::new();
+    if run.number > 1 {
+        links.push(link(&of(run.number - 1), &format!("‹ run {}", run.number - 1)));
+    }
+    let last = newest.and_then(|newest| newest.id).map_or(0, |newest| newest.number);
+    if run.number < last {
+        links.push(link(&of(run.number + 1), &format!("run {} ›", run.number + 1)));
+    }
+    if let Some(success) = success.and_then(|success| success.id) {
+        links.push(link(
+            &of(success.number),
+            &format!("last success: run {}", success.number),
+        ));
+    }
+    links.join(" ")
+}
+
+fn output_links(run: &v1::Run, attempt: u32, output: &Window, file: &str) -> String {
+    let newest = run.attempts_count;
+    let shown = if attempt == 0 { newest } else { attempt };
+    let mut parts = Vec::new();
+    if newest > 1 {
+        let attempts = (newest.saturating_sub(ATTEMPTS_MAX) + 1..=newest).map(|number| match number == shown {
+            true => format!("<b>{number}</b>"),
+            false => link(&format!("?attempt={number}"), &number.to_string()),
+        });
+        parts.push(format!("attempt {}", attempts.collect::<Vec<_>>().join(" ")));
+    }
+    if output.from > 0 && !output.is_tail {
+        let from = output.from.saturating_sub(WINDOW_BYTES);
+        parts.push(link(&format!("?attempt={attempt}&from={from}"), "earlier"));
+    }
+    if output.has_more {
+        parts.push(link(&format!("?attempt={attempt}&from={}", output.to()), "later"));
+        parts.push(link(&format!("?attempt={attempt}"), "end"));
+    }
+    if output.is_tail {
+        parts.push("only the end is left".to_owned());
+    } else if newest > 0 {
+        parts.push(link(&format!("{file}?attempt={attempt}"), "whole file"));
+    }
+    parts.join(" · ")
+}
+
+fn facts(visit: &Visit, run: &v1::Run) -> Vec<Fact> {
+    let clock = &visit.clock;
+    let mut facts = vec![fact("Due", clock.exact(run.scheduled_at_unix_ms))];
+    let mut time = |name: &str, at: Option<i64>| {
+        if let Some(at) = at {
+            facts.push(fact(name, clock.exact(at)));
+        }
+    };
+    time("Started", run.started_at_unix_ms);
+    time("Ended", run.ended_at_unix_ms);
+    time("Waits until", run.delayed_until_unix_ms);
+    let texts = [
+        ("Late", late(run)),
+        (
+            "Exit code",
+            run.exit_code.map(|code| code.to_string()).unwrap_or_default(),
+        ),
+        ("Progress", progress(run)),
+        ("Queue", escape(run.queue.as_deref().unwrap_or_default())),
+        ("Started by", if run.manual { "hand".to_owned() } else { String::new() }),
+        ("Usually", run.usual_ms.map(length).unwrap_or_default()),
+        ("Definition", format!("generation {}", run.generation)),
+    ];
+    let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
+    facts.extend(texts.map(|(name, text)| fact(name, text)));
+    let first = run.attempts_count as usize - run.attempts.len().min(run.attempts_count as usize);
+    for (number, attempt) in (first + 1..).zip(&run.attempts) {
+        let end = match attempt.ended() {
+            v1::AttemptEnd::Unspecified => "under way".to_owned(),
+            end => end
+                .as_str_name()
+                .trim_start_matches("ATTEMPT_END_")
+                .to_lowercase()
+                .replace('_', " "),
+        };
+        let value = format!(
+            "{}, {}, {end}",
+            clock.time(attempt.assigned_at_unix_ms),
+            escape(&attempt.worker)
+        );
+        facts.push(fact(&format!("Attempt {number}"), value));
+    }
+    facts.extend(run.params.iter().map(|param| fact(&param.key, escape(&param.value))));
+    facts
+}
+
+/// Returns the differences from the task's last finished run.
+fn differences(visit: &Visit, run: &v1::Run, success: &v1::Run) -> Vec<Fact> {
+    let ran = |run: &v1::Run| ran_ms(visit, run).map(length).unwrap_or_default();
+    let params = |run: &v1::Run| {
+        let params = run.params.iter().map(|param| format!("{}={}", param.key, param.value));
+        params.collect::<Vec<_>>().join(" ")
+    };
+    let pairs = [
+        ("Definition", success.generation.to_string(), run.generation.to_string()),
+        ("Worker", success.worker.clone(), run.worker.clone()),
+        ("Ran for", ran(success), ran(run)),
+        ("Parameters", params(success), params(run)),
+    ];
+    let different = pairs.into_iter().filter(|(_, then, now)| then != now);
+    let shown = |text: &str| {
+        if text.is_empty() {
+            "none".to_owned()
+        } else {
+            escape(text)
+        }
+    };
+    different
+        .map(|(name, then, now)| fact(name, format!("{} → {}", shown(&then), shown(&now))))
+        .collect()
+}

@@ -1,0 +1,331 @@
+//! Sessions of browsers, and the proof that a form comes from the dashboard.
+//!
+//! A session is a personal token in a cookie that only the browser and the node see. It lives for 12 h. A logout revokes the token with one
+//! log entry, which ends the session on every node and in every browser that has the cookie. Short tokens that are renewed would add entries
+//! all the time, and would end later. A browser behind `schedcli ui` needs no session: the command sends its own token with each request.
+//!
+//! A form carries a random key and its HMAC under the caller's token. So a page of another site cannot make one, and a form that is sent twice
+//! is carried out once. The key is new in each page, which also keeps the compressed page from revealing anything.
+
+use super::assets::{self, respond};
+use super::fields::Fields;
+use super::visit::{html, read_form};
+use super::{Ui, redirect};
+use crate::backend::{Backend, Transport};
+use crate::problem::Problem;
+use askama::Template;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use data_encoding::HEXLOWER;
+use ring::hmac;
+use sched_core::hash;
+use sched_proto::convert::is_worth_another_try;
+use sched_proto::rpc::Stub;
+use sched_proto::v1::{CallerKey, FailureKind, LoginRequest, LogoutRequest, RequestKey, request_key};
+use sched_trust::{Secret, Token};
+use std::time::Duration;
+use tonic::Status;
+
+/// The cookie with the token. The prefix ties it to this host and to TLS.
+const SESSION: &str = "__Host-sched";
+/// The same behind a proxy that removes a path. Browsers accept the other prefix only for a whole host.
+const SESSION_BELOW: &str = "__Secure-sched";
+/// Lifetime of a session.
+const SESSION_S: u64 = 12 * 60 * 60;
+/// How often a login or logout is tried when its outcome is unknown.
+const TRIES: u32 = 5;
+const BETWEEN_TRIES: Duration = Duration::from_millis(300);
+
+/// Returns the value of a cookie.
+pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let values = headers.get_all(header::COOKIE).into_iter();
+    let mut pairs = values
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(';'));
+    pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
+}
+
+/// Returns the path under which the browser sees this node, with a slash at its end. It is the path of `--web-url` if the request has come
+/// to its host: then a reverse proxy has removed the path.
+pub(super) fn root(node: &dyn Backend, request: &Parts) -> String {
+    let host = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
+    let host = request.uri.authority().cloned().or_else(host);
+    let seen = Uri::try_from(node.public_url()).ok();
+    let seen = seen.filter(|seen| host.is_some() && seen.authority() == host.as_ref());
+    let path = seen.as_ref().map_or("", Uri::path);
+    format!("{}/", path.trim_end_matches('/'))
+}
+
+/// Returns the cookie of a session. Other programs on the same host do not get it if they have paths of their own.
+fn session(root: &str, token: &str, lifetime_s: u64) -> String {
+    let name = name_of(root);
+    format!("{name}={token}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax")
+}
+
+fn name_of(root: &str) -> &'static str {
+    if root == "/" { SESSION } else { SESSION_BELOW }
+}
+
+/// Turns the session of a request into its authorization. Returns whether it has one, and no other authorization.
+pub(super) fn authorize(request: &mut Parts, root: &str) -> bool {
+    if request.headers.contains_key(header::AUTHORIZATION) {
+        return false;
+    }
+    let token = cookie(&request.headers, name_of(root)).map(|token| format!("Bearer {token}"));
+    let Some(Ok(mut value)) = token.map(HeaderValue::try_from) else {
+        return false;
+    };
+    value.set_sensitive(true);
+    request.headers.insert(header::AUTHORIZATION, value);
+    true
+}
+
+/// The form key of one page.
+#[derive(Clone, Debug)]
+pub(super) struct FormKey {
+    pub(super) key: String,
+    pub(super) proof: String,
+}
+
+fn secret(headers: &HeaderMap) -> hmac::Key {
+    let token = headers
+        .get(header::AUTHORIZATION)
+        .map_or(&[][..], HeaderValue::as_bytes);
+    hmac::Key::new(hmac::HMAC_SHA256, token)
+}
+
+impl FormKey {
+    /// Returns a new key for a caller.
+    pub(super) fn new(headers: &HeaderMap) -> Self {
+        let key = HEXLOWER.encode(&rand::random::<[u8; 12]>());
+        let proof = hmac::sign(&secret(headers), key.as_bytes());
+        let proof = HEXLOWER.encode(proof.as_ref());
+        Self { key, proof }
+    }
+
+    /// Returns the key of a form.
+    ///
+    /// # Errors
+    /// The form was not made for this caller.
+    pub(super) fn of(headers: &HeaderMap, form: &Fields) -> Result<Self, Problem> {
+        let (key, proof) = (form.get("key"), form.get("proof"));
+        let bytes = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
+        if key.is_empty() || hmac::verify(&secret(headers), key.as_bytes(), &bytes).is_err() {
+            let problem = "the form was made for another login; reload the page and try again";
+            return Err(Problem::new(FailureKind::Denied, problem));
+        }
+        Ok(Self {
+            key: key.to_owned(),
+            proof: proof.to_owned(),
+        })
+    }
+
+    /// Returns the request key of one step. The same step of the same form is carried out once.
+    pub(super) fn step(&self, step: &str) -> Option<RequestKey> {
+        request_key_of(format!("form-{}-{:016x}", self.key, hash::stable(step.as_bytes())))
+    }
+}
+
+fn request_key_of(key: String) -> Option<RequestKey> {
+    let namespace = String::new();
+    let key = request_key::Key::Caller(CallerKey { namespace, key });
+    Some(RequestKey { key: Some(key) })
+}
+
+#[derive(Template)]
+#[template(path = "login.html")]
+struct LoginPage<'a> {
+    version: &'a str,
+    problem: &'a str,
+    /// Page to show afterwards.
+    to: &'a str,
+}
+
+fn login_page(status: StatusCode, to: &str, problem: &str) -> Response {
+    let page = LoginPage {
+        version: assets::version(),
+        problem,
+        to: target(to),
+    };
+    match html(&page) {
+        Ok(page) => respond(status, &HeaderMap::new(), assets::HTML, page),
+        Err(problem) => problem.into_response(),
+    }
+}
+
+/// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
+fn target(to: &str) -> &str {
+    let is_page = to.starts_with("ui/") && !to.contains("//") && !to.contains(['\\', '\r', '\n']);
+    if is_page { to } else { "ui/now" }
+}
+
+/// Returns the way to the login page, for a request without a valid login.
+pub(super) fn login_link(page: &Uri, up: &str) -> String {
+    let path = page.path_and_query().map_or("", |path| path.as_str());
+    let to = Fields::default().with("to", path.trim_start_matches('/'));
+    to.link(&format!("{up}../login"))
+}
+
+/// Shows the login page.
+pub(super) async fn form(request: Request) -> Response {
+    let fields = Fields::parse(request.uri().query().unwrap_or_default().as_bytes());
+    login_page(StatusCode::OK, fields.get("to"), "")
+}
+
+/// Exchanges a one-time token for a session.
+pub(super) async fn log_in(State(ui): State<Ui>, request: Request) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let form = match read_form(body).await {
+        Ok(form) => form,
+        Err(problem) => return problem.into_response(),
+    };
+    let to = form.get("to");
+    match exchange(&ui, &mut parts, form.get("token")).await {
+        Ok(token) => {
+            let cookie = session(&root(&*ui.node, &parts), &token.to_text(), SESSION_S);
+            with_cookie(redirect(target(to)), cookie)
+        }
+        Err(problem) => login_page(problem.status, to, &problem.failure.message),
+    }
+}
+
+async fn exchange(ui: &Ui, parts: &mut Parts, given: &str) -> Result<Token, Problem> {
+    let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
+    let one_time: Token = given
+        .parse()
+        .map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
+    let authorization = HeaderValue::try_from(format!("Bearer {}", *one_time.to_text()));
+    let mut authorization = authorization.map_err(|_| refused("this is not a token".to_owned()))?;
+    authorization.set_sensitive(true);
+    parts.headers.insert(header::AUTHORIZATION, authorization);
+    let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
+    let request = LoginRequest {
+        request: request_key_of(format!("login-{:032x}", rand::random::<u128>())),
+        secret_sha256: secret.hash().0.to_vec().into(),
+        lifetime_ms: Some(SESSION_S * 1000),
+    };
+    let parts = &*parts;
+    // The same key: the token is used once.
+    let reply = until_known(|| Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone())));
+    let id = reply.await?.into_inner().token.map_or(0, |token| token.id);
+    Ok(Token::new(one_time.cluster, id, secret))
+}
+
+/// Repeats a call until its outcome is known, up to [`TRIES`] times.
+async fn until_known<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> Result<T, Problem> {
+    let mut tries = 1;
+    loop {
+        match call().await.map_err(Problem::from) {
+            Err(problem) if is_worth_another_try(problem.failure.kind()) && tries < TRIES => {
+                tries += 1;
+                tokio::time::sleep(BETWEEN_TRIES).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Ends a session on all nodes. This browser forgets it in any case.
+pub(super) async fn log_out(State(ui): State<Ui>, request: Request) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let root = root(&*ui.node, &parts);
+    // The token of `schedcli ui` is not a session, and stays.
+    let is_session = authorize(&mut parts, &root);
+    let form = match read_form(body).await {
+        Ok(form) => form,
+        Err(problem) => return problem.into_response(),
+    };
+    if let Err(problem) = FormKey::of(&parts.headers, &form) {
+        return problem.into_response();
+    }
+    let ended = if is_session { end(&ui, &parts).await } else { Ok(()) };
+    let response = match ended {
+        Ok(()) => redirect("login"),
+        Err(problem) => {
+            let text = "You are logged out here, but the session could not be ended for others who may have its cookie";
+            login_page(problem.status, "", &format!("{text}: {}", problem.failure.message))
+        }
+    };
+    with_cookie(response, session(&root, "", 0))
+}
+
+/// Revokes the token of a session.
+async fn end(ui: &Ui, parts: &Parts) -> Result<(), Problem> {
+    let request = LogoutRequest {
+        request: request_key_of(format!("logout-{:032x}", rand::random::<u128>())),
+    };
+    let reply = until_known(|| Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone())));
+    match reply.await {
+        // It was revoked already, perhaps by a try whose answer was lost.
+        Err(problem) if !problem.is(FailureKind::Unauthenticated) => Err(problem),
+        _ => Ok(()),
+    }
+}
+
+/// Adds a cookie to a response.
+pub(super) fn with_cookie(mut response: Response, cookie: String) -> Response {
+    if let Ok(cookie) = HeaderValue::try_from(cookie) {
+        response.headers_mut().append(header::SET_COOKIE, cookie);
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
+        let pair = |(name, value): &(&'static str, &str)| {
+            let name = axum::http::HeaderName::from_static(name);
+            (name, HeaderValue::from_str(value).unwrap())
+        };
+        HeaderMap::from_iter(pairs.iter().map(pair))
+    }
+
+    #[test]
+    fn cookies_are_found_by_their_whole_name() {
+        let headers = headers(&[("cookie", "a=1; __Host-sched=x_y; __Host-sched-b=2")]);
+        assert_eq!(cookie(&headers, SESSION), Some("x_y"));
+        assert_eq!(cookie(&headers, "a"), Some("1"));
+        assert_eq!(cookie(&headers, "sched"), None);
+    }
+
+    #[test]
+    fn a_form_belongs_to_one_login() {
+        let ann = headers(&[("authorization", "Bearer ann")]);
+        let made = FormKey::new(&ann);
+        let form = Fields::default().with("key", &made.key).with("proof", &made.proof);
+        let read = FormKey::of(&ann, &form).unwrap();
+        assert_eq!(read.step("retry 1:2"), made.step("retry 1:2"));
+        assert_ne!(made.step("retry 1:2"), made.step("retry 1:3"));
+        let bob = headers(&[("authorization", "Bearer bob")]);
+        for (headers, form) in [
+            (&bob, form.clone()),
+            (&ann, form.with("key", "other")),
+            (&ann, form.with("proof", "")),
+            (&ann, form.with("proof", "zz")),
+            (&ann, Fields::default()),
+        ] {
+            assert_eq!(FormKey::of(headers, &form).unwrap_err().status, StatusCode::FORBIDDEN);
+        }
+    }
+
+    #[test]
+    fn a_login_leads_to_a_page_of_the_dashboard() {
+        assert_eq!(target("ui/runs/42:1?from=7"), "ui/runs/42:1?from=7");
+        for foreign in [
+            "",
+            "//example.org",
+            "https://example.org",
+            "ui//example.org",
+            "/ui/now",
+            "ui/\\x",
+            "ui/\r\nx",
+        ] {
+            assert_eq!(target(foreign), "ui/now", "{foreign}");
+        }
+    }
+}

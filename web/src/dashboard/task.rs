@@ -1,0 +1,339 @@
+//! One task: its state and the reason, its history, its next occurrences, and its definition.
+
+use super::charts::{Occurrence, occurrences};
+use super::items::{RunRow, id_ref, namespace_of, ran_ms, run_link, schedule_of, state_of, task_name};
+use super::visit::{Content, Visit};
+use super::words::{Clock, escape, length};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::Timestamp;
+use sched_core::call::Call;
+use sched_core::ids::TaskRef;
+use sched_core::task::{catch_panic, compile_schedule};
+use sched_document::view::{run_id, run_state, spec_of};
+use sched_document::{Document, yaml};
+use sched_proto::convert::to_wire;
+use sched_proto::v1::explain_request::Subject;
+use sched_proto::v1::{self, RunState, ledger_line::Fact};
+
+/// Runs that are shown.
+const RUNS_MAX: u32 = 50;
+/// Number of future occurrences to draw.
+const AHEAD_MAX: usize = 10;
+/// Number of future occurrences to list.
+const NEXT_MAX: usize = 5;
+const DAY_MS: i64 = 86_400_000;
+/// How far ahead occurrences are looked for. The next one is always shown.
+const AHEAD_MS: i64 = 14 * DAY_MS;
+/// How far ahead changes of the clock are shown.
+const CHANGES_MS: i64 = 60 * DAY_MS;
+
+#[derive(Template)]
+#[template(path = "task.html")]
+struct Page {
+    up: String,
+    id: u64,
+    name: String,
+    namespace: String,
+    state: String,
+    kind: &'static str,
+    may_change: bool,
+    may_delete: bool,
+    is_paused: bool,
+    is_failing: bool,
+    zone: String,
+    lines: Vec<String>,
+    has_occurrences: bool,
+    occurrences: String,
+    schedule: String,
+    next: String,
+    clock_changes: Vec<String>,
+    history: Vec<Line>,
+    created: String,
+    definition: String,
+}
+
+/// A run or a line of the ledger.
+struct Line {
+    /// When it was due; the last one of several.
+    due: i64,
+    /// The run as HTML, or what happened instead.
+    run: String,
+    row: RunRow,
+}
+
+/// Reads a task that is given by its id or its name. The link can name the namespace.
+pub(super) fn task_ref(visit: &Visit, task: &str) -> v1::TaskRef {
+    to_wire::task_ref(&TaskRef::read(task, visit.query.get("namespace")))
+}
+
+pub(super) async fn show(visit: &Visit, task: &str) -> Result<Content, Problem> {
+    let request = v1::GetTaskRequest {
+        task: Some(task_ref(visit, task)),
+    };
+    let reply = visit.scheduler().get_task(visit.read(request)).await?.into_inner();
+    let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
+    let (lines, runs, ahead) = tokio::try_join!(
+        explain(visit, Subject::Task(id_ref(task.id).unwrap_or_default())),
+        runs(visit, task.id),
+        ahead(visit, &task),
+    )?;
+    let marks = marks(visit, &runs, &ledger, (&task, &ahead));
+    let history = history(visit, task.id, &runs, ledger);
+    let name = task_name(&task);
+    let (state, kind) = state_of(&task);
+    let next = ahead.iter().take(NEXT_MAX).map(|at| visit.clock.time(*at));
+    let page = Page {
+        up: visit.up.clone(),
+        id: task.id,
+        namespace: namespace_of(&task),
+        state,
+        kind,
+        may_change: visit.may(Call::Pause),
+        may_delete: visit.may(Call::DeleteHistory),
+        is_paused: task.pause.is_some(),
+        is_failing: task.failing_since_unix_ms.is_some(),
+        zone: visit.clock.name.clone(),
+        lines,
+        has_occurrences: !marks.is_empty(),
+        occurrences: occurrences(&marks),
+        schedule: schedule_of(visit, &task),
+        next: match next.collect::<Vec<_>>() {
+            next if next.is_empty() => "It has no further start.".to_owned(),
+            next => next.join(", "),
+        },
+        clock_changes: clock_changes(visit, &task),
+        history,
+        created: created(&visit.clock, &task),
+        definition: definition(&task)?,
+        name: name.clone(),
+    };
+    Content::new(&name, &page)
+}
+
+fn created(clock: &Clock, task: &v1::Task) -> String {
+    let at = clock.exact(task.created_at_unix_ms);
+    let by = if task.by.is_empty() {
+        String::new()
+    } else {
+        format!(" by {}", escape(&task.by))
+    };
+    format!("created {at}{by}, generation {}", task.generation)
+}
+
+/// Returns the document that describes a task, as YAML.
+pub(super) fn definition(task: &v1::Task) -> Result<String, Problem> {
+    let unknown = |why: String| Problem::new(v1::FailureKind::Unsupported, why);
+    let spec = spec_of(task).ok_or_else(|| unknown("This release does not know this form of task.".to_owned()))?;
+    yaml::to_string(&Document::of(&spec)).map_err(|error| unknown(error.to_string()))
+}
+
+/// Explains a task or run, with times in the viewer's zone.
+pub(super) async fn explain(visit: &Visit, subject: Subject) -> Result<Vec<String>, Problem> {
+    let request = visit.read(v1::ExplainRequest { subject: Some(subject) });
+    let lines = visit.scheduler().explain(request).await?.into_inner().lines;
+    Ok(lines.iter().map(|line| visit.clock.in_text(line)).collect())
+}
+
+async fn runs(visit: &Visit, task: u64) -> Result<Vec<v1::Run>, Problem> {
+    let request = v1::ListRunsRequest {
+        task: id_ref(task),
+        limit: RUNS_MAX,
+        ..v1::ListRunsRequest::default()
+    };
+    Ok(visit
+        .scheduler()
+        .list_runs(visit.read(request))
+        .await?
+        .into_inner()
+        .runs)
+}
+
+/// Returns the next occurrences.
+async fn ahead(visit: &Visit, task: &v1::Task) -> Result<Vec<i64>, Problem> {
+    let now = visit.clock.now;
+    let request = v1::TimelineRequest {
+        from_unix_ms: now,
+        to_unix_ms: now + AHEAD_MS,
+        task: id_ref(task.id),
+        ..v1::TimelineRequest::default()
+    };
+    let tasks = visit
+        .scheduler()
+        .timeline(visit.read(request))
+        .await?
+        .into_inner()
+        .tasks;
+    let soon = tasks
+        .into_iter()
+        .next()
+        .map(|task| task.ahead_unix_ms)
+        .unwrap_or_default();
+    if !soon.is_empty() {
+        return Ok(soon);
+    }
+    let next = match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
+        Some(v1::next_run::Next::AtUnixMs(at)) if task.closed_by.is_none() => Some(*at),
+        _ => task.next_open_unix_ms,
+    };
+    Ok(next.into_iter().collect())
+}
+
+/// Returns the effect of the next clock changes on the schedule.
+fn clock_changes(visit: &Visit, task: &v1::Task) -> Vec<String> {
+    let changes = || {
+        let spec = spec_of(task)?;
+        let zone = spec.time_zone().unwrap_or("UTC");
+        let recurrence = compile_schedule(&spec, &*visit.ui.node.zones()).ok()?;
+        let now = Timestamp::from_millis(visit.clock.now);
+        let changes = recurrence.clock_changes(now, now.plus_millis(CHANGES_MS), zone);
+        Some(changes.into_iter().map(|change| change.text).collect())
+    };
+    catch_panic(changes).flatten().unwrap_or_default()
+}
+
+/// Returns the marks to draw, oldest first.
+fn marks(
+    visit: &Visit,
+    runs: &[v1::Run],
+    ledger: &[v1::LedgerLine],
+    (task, ahead): (&v1::Task, &[i64]),
+) -> Vec<Occurrence> {
+    let clock = &visit.clock;
+    let mut marks: Vec<(i64, Occurrence)> = Vec::with_capacity(runs.len() + AHEAD_MAX);
+    for run in runs {
+        let id = run_id(run.id.unwrap_or_default());
+        let ms = ran_ms(visit, run).unwrap_or(0);
+        let state = run_state(run.state());
+        let class = match run.state() {
+            RunState::Finished | RunState::Running | RunState::Assigned => "ok",
+            RunState::Failed | RunState::Lost => "no",
+            RunState::Terminated | RunState::Pending | RunState::Unspecified => "open",
+        };
+        let title = format!(
+            "{id} {state}, {}, {}",
+            clock.short(run.scheduled_at_unix_ms),
+            length(ms)
+        );
+        let link = format!("{}runs/{id}", visit.up);
+        let mark = Occurrence { class, ms, link, title };
+        marks.push((run.scheduled_at_unix_ms, mark));
+    }
+    // Older lines are about occurrences that are not drawn.
+    let oldest = runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
+    for line in ledger {
+        let (class, at, title) = match &line.fact {
+            Some(Fact::Missed(missed)) => ("out", missed.last_unix_ms, format!("{} missed", missed.count)),
+            Some(Fact::Skipped(skipped)) => ("skip-mark", skipped.scheduled_at_unix_ms, "skipped".to_owned()),
+            Some(Fact::Closed(closed)) => ("skip-mark", closed.last_unix_ms, format!("{} closed", closed.count)),
+            _ => continue,
+        };
+        if at >= oldest {
+            let (link, title) = ("#runs".to_owned(), format!("{title}, {}", clock.short(at)));
+            marks.push((
+                at,
+                Occurrence {
+                    class,
+                    ms: 0,
+                    link,
+                    title,
+                },
+            ));
+        }
+    }
+    marks.sort_by_key(|(at, _)| *at);
+    let usual = task.usual_ms.unwrap_or(0);
+    let ahead = ahead.iter().take(AHEAD_MAX).map(|at| Occurrence {
+        class: "ahead",
+        ms: usual,
+        link: "#next".to_owned(),
+        title: clock.short(*at),
+    });
+    marks.into_iter().map(|(_, mark)| mark).chain(ahead).collect()
+}
+
+/// Returns runs and lines as one list, newest first.
+fn history(visit: &Visit, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<Line> {
+    let of_run = |run: &v1::Run| {
+        let row = RunRow::new(visit, run);
+        Line {
+            due: run.scheduled_at_unix_ms,
+            run: run_link(visit, &row.id, &row.id),
+            row,
+        }
+    };
+    let mut lines: Vec<Line> = runs.iter().map(of_run).collect();
+    let oldest = match runs.len() < RUNS_MAX as usize {
+        true => i64::MIN,
+        false => runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms),
+    };
+    let of_ledger = ledger.into_iter().filter_map(|line| of_ledger(visit, task, line));
+    lines.extend(of_ledger.filter(|line| line.due >= oldest));
+    lines.sort_by_key(|line| std::cmp::Reverse(line.due));
+    lines
+}
+
+fn of_ledger(visit: &Visit, task: u64, line: v1::LedgerLine) -> Option<Line> {
+    let several = |count: u64| {
+        if count > 1 {
+            format!("{count} starts")
+        } else {
+            String::new()
+        }
+    };
+    let (state, kind, first, last, count, reason) = match line.fact? {
+        Fact::Missed(line) => (
+            "MISSED",
+            "missed",
+            line.first_unix_ms,
+            line.last_unix_ms,
+            line.count,
+            line.reason,
+        ),
+        Fact::Skipped(line) => {
+            let at = line.scheduled_at_unix_ms;
+            ("SKIPPED", "off", at, at, 1, line.reason)
+        }
+        Fact::Closed(line) => {
+            let reason = format!("closed by the calendar {}", line.calendar);
+            (
+                "SKIPPED",
+                "off",
+                line.first_unix_ms,
+                line.last_unix_ms,
+                line.count,
+                reason,
+            )
+        }
+        Fact::DrainFailed(fact) => ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, fact.reason),
+        Fact::StaleReport(fact) => {
+            let run = fact.run.map(run_id).unwrap_or_default();
+            let reason = format!(
+                "{} reported {run} late: {}. It may have overlapped the next attempt",
+                fact.worker, fact.verdict
+            );
+            ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, reason)
+        }
+        Fact::Resolved(fact) => {
+            let run = fact.run.map(run_id).unwrap_or_default();
+            let reason = format!("{} resolved {run} as {}", fact.principal, fact.resolution);
+            ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, reason)
+        }
+    };
+    let has_action = kind == "missed" && visit.may(Call::Backfill);
+    Some(Line {
+        due: last,
+        run: several(count),
+        row: RunRow {
+            id: format!("line-{last}"),
+            state: state.to_owned(),
+            kind,
+            at: visit.clock.span(first, last),
+            reason,
+            has_action,
+            action: format!("backfill {task} {first} {last}"),
+            label: "Run them",
+            ..RunRow::default()
+        },
+    })
+}

@@ -1,0 +1,196 @@
+//! The list of tasks.
+
+use super::fields::Fields;
+use super::items::TaskRow;
+use super::search::Search;
+use super::visit::{Content, Visit};
+use super::words::{count, link, number};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1::{self, TaskOrder, TaskState};
+
+/// Rows of a page.
+const ROWS: u32 = 50;
+
+/// An entry of a selection.
+pub(super) struct Choice {
+    pub(super) value: &'static str,
+    pub(super) name: &'static str,
+    pub(super) is_current: bool,
+}
+
+/// Returns the entries of a selection.
+pub(super) fn choices(all: &[(&'static str, &'static str)], current: &str) -> Vec<Choice> {
+    let choice = |(value, name): &(&'static str, &'static str)| Choice {
+        value,
+        name,
+        is_current: *value == current,
+    };
+    all.iter().map(choice).collect()
+}
+
+/// Which tasks are shown.
+const SHOWN: [(&str, &str); 9] = [
+    ("", "all, by name"),
+    ("failing", "failing"),
+    ("missed", "missed a start"),
+    ("paused", "paused"),
+    ("due", "due next"),
+    ("running", "running"),
+    ("failed", "ended: failed"),
+    ("finished", "ended: finished"),
+    ("terminated", "ended: dequeued"),
+];
+
+#[derive(Template)]
+#[template(path = "tasks.html")]
+struct Page {
+    may_change: bool,
+    may_submit: bool,
+    query: String,
+    choices: Vec<Choice>,
+    count: String,
+    filter: String,
+    rows: Vec<TaskRow>,
+    all: String,
+    all_count: String,
+    more: String,
+}
+
+/// Returns the call behind the filters of a link.
+pub(super) fn request(fields: &Fields) -> v1::ListTasksRequest {
+    let search = Search::parse(fields.get("q"));
+    let order = match fields.get("show") {
+        "failing" => TaskOrder::Failing,
+        "missed" => TaskOrder::Missed,
+        "paused" => TaskOrder::Paused,
+        "due" => TaskOrder::Due,
+        "running" | "failed" | "finished" | "terminated" => TaskOrder::Unspecified,
+        _ => TaskOrder::Name,
+    };
+    let state = match fields.get("show") {
+        "running" => Some(TaskState::Running),
+        "failed" => Some(TaskState::Failed),
+        "finished" => Some(TaskState::Finished),
+        "terminated" => Some(TaskState::Terminated),
+        _ => None,
+    };
+    // Prefixes of names have an index.
+    let is_beginning = order == TaskOrder::Name && fields.get("within").is_empty();
+    let (name, text) = match is_beginning {
+        true => (search.text, String::new()),
+        false => (String::new(), search.text),
+    };
+    v1::ListTasksRequest {
+        namespace: search.namespace,
+        labels: search.labels,
+        states: state.into_iter().map(Into::into).collect(),
+        order: order.into(),
+        name,
+        text,
+        cursor: fields.get("cursor").to_owned(),
+        limit: ROWS,
+        ..v1::ListTasksRequest::default()
+    }
+}
+
+async fn list(visit: &Visit, fields: &Fields) -> Result<v1::ListTasksReply, Problem> {
+    let request = visit.read(request(fields));
+    Ok(visit.scheduler().list_tasks(request).await?.into_inner())
+}
+
+pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
+    let mut fields = visit.query.clone();
+    let mut reply = list(visit, &fields).await?;
+    let is_search = !Search::parse(fields.get("q")).text.is_empty();
+    let by_beginning = is_search && fields.get("show").is_empty() && fields.get("within").is_empty();
+    if by_beginning && reply.tasks.is_empty() && reply.cursor.is_empty() {
+        fields = fields.with("within", "1");
+        reply = list(visit, &fields).await?;
+    }
+    let status = visit.read(v1::StatusRequest {});
+    let status = visit.scheduler().status(status).await?.into_inner();
+    let rows: Vec<_> = reply.tasks.iter().map(|task| TaskRow::new(visit, task)).collect();
+    let total = total(&fields, &status);
+    let is_whole = reply.cursor.is_empty() && fields.get("cursor").is_empty();
+    let all = total.or(is_whole.then_some(rows.len() as u64));
+    let at_most = u64::from(PAGE_ITEMS_MAX);
+    let mut more = String::new();
+    if !reply.cursor.is_empty() {
+        let next = fields.with("cursor", &reply.cursor).link("tasks");
+        // The node looked at many names and found few.
+        let name = if rows.len() < ROWS as usize {
+            "Continue the search"
+        } else {
+            "Next page"
+        };
+        more = link(&next, name);
+    } else if by_beginning && !rows.is_empty() {
+        let within = fields.with("within", "1").with("cursor", "").link("tasks");
+        more = link(&within, "Names that contain this text");
+    }
+    let page = Page {
+        may_change: visit.may(Call::Pause),
+        may_submit: visit.may(Call::Submit),
+        query: fields.get("q").to_owned(),
+        choices: choices(&SHOWN, fields.get("show")),
+        count: match total {
+            Some(total) => format!("{} of {}", number(rows.len() as u64), count(total, "task")),
+            None => count(rows.len() as u64, "task"),
+        },
+        // Newer tasks are not included.
+        filter: fields
+            .with("cursor", "")
+            .with("before", &visit.clock.now.to_string())
+            .to_query(),
+        rows,
+        all: match all {
+            Some(all) => format!("All {} that match", number(all)),
+            None => "All that match".to_owned(),
+        },
+        all_count: all.map_or_else(|| format!("the first {}", number(at_most)), number),
+        more,
+    };
+    Content::new("Tasks", &page)
+}
+
+/// Returns how many tasks there are on all pages, if the cluster counts them.
+fn total(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
+    if status.counts_hidden || !fields.get("q").is_empty() {
+        return None;
+    }
+    match fields.get("show") {
+        "failing" => Some(status.failing),
+        "paused" => Some(status.paused),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_become_calls() {
+        let of = |query: &str| request(&Fields::parse(query.as_bytes()));
+        let plain = of("");
+        assert_eq!(
+            (plain.order(), plain.limit, plain.states.len()),
+            (TaskOrder::Name, ROWS, 0)
+        );
+        let found = of("q=back+team%3Dops+namespace:shop&cursor=x");
+        assert_eq!((found.name.as_str(), found.text.as_str()), ("back", ""));
+        assert_eq!(
+            (found.labels["team"].as_str(), found.namespace.as_deref()),
+            ("ops", Some("shop"))
+        );
+        assert_eq!(found.cursor, "x");
+        let within = of("q=back&within=1");
+        assert_eq!((within.name.as_str(), within.text.as_str()), ("", "back"));
+        let failing = of("q=back&show=failing");
+        assert_eq!((failing.order(), failing.text.as_str()), (TaskOrder::Failing, "back"));
+        assert_eq!(of("show=finished").states, [i32::from(TaskState::Finished)]);
+    }
+}

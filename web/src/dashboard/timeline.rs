@@ -1,0 +1,299 @@
+//! Past and future runs in a range of time: all tasks on one scale.
+
+use super::charts::{Range, minutes, row};
+use super::items::name_of;
+use super::runs::instant_of;
+use super::search::Search;
+use super::visit::{Content, Visit};
+use super::words::{Clock, count, length, link};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_document::instant;
+use sched_proto::v1;
+use std::collections::BTreeMap;
+
+const HOUR_MS: i64 = 3_600_000;
+const DAY_MS: i64 = 24 * HOUR_MS;
+/// Half the range when the link names none.
+const AROUND_MS: i64 = 12 * HOUR_MS;
+/// Tasks that are shown; those with failures come first when there are more.
+const ROWS_MAX: u32 = 100;
+/// Starts that are later than this stand out in the table.
+const LATE_MS: u64 = 1000;
+
+#[derive(Template)]
+#[template(path = "timeline.html")]
+struct Page {
+    from: String,
+    to: String,
+    query: String,
+    ranges: String,
+    minutes: String,
+    rows: Vec<Row>,
+    more: String,
+    has_lateness: bool,
+    hours: Vec<String>,
+    lateness: Vec<Day>,
+    lateness_link: String,
+}
+
+struct Row {
+    id: u64,
+    name: String,
+    link: String,
+    /// The chart in words.
+    text: String,
+    chart: String,
+}
+
+/// Lateness of the hours of a day.
+struct Day {
+    name: String,
+    hours: Vec<Hour>,
+}
+
+#[derive(Clone, Default)]
+struct Hour {
+    text: String,
+    is_late: bool,
+}
+
+pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
+    let (fields, clock) = (&visit.query, &visit.clock);
+    let from = instant_of("from", fields.get("from"), clock)?;
+    let to = instant_of("to", fields.get("to"), clock)?;
+    let range = match (from, to) {
+        (None, None) => Range {
+            from: clock.now - AROUND_MS,
+            to: clock.now + AROUND_MS,
+        },
+        (from, to) => Range {
+            from: from.unwrap_or(clock.now),
+            to: to.unwrap_or_else(|| from.unwrap_or(clock.now).saturating_add(DAY_MS)),
+        },
+    };
+    let search = Search::parse(fields.get("q"));
+    let request = v1::TimelineRequest {
+        from_unix_ms: range.from,
+        to_unix_ms: range.to,
+        namespace: search.namespace,
+        labels: search.labels,
+        text: search.text,
+        limit: ROWS_MAX,
+        ..v1::TimelineRequest::default()
+    };
+    let reply = visit.scheduler().timeline(visit.read(request)).await?.into_inner();
+    let may_count = visit.may(Call::Minutes);
+    let minutes = match may_count {
+        true => minutes(&read(visit, range).await?, range, clock, ""),
+        false => String::new(),
+    };
+    let wants_lateness = may_count && !fields.get("late").is_empty();
+    let lateness = match wants_lateness {
+        true => lateness(&read(visit, week(clock)).await?, clock),
+        false => Vec::new(),
+    };
+    let shown = reply.tasks.len() as u64;
+    let page = Page {
+        from: clock.field(range.from),
+        to: clock.field(range.to),
+        query: fields.get("q").to_owned(),
+        ranges: ranges(visit, range),
+        minutes,
+        rows: reply.tasks.iter().map(|task| of_task(task, range, clock.now)).collect(),
+        more: match (reply.more, fields.get("q").is_empty()) {
+            (true, true) => format!(
+                "{}; there are more. Choose a shorter time, or search.",
+                count(shown, "task")
+            ),
+            (true, false) => format!(
+                "{}; there may be more. Choose a shorter time, or search for the beginning of a name.",
+                count(shown, "task")
+            ),
+            (false, _) => count(shown, "task"),
+        },
+        has_lateness: wants_lateness,
+        hours: (0..24).map(|hour| format!("{hour:02}")).collect(),
+        lateness,
+        lateness_link: match may_count && !wants_lateness {
+            true => link(
+                &fields.with("late", "1").link("timeline"),
+                "Lateness of the last 7 days",
+            ),
+            false => String::new(),
+        },
+    };
+    Content::new("Timeline", &page)
+}
+
+async fn read(visit: &Visit, range: Range) -> Result<v1::MinutesReply, Problem> {
+    let request = visit.read(v1::MinutesRequest {
+        from_unix_ms: range.from,
+        to_unix_ms: range.to,
+    });
+    Ok(visit.scheduler().minutes(request).await?.into_inner())
+}
+
+fn of_task(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
+    let mut parts = Vec::new();
+    if !task.runs.is_empty() {
+        let runs = u64::from(task.ended).max(task.runs.len() as u64);
+        parts.push(format!("{}, {} failed", count(runs, "run"), task.failed));
+    }
+    if !task.ahead_unix_ms.is_empty() {
+        let more = if task.more_ahead { "more than " } else { "" };
+        parts.push(format!(
+            "{more}{} to come",
+            count(task.ahead_unix_ms.len() as u64, "start")
+        ));
+    }
+    Row {
+        id: task.id,
+        name: name_of(task.name.as_deref(), task.id),
+        link: format!("tasks/{}", task.id),
+        text: parts.join(", "),
+        chart: row(task, range, now, ""),
+    }
+}
+
+/// Returns links to other ranges.
+fn ranges(visit: &Visit, range: Range) -> String {
+    let (fields, now) = (&visit.query, visit.clock.now);
+    let to = |name: &str, from: i64, to: i64| {
+        let fields = fields.with("from", &from.to_string()).with("to", &to.to_string());
+        link(&fields.link("timeline"), name)
+    };
+    let length = range.to.saturating_sub(range.from);
+    let (evening, morning) = night(&visit.clock);
+    [
+        to("tonight", evening, morning),
+        to("last 24 h", now - DAY_MS, now),
+        to("‹ earlier", range.from.saturating_sub(length), range.from),
+        to("later ›", range.to, range.to.saturating_add(length)),
+    ]
+    .join(" ")
+}
+
+/// Returns the beginning and end of the current night, or of the next one during the day.
+fn night(clock: &Clock) -> (i64, i64) {
+    let at = |unix_ms: i64, time: &str| {
+        let day = clock
+            .local(unix_ms)
+            .map(|at| at.strftime("%Y-%m-%d").to_string())
+            .unwrap_or_default();
+        instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
+    };
+    let morning = at(clock.now, "08:00");
+    if clock.now < morning {
+        return (at(clock.now - DAY_MS, "18:00"), morning);
+    }
+    (at(clock.now, "18:00"), at(clock.now + DAY_MS, "08:00"))
+}
+
+fn week(clock: &Clock) -> Range {
+    Range {
+        from: clock.now - 7 * DAY_MS,
+        to: clock.now,
+    }
+}
+
+/// Returns the 99th percentile of lateness for each hour of each day.
+fn lateness(reply: &v1::MinutesReply, clock: &Clock) -> Vec<Day> {
+    let mut days: BTreeMap<String, Vec<Vec<u64>>> = BTreeMap::new();
+    for minute in &reply.past {
+        let Some(at) = clock.local(minute.begins_unix_ms) else {
+            continue;
+        };
+        let hours = days
+            .entry(at.strftime("%Y-%m-%d").to_string())
+            .or_insert_with(|| vec![Vec::new(); 24]);
+        let Some(buckets) = usize::try_from(at.hour()).ok().and_then(|hour| hours.get_mut(hour)) else {
+            continue;
+        };
+        buckets.resize(buckets.len().max(minute.started.len()), 0);
+        for (sum, runs) in buckets.iter_mut().zip(&minute.started) {
+            *sum += u64::from(*runs);
+        }
+    }
+    let hour = |buckets: &Vec<u64>| {
+        let all: u64 = buckets.iter().sum();
+        if all == 0 {
+            return Hour::default();
+        }
+        let mut left = all - all / 100;
+        let bucket = buckets.iter().position(|runs| {
+            left = left.saturating_sub(*runs);
+            left == 0
+        });
+        let most = bucket.and_then(|bucket| reply.late_ms_max.get(bucket)).copied();
+        Hour {
+            text: most.map_or_else(|| "later".to_owned(), length),
+            is_late: most.is_none_or(|most| most > LATE_MS),
+        }
+    };
+    let day = |(name, hours): (String, Vec<Vec<u64>>)| Day {
+        name,
+        hours: hours.iter().map(hour).collect(),
+    };
+    days.into_iter().rev().map(day).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jiff::tz::TimeZone;
+
+    fn clock(now: &str) -> Clock {
+        Clock {
+            zone: TimeZone::get("Europe/Zurich").unwrap(),
+            name: "Europe/Zurich".to_owned(),
+            now: now.parse::<jiff::Timestamp>().unwrap().as_millisecond(),
+        }
+    }
+
+    #[test]
+    fn a_night_is_the_one_at_hand() {
+        let of = |now: &str| {
+            let clock = clock(now);
+            let (from, to) = night(&clock);
+            (clock.field(from), clock.field(to))
+        };
+        let first = ("2027-02-28 18:00".to_owned(), "2027-03-01 08:00".to_owned());
+        assert_eq!(of("2027-03-01T02:00:00Z"), first);
+        assert_eq!(of("2027-02-28T12:00:00Z"), first);
+        // The clock changes in the night.
+        let spring = clock("2027-03-27T20:00:00Z");
+        let (from, to) = night(&spring);
+        assert_eq!(to - from, 13 * HOUR_MS);
+    }
+
+    #[test]
+    fn lateness_leaves_out_one_start_in_a_hundred() {
+        let clock = clock("2027-03-01T12:00:00Z");
+        let minute = |at: &str, started: Vec<u32>| v1::Minute {
+            begins_unix_ms: at.parse::<jiff::Timestamp>().unwrap().as_millisecond(),
+            started,
+            ..v1::Minute::default()
+        };
+        let reply = v1::MinutesReply {
+            past: vec![
+                minute("2027-03-01T08:00:00Z", vec![60, 0, 0]),
+                minute("2027-03-01T08:59:00Z", vec![139, 0, 1]),
+                minute("2027-03-01T09:00:00Z", vec![1, 0, 1]),
+            ],
+            late_ms_max: vec![5, 50],
+            ..v1::MinutesReply::default()
+        };
+        let days = lateness(&reply, &clock);
+        assert_eq!(
+            (days.len(), days[0].name.as_str(), days[0].hours.len()),
+            (1, "2027-03-01", 24)
+        );
+        let texts: Vec<_> = days[0].hours[9..12]
+            .iter()
+            .map(|hour| (hour.text.as_str(), hour.is_late))
+            .collect();
+        assert_eq!(texts, [("5 ms", false), ("later", true), ("", false)]);
+    }
+}

@@ -1,0 +1,332 @@
+//! A request to the dashboard: its caller, filters and time zone.
+
+use super::assets::{self, HTML, respond};
+use super::fields::Fields;
+use super::session::{self, FormKey, with_cookie};
+use super::words::{Clock, escape, length};
+use super::{Ui, redirect};
+use crate::backend::{Backend, Transport};
+use crate::problem::Problem;
+use askama::Template;
+use axum::body::{Body, to_bytes};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::response::Response;
+use jiff::tz::TimeZone;
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_proto::metadata::{UNCONFIRMED, set_here};
+use sched_proto::v1::scheduler_client::SchedulerClient;
+use sched_proto::v1::{FailureKind, StatusReply, StatusRequest};
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::metadata::MetadataValue;
+
+/// Largest form: a task document with its files.
+const FORM_BYTES_MAX: usize = 1024 * 1024;
+/// How long a page waits for a quorum. After that, it shows what this node knows.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(300);
+/// Cookie with the viewer's time zone. The script sets it, too.
+pub(super) const ZONE: &str = "sched-zone";
+/// Cookie with the message that the next page shows.
+const MESSAGE: &str = "sched-message";
+/// Folder of all pages.
+const FOLDER: &str = "/ui/";
+/// Placeholder in templates for the hidden fields of a form. Escaped texts cannot contain it.
+const FORM: &str = "<!--form-->";
+
+/// A request to the dashboard.
+pub(super) struct Visit {
+    pub(super) ui: Ui,
+    pub(super) parts: Parts,
+    pub(super) access: Access,
+    pub(super) query: Fields,
+    pub(super) clock: Clock,
+    /// Relative path from the page to the folder of all pages: empty, or `../`.
+    pub(super) up: String,
+    /// A quorum has confirmed this node's tables. Otherwise the page shows what they have.
+    pub(super) is_confirmed: bool,
+    /// The path under which the browser sees this node.
+    root: String,
+    /// The browser has logged in. Otherwise it is behind `schedcli ui`.
+    is_session: bool,
+}
+
+/// A rendered page, before the parts that differ between viewers.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Content {
+    pub(super) status: StatusCode,
+    pub(super) title: String,
+    pub(super) html: String,
+    /// Warning about the whole page.
+    pub(super) warning: String,
+    /// When to ask again, if the page could not be rendered now.
+    pub(super) retry_after_s: Option<u64>,
+}
+
+impl Content {
+    /// Renders the content of a page.
+    ///
+    /// # Errors
+    /// The template fails, which never happens.
+    pub(super) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
+        Ok(Self {
+            title: title.to_owned(),
+            html: html(template)?,
+            ..Self::default()
+        })
+    }
+}
+
+/// Renders a template.
+pub(super) fn html(template: &impl Template) -> Result<String, Problem> {
+    let error = |error: askama::Error| Problem::new(FailureKind::Internal, format!("a page was not rendered: {error}"));
+    template.render().map_err(error)
+}
+
+/// Reads a form.
+pub(super) async fn read_form(body: Body) -> Result<Fields, Problem> {
+    let bytes = to_bytes(body, FORM_BYTES_MAX).await;
+    let bytes = bytes.map_err(|error| Problem::malformed("form", format!("the form did not arrive: {error}")))?;
+    Ok(Fields::parse(&bytes))
+}
+
+/// A page in the navigation.
+struct Tab {
+    name: &'static str,
+    path: &'static str,
+    is_current: bool,
+}
+
+const TABS: [(&str, &str); 5] = [
+    ("Now", "now"),
+    ("Tasks", "tasks"),
+    ("Runs", "runs"),
+    ("Timeline", "timeline"),
+    ("Cluster", "cluster"),
+];
+
+struct Note {
+    kind: &'static str,
+    text: String,
+}
+
+#[derive(Template)]
+#[template(path = "layout.html")]
+struct Layout<'a> {
+    title: &'a str,
+    up: &'a str,
+    version: &'a str,
+    pages: Vec<Tab>,
+    zone: &'a str,
+    is_session: bool,
+    user: &'a str,
+    notes: Vec<Note>,
+    content: &'a str,
+}
+
+impl Visit {
+    /// Brings this node's tables up to date, so that a session that has ended elsewhere is refused here. Then authenticates the caller of a
+    /// request, and reads its parameters.
+    ///
+    /// # Errors
+    /// The caller has no valid token.
+    pub(super) async fn open(ui: Ui, mut parts: Parts) -> Result<Self, Problem> {
+        let is_confirmed = confirm(&*ui.node).await;
+        let root = session::root(&*ui.node, &parts);
+        let is_session = session::authorize(&mut parts, &root);
+        let access = ui.node.authenticate(&parts, &[]).await?;
+        let query = Fields::parse(parts.uri.query().unwrap_or_default().as_bytes());
+        let (zone, name) = zone(&ui, &parts, &query);
+        let now = ui.node.now().as_millis();
+        Ok(Self {
+            up: up(parts.uri.path()),
+            clock: Clock { zone, name, now },
+            ui,
+            parts,
+            access,
+            query,
+            is_confirmed,
+            root,
+            is_session,
+        })
+    }
+
+    /// Returns a client with the caller's rights.
+    pub(super) fn scheduler(&self) -> SchedulerClient<Transport> {
+        SchedulerClient::new(Transport::new(&self.ui.node, &self.parts))
+    }
+
+    /// Returns a call that this node answers from its own tables. They were brought up to date once for all calls of a page.
+    pub(super) fn read<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        request
+            .metadata_mut()
+            .insert(UNCONFIRMED, MetadataValue::from_static("1"));
+        set_here(request.metadata_mut());
+        request
+    }
+
+    /// Returns a call that the leader answers, which alone knows workers and the progress of runs. Without a quorum, this node does.
+    pub(super) fn ask<T>(&self, message: T) -> tonic::Request<T> {
+        match self.is_confirmed {
+            true => tonic::Request::new(message),
+            false => self.read(message),
+        }
+    }
+
+    /// Returns a warning with the age of a page's data, if no quorum has confirmed it.
+    pub(super) async fn warning(&self) -> String {
+        let Ok(status) = self.scheduler().status(self.read(StatusRequest {})).await else {
+            return "No quorum has confirmed this page. Changes are not possible.".to_owned();
+        };
+        let StatusReply {
+            node,
+            leader,
+            state_unix_ms: known,
+            ..
+        } = status.into_inner();
+        let age = length(self.clock.now.abs_diff(known));
+        let problem = match leader {
+            Some(_) => "The leader does not answer.",
+            None => "There is no leader.",
+        };
+        let at = self.clock.short(known);
+        format!("{problem} This is what node {node} knew at {at}, {age} ago. Changes are not possible.")
+    }
+
+    /// Whether the caller's role and namespaces allow a call.
+    pub(super) fn may(&self, call: Call) -> bool {
+        self.access.allows(call, None).is_ok()
+    }
+
+    /// Returns the key of a page's content, apart from the state: viewers with the same rights see the same content.
+    pub(super) fn view_key(&self) -> String {
+        let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
+        let (rights, zone) = (&self.access.rights, &self.clock.name);
+        // A token that works once may only log in.
+        let is_exchange_only = self.access.is_exchange_only;
+        format!("{page}\n{zone}\n{rights:?}\n{is_exchange_only}")
+    }
+
+    /// Whether the page shows the result of an action.
+    pub(super) fn has_message(&self) -> bool {
+        session::cookie(&self.parts.headers, MESSAGE).is_some()
+    }
+
+    /// Returns the page that the caller sees, as a link from the folder of all pages.
+    pub(super) fn place(&self) -> String {
+        let path = self.parts.uri.path();
+        self.query.link(path.strip_prefix(FOLDER).unwrap_or("now"))
+    }
+
+    /// Completes a page for this viewer.
+    pub(super) fn respond(&self, content: &Content) -> Response {
+        self.respond_with(content, &FormKey::new(&self.parts.headers), &self.place())
+    }
+
+    /// Completes a page. Its forms have this key, and lead back to `back`.
+    pub(super) fn respond_with(&self, content: &Content, key: &FormKey, back: &str) -> Response {
+        let message = session::cookie(&self.parts.headers, MESSAGE);
+        let message = Fields::parse(message.unwrap_or_default().as_bytes());
+        let note = |kind: &'static str, text: &str| {
+            let text = text.to_owned();
+            (!text.is_empty()).then_some(Note { kind, text })
+        };
+        let notes = [
+            note("bad", &content.warning),
+            note("bad", message.get("bad")),
+            note("good", message.get("good")),
+        ];
+        let path = self.parts.uri.path().strip_prefix(FOLDER).unwrap_or_default();
+        let tab = |(name, path_of_tab): (&'static str, &'static str)| Tab {
+            name,
+            path: path_of_tab,
+            is_current: path.split('/').next() == Some(path_of_tab),
+        };
+        let page = Layout {
+            title: &content.title,
+            up: &self.up,
+            version: assets::version(),
+            pages: TABS.map(tab).into(),
+            zone: &self.clock.name,
+            is_session: self.is_session,
+            user: &self.access.name,
+            notes: notes.into_iter().flatten().collect(),
+            content: &content.html,
+        };
+        let hidden =
+            |name: &str, text: &str| format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", escape(text));
+        let form = [
+            hidden("key", &key.key),
+            hidden("proof", &key.proof),
+            hidden("back", back),
+        ]
+        .concat();
+        let page = match html(&page) {
+            Ok(page) => page.replace(FORM, &form),
+            Err(problem) => problem.failure.message,
+        };
+        let mut response = respond(content.status, &self.parts.headers, HTML, page);
+        if let Some(seconds) = content.retry_after_s {
+            response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+        }
+        if self.has_message() {
+            return with_cookie(response, format!("{MESSAGE}=; Path={}; Max-Age=0", self.root));
+        }
+        response
+    }
+
+    /// Redirects the browser to another page, which shows a message once.
+    pub(super) fn redirect(&self, to: &str, is_good: bool, message: &str) -> Response {
+        let kind = if is_good { "good" } else { "bad" };
+        // Browsers limit cookies to 4 KiB.
+        let message: String = message.chars().take(400).collect();
+        let message = Fields::default().with(kind, &message).to_query();
+        let cookie = format!(
+            "{MESSAGE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax",
+            self.root
+        );
+        with_cookie(redirect(to), cookie)
+    }
+}
+
+/// Brings this node's tables up to date. Returns whether a quorum confirmed them in time.
+pub(super) async fn confirm(node: &dyn Backend) -> bool {
+    timeout(CONFIRM_TIMEOUT, node.confirm()).await.unwrap_or(false)
+}
+
+/// Returns the way from a page to the folder of all pages.
+pub(super) fn up(path: &str) -> String {
+    let below = path.strip_prefix(FOLDER).unwrap_or_default();
+    "../".repeat(below.matches('/').count())
+}
+
+/// Returns the viewer's time zone: the one in the link, or the one that the browser remembers.
+fn zone(ui: &Ui, parts: &Parts, query: &Fields) -> (TimeZone, String) {
+    let remembered = Fields::parse(session::cookie(&parts.headers, ZONE).unwrap_or_default().as_bytes());
+    let remembered = remembered.iter().next().map(|(name, _)| name.to_owned());
+    let names = [Some(query.get("tz").to_owned()), remembered];
+    let known = names
+        .into_iter()
+        .flatten()
+        .find_map(|name| Some((ui.node.zones().zone(&name)?, name)));
+    known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_lead_up_to_the_pages() {
+        for (path, way) in [
+            ("/ui/now", ""),
+            ("/ui/tasks/42", "../"),
+            ("/ui/tasks/42/edit", "../../"),
+            ("/ui/", ""),
+        ] {
+            assert_eq!(up(path), way, "{path}");
+        }
+    }
+}

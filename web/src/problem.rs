@@ -1,0 +1,214 @@
+//! Errors as `application/problem+json` (RFC 9457), with the fields of a [`Failure`].
+
+use axum::body::Body;
+use axum::http::{HeaderValue, Response, StatusCode, header};
+use axum::response::IntoResponse;
+use sched_core::Reject;
+use sched_proto::convert::{self, failure_of, http_status};
+use sched_proto::v1::{Failure, FailureKind};
+use schemars::JsonSchema;
+use serde::Serialize;
+use tonic::{Code, Status};
+
+/// Content type of problem documents.
+pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
+/// `Retry-After` in seconds when a failure names no time.
+const RETRY_AFTER_S: u64 = 1;
+
+/// Why a request failed. The status is 500 for faults of the node, and otherwise says what the caller can do.
+#[derive(Clone, Debug)]
+pub(crate) struct Problem {
+    pub(crate) status: StatusCode,
+    pub(crate) failure: Failure,
+}
+
+/// Why a request failed, as in RFC 9457. Absent fields are left out.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub(crate) struct Document<'a> {
+    status: u16,
+    /// The status in words.
+    title: &'static str,
+    /// For programs, for example `not_found`, `invalid`, `overloaded` or `outcome_unknown`.
+    code: String,
+    /// What was wrong, and what would be accepted.
+    detail: &'a str,
+    /// The part of the request that is wrong, named as in a task document.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    field: &'a str,
+    /// When to try again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_ms: Option<u64>,
+    /// The task that has the name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    existing_task: Option<u64>,
+}
+
+impl Problem {
+    /// Returns a problem with the usual status of its kind.
+    pub(crate) fn new(kind: FailureKind, detail: impl Into<String>) -> Self {
+        convert::failure(kind, detail).into()
+    }
+
+    /// Returns the problem of a request that cannot be read: its status is 400, not 422.
+    pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
+        let failure = Failure {
+            field: field.to_owned(),
+            ..convert::failure(FailureKind::Invalid, detail)
+        };
+        Self {
+            status: StatusCode::BAD_REQUEST,
+            failure,
+        }
+    }
+
+    /// Returns the same with another status.
+    pub(crate) fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    /// Whether the request was refused for this reason.
+    pub(crate) fn is(&self, kind: FailureKind) -> bool {
+        self.failure.kind() == kind
+    }
+
+    /// Returns the value of `Retry-After`, if trying again can help.
+    pub(crate) fn retry_after_s(&self) -> Option<u64> {
+        let is_passing = matches!(
+            self.status,
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+        );
+        is_passing.then(|| self.failure.retry_after_ms.div_ceil(1000).max(RETRY_AFTER_S))
+    }
+
+    /// Returns the problem document.
+    pub(crate) fn to_value(&self) -> serde_json::Value {
+        // Texts and numbers can always be written.
+        serde_json::to_value(self.document()).unwrap_or_default()
+    }
+
+    fn document(&self) -> Document<'_> {
+        let Self { status, failure } = self;
+        let code = failure.kind().as_str_name();
+        Document {
+            status: status.as_u16(),
+            title: status.canonical_reason().unwrap_or_default(),
+            code: code.strip_prefix("FAILURE_KIND_").unwrap_or(code).to_ascii_lowercase(),
+            detail: &failure.message,
+            field: &failure.field,
+            retry_after_ms: Some(failure.retry_after_ms).filter(|ms| *ms > 0),
+            existing_task: failure.existing_task,
+        }
+    }
+}
+
+impl From<Failure> for Problem {
+    fn from(failure: Failure) -> Self {
+        Self {
+            status: http_status(failure.kind()),
+            failure,
+        }
+    }
+}
+
+impl From<Reject> for Problem {
+    fn from(reject: Reject) -> Self {
+        convert::reject(&reject).into()
+    }
+}
+
+impl From<Status> for Problem {
+    fn from(status: Status) -> Self {
+        failure_of(&status)
+            .unwrap_or_else(|| convert::failure(kind_of(status.code()), status.message()))
+            .into()
+    }
+}
+
+/// Returns the kind of an error that carries no failure, for example of a message that is too large.
+fn kind_of(code: Code) -> FailureKind {
+    match code {
+        Code::InvalidArgument | Code::OutOfRange => FailureKind::Invalid,
+        Code::NotFound => FailureKind::NotFound,
+        Code::AlreadyExists => FailureKind::NameTaken,
+        Code::FailedPrecondition => FailureKind::WrongState,
+        Code::Aborted => FailureKind::Conflict,
+        Code::Unauthenticated => FailureKind::Unauthenticated,
+        Code::PermissionDenied => FailureKind::Denied,
+        Code::ResourceExhausted => FailureKind::Overloaded,
+        Code::Unimplemented => FailureKind::Unsupported,
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => FailureKind::OutcomeUnknown,
+        Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss => FailureKind::Internal,
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response<Body> {
+        let body = format!("{}\n", self.to_value());
+        let mut response = (self.status, [(header::CONTENT_TYPE, PROBLEM_JSON)], body).into_response();
+        let headers = response.headers_mut();
+        if let Some(seconds) = self.retry_after_s() {
+            headers.insert(header::RETRY_AFTER, seconds.into());
+        }
+        if self.status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_has_a_status_that_says_what_to_do() {
+        for (kind, status, code) in [
+            (FailureKind::NotFound, 404, "not_found"),
+            (FailureKind::NameTaken, 409, "name_taken"),
+            (FailureKind::WrongState, 409, "wrong_state"),
+            (FailureKind::Conflict, 412, "conflict"),
+            (FailureKind::Invalid, 422, "invalid"),
+            (FailureKind::Unauthenticated, 401, "unauthenticated"),
+            (FailureKind::Denied, 403, "denied"),
+            (FailureKind::Overloaded, 429, "overloaded"),
+            (FailureKind::NoQuorum, 503, "no_quorum"),
+            (FailureKind::OutcomeUnknown, 503, "outcome_unknown"),
+            (FailureKind::Internal, 500, "internal"),
+        ] {
+            let problem = Problem::new(kind, "text");
+            assert_eq!(problem.to_value()["code"], code);
+            let response = problem.into_response();
+            assert_eq!(response.status().as_u16(), status, "{kind:?}");
+            let headers = response.headers();
+            assert_eq!(
+                headers.contains_key(header::RETRY_AFTER),
+                [429, 503].contains(&status),
+                "{kind:?}"
+            );
+            assert_eq!(
+                headers.contains_key(header::WWW_AUTHENTICATE),
+                status == 401,
+                "{kind:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_failure_of_a_call_reaches_the_document() {
+        let failure = Failure {
+            field: "policy.tries".to_owned(),
+            retry_after_ms: 1200,
+            ..convert::failure(FailureKind::Overloaded, "too many")
+        };
+        let problem = Problem::from(convert::status(&failure));
+        let expected = serde_json::json!({
+            "status": 429, "title": "Too Many Requests", "code": "overloaded", "detail": "too many",
+            "field": "policy.tries", "retry_after_ms": 1200,
+        });
+        assert_eq!(problem.to_value(), expected);
+        assert_eq!(problem.into_response().headers()[header::RETRY_AFTER], "2");
+        let foreign = Problem::from(Status::out_of_range("message too large"));
+        assert_eq!(foreign.status.as_u16(), 422);
+    }
+}
