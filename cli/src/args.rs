@@ -6,20 +6,18 @@ mod definitions;
 mod import;
 mod lists;
 mod members;
-mod resolve;
 mod runs;
 
-pub(crate) use definitions::{Config, ConfigWhat, DeleteHistory, EndedWord, Update};
+pub(crate) use definitions::{Config, ConfigWhat, DeleteHistory, Update};
 pub(crate) use import::{CarrierWord, Import, SystemWord};
 pub(crate) use lists::{Export, List, TaskStateWord};
 pub(crate) use members::{Backup, ClusterVerb, Replace};
-pub(crate) use resolve::{ResolutionWord, Resolve};
-pub(crate) use runs::{Backfill, Explain, Ledger, ListRuns, Logs, RunNow, RunStateWord, Runs, Wait};
+pub(crate) use runs::{Backfill, Explain, Ledger, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
 
 use crate::flags::{RecurrenceFlags, TASK, TaskFlags, kinds, pair, whole};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use sched_document::{ACTIONS, SCHEDULES};
+use sched_document::{ACTIONS, SCHEDULES, request};
 use std::path::PathBuf;
 
 /// Enqueues, watches and manages tasks of a scheduler cluster
@@ -273,14 +271,13 @@ fn prune(text: &str) -> Result<Prune, String> {
 pub(crate) struct Dequeue {
     #[command(flatten)]
     pub(crate) tasks: TaskNames,
-    /// Also cancel their live runs, which otherwise continue
-    #[arg(long)]
-    pub(crate) kill: bool,
+    #[command(flatten)]
+    pub(crate) request: request::Dequeue,
 }
 
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("start").args(["at", "in_"]).required(true)),
+    group(clap::ArgGroup::new("start").args(["at", "delay"]).required(true)),
     after_help = "The start is the instant of a one-shot, the event of --before, the anchor of --every, the dtstart of --rrule.\n\n\
                   Example:\n  schedcli move 42 --at 2027-03-01T09:00:00Z"
 )]
@@ -288,18 +285,11 @@ pub(crate) struct MoveTask {
     /// The task
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
-    /// The new start: RFC 3339, or a local time in --tz
-    #[arg(long, value_name = "T")]
-    pub(crate) at: Option<String>,
-    /// The new start, as a delay from now
-    #[arg(long = "in", value_name = "D")]
-    pub(crate) in_: Option<String>,
+    #[command(flatten)]
+    pub(crate) request: request::Move,
     /// Zone of a local time [default: the task's own]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
-    /// Accept an instant in the past, and run at once
-    #[arg(long)]
-    pub(crate) late_ok: bool,
     /// Refuse unless the task is at this generation
     #[arg(long, value_name = "N", value_parser = whole::<u64>)]
     pub(crate) generation: Option<u64>,
@@ -310,15 +300,10 @@ pub(crate) struct MoveTask {
 pub(crate) struct Pause {
     #[command(flatten)]
     pub(crate) tasks: TaskNames,
-    /// Resume automatically at this time: RFC 3339, or a local time in --tz
-    #[arg(long, value_name = "T")]
-    pub(crate) until: Option<String>,
-    /// Time zone; required for a local time
-    #[arg(long, value_name = "Z")]
-    pub(crate) tz: Option<String>,
-    /// Free text, shown with the pause
-    #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
-    pub(crate) note: String,
+    #[command(flatten)]
+    pub(crate) request: request::Pause,
+    #[command(flatten)]
+    pub(crate) zone: Zone,
 }
 
 #[derive(Args, Debug)]
@@ -342,6 +327,14 @@ pub(crate) struct Get {
     /// The task, or a run as TASK:NUMBER
     #[arg(value_name = "ID|NAME|RUN")]
     pub(crate) what: String,
+}
+
+/// The zone of a verb's times.
+#[derive(Args, Debug)]
+pub(crate) struct Zone {
+    /// Time zone of local times such as 2027-03-01T09:00; RFC 3339 needs none
+    #[arg(long, value_name = "Z")]
+    pub(crate) tz: Option<String>,
 }
 
 /// Paging options of a list.

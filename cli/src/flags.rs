@@ -6,15 +6,13 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches};
 use sched_core::Reject;
 use sched_core::limits::PAYLOAD_BYTES_MAX;
+use sched_document::request::Label;
 use sched_document::{ACTIONS, Document, Field, Form, fields};
 use std::path::Path;
 
 /// Reads `K=V`.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not KEY=VALUE, for example gpu=yes")),
-    }
+    text.parse().map(|Label { key, value }| (key, value))
 }
 
 /// Reads a whole number.
@@ -67,6 +65,14 @@ pub(crate) fn in_flags(message: &str) -> String {
 /// Returns the mistake in a flag.
 pub(crate) fn usage(reject: Reject) -> CliError {
     CliError::Usage(in_flags(&reject.to_string()))
+}
+
+/// Returns the mistake in a field of a request, whose flag has its name.
+pub(crate) fn request_usage(reject: Reject) -> CliError {
+    match reject {
+        Reject::Invalid { field, problem } => CliError::Usage(format!("--{}: {}", flag_of(&field), in_flags(&problem))),
+        reject => usage(reject),
+    }
 }
 
 fn heading(field: &Field) -> &'static str {

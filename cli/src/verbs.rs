@@ -32,6 +32,7 @@ use crate::error::{CliError, NOT_FOUND};
 use crate::flags::in_flags;
 use crate::output;
 use crate::view::time;
+use jiff::tz::TimeZone;
 use sched_client::zones::SystemZones;
 use sched_client::{Client, ClientError, Options, Page, Submission, traced, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
@@ -40,6 +41,8 @@ use sched_core::text::nearest;
 use sched_core::trace::TraceContext;
 use sched_core::{Timestamp, validate};
 use sched_document::Context;
+use sched_document::request::Scope;
+use sched_document::view::run_state;
 use sched_proto::convert::to_wire;
 use sched_proto::rpc::PagedRpc;
 use sched_trust::{Credentials, Untrusted, is_loopback};
@@ -281,6 +284,15 @@ impl Cluster {
         TaskRef::read(word, self.global.namespace())
     }
 
+    /// Returns what the names and times of a request refer to.
+    fn scope(&self, tz: Option<&str>) -> Result<Scope<'_>, CliError> {
+        Ok(Scope {
+            namespace: self.global.namespace.as_deref(),
+            now: time::now(),
+            zone: zone(tz)?,
+        })
+    }
+
     /// Reads several tasks, each beside its word.
     fn tasks<'a>(&self, words: &'a [String]) -> impl ExactSizeIterator<Item = (&'a str, TaskRef)> {
         words.iter().map(|word| (word.as_str(), self.task(word)))
@@ -311,10 +323,7 @@ impl Cluster {
         if let Some(id) = runs.into_iter().find_map(|run| run.id) {
             return Ok(core_id(id));
         }
-        let states: Vec<String> = states
-            .iter()
-            .map(|state| sched_document::view::run_state(*state))
-            .collect();
+        let states: Vec<String> = states.iter().map(|state| run_state(*state)).collect();
         output::print_message(&format!(
             "schedcli: task {word} has no run that is {}",
             states.join(" or ")
@@ -341,18 +350,21 @@ fn duration(flag: &str, text: &str) -> Result<Duration, CliError> {
     }
 }
 
-/// Reads the instant of a flag, in the zone of `--tz`.
-fn instant(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
-    let zones = SystemZones::open();
-    let zone = tz.map(|name| {
-        zones.zone(name).ok_or_else(|| {
+/// Returns the zone of `--tz`.
+fn zone(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> {
+    let find = |name| {
+        SystemZones::open().zone(name).ok_or_else(|| {
             CliError::Usage(format!(
                 "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
             ))
         })
-    });
-    let zone = zone.transpose()?;
-    let read = sched_document::instant(text, zone.as_ref());
+    };
+    tz.map(find).transpose()
+}
+
+/// Reads the instant of a flag, in the zone of `--tz`.
+fn instant(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
+    let read = sched_document::instant(text, zone(tz)?.as_ref());
     read.map_err(|problem| CliError::Usage(in_flags(&format!("{flag}: {problem}"))))
 }
 

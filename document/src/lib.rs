@@ -3,7 +3,7 @@
 //! A [`Document`] maps the names of fields ([`fields()`]) to their texts. [`Document::task`] reads it, and [`Document::of`] writes a task.
 //! Errors name fields by their place in a document, also within their texts, there in backticks; a command line puts its flags there.
 //!
-//! [`view`] has the JSON form of all other answers of a cluster. The crate prints nothing, and reads no files.
+//! [`request`] has the other requests, and [`view`] the JSON form of answers. The crate prints nothing, and reads no files.
 #![forbid(unsafe_code)]
 
 mod change;
@@ -14,6 +14,7 @@ mod field;
 mod instant;
 mod next;
 mod read;
+pub mod request;
 mod schema;
 mod secret;
 mod task;

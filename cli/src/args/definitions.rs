@@ -1,8 +1,9 @@
 //! Verbs that change a task's definition, its history, and the cluster's settings.
 
+use super::Zone;
 use crate::flags::{TaskFlags, kinds, pair, whole};
-use clap::{Args, Subcommand, ValueEnum};
-use sched_document::SCHEDULES;
+use clap::{Args, Subcommand};
+use sched_document::{SCHEDULES, request};
 
 #[derive(Args, Debug)]
 #[command(
@@ -36,27 +37,13 @@ pub(crate) struct DeleteHistory {
     /// The task
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
-    /// Only history before this time: RFC 3339, or a local time in --tz [default: everything]
-    #[arg(long, value_name = "T")]
-    pub(crate) before: Option<String>,
-    /// Time zone; required for a local time
-    #[arg(long, value_name = "Z")]
-    pub(crate) tz: Option<String>,
-    /// Only runs that ended in this state, and no ledger lines
-    #[arg(long, value_enum, value_name = "S", ignore_case = true)]
-    pub(crate) state: Option<EndedWord>,
+    #[command(flatten)]
+    pub(crate) request: request::DeleteHistory,
+    #[command(flatten)]
+    pub(crate) zone: Zone,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
-}
-
-/// See [`DeleteHistory::state`].
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum EndedWord {
-    /// With success
-    Finished,
-    /// Failed or cancelled
-    Failed,
 }
 
 #[derive(Args, Debug)]

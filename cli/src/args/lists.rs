@@ -1,8 +1,8 @@
 //! Verbs that list tasks: as a table, and as documents.
 
-use super::Paging;
-use crate::flags::pair;
+use super::{Paging, Zone};
 use clap::{Args, ValueEnum};
+use sched_document::request;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli list --state QUEUED --label team=billing")]
@@ -10,9 +10,10 @@ pub(crate) struct List {
     /// Only in this state, as the column STATE shows it; may be repeated
     #[arg(long, value_enum, value_name = "S", ignore_case = true)]
     pub(crate) state: Vec<TaskStateWord>,
-    /// Only with this label; may be repeated
-    #[arg(long, value_name = "K=V", value_parser = pair)]
-    pub(crate) label: Vec<(String, String)>,
+    #[command(flatten)]
+    pub(crate) request: request::ListTasks,
+    #[command(flatten)]
+    pub(crate) zone: Zone,
     #[command(flatten)]
     pub(crate) page: Paging,
 }

@@ -1,8 +1,9 @@
 //! Verbs that trigger, list, explain, read and wait for runs.
 
-use super::{Paging, from_one};
+use super::{Paging, Zone, from_one};
 use crate::flags::{pair, whole};
-use clap::{Args, ValueEnum};
+use clap::Args;
+use sched_document::request;
 
 #[derive(Args, Debug)]
 #[command(
@@ -31,18 +32,10 @@ pub(crate) struct Backfill {
     /// The task
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
-    /// Beginning of the range: RFC 3339, or a local time in --tz
-    #[arg(long, value_name = "T")]
-    pub(crate) from: String,
-    /// End of the range, included; not later than now
-    #[arg(long, value_name = "T")]
-    pub(crate) to: String,
-    /// Time zone; required for local times
-    #[arg(long, value_name = "Z")]
-    pub(crate) tz: Option<String>,
-    /// Let all of them run at once, instead of one after the other
-    #[arg(long)]
-    pub(crate) at_once: bool,
+    #[command(flatten)]
+    pub(crate) request: request::Backfill,
+    #[command(flatten)]
+    pub(crate) zone: Zone,
 }
 
 #[derive(Args, Debug)]
@@ -74,32 +67,28 @@ pub(crate) struct Runs {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli runs report --limit 10\n  schedcli runs --state FAILED")]
-pub(crate) struct ListRuns {
-    /// Only of this task
-    #[arg(value_name = "ID|NAME")]
-    pub(crate) task: Option<String>,
-    /// Only in this state; may be repeated
-    #[arg(long, value_enum, value_name = "S", ignore_case = true)]
-    pub(crate) state: Vec<RunStateWord>,
+#[command(
+    after_help = "A run that was started at most once and whose worker vanished is LOST: its outcome is unknown. If the worker\n\
+                  comes back and reports it, that is noted as a stale report. A run whose worker is silent can be resolved\n\
+                  before its lease ends, if you know that the machine is dead.\n\n\
+                  Example:\n  schedcli resolve 42:3 --as failed"
+)]
+pub(crate) struct Resolve {
     #[command(flatten)]
-    pub(crate) page: Paging,
+    pub(crate) runs: Runs,
+    #[command(flatten)]
+    pub(crate) request: request::Resolve,
 }
 
-/// A run's state.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-#[value(rename_all = "UPPER")]
-pub(crate) enum RunStateWord {
-    #[value(aliases = ["WAITING", "QUEUED", "SCHEDULED"])]
-    Pending,
-    Assigned,
-    Running,
-    Lost,
-    #[value(aliases = ["SUCCEEDED", "DONE"])]
-    Finished,
-    Failed,
-    #[value(alias = "CANCELLED")]
-    Terminated,
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  schedcli runs report --limit 10\n  schedcli runs --state FAILED --since 24h")]
+pub(crate) struct ListRuns {
+    #[command(flatten)]
+    pub(crate) request: request::ListRuns,
+    #[command(flatten)]
+    pub(crate) zone: Zone,
+    #[command(flatten)]
+    pub(crate) page: Paging,
 }
 
 #[derive(Args, Debug)]

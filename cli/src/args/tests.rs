@@ -191,6 +191,7 @@ const ANYTHING: &[(&str, &str, &str)] = &[
         "unset",
         "looked up in the task, once it is read; tested with the verb",
     ),
+    ("list", "name", "any text is a prefix"),
     ("list", "cursor", "the cluster's own"),
     ("runs", "cursor", "the cluster's own"),
     ("show spool", "cursor", "the cluster's own"),

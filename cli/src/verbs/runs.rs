@@ -1,17 +1,15 @@
 //! Verbs on runs.
 
-use super::{Cluster, Named, ask, core_id, each, instant, is_somebody_there, pages, warnings};
-use crate::args::{
-    Backfill, DeleteHistory, EndedWord, Format, ListRuns, Logs, ResolutionWord, Resolve, RunNow, RunStateWord, Runs,
-    Wait,
-};
+use super::{Cluster, Named, ask, core_id, each, is_somebody_there, pages, warnings};
+use crate::args::{Backfill, DeleteHistory, Format, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
 use crate::error::{CliError, NOT_FOUND, REFUSED};
+use crate::flags::request_usage;
 use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::in_text};
 use futures::StreamExt as _;
 use sched_client::{LogsOf, Waited, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_document::view::{Deleted, RunHandle, RunView, TaskView, run_id, run_state, spec_of, task_state};
+use sched_document::view::{Deleted, RunHandle, RunView, run_state, task_state, TaskView, run_id, spec_of};
 use sched_proto::convert::to_wire;
 use std::time::Duration;
 
@@ -51,23 +49,8 @@ pub(super) async fn retry(cluster: &Cluster, args: &Runs) -> Result<(), CliError
 }
 
 pub(super) async fn resolve(cluster: &Cluster, args: &Resolve) -> Result<(), CliError> {
-    let client = &cluster.client;
-    let resolution = match args.how {
-        ResolutionWord::Failed => v1::Resolution::Failed,
-        ResolutionWord::Finished => v1::Resolution::Finished,
-        ResolutionWord::Retry => v1::Resolution::Retry,
-    };
-    on_each(cluster, &args.runs, &[v1::RunState::Lost], |run| async move {
-        let (run, resolution) = (Some(to_wire::run_id(run)), resolution.into());
-        client
-            .call(v1::ResolveRequest {
-                request: None,
-                run,
-                resolution,
-            })
-            .await
-    })
-    .await
+    let resolve = |run| cluster.client.call(args.request.to_message(to_wire::run_id(run)));
+    on_each(cluster, &args.runs, &[v1::RunState::Lost], resolve).await
 }
 
 pub(super) async fn cancel(cluster: &Cluster, args: &Runs) -> Result<(), CliError> {
@@ -82,19 +65,9 @@ pub(super) async fn cancel(cluster: &Cluster, args: &Runs) -> Result<(), CliErro
 }
 
 pub(super) async fn backfill(cluster: &Cluster, args: &Backfill) -> Result<(), CliError> {
-    let task = cluster.task(&args.task);
-    let from = instant("--from", &args.from, args.tz.as_deref())?;
-    let to = instant("--to", &args.to, args.tz.as_deref())?;
-    let reply = cluster
-        .client
-        .call(v1::BackfillRequest {
-            request: None,
-            task: Some(to_wire::task_ref(&task)),
-            from_unix_ms: from.as_millis(),
-            to_unix_ms: to.as_millis(),
-            at_once: args.at_once,
-        })
-        .await?;
+    let scope = cluster.scope(args.zone.tz.as_deref())?;
+    let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
+    let reply = cluster.client.call(request).await?;
     let handle = |run: v1::RunId| RunHandle {
         task: run.task,
         run: Some(run_id(run)),
@@ -140,31 +113,14 @@ fn show(cluster: &Cluster, handles: &[RunHandle], is_single: bool) -> Result<(),
 }
 
 pub(super) async fn list(cluster: &Cluster, args: &ListRuns) -> Result<(), CliError> {
-    let request = v1::ListRunsRequest {
-        task: args.task.as_deref().map(|word| to_wire::task_ref(&cluster.task(word))),
-        states: args.state.iter().map(|word| state_of(*word).into()).collect(),
-        // A task's runs are in its own, and an id names a task of any.
-        namespace: cluster.global.namespace.clone().filter(|_| args.task.is_none()),
-        ..Default::default()
-    };
+    let scope = cluster.scope(args.zone.tz.as_deref())?;
+    let request = args.request.to_message(&scope).map_err(request_usage)?;
     let runs = pages(cluster, request, &args.page, |_| true).await?;
     let runs: Vec<_> = runs.into_iter().map(RunView::new).collect();
     output::data(cluster.global.output, &runs, |runs| match cluster.global.output {
         Format::Wide => view::wide_runs(runs),
-        _ => view::runs(runs, args.task.is_some()),
+        _ => view::runs(runs, args.request.task.is_some()),
     })
-}
-
-fn state_of(word: RunStateWord) -> v1::RunState {
-    match word {
-        RunStateWord::Pending => v1::RunState::Pending,
-        RunStateWord::Assigned => v1::RunState::Assigned,
-        RunStateWord::Running => v1::RunState::Running,
-        RunStateWord::Lost => v1::RunState::Lost,
-        RunStateWord::Finished => v1::RunState::Finished,
-        RunStateWord::Failed => v1::RunState::Failed,
-        RunStateWord::Terminated => v1::RunState::Terminated,
-    }
 }
 
 pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError> {
@@ -306,10 +262,8 @@ fn judge(waited: &Waited, finished: bool) -> Result<(), CliError> {
 }
 
 pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> Result<(), CliError> {
-    let before = match &args.before {
-        Some(before) => Some(instant("--before", before, args.tz.as_deref())?),
-        None => None,
-    };
+    let scope = cluster.scope(args.zone.tz.as_deref())?;
+    let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
     if !args.yes {
         if !is_somebody_there() {
             let what = "delete-history deletes for good; without a terminal to ask at, it needs --yes";
@@ -323,17 +277,6 @@ pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> R
             return Err(CliError::Said(REFUSED));
         }
     }
-    let state = match args.state {
-        Some(EndedWord::Finished) => v1::RunState::Finished,
-        Some(EndedWord::Failed) => v1::RunState::Failed,
-        None => v1::RunState::Unspecified,
-    };
-    let request = v1::DeleteHistoryRequest {
-        request: None,
-        task: Some(to_wire::task_ref(&cluster.task(&args.task))),
-        before_unix_ms: before.map(|at| at.as_millis()),
-        state: state.into(),
-    };
     let reply = cluster.client.call(request).await?;
     let deleted = Deleted {
         runs: reply.runs,

@@ -1,18 +1,18 @@
 //! Verbs on tasks.
 
-use super::{Cluster, Named, each, instant, newest_runs, pages};
+use super::{Cluster, Named, each, newest_runs, pages};
 use crate::args::{Dequeue, Explain, Format, Get, Ledger, List, MoveTask, Pause, TaskStateWord, Tasks};
 use crate::error::CliError;
+use crate::flags::request_usage;
 use crate::output;
 use crate::table::printable;
 use crate::view::{self, time::in_text};
 use sched_client::v1;
 use sched_client::v1::explain_request::Subject;
-use sched_client::v1::move_request::Start;
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskState;
-use sched_document::view::{Handle, RunDetails, RunView, TaskDetails, TaskView, occurrences, spec_of, task_state};
+use sched_document::view::{Handle, RunDetails, RunView, task_state, TaskDetails, TaskView, occurrences, spec_of};
 use sched_proto::convert::to_wire;
 
 /// A ledger that keeps changing while it is read is shown as it was read last.
@@ -59,12 +59,12 @@ async fn all_detailed(cluster: &Cluster, replies: Vec<v1::TaskReply>, paused: bo
 }
 
 pub(super) async fn dequeue(cluster: &Cluster, args: &Dequeue) -> Result<(), CliError> {
-    let client = &cluster.client;
-    let one = |task| async move { client.dequeue(&task, args.kill).await };
-    let (replies, outcome) = each(cluster.tasks(&args.tasks.tasks), one).await;
+    let (scope, tasks) = (cluster.scope(None)?, args.tasks.tasks.iter());
+    let requests = tasks.map(|task| (task.as_str(), args.request.to_message(task, &scope)));
+    let (replies, outcome) = each(requests, |request| cluster.client.call(request)).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
     show(cluster, replies)?;
-    if !args.kill {
+    if !args.request.kill {
         tell_survivors(cluster, &ids).await;
     }
     outcome
@@ -85,33 +85,23 @@ pub(super) async fn tell_survivors(cluster: &Cluster, tasks: &[u64]) {
 }
 
 pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), CliError> {
-    let start = match (&args.at, &args.in_) {
-        (Some(at), _) => {
-            // A text that is not a time in any zone is refused before the cluster is asked for the task's zone.
-            instant("--at", at, Some(args.tz.as_deref().unwrap_or("UTC")))?;
-            let own = match &args.tz {
-                Some(_) => None,
-                None => cluster
-                    .client
-                    .task(&cluster.task(&args.task))
-                    .await?
-                    .task
-                    .as_ref()
-                    .and_then(spec_of),
-            };
-            let zone = args.tz.as_deref().or(own.as_ref().and_then(|spec| spec.time_zone()));
-            Start::AtUnixMs(instant("--at", at, zone)?.as_millis())
-        }
-        (None, Some(delay)) => Start::InMs(super::duration("--in", delay)?.as_millis() as u64),
-        (None, None) => return Err(CliError::Usage("one of --at and --in is needed".to_owned())),
+    let in_zone = |tz: Option<&str>| {
+        args.request
+            .to_message(&args.task, &cluster.scope(tz)?)
+            .map_err(request_usage)
     };
-    let to = v1::MoveRequest {
-        request: None,
-        task: Some(to_wire::task_ref(&cluster.task(&args.task))),
-        start: Some(start),
-        late_ok: args.late_ok,
-        generation: args.generation,
-    };
+    // A text that is not a time in any zone is refused before the cluster is asked for the task's zone.
+    let mut to = in_zone(Some(args.tz.as_deref().unwrap_or("UTC")))?;
+    if args.request.at.is_some() && args.tz.is_none() {
+        let task = cluster.client.task(&cluster.task(&args.task)).await?.task;
+        to = in_zone(
+            task.as_ref()
+                .and_then(spec_of)
+                .as_ref()
+                .and_then(|spec| spec.time_zone()),
+        )?;
+    }
+    to.generation = args.generation;
     let handle = detailed(cluster, cluster.client.call(to).await?).await;
     output::data(cluster.global.output, &handle, |handle| {
         view::handles(std::slice::from_ref(handle))
@@ -119,13 +109,15 @@ pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), 
 }
 
 pub(super) async fn pause(cluster: &Cluster, args: &Pause) -> Result<(), CliError> {
-    let until = match &args.until {
-        Some(until) => Some(instant("--until", until, args.tz.as_deref())?),
-        None => None,
-    };
-    let client = &cluster.client;
-    let one = |task| async move { client.pause(&task, until, &args.note).await };
-    let (replies, outcome) = each(cluster.tasks(&args.tasks.tasks), one).await;
+    let scope = cluster.scope(args.zone.tz.as_deref())?;
+    let mut requests = Vec::new();
+    for task in &args.tasks.tasks {
+        requests.push((
+            task.as_str(),
+            args.request.to_message(task, &scope).map_err(request_usage)?,
+        ));
+    }
+    let (replies, outcome) = each(requests.into_iter(), |request| cluster.client.call(request)).await;
     show_handles(cluster, &all_detailed(cluster, replies, true).await)?;
     outcome
 }
@@ -187,14 +179,15 @@ pub(super) async fn list(cluster: &Cluster, args: &List) -> Result<(), CliError>
         _ => v1::TaskOrder::Unspecified,
     };
     let request = v1::ListTasksRequest {
-        namespace: cluster.global.namespace.clone(),
         states: states
             .into_iter()
             .map(|state| to_wire::task_state(state).into())
             .collect(),
-        labels: args.label.iter().cloned().collect(),
         order: order.into(),
-        ..Default::default()
+        ..args
+            .request
+            .to_message(&cluster.scope(args.zone.tz.as_deref())?)
+            .map_err(request_usage)?
     };
     let is_wanted = |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| is_shown_as(task, *word));
     let tasks = pages(cluster, request, &args.page, is_wanted).await?;

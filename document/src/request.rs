@@ -1,0 +1,42 @@
+//! Requests as users write them. One struct gives the flags of a verb, the parameters of a route, and their description in OpenAPI and for
+//! language models. Its doc comments are the help texts.
+
+mod runs;
+mod tasks;
+mod value;
+
+pub use runs::{ListRuns, Resolve};
+pub use tasks::{Backfill, DeleteHistory, Dequeue, ListTasks, Move, Pause};
+pub use value::{Duration, Label, Past, Time};
+
+use jiff::tz::TimeZone;
+use sched_core::Timestamp;
+use sched_core::ids::TaskRef;
+use sched_proto::convert::to_wire;
+use sched_proto::v1;
+
+/// What the names and times of a request refer to.
+#[derive(Clone, Debug)]
+pub struct Scope<'a> {
+    /// The namespace that the user has named.
+    pub namespace: Option<&'a str>,
+    /// The time of the request.
+    pub now: Timestamp,
+    /// The zone of local times.
+    pub zone: Option<TimeZone>,
+}
+
+impl Scope<'_> {
+    /// Reads a task: digits are an id, everything else is a name.
+    pub fn task(&self, word: &str) -> Option<v1::TaskRef> {
+        Some(to_wire::task_ref(&TaskRef::read(
+            word,
+            self.namespace.unwrap_or("default"),
+        )))
+    }
+
+    /// Returns the namespace that limits a list. With a task there is none: the namespace then belongs to the task's name.
+    pub fn namespace_unless(&self, task: Option<&str>) -> Option<String> {
+        self.namespace.filter(|_| task.is_none()).map(str::to_owned)
+    }
+}

@@ -1,0 +1,94 @@
+//! Requests about runs.
+
+use super::{Label, Past, Scope};
+use clap::{Args, ValueEnum};
+use sched_core::Reject;
+use sched_proto::v1;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+/// Filter of a list of runs.
+#[derive(Args, Deserialize, JsonSchema, Default, Debug)]
+#[group(skip)]
+#[serde(default)]
+pub struct ListRuns {
+    /// Only runs of this task, by id or name
+    #[arg(value_name = "ID|NAME")]
+    pub task: Option<String>,
+    /// Only in this state; may be repeated
+    #[arg(long, value_name = "S", ignore_case = true)]
+    state: Vec<RunState>,
+    /// Only runs due at or after this time, or this long ago: 24h
+    #[arg(long, value_name = "T")]
+    since: Option<Past>,
+    /// Only runs due before this time, or this long ago
+    #[arg(long, value_name = "T")]
+    until: Option<Past>,
+    /// Only runs of tasks with this label; may be repeated
+    #[arg(long, value_name = "K=V")]
+    label: Vec<Label>,
+}
+
+/// A run's state. The aliases are words that people try.
+#[derive(ValueEnum, Deserialize, JsonSchema, Clone, Copy, Debug)]
+#[value(rename_all = "UPPER")]
+#[serde(rename_all = "lowercase")]
+enum RunState {
+    #[value(aliases = ["WAITING", "QUEUED", "SCHEDULED"])]
+    Pending = v1::RunState::Pending as isize,
+    Assigned = v1::RunState::Assigned as isize,
+    Running = v1::RunState::Running as isize,
+    Lost = v1::RunState::Lost as isize,
+    #[value(aliases = ["SUCCEEDED", "DONE"])]
+    Finished = v1::RunState::Finished as isize,
+    Failed = v1::RunState::Failed as isize,
+    #[value(alias = "CANCELLED")]
+    Terminated = v1::RunState::Terminated as isize,
+}
+
+impl ListRuns {
+    /// Returns the message for the first page.
+    ///
+    /// # Errors
+    /// A time is invalid.
+    pub fn to_message(&self, scope: &Scope<'_>) -> Result<v1::ListRunsRequest, Reject> {
+        Ok(v1::ListRunsRequest {
+            task: self.task.as_deref().and_then(|task| scope.task(task)),
+            namespace: scope.namespace_unless(self.task.as_deref()),
+            states: self.state.iter().map(|state| *state as i32).collect(),
+            since_unix_ms: Past::optional(&self.since, "since", scope)?,
+            until_unix_ms: Past::optional(&self.until, "until", scope)?,
+            labels: Label::map(&self.label),
+            ..Default::default()
+        })
+    }
+}
+
+/// The outcome of a LOST run.
+#[derive(Args, Deserialize, JsonSchema, Debug)]
+#[group(skip)]
+pub struct Resolve {
+    /// How it ended; `retry` starts it again, whatever its outcome was
+    #[arg(long = "as", value_name = "HOW")]
+    #[serde(rename = "as")]
+    outcome: Resolution,
+}
+
+#[derive(ValueEnum, Deserialize, JsonSchema, Clone, Copy, Debug)]
+#[serde(rename_all = "lowercase")]
+enum Resolution {
+    Failed = v1::Resolution::Failed as isize,
+    Finished = v1::Resolution::Finished as isize,
+    Retry = v1::Resolution::Retry as isize,
+}
+
+impl Resolve {
+    /// Returns the message for a run.
+    pub fn to_message(&self, run: v1::RunId) -> v1::ResolveRequest {
+        v1::ResolveRequest {
+            request: None,
+            run: Some(run),
+            resolution: self.outcome as i32,
+        }
+    }
+}

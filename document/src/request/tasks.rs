@@ -1,0 +1,207 @@
+//! Requests about tasks.
+#![allow(
+    clippy::missing_errors_doc,
+    reason = "each conversion fails on an invalid time, and names its field"
+)]
+
+use super::{Duration, Label, Past, Scope, Time};
+use clap::{Args, ValueEnum};
+use sched_core::{Reject, validate};
+use sched_proto::v1::{self, move_request::Start};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+/// Filter of a list of tasks.
+#[derive(Args, Deserialize, JsonSchema, Default, Debug)]
+#[group(skip)]
+#[serde(default)]
+pub struct ListTasks {
+    /// Only in this state; may be repeated
+    // The command line has more words for it: those of its column STATE.
+    #[arg(skip)]
+    state: Vec<TaskState>,
+    /// Only tasks whose name begins with this text
+    #[arg(long, value_name = "PREFIX")]
+    name: Option<String>,
+    /// Only with this label; may be repeated
+    #[arg(long, value_name = "K=V")]
+    label: Vec<Label>,
+    /// Only tasks whose newest run failed, or whose outcome is unknown
+    #[arg(long)]
+    failing: bool,
+    /// Only paused tasks
+    #[arg(long)]
+    paused: bool,
+    /// Only tasks that run next before this time
+    #[arg(long, value_name = "T")]
+    due_before: Option<Time>,
+}
+
+#[derive(Deserialize, JsonSchema, Clone, Copy, Debug)]
+#[serde(rename_all = "lowercase")]
+enum TaskState {
+    Spooled = v1::TaskState::Spooled as isize,
+    Queued = v1::TaskState::Queued as isize,
+    Running = v1::TaskState::Running as isize,
+    Failed = v1::TaskState::Failed as isize,
+    Finished = v1::TaskState::Finished as isize,
+    Terminated = v1::TaskState::Terminated as isize,
+}
+
+impl ListTasks {
+    /// Returns the message for the first page.
+    pub fn to_message(&self, scope: &Scope<'_>) -> Result<v1::ListTasksRequest, Reject> {
+        Ok(v1::ListTasksRequest {
+            namespace: scope.namespace.map(str::to_owned),
+            states: self.state.iter().map(|state| *state as i32).collect(),
+            name: self.name.clone().unwrap_or_default(),
+            labels: Label::map(&self.label),
+            failing: self.failing,
+            paused: self.paused,
+            due_before_unix_ms: Time::optional(&self.due_before, "due_before", scope)?,
+            ..Default::default()
+        })
+    }
+}
+
+/// Options for removing a task from the queue.
+#[derive(Args, Deserialize, JsonSchema, Debug)]
+#[group(skip)]
+pub struct Dequeue {
+    /// Also cancel the live runs, which otherwise continue
+    #[arg(long)]
+    #[serde(default)]
+    pub kill: bool,
+}
+
+impl Dequeue {
+    /// Returns the message for a task.
+    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> v1::DequeueRequest {
+        v1::DequeueRequest {
+            request: None,
+            task: scope.task(task),
+            kill: self.kill,
+        }
+    }
+}
+
+/// A pause.
+#[derive(Args, Deserialize, JsonSchema, Debug)]
+#[group(skip)]
+pub struct Pause {
+    /// Resume automatically at this time
+    #[arg(long, value_name = "T")]
+    until: Option<Time>,
+    /// Free text, shown with the pause
+    #[arg(long, value_name = "S")]
+    note: Option<String>,
+}
+
+impl Pause {
+    /// Returns the message for a task.
+    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> Result<v1::PauseRequest, Reject> {
+        let note = self.note.clone().unwrap_or_default();
+        validate::text("note", &note)?;
+        Ok(v1::PauseRequest {
+            request: None,
+            task: scope.task(task),
+            until_unix_ms: Time::optional(&self.until, "until", scope)?,
+            note,
+        })
+    }
+}
+
+/// The new start of a task.
+#[derive(Args, Deserialize, JsonSchema, Debug)]
+#[group(skip)]
+pub struct Move {
+    /// The new start
+    #[arg(long, value_name = "T")]
+    pub at: Option<Time>,
+    /// The new start, as a delay from now
+    #[arg(long = "in", value_name = "D")]
+    #[serde(rename = "in")]
+    delay: Option<Duration>,
+    /// Accept an instant in the past, and run at once
+    #[arg(long)]
+    #[serde(default)]
+    late_ok: bool,
+}
+
+impl Move {
+    /// Returns the message for a task at any generation.
+    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> Result<v1::MoveRequest, Reject> {
+        let start = match (Time::optional(&self.at, "at", scope)?, self.delay) {
+            (Some(at), None) => Start::AtUnixMs(at),
+            (None, Some(delay)) => Start::InMs(delay.ms),
+            _ => return Err(Reject::invalid("at", "expected one of at and in")),
+        };
+        Ok(v1::MoveRequest {
+            request: None,
+            task: scope.task(task),
+            start: Some(start),
+            late_ok: self.late_ok,
+            generation: None,
+        })
+    }
+}
+
+/// A past range of time whose occurrences are to run.
+#[derive(Args, Deserialize, JsonSchema, Debug)]
+#[group(skip)]
+pub struct Backfill {
+    /// Beginning of the range
+    #[arg(long, value_name = "T")]
+    from: Time,
+    /// End of the range, included; not later than now
+    #[arg(long, value_name = "T")]
+    to: Time,
+    /// Let all of them run at once, instead of one after the other
+    #[arg(long)]
+    #[serde(default)]
+    at_once: bool,
+}
+
+impl Backfill {
+    /// Returns the message for a task.
+    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> Result<v1::BackfillRequest, Reject> {
+        Ok(v1::BackfillRequest {
+            request: None,
+            task: scope.task(task),
+            from_unix_ms: self.from.unix_ms("from", scope)?,
+            to_unix_ms: self.to.unix_ms("to", scope)?,
+            at_once: self.at_once,
+        })
+    }
+}
+
+/// The part of a task's history to delete.
+#[derive(Args, Deserialize, JsonSchema, Debug)]
+#[group(skip)]
+pub struct DeleteHistory {
+    /// Only history before this time, or this long ago: 30d
+    #[arg(long, value_name = "T")]
+    before: Option<Past>,
+    /// Only runs that ended in this state, and no ledger lines; failed includes cancelled
+    #[arg(long, value_name = "S", ignore_case = true)]
+    state: Option<EndState>,
+}
+
+#[derive(ValueEnum, Deserialize, JsonSchema, Clone, Copy, Debug)]
+#[serde(rename_all = "lowercase")]
+enum EndState {
+    Finished = v1::RunState::Finished as isize,
+    Failed = v1::RunState::Failed as isize,
+}
+
+impl DeleteHistory {
+    /// Returns the message for a task.
+    pub fn to_message(&self, task: &str, scope: &Scope<'_>) -> Result<v1::DeleteHistoryRequest, Reject> {
+        Ok(v1::DeleteHistoryRequest {
+            request: None,
+            task: scope.task(task),
+            before_unix_ms: Past::optional(&self.before, "before", scope)?,
+            state: self.state.map_or(0, |state| state as i32),
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! Values of requests. The title of a schema describes the accepted values in error messages.
+
+use super::Scope;
+use sched_core::Reject;
+use sched_core::schedule::parse_duration;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+/// An instant in RFC 3339. A command line also takes a local time.
+#[derive(Deserialize, JsonSchema, Clone, Debug)]
+#[schemars(title = "an instant, for example 2027-03-01T09:00:00Z", extend("format" = "date-time"))]
+pub struct Time(String);
+
+impl Time {
+    /// Returns milliseconds since 1970.
+    ///
+    /// # Errors
+    /// It is no instant, or a local time without a zone. The error names `field`.
+    pub fn unix_ms(&self, field: &str, scope: &Scope<'_>) -> Result<i64, Reject> {
+        let instant = crate::instant(&self.0, scope.zone.as_ref());
+        Ok(instant.map_err(|problem| Reject::invalid(field, problem))?.as_millis())
+    }
+
+    /// The same for a field that may be absent.
+    ///
+    /// # Errors
+    /// As for [`Self::unix_ms`].
+    pub fn optional(time: &Option<Self>, field: &str, scope: &Scope<'_>) -> Result<Option<i64>, Reject> {
+        time.as_ref().map(|time| time.unix_ms(field, scope)).transpose()
+    }
+}
+
+impl From<String> for Time {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+/// An instant, or how long ago it was.
+#[derive(Deserialize, JsonSchema, Clone, Debug)]
+#[schemars(title = "an instant such as 2027-03-01T09:00:00Z, or how long ago: 24h")]
+pub struct Past(String);
+
+impl Past {
+    /// Returns the length of time, if it is one.
+    pub fn duration(&self) -> Option<Duration> {
+        self.0.parse().ok()
+    }
+
+    /// Returns milliseconds since 1970, for a field that may be absent.
+    ///
+    /// # Errors
+    /// As for [`Time::unix_ms`].
+    pub fn optional(past: &Option<Self>, field: &str, scope: &Scope<'_>) -> Result<Option<i64>, Reject> {
+        let unix_ms = |past: &Self| match past.duration() {
+            Some(ago) => Ok(scope.now.plus_millis(-ago.signed_ms()).as_millis()),
+            None => Time(past.0.clone()).unix_ms(field, scope),
+        };
+        past.as_ref().map(unix_ms).transpose()
+    }
+}
+
+impl From<String> for Past {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+/// A length of time.
+#[derive(Deserialize, JsonSchema, Clone, Copy, Default, Debug)]
+#[serde(try_from = "String")]
+#[schemars(title = "a length of time, for example 90s")]
+pub struct Duration {
+    /// Milliseconds.
+    pub ms: u64,
+}
+
+impl Duration {
+    /// Returns milliseconds, to add them to an instant.
+    pub fn signed_ms(self) -> i64 {
+        i64::try_from(self.ms).unwrap_or(i64::MAX)
+    }
+}
+
+impl FromStr for Duration {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        parse_duration(text)
+            .map(|ms| Self { ms })
+            .map_err(|error| error.to_string())
+    }
+}
+
+impl TryFrom<String> for Duration {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+/// A label, written as `KEY=VALUE`.
+#[derive(Deserialize, JsonSchema, Clone, Debug)]
+#[serde(try_from = "String")]
+#[schemars(title = "KEY=VALUE, for example gpu=yes", extend("pattern" = "^[^=]+="))]
+pub struct Label {
+    /// Its key, which is not empty.
+    pub key: String,
+    /// Its value.
+    pub value: String,
+}
+
+impl Label {
+    /// Returns labels as a message has them.
+    pub fn map(labels: &[Self]) -> BTreeMap<String, String> {
+        labels
+            .iter()
+            .map(|label| (label.key.clone(), label.value.clone()))
+            .collect()
+    }
+}
+
+impl FromStr for Label {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.split_once('=') {
+            Some((key, value)) if !key.is_empty() => Ok(Self {
+                key: key.to_owned(),
+                value: value.to_owned(),
+            }),
+            _ => Err(format!("{text:?} is not KEY=VALUE, for example gpu=yes")),
+        }
+    }
+}
+
+impl TryFrom<String> for Label {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
