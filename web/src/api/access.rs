@@ -1,17 +1,49 @@
 //! Routes of tokens, namespaces, secrets, cluster keys and the audit log.
 
-use super::answer::{json, page, with_generation};
-use super::route::{Answer, Input};
+use super::answer::{Page, json, page, with_generation};
+use super::route::{Answer, Input, Namespace, Route, number, route};
 use crate::problem::Problem;
 use sched_core::Reject;
+use sched_document::request::{Duration, Past};
 use sched_document::view::{AuditLineView, NamespaceView, NewToken, SecretHandle, SecretView, TokenView, TrustView};
 use sched_proto::v1::{self, FailureKind};
 use sched_trust::{Secret, Token};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// Lifetime of a token for a program, unless the request names another.
 const LIFETIME_MS: u64 = 90 * 86_400_000;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route!(GET "/tokens" [ListTokens] tokens(query: Page) => TokenView, "Lists access tokens by ascending id")
+            .pages("tokens"),
+        route!(POST "/tokens" [CreateToken] create_token(body: CreateToken) => NewToken,
+            "Creates a token for a program; only this answer shows it"),
+        route!(DELETE "/tokens/{token}" [RevokeToken] revoke_token => Gone, "Revokes a token"),
+        route!(GET "/namespaces" [ListNamespaces] namespaces => NamespaceView,
+            "Lists the namespaces that have rules of their own")
+        .pages("namespaces"),
+        route!(PUT "/namespaces/{namespace}" [SetNamespace] set_namespace(body: NamespaceRules) => NamespaceView,
+            "Sets all rules of a namespace; an absent one allows everything")
+        .compares(),
+        route!(DELETE "/namespaces/{namespace}" [DeleteNamespace] delete_namespace => Gone,
+            "Deletes the rules of a namespace, which then follows those of `default`"),
+        route!(GET "/secrets" [ListSecrets] secrets => SecretView, "Lists secrets without their values")
+            .namespace(Namespace::Filter)
+            .pages("secrets"),
+        route!(PUT "/secrets/{secret}" [SetSecret] set_secret(body: SetSecret) => SecretHandle, "Sets a secret")
+            .namespace(Namespace::OfNames),
+        route!(DELETE "/secrets/{secret}" [DeleteSecret] delete_secret => Gone, "Deletes a secret")
+            .namespace(Namespace::OfNames),
+        route!(GET "/trust" [GetTrust] trust => TrustView, "Reads the valid cluster keys"),
+        route!(POST "/trust/rotate" [RotateKey] rotate_key(body: RotateKey) => TrustView,
+            "Gives the cluster a new key"),
+        route!(GET "/audit" [Audit] audit(query: Audit, query: Page) => AuditLineView,
+            "Reads the audit log, the oldest line first")
+        .pages("lines"),
+    ]
+}
 
 /// The name of a deleted object.
 #[derive(Serialize, JsonSchema, Debug)]
@@ -20,96 +52,117 @@ pub(super) struct Gone {
 }
 
 /// Returns a list of names. An absent one allows all names, an empty one none.
-fn allowed(input: &Input, name: &str) -> Option<v1::AllowList> {
-    let names = input.values.list(name).to_vec();
-    input.values.has(name).then_some(v1::AllowList { names })
+fn allowed(names: Option<Vec<String>>) -> Option<v1::AllowList> {
+    names.map(|names| v1::AllowList { names })
 }
 
-pub(super) async fn tokens(input: Input) -> Answer {
-    let request = v1::ListTokensRequest {
-        after: input.values.number("cursor")?.unwrap_or(0),
-        limit: input.values.number("limit")?.unwrap_or(0),
-    };
-    let reply = input.access().list_tokens(request).await?.into_inner();
-    let last = reply
-        .tokens
-        .last()
-        .filter(|_| reply.more)
-        .map(|token| token.id.to_string());
-    let tokens: Vec<_> = reply.tokens.into_iter().map(TokenView::from).collect();
-    page(&input, "tokens", &tokens, &last.unwrap_or_default())
+async fn tokens(input: &Input, page: Page) -> Answer {
+    page.answer(input, v1::ListTokensRequest::default(), TokenView::from)
+        .await
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct CreateToken {
+    /// Name of the token's user
+    name: Option<String>,
+    /// Role of the token
+    #[schemars(extend("enum" = ["viewer", "submitter", "operator", "admin", "worker"]))]
+    role: String,
+    /// Only these namespaces
+    namespaces: Option<Vec<String>>,
+    /// Prefixes of worker names
+    workers: Option<Vec<String>>,
+    /// Queues that a worker may serve
+    queues: Option<Vec<String>>,
+    /// Labels that a worker may have
+    labels: Option<Vec<String>>,
+    /// Lifetime; 90d by default, and unlimited for workers
+    expires_in: Option<Duration>,
+    /// Calls per second that the leader accepts
+    calls_per_second_max: Option<u32>,
 }
 
 /// Creates a token that its user sends with each request. Only this answer contains the token: a repeated request is refused.
-pub(super) async fn create_token(input: Input) -> Answer {
-    let values = &input.values;
-    let role = values.text_or_empty("role");
+async fn create_token(input: &Input, body: CreateToken) -> Answer {
+    let role = body.role;
     let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
-    let lifetime = values
-        .duration("expires_in")
-        .map(|lifetime| u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX));
+    let lifetime = body.expires_in.map(|lifetime| lifetime.ms);
     let request = v1::CreateTokenRequest {
-        request: input.key.call(""),
-        name: values.text_or_empty("name"),
+        request: None,
+        name: body.name.clone().unwrap_or_default(),
         secret_sha256: secret.hash().0.to_vec().into(),
         role: role.clone(),
-        namespaces: allowed(&input, "namespaces"),
-        workers: allowed(&input, "workers"),
-        queues: allowed(&input, "queues"),
-        labels: allowed(&input, "labels"),
+        namespaces: allowed(body.namespaces),
+        workers: allowed(body.workers),
+        queues: allowed(body.queues),
+        labels: allowed(body.labels),
         // Workers are many, and their tokens are not renewed.
         lifetime_ms: lifetime.or((role != "worker").then_some(LIFETIME_MS)),
-        calls_per_second_max: values.number("calls_per_second_max")?,
+        calls_per_second_max: body.calls_per_second_max,
         ..v1::CreateTokenRequest::default()
     };
-    let id = input.access().create_token(request).await?.into_inner().id;
+    let id = input.call(request).await?.id;
     let token = Token::new(input.node.fingerprint(), id, secret);
     Ok(json(&NewToken {
         id,
-        name: values.text_or_empty("name"),
+        name: body.name.clone().unwrap_or_default(),
         role,
         token: token.to_text().to_string(),
         command: None,
     }))
 }
 
-pub(super) async fn revoke_token(input: Input) -> Answer {
+async fn revoke_token(input: &Input) -> Answer {
     let id = input.number("token")?;
-    let request = v1::RevokeTokenRequest {
-        request: input.key.call(""),
-        id,
-    };
-    input.access().revoke_token(request).await?;
+    let request = v1::RevokeTokenRequest { request: None, id };
+    input.call(request).await?;
     Ok(json(&Gone {
         deleted: id.to_string(),
     }))
 }
 
-pub(super) async fn namespaces(input: Input) -> Answer {
-    let reply = input.access().list_namespaces(v1::ListNamespacesRequest {}).await?;
-    let namespaces = reply.into_inner().namespaces.into_iter();
-    let namespaces: Vec<_> = namespaces.map(NamespaceView::from).collect();
-    page(&input, "namespaces", &namespaces, "")
+async fn namespaces(input: &Input) -> Answer {
+    let reply = input.call(v1::ListNamespacesRequest {}).await?;
+    let namespaces = reply.namespaces.into_iter();
+    page(input, namespaces.map(NamespaceView::from), "")
 }
 
-pub(super) async fn set_namespace(input: Input) -> Answer {
+#[derive(Deserialize, JsonSchema)]
+struct NamespaceRules {
+    /// Kinds of actions
+    actions: Option<Vec<String>>,
+    /// Users that commands may name
+    users: Option<Vec<String>>,
+    /// Programs that commands may start
+    programs: Option<Vec<String>>,
+    /// Addresses for http tasks and webhooks: public, private, or ranges
+    http: Option<String>,
+    /// Domains to which mails may go
+    mail_domains: Option<Vec<String>>,
+    /// Images that containers and Jobs may have
+    images: Option<Vec<String>>,
+    /// Maximum number of tasks that have not ended
+    tasks_max: Option<u64>,
+}
+
+async fn set_namespace(input: &Input, body: NamespaceRules) -> Answer {
     let name = input.part("namespace").to_owned();
     let rules = v1::NamespaceRules {
-        actions: allowed(&input, "actions"),
-        users: allowed(&input, "users"),
-        programs: allowed(&input, "programs"),
-        http: input.values.text("http").map(str::to_owned),
-        mail_domains: allowed(&input, "mail_domains"),
-        tasks_max: input.values.number("tasks_max")?,
-        images: allowed(&input, "images"),
+        actions: allowed(body.actions),
+        users: allowed(body.users),
+        programs: allowed(body.programs),
+        http: body.http,
+        mail_domains: allowed(body.mail_domains),
+        tasks_max: body.tasks_max,
+        images: allowed(body.images),
     };
     let request = v1::SetNamespaceRequest {
-        request: input.key.call(""),
+        request: None,
         name: name.clone(),
         rules: Some(rules.clone()),
         generation: input.condition.generation()?,
     };
-    let generation = input.access().set_namespace(request).await?.into_inner().generation;
+    let generation = input.call(request).await?.generation;
     let view = NamespaceView::from(v1::Namespace {
         name,
         rules: Some(rules),
@@ -118,41 +171,44 @@ pub(super) async fn set_namespace(input: Input) -> Answer {
     Ok(with_generation(json(&view), generation))
 }
 
-pub(super) async fn delete_namespace(input: Input) -> Answer {
+async fn delete_namespace(input: &Input) -> Answer {
     let name = input.part("namespace").to_owned();
     let request = v1::DeleteNamespaceRequest {
-        request: input.key.call(""),
+        request: None,
         name: name.clone(),
     };
-    input.access().delete_namespace(request).await?;
+    input.call(request).await?;
     Ok(json(&Gone { deleted: name }))
 }
 
-pub(super) async fn secrets(input: Input) -> Answer {
-    let namespace = input.values.text_or_empty("namespace");
-    let reply = input
-        .access()
-        .list_secrets(v1::ListSecretsRequest { namespace })
-        .await?;
-    let secrets = reply.into_inner().secrets.into_iter();
-    let secrets: Vec<_> = secrets.map(SecretView::from).collect();
-    page(&input, "secrets", &secrets, "")
+async fn secrets(input: &Input) -> Answer {
+    let namespace = input.scope().namespace.unwrap_or_default().to_owned();
+    let reply = input.call(v1::ListSecretsRequest { namespace }).await?;
+    let secrets = reply.secrets.into_iter();
+    page(input, secrets.map(SecretView::from), "")
 }
 
-pub(super) async fn set_secret(input: Input) -> Answer {
-    let value = input.values.text_or_empty("value");
-    if value.is_empty() {
+#[derive(Deserialize, JsonSchema)]
+struct SetSecret {
+    /// The value, which no answer repeats
+    value: String,
+    /// Hosts to which http tasks may send it
+    hosts: Option<Vec<String>>,
+}
+
+async fn set_secret(input: &Input, body: SetSecret) -> Answer {
+    if body.value.is_empty() {
         return Err(Reject::invalid("value", "is empty").into());
     }
     let (name, namespace) = (input.part("secret").to_owned(), input.namespace().to_owned());
     let request = v1::SetSecretRequest {
-        request: input.key.call(""),
+        request: None,
         namespace: namespace.clone(),
         name: name.clone(),
-        value: value.into(),
-        hosts: allowed(&input, "hosts"),
+        value: body.value.into(),
+        hosts: allowed(body.hosts),
     };
-    let version = input.access().set_secret(request).await?.into_inner().version;
+    let version = input.call(request).await?.version;
     Ok(json(&SecretHandle {
         name,
         namespace,
@@ -160,48 +216,66 @@ pub(super) async fn set_secret(input: Input) -> Answer {
     }))
 }
 
-pub(super) async fn delete_secret(input: Input) -> Answer {
+async fn delete_secret(input: &Input) -> Answer {
     let name = input.part("secret").to_owned();
     let request = v1::DeleteSecretRequest {
-        request: input.key.call(""),
+        request: None,
         namespace: input.namespace().to_owned(),
         name: name.clone(),
     };
-    input.access().delete_secret(request).await?;
+    input.call(request).await?;
     Ok(json(&Gone { deleted: name }))
 }
 
-pub(super) async fn trust(input: Input) -> Answer {
-    let reply = input.access().get_trust(v1::GetTrustRequest {}).await?.into_inner();
+async fn trust(input: &Input) -> Answer {
+    let reply = input.call(v1::GetTrustRequest {}).await?;
     Ok(json(&TrustView::from(reply)))
 }
 
-pub(super) async fn rotate_key(input: Input) -> Answer {
-    let request = v1::RotateKeyRequest {
-        request: input.key.call(""),
-        now: input.values.has("now"),
-    };
-    let reply = input.access().rotate_key(request).await?.into_inner();
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct RotateKey {
+    /// Invalidate all older keys at once
+    now: bool,
+}
+
+async fn rotate_key(input: &Input, RotateKey { now }: RotateKey) -> Answer {
+    let request = v1::RotateKeyRequest { request: None, now };
+    let reply = input.call(request).await?;
     Ok(json(&TrustView::from(reply)))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Audit {
+    /// Part of the log; `cluster` by default
+    part: Option<AuditPart>,
+    /// Only lines since this instant
+    since: Option<Past>,
+    /// Wait for a new line: at most 1m
+    wait: Option<Duration>,
+}
+
+#[derive(Deserialize, JsonSchema, Clone, Copy)]
+#[serde(rename_all = "lowercase")]
+enum AuditPart {
+    Cluster = v1::AuditPart::Cluster as isize,
+    Tasks = v1::AuditPart::Tasks as isize,
 }
 
 /// Reads a part of the audit log. The cursor is the number of the next line.
-pub(super) async fn audit(input: Input) -> Answer {
-    let values = &input.values;
-    let part = match values.text("part") {
-        Some("tasks") => v1::AuditPart::Tasks,
-        _ => v1::AuditPart::Cluster,
-    };
-    let wait = values.duration("wait").unwrap_or_default();
-    let from = values.number("cursor")?;
+async fn audit(input: &Input, audit: Audit, Page { limit, cursor }: Page) -> Answer {
+    let from = (!cursor.is_empty()).then(|| number("cursor", &cursor)).transpose()?;
     let request = v1::AuditRequest {
-        part: part.into(),
+        part: audit.part.unwrap_or(AuditPart::Cluster) as i32,
         from: from.unwrap_or(0),
-        since_unix_ms: values.instant("since", input.now).filter(|_| from.is_none()),
-        limit: values.number("limit")?.unwrap_or(0),
-        wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+        since_unix_ms: Past::optional(&audit.since, "since", &input.scope())?.filter(|_| from.is_none()),
+        limit,
+        wait_ms: u32::try_from(audit.wait.unwrap_or_default().ms).unwrap_or(u32::MAX),
     };
-    let reply = input.access().audit(request).await?.into_inner();
-    let lines: Vec<_> = reply.lines.into_iter().map(AuditLineView::from).collect();
-    page(&input, "lines", &lines, &reply.next.to_string())
+    let reply = input.call(request).await?;
+    page(
+        input,
+        reply.lines.into_iter().map(AuditLineView::from),
+        &reply.next.to_string(),
+    )
 }

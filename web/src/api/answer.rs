@@ -1,9 +1,13 @@
 //! Answers: JSON documents and pages of them.
 
-use super::route::{Answer, Input};
+use super::route::{Answer, Input, Output};
+use crate::problem::Problem;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use sched_proto::rpc::PagedRpc;
+use sched_proto::v1::FailureKind;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// Answers with a document, in one line.
@@ -27,8 +31,37 @@ pub(super) fn with_generation(mut response: Response, generation: u64) -> Respon
     response
 }
 
-/// Answers with a page of documents under a name. `cursor` is empty for the last one.
-pub(super) fn page<T: Serialize>(input: &Input, name: &str, items: &[T], cursor: &str) -> Answer {
+/// The page of a list that a request asks for.
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+pub(super) struct Page {
+    /// Maximum number of entries: at most 1000; 100 by default
+    #[schemars(range(max = 1000))]
+    pub(super) limit: u32,
+    /// The `next_cursor` of the previous page
+    pub(super) cursor: String,
+}
+
+impl Page {
+    /// Reads this page of a list, and answers with the view of each entry.
+    pub(super) async fn answer<R: PagedRpc, T: Serialize>(
+        self,
+        input: &Input,
+        mut request: R,
+        view: fn(R::Item) -> T,
+    ) -> Answer {
+        request.set_page(self.limit, self.cursor)?;
+        let (items, cursor) = R::split_page(input.call(request).await?);
+        page(input, items.into_iter().map(view), &cursor)
+    }
+}
+
+/// Answers with a page of documents, under the name that the route states. `cursor` is empty for the last one.
+pub(super) fn page<T: Serialize>(input: &Input, items: impl IntoIterator<Item = T>, cursor: &str) -> Answer {
+    let Output::Page(name, _) = input.route.output else {
+        return Err(Problem::new(FailureKind::Internal, "the route has no pages"));
+    };
+    let items: Vec<T> = items.into_iter().collect();
     let next = (!cursor.is_empty()).then_some(cursor);
     let mut page = Map::new();
     page.insert(name.to_owned(), serde_json::to_value(items).unwrap_or_default());

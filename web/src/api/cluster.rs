@@ -1,153 +1,209 @@
 //! Routes of the scheduler as a whole: nodes, workers, spool, settings and calendars.
 
-use super::answer::{json, page, with_generation};
-use super::route::{Answer, Input};
+use super::access::Gone;
+use super::answer::{Page, json, page, with_generation};
+use super::route::{Answer, Content, Input, Namespace, Route, number, route};
 use crate::problem::Problem;
 use sched_core::Reject;
+use sched_core::text::shortened;
+use sched_document::request::{Scope, Time};
 use sched_document::view::{
     CalendarHandle, CalendarSummary, CalendarView, CheckView, Cleared, ClockView, NodeView, SchedulerState,
-    SettingView, SpoolView, StatusView, Switched, WorkerView, instant,
+    SettingView, SpoolView, StatusView, Switched, WorkerView, day_of, instant,
 };
 use sched_proto::v1::change_members_request::Change;
-use sched_proto::v1::{self, HandOver, ReplaceMember};
+use sched_proto::v1::{self, ReplaceMember};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::Value;
 
-pub(super) async fn status(input: Input) -> Answer {
-    let reply = input.scheduler().status(v1::StatusRequest {}).await?.into_inner();
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route!(GET "/status" [Status] status => StatusView, "Describes the cluster, also without a quorum"),
+        route!(GET "/check" [Check] check => CheckView, "Checks for problems, and gives advice"),
+        route!(GET "/nodes" [Nodes] nodes => NodeView, "Lists the nodes").pages("nodes"),
+        route!(POST "/nodes/{node}/promote" [ChangeMembers] promote => NodeView, "Makes a node a voter").pages("nodes"),
+        route!(POST "/nodes/{node}/demote" [ChangeMembers] demote => NodeView, "Makes a voter a learner")
+            .pages("nodes"),
+        route!(POST "/nodes/{node}/replace" [ChangeMembers] replace(body: Replace) => NodeView,
+            "Lets another node vote in place of this one, which leaves")
+        .pages("nodes"),
+        route!(DELETE "/nodes/{node}" [ChangeMembers] remove => NodeView, "Removes a node from the cluster for good")
+            .pages("nodes"),
+        route!(POST "/nodes/hand-over" [ChangeMembers] hand_over(body: HandOver) => NodeView,
+            "Transfers leadership to another node")
+        .pages("nodes"),
+        route!(GET "/workers" [Workers] workers(query: Page) => WorkerView, "Lists workers by name").pages("workers"),
+        route!(POST "/workers/{worker}/drain" [DrainWorker] drain(body: Drain) => Switched,
+            "Stops assigning runs to a worker"),
+        route!(POST "/workers/{worker}/undrain" [UndrainWorker] undrain => Switched,
+            "Assigns runs to a worker again"),
+        route!(GET "/spool" [ShowSpool] spool(query: Page) => SpoolView,
+            "Lists operations that are not in the queue yet")
+        .pages("operations"),
+        route!(DELETE "/spool" [ClearSpool] clear_spool => Cleared, "Removes all operations from the spool"),
+        route!(POST "/scheduler/shutdown" [Shutdown] shutdown(body: Shutdown) => SchedulerState,
+            "Shuts the scheduler down: no task starts until it is started again"),
+        route!(POST "/scheduler/start" [Start] start => SchedulerState, "Starts the scheduler again"),
+        route!(POST "/scheduler/reset-clock" [ResetClock] reset_clock => ClockView,
+            "Resets the cluster's time after a wrong clock has set it far ahead"),
+        route!(GET "/config" [GetConfig] config => SettingView, "Lists the settings of the cluster").pages("settings"),
+        route!(PATCH "/config" [SetConfig] set_config => SettingView,
+            "Changes settings; null returns one to its built-in value")
+        .content(Content::Settings)
+        .pages("settings"),
+        route!(GET "/calendars" [ListCalendars] calendars => CalendarSummary, "Lists the calendars of a namespace")
+            .namespace(Namespace::OfNames)
+            .pages("calendars"),
+        route!(GET "/calendars/{calendar}" [GetCalendar] calendar => CalendarView, "Reads a calendar")
+            .namespace(Namespace::OfNames),
+        route!(PUT "/calendars/{calendar}" [SetCalendar] set_calendar(body: Calendar) => CalendarHandle,
+            "Creates or replaces a calendar: times in which tasks do not run")
+        .namespace(Namespace::OfNames)
+        .compares(),
+        route!(DELETE "/calendars/{calendar}" [DeleteCalendar] delete_calendar => Gone,
+            "Deletes a calendar that no task uses")
+        .namespace(Namespace::OfNames)
+        .compares(),
+    ]
+}
+
+async fn status(input: &Input) -> Answer {
+    let reply = input.call(v1::StatusRequest {}).await?;
     Ok(json(&StatusView::new(reply)))
 }
 
-pub(super) async fn check(input: Input) -> Answer {
-    let reply = input.scheduler().check(v1::CheckRequest::default()).await?.into_inner();
+async fn check(input: &Input) -> Answer {
+    let reply = input.call(v1::CheckRequest::default()).await?;
     Ok(json(&CheckView::new(reply)))
 }
 
 fn node_list(input: &Input, reply: v1::NodesReply) -> Answer {
-    let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    page(input, "nodes", &nodes, "")
+    page(input, reply.nodes.into_iter().map(NodeView::new), "")
 }
 
-pub(super) async fn nodes(input: Input) -> Answer {
-    let reply = input.scheduler().nodes(v1::NodesRequest {}).await?.into_inner();
-    node_list(&input, reply)
+async fn nodes(input: &Input) -> Answer {
+    let reply = input.call(v1::NodesRequest {}).await?;
+    node_list(input, reply)
 }
 
 async fn change_members(input: &Input, change: Change) -> Answer {
     let request = v1::ChangeMembersRequest { change: Some(change) };
-    let reply = input.scheduler().change_members(request).await?.into_inner();
+    let reply = input.call(request).await?;
     node_list(input, reply)
 }
 
-pub(super) async fn promote(input: Input) -> Answer {
-    change_members(&input, Change::Promote(input.number("node")?)).await
+async fn promote(input: &Input) -> Answer {
+    change_members(input, Change::Promote(input.number("node")?)).await
 }
 
-pub(super) async fn demote(input: Input) -> Answer {
-    change_members(&input, Change::Demote(input.number("node")?)).await
+async fn demote(input: &Input) -> Answer {
+    change_members(input, Change::Demote(input.number("node")?)).await
 }
 
-pub(super) async fn remove(input: Input) -> Answer {
-    change_members(&input, Change::Remove(input.number("node")?)).await
+async fn remove(input: &Input) -> Answer {
+    change_members(input, Change::Remove(input.number("node")?)).await
 }
 
-pub(super) async fn replace(input: Input) -> Answer {
-    let (old, new) = (input.number("node")?, input.values.number("new")?.unwrap_or_default());
-    change_members(&input, Change::Replace(ReplaceMember { old, new })).await
+#[derive(Deserialize, JsonSchema)]
+struct Replace {
+    /// Number of the node that votes instead
+    new: String,
 }
 
-pub(super) async fn hand_over(input: Input) -> Answer {
-    let from = input.values.number("from")?.unwrap_or_default();
-    change_members(&input, Change::HandOver(HandOver { from })).await
+async fn replace(input: &Input, Replace { new }: Replace) -> Answer {
+    let (old, new) = (input.number("node")?, number("new", &new)?);
+    change_members(input, Change::Replace(ReplaceMember { old, new })).await
 }
 
-pub(super) async fn workers(input: Input) -> Answer {
-    let request = v1::WorkersRequest {
-        limit: input.values.number("limit")?.unwrap_or(0),
-        cursor: input.values.text_or_empty("cursor"),
-    };
-    let reply = input.scheduler().workers(request).await?.into_inner();
-    let workers: Vec<_> = reply.workers.into_iter().map(WorkerView::new).collect();
-    page(&input, "workers", &workers, &reply.cursor)
+#[derive(Deserialize, JsonSchema)]
+struct HandOver {
+    /// Number of the node that leads now; if another one does, nothing happens
+    from: String,
 }
 
-pub(super) async fn drain(input: Input) -> Answer {
+async fn hand_over(input: &Input, HandOver { from }: HandOver) -> Answer {
+    let from = number("from", &from)?;
+    change_members(input, Change::HandOver(v1::HandOver { from })).await
+}
+
+async fn workers(input: &Input, page: Page) -> Answer {
+    page.answer(input, v1::WorkersRequest::default(), WorkerView::new).await
+}
+
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct Drain {
+    /// Free text
+    note: String,
+}
+
+async fn drain(input: &Input, Drain { note }: Drain) -> Answer {
     let worker = input.part("worker").to_owned();
     let request = v1::DrainWorkerRequest {
-        request: input.key.call(""),
+        request: None,
         worker: worker.clone(),
-        note: input.values.text_or_empty("note"),
+        note,
     };
-    input.scheduler().drain_worker(request).await?;
+    input.call(request).await?;
     Ok(json(&Switched { worker, drained: true }))
 }
 
-pub(super) async fn undrain(input: Input) -> Answer {
+async fn undrain(input: &Input) -> Answer {
     let worker = input.part("worker").to_owned();
     let request = v1::UndrainWorkerRequest {
-        request: input.key.call(""),
+        request: None,
         worker: worker.clone(),
     };
-    input.scheduler().undrain_worker(request).await?;
+    input.call(request).await?;
     Ok(json(&Switched { worker, drained: false }))
 }
 
-pub(super) async fn spool(input: Input) -> Answer {
-    let request = v1::ShowSpoolRequest {
-        limit: input.values.number("limit")?.unwrap_or(0),
-        cursor: input.values.text_or_empty("cursor"),
-    };
-    let reply = input.scheduler().show_spool(request).await?.into_inner();
-    let operations: Vec<_> = reply.ops.into_iter().map(SpoolView::new).collect();
-    page(&input, "operations", &operations, &reply.cursor)
+async fn spool(input: &Input, page: Page) -> Answer {
+    page.answer(input, v1::ShowSpoolRequest::default(), SpoolView::new)
+        .await
 }
 
-pub(super) async fn clear_spool(input: Input) -> Answer {
-    let request = v1::ClearSpoolRequest {
-        request: input.key.call(""),
-    };
-    let removed = input.scheduler().clear_spool(request).await?.into_inner().removed;
+async fn clear_spool(input: &Input) -> Answer {
+    let request = v1::ClearSpoolRequest { request: None };
+    let removed = input.call(request).await?.removed;
     Ok(json(&Cleared { removed }))
 }
 
-pub(super) async fn shutdown(input: Input) -> Answer {
-    let request = v1::ShutdownRequest {
-        request: input.key.call(""),
-        message: input.values.text_or_empty("message"),
-    };
-    input.scheduler().shutdown(request).await?;
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct Shutdown {
+    /// Free text
+    message: String,
+}
+
+async fn shutdown(input: &Input, Shutdown { message }: Shutdown) -> Answer {
+    let request = v1::ShutdownRequest { request: None, message };
+    input.call(request).await?;
     Ok(json(&SchedulerState { state: "SHUTDOWN" }))
 }
 
-pub(super) async fn start(input: Input) -> Answer {
-    let request = v1::StartRequest {
-        request: input.key.call(""),
-    };
-    input.scheduler().start(request).await?;
+async fn start(input: &Input) -> Answer {
+    let request = v1::StartRequest { request: None };
+    input.call(request).await?;
     Ok(json(&SchedulerState { state: "RUNNING" }))
 }
 
-pub(super) async fn reset_clock(input: Input) -> Answer {
-    let request = v1::ResetClockRequest {
-        request: input.key.call(""),
-    };
-    let reply = input.scheduler().reset_clock(request).await?.into_inner();
+async fn reset_clock(input: &Input) -> Answer {
+    let request = v1::ResetClockRequest { request: None };
+    let reply = input.call(request).await?;
     Ok(json(&ClockView {
         now: instant(reply.now_unix_ms),
     }))
 }
 
 fn setting_list(input: &Input, reply: v1::ConfigReply) -> Answer {
-    let settings: Vec<_> = reply.settings.into_iter().map(SettingView::from).collect();
-    page(input, "settings", &settings, "")
+    page(input, reply.settings.into_iter().map(SettingView::from), "")
 }
 
-pub(super) async fn config(input: Input) -> Answer {
-    let reply = input
-        .scheduler()
-        .get_config(v1::GetConfigRequest {})
-        .await?
-        .into_inner();
-    setting_list(&input, reply)
+async fn config(input: &Input) -> Answer {
+    let reply = input.call(v1::GetConfigRequest {}).await?;
+    setting_list(input, reply)
 }
 
 /// Returns the texts of a setting's value.
@@ -172,9 +228,9 @@ fn texts(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
 }
 
 /// Sets the settings of the body; `null` returns one to its built-in value.
-pub(super) async fn set_config(input: Input) -> Answer {
+async fn set_config(input: &Input) -> Answer {
     let (mut set, mut unset) = (Vec::new(), Vec::new());
-    for (key, value) in input.json.as_object().into_iter().flatten() {
+    for (key, value) in &input.fields {
         if value.is_null() {
             unset.push(key.clone());
         } else {
@@ -182,87 +238,145 @@ pub(super) async fn set_config(input: Input) -> Answer {
         }
     }
     let request = v1::SetConfigRequest {
-        request: input.key.call(""),
+        request: None,
         set,
         unset,
     };
-    let reply = input.scheduler().set_config(request).await?.into_inner();
-    setting_list(&input, reply)
+    let reply = input.call(request).await?;
+    setting_list(input, reply)
 }
 
-pub(super) async fn calendars(input: Input) -> Answer {
+async fn calendars(input: &Input) -> Answer {
     let namespace = input.namespace().to_owned();
-    let reply = input
-        .scheduler()
-        .list_calendars(v1::ListCalendarsRequest { namespace })
-        .await?;
-    let calendars = reply.into_inner().calendars.into_iter();
-    let calendars: Vec<_> = calendars.map(CalendarSummary::from).collect();
-    page(&input, "calendars", &calendars, "")
+    let reply = input.call(v1::ListCalendarsRequest { namespace }).await?;
+    let calendars = reply.calendars.into_iter();
+    page(input, calendars.map(CalendarSummary::from), "")
 }
 
-pub(super) async fn calendar(input: Input) -> Answer {
+async fn calendar(input: &Input) -> Answer {
     let request = v1::GetCalendarRequest {
         namespace: input.namespace().to_owned(),
         name: input.part("calendar").to_owned(),
     };
-    let reply = input.scheduler().get_calendar(request).await?.into_inner();
+    let reply = input.call(request).await?;
     let generation = reply.generation;
     let view = CalendarView::new(input.part("calendar"), reply);
     Ok(with_generation(json(&view), generation))
 }
 
-pub(super) async fn set_calendar(input: Input) -> Answer {
-    let values = &input.values;
-    let interval = |(from, to): (sched_core::Timestamp, sched_core::Timestamp)| v1::ClosedInterval {
-        from_unix_ms: from.as_millis(),
-        to_unix_ms: to.as_millis(),
-    };
-    let source = values.text("url").map(|url| v1::CalendarSource {
-        url: url.to_owned(),
-        zone: values.text_or_empty("tz"),
-        only_texts: values.list("only").to_vec(),
-        except_texts: values.list("except").to_vec(),
-        open: values.list("open").to_vec(),
-        invert: values.has("invert"),
-        strict: values.has("strict"),
-        ..v1::CalendarSource::default()
-    });
-    let of_source = ["only", "except", "open", "invert", "strict"];
-    if let Some(field) = of_source
-        .into_iter()
-        .find(|field| source.is_none() && values.has(field))
-    {
-        return Err(Reject::invalid(field, "applies only to a file; expected its address in url").into());
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct Calendar {
+    /// Free text
+    description: String,
+    /// Zone of the days, by its IANA name; by default that of the file, or UTC
+    tz: String,
+    /// Whole days, for example 2027-12-24
+    #[schemars(extend("items" = { "type": "string", "format": "date" }))]
+    days: Vec<String>,
+    /// Other times
+    intervals: Vec<Interval>,
+    /// Address of an iCalendar file that the cluster reads now and every day, instead of days and intervals
+    url: Option<String>,
+    /// With url: only events with one of these texts
+    only: Vec<String>,
+    /// With url: no events with one of these texts
+    except: Vec<String>,
+    /// With url: days and intervals that stay open
+    open: Vec<String>,
+    /// With url: close the time outside of the events
+    invert: bool,
+    /// With url: refuse a file that cannot be read completely
+    strict: bool,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(title = r#"an interval, for example {"from": "2027-03-01T18:00:00Z", "to": "2027-03-02T06:00:00Z"}"#)]
+struct Interval {
+    from: Time,
+    to: Time,
+}
+
+impl Calendar {
+    fn into_message(self, scope: &Scope<'_>) -> Result<v1::Calendar, Reject> {
+        let of_source = [
+            ("only", !self.only.is_empty()),
+            ("except", !self.except.is_empty()),
+            ("open", !self.open.is_empty()),
+            ("invert", self.invert),
+            ("strict", self.strict),
+        ];
+        if let Some((field, _)) = of_source
+            .into_iter()
+            .find(|(_, is_given)| *is_given && self.url.is_none())
+        {
+            return Err(Reject::invalid(
+                field,
+                "applies only to a file; expected its address in url",
+            ));
+        }
+        let not_a_date = |text: &str| {
+            Reject::invalid(
+                "days",
+                format!("{:?} is not a date, for example 2027-12-24", shortened(text)),
+            )
+        };
+        let days = self
+            .days
+            .iter()
+            .map(|text| day_of(text).ok_or_else(|| not_a_date(text)));
+        let intervals = self.intervals.iter().map(|Interval { from, to }| {
+            match (from.unix_ms("intervals", scope)?, to.unix_ms("intervals", scope)?) {
+                (from_unix_ms, to_unix_ms) if from_unix_ms < to_unix_ms => Ok(v1::ClosedInterval {
+                    from_unix_ms,
+                    to_unix_ms,
+                }),
+                _ => Err(Reject::invalid("intervals", "one does not end after its beginning")),
+            }
+        });
+        Ok(v1::Calendar {
+            days: days.collect::<Result<_, _>>()?,
+            intervals: intervals.collect::<Result<_, _>>()?,
+            source: self.url.map(|url| v1::CalendarSource {
+                url,
+                zone: self.tz.clone(),
+                only_texts: self.only,
+                except_texts: self.except,
+                open: self.open,
+                invert: self.invert,
+                strict: self.strict,
+                ..v1::CalendarSource::default()
+            }),
+            description: self.description,
+            zone: self.tz,
+        })
     }
-    let calendar = v1::Calendar {
-        description: values.text_or_empty("description"),
-        zone: values.text_or_empty("tz"),
-        days: values.days("days"),
-        intervals: values.intervals("intervals").into_iter().map(interval).collect(),
-        source,
-    };
+}
+
+async fn set_calendar(input: &Input, calendar: Calendar) -> Answer {
+    let calendar = calendar.into_message(&input.scope())?;
     let name = input.part("calendar").to_owned();
     let request = v1::SetCalendarRequest {
-        request: input.key.call(""),
+        request: None,
         namespace: input.namespace().to_owned(),
         name: name.clone(),
         calendar: Some(calendar),
         generation: input.condition.generation()?,
     };
-    let reply = input.scheduler().set_calendar(request).await?.into_inner();
+    let reply = input.call(request).await?;
     let generation = reply.generation;
     Ok(with_generation(json(&CalendarHandle::new(&name, reply)), generation))
 }
 
-pub(super) async fn delete_calendar(input: Input) -> Answer {
+async fn delete_calendar(input: &Input) -> Answer {
     let name = input.part("calendar").to_owned();
     let request = v1::DeleteCalendarRequest {
-        request: input.key.call(""),
+        request: None,
         namespace: input.namespace().to_owned(),
         name: name.clone(),
         generation: input.condition.generation()?,
     };
-    input.scheduler().delete_calendar(request).await?;
-    Ok(json(&super::access::Gone { deleted: name }))
+    input.call(request).await?;
+    Ok(json(&Gone { deleted: name }))
 }

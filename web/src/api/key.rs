@@ -56,7 +56,7 @@ impl Key {
     }
 
     /// Returns the key of a call. `namespace` is the one in which the caller's key is unique; empty for `default`.
-    pub(super) fn call(&self, namespace: &str) -> Option<RequestKey> {
+    pub(super) fn call(&self, namespace: &str) -> RequestKey {
         let key = match self {
             Self::Given(key) => request_key::Key::Caller(CallerKey {
                 namespace: namespace.to_owned(),
@@ -68,7 +68,7 @@ impl Key {
                 nonce_low: *nonce as u64,
             }),
         };
-        Some(RequestKey { key: Some(key) })
+        RequestKey { key: Some(key) }
     }
 
     /// Returns the key for one of several steps of a request.

@@ -1,7 +1,7 @@
 //! The HTTP API: the calls of the gRPC services as JSON, under `/v1`.
 //!
-//! [`table`] lists all routes. A handler converts a document to a message, and makes a call. The
-//! documents are those of the crate `sched-document`, which the command line uses, too.
+//! [`table`] lists all routes. A handler converts a request to a message, makes a call, and answers with a view. Requests and
+//! views are those of the crate `sched-document`, which the command line uses, too.
 
 mod access;
 mod answer;
@@ -9,9 +9,9 @@ mod cluster;
 mod key;
 mod openapi;
 mod output;
-mod parameter;
 mod route;
 mod runs;
+mod schema;
 mod table;
 mod tasks;
 mod upcoming;

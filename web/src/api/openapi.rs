@@ -1,8 +1,7 @@
 //! The description of the API as OpenAPI 3.1, generated from the table of routes and the types of the documents.
 
 use super::key::IDEMPOTENCY_KEY;
-use super::parameter::{Kind, Parameter};
-use super::route::{Answer, Content, Input, Output, Route};
+use super::route::{Answer, Content, Input, Output, Route, route};
 use super::table::routes;
 use crate::problem;
 use axum::http::{Method, header};
@@ -15,7 +14,11 @@ use std::sync::LazyLock;
 
 static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", describe()));
 
-pub(super) async fn get(_: Input) -> Answer {
+pub(super) fn own_routes() -> Vec<Route> {
+    vec![route!(GET "/openapi.json" [] get => Map<String, Value>, "Describes this API")]
+}
+
+async fn get(_: &Input) -> Answer {
     Ok(([(header::CONTENT_TYPE, "application/json")], TEXT.as_str()).into_response())
 }
 
@@ -68,7 +71,13 @@ fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) ->
     let mut parameters: Vec<Value> = names
         .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": in_path(name) }))
         .collect();
-    parameters.extend(route.query.iter().map(in_query));
+    parameters.extend(
+        route
+            .query
+            .fields
+            .iter()
+            .map(|(name, field)| in_query(name, field.clone())),
+    );
     if route.changes() {
         let text = "Makes it safe to repeat the request for 24 hours: the same key gets the first answer";
         let schema = json!({ "type": "string", "pattern": "^[ -~]{1,200}$" });
@@ -92,9 +101,9 @@ fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) ->
             },
         },
     });
-    if let Some(schema) = body(&route.body, generator) {
+    if let Some(schema) = body(route, generator) {
         let is_required = match &route.body {
-            Content::Fields(fields) => fields.iter().any(|field| field.is_required),
+            Content::Fields => !route.fields.required.is_empty(),
             _ => true,
         };
         let mut content = json!({ "schema": schema });
@@ -115,19 +124,15 @@ fn in_path(name: &str) -> Value {
         "run" => json!({ "type": "string", "pattern": "^[0-9]{1,19}:[0-9]{1,9}$" }),
         // Many readers would round it as a number.
         "node" => json!({ "type": "string", "pattern": "^[0-9]{1,20}$" }),
-        "token" => Kind::Number(u64::MAX).schema(),
+        "token" => json!({ "type": "integer", "minimum": 0, "maximum": u64::MAX }),
         _ => json!({ "type": "string", "minLength": 1 }),
     }
 }
 
-fn in_query(parameter: &Parameter) -> Value {
-    let schema = match parameter.kind {
-        Kind::Map => json!({ "type": "array", "items": { "type": "string", "pattern": "^[^=]+=" } }),
-        kind => kind.schema(),
-    };
-    let mut described =
-        json!({ "name": parameter.name, "in": "query", "description": parameter.help, "schema": schema });
-    if parameter.kind == Kind::Flag {
+fn in_query(name: &str, mut schema: Value) -> Value {
+    let help = schema.as_object_mut().and_then(|schema| schema.remove("description"));
+    let mut described = json!({ "name": name, "in": "query", "description": help, "schema": schema });
+    if schema["type"] == "boolean" {
         // `?failing` is enough.
         described["allowEmptyValue"] = true.into();
     }
@@ -140,16 +145,16 @@ fn in_header(name: &str, text: &str, schema: &Value) -> Value {
 
 /// Adds `null` to the values of a field. It stands for an absent one.
 fn or_null(mut schema: Value) -> Value {
-    match schema.get_mut("enum").and_then(Value::as_array_mut) {
-        Some(words) => words.push(Value::Null),
-        None => schema["type"] = json!([schema["type"], "null"]),
+    if let Some(Value::Array(words)) = schema.get_mut("enum") {
+        words.push(Value::Null);
     }
+    schema["type"] = json!([schema["type"], "null"]);
     schema
 }
 
-fn body(content: &Content, generator: &mut SchemaGenerator) -> Option<Value> {
+fn body(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
     let task = |generator: &mut SchemaGenerator| generator.subschema_for::<Document>().to_value();
-    Some(match content {
+    Some(match route.body {
         Content::Nothing => return None,
         Content::Task => task(generator),
         Content::Patch => json!({
@@ -165,19 +170,16 @@ fn body(content: &Content, generator: &mut SchemaGenerator) -> Option<Value> {
                 { "type": "array", "items": { "type": "string" } },
             ] },
         }),
-        Content::Fields(fields) => {
-            let mut properties = Map::new();
-            for field in fields {
-                let mut schema = or_null(field.kind.schema());
-                schema["description"] = field.help.into();
-                properties.insert(field.name.to_owned(), schema);
-            }
-            let required = fields.iter().filter(|field| field.is_required);
-            let required: Vec<&str> = required.map(|field| field.name).collect();
+        Content::Fields => {
+            let properties = route
+                .fields
+                .fields
+                .iter()
+                .map(|(name, field)| (name.clone(), or_null(field.clone())));
             json!({
                 "type": "object",
-                "properties": properties,
-                "required": required,
+                "properties": properties.collect::<Map<_, _>>(),
+                "required": route.fields.required,
                 "additionalProperties": false,
             })
         }

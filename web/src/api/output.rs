@@ -1,6 +1,6 @@
 //! The output of a run, as text.
 
-use super::route::{Answer, Input};
+use super::route::{Answer, Input, Route, route};
 use super::runs::run_of;
 use crate::problem::Problem;
 use axum::body::Body;
@@ -8,6 +8,8 @@ use axum::http::{HeaderValue, header};
 use axum::response::IntoResponse;
 use futures::{StreamExt, future, stream};
 use sched_proto::v1::{LogsChunk, LogsRequest};
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 /// Header with the number of the attempt.
 const ATTEMPT: &str = "sched-attempt";
@@ -16,17 +18,36 @@ const OFFSET: &str = "sched-offset";
 /// Header that shows that the rest of the output is gone or out of reach.
 const TAIL_ONLY: &str = "sched-tail-only";
 
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route!(GET "/runs/{run}/output" [Logs] output(query: Logs) => String, "Reads the output of a run")
+            .text("text/plain"),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct Logs {
+    /// From 1; the newest by default
+    attempt: u32,
+    /// First byte
+    from: u64,
+    /// Only this many bytes from the end
+    tail: Option<u64>,
+    /// Keep reading until the attempt has ended
+    follow: bool,
+}
+
 /// Sends the output as it comes. After an error in the middle, the response is cut off, so that it does not look complete.
-pub(super) async fn output(input: Input) -> Answer {
-    let values = &input.values;
+async fn output(input: &Input, logs: Logs) -> Answer {
     let request = LogsRequest {
-        run: Some(run_of(&input)?),
-        attempt: values.number("attempt")?.unwrap_or(0),
-        offset: values.number("from")?.unwrap_or(0),
-        follow: values.has("follow"),
-        tail: values.number("tail")?,
+        run: Some(run_of(input)?),
+        attempt: logs.attempt,
+        offset: logs.from,
+        follow: logs.follow,
+        tail: logs.tail,
     };
-    let mut chunks = input.scheduler().logs(request).await?.into_inner();
+    let mut chunks = input.stream(request).await?;
     let first: LogsChunk = chunks.message().await?.unwrap_or_default();
     let (attempt, offset, is_tail) = (first.attempt, first.offset, first.tail_only);
     let rest = chunks.map(|chunk| chunk.map(|chunk| chunk.data));

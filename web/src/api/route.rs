@@ -1,7 +1,7 @@
 //! A route of the API, and how a request becomes the input of its handler.
 
 use super::key::{IDEMPOTENCY_KEY, Key};
-use super::parameter::{Parameter, Values};
+use super::schema::Schema;
 use crate::backend::{BODY_MEMORY_BYTES_MAX, Backend, Transport, compute};
 use crate::problem::Problem;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
@@ -11,20 +11,23 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use http_body_util::LengthLimitError;
+use parking_lot::Mutex;
 use sched_core::access::Principal;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
 use sched_core::text::shortened;
 use sched_core::{Reject, Timestamp};
 use sched_document::Document;
+use sched_document::request::Scope;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
-use sched_proto::v1::access_client::AccessClient;
-use sched_proto::v1::scheduler_client::SchedulerClient;
-use schemars::{JsonSchema, Schema, SchemaGenerator};
+use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::error::Error;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
+use tonic::Streaming;
 
 /// Memory that a value of JSON or YAML takes at most once it is parsed, without its text.
 const VALUE_BYTES: usize = 320;
@@ -38,7 +41,30 @@ pub(super) type Answer = Result<Response, Problem>;
 /// Answers a request whose parameters and body were read.
 type Handler = fn(Input) -> BoxFuture<'static, Answer>;
 /// Returns the schema of a body.
-type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
+type SchemaOf = fn(&mut SchemaGenerator) -> schemars::Schema;
+
+/// Describes a route: its method, path and gRPC calls; its handler, with the request structs that it takes from the `query` or the `body`;
+/// the type of its answer, and a summary.
+macro_rules! route {
+    ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $answer:ty, $summary:literal) => {
+        Route::new::<$answer>(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary, |input| {
+            Box::pin(async move { $handler(&input $($(, input.$place::<$request>()?)+)?).await })
+        })$($(.$place::<$request>())+)?
+    };
+}
+pub(super) use route;
+
+/// Name of the parameter that many routes share.
+const NAMESPACE: &str = "namespace";
+
+/// Meaning of the parameter `namespace`.
+#[derive(Clone, Copy)]
+pub(super) enum Namespace {
+    OfNames,
+    Filter,
+    /// A filter, or the namespace of the parameter `task`.
+    OfTasks,
+}
 
 /// A route: the router, OpenAPI and the errors about wrong requests come from it.
 #[derive(Clone)]
@@ -49,7 +75,9 @@ pub(super) struct Route {
     /// The gRPC calls that it makes.
     pub(super) calls: &'static [Call],
     pub(super) summary: &'static str,
-    pub(super) query: Vec<Parameter>,
+    pub(super) query: Schema,
+    /// Fields of the body, if that is [`Content::Fields`].
+    pub(super) fields: Schema,
     pub(super) body: Content,
     /// Whether it compares the generation with `If-Match`.
     pub(super) compares: bool,
@@ -61,8 +89,8 @@ pub(super) struct Route {
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Nothing,
-    /// A JSON object with these fields.
-    Fields(Vec<Parameter>),
+    /// A JSON object with the fields of a request struct.
+    Fields,
     /// One task document.
     Task,
     /// A list of task documents.
@@ -84,7 +112,7 @@ pub(super) enum Output {
     Text(&'static str),
 }
 
-fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
+fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> schemars::Schema {
     generator.subschema_for::<T>()
 }
 
@@ -102,7 +130,8 @@ impl Route {
             path,
             calls,
             summary,
-            query: Vec::new(),
+            query: Schema::default(),
+            fields: Schema::default(),
             body: Content::Nothing,
             compares: false,
             output: Output::One(schema_of::<T>),
@@ -110,18 +139,34 @@ impl Route {
         }
     }
 
-    /// Adds parameters of the query.
-    pub(super) fn query(mut self, parameters: &[Parameter]) -> Self {
-        self.query.extend(parameters);
+    /// Adds the fields of a request struct as parameters of the query, unless the path has them.
+    pub(super) fn query<T: JsonSchema>(mut self) -> Self {
+        self.query.add::<T>();
+        self.query
+            .fields
+            .retain(|name, _| !self.path.contains(&format!("{{{name}}}")));
         self
     }
 
-    /// Adds fields of the body.
-    pub(super) fn fields(self, parameters: &[Parameter]) -> Self {
-        self.body(Content::Fields(parameters.to_vec()))
+    /// Adds the parameter `namespace`.
+    pub(super) fn namespace(mut self, meaning: Namespace) -> Self {
+        let help = match meaning {
+            Namespace::OfNames => "Namespace of names; `default` by default",
+            Namespace::Filter => "Only this namespace",
+            Namespace::OfTasks => "Only this namespace; with a name in `task`, the namespace of that name",
+        };
+        let field = serde_json::json!({ "type": "string", "description": help });
+        self.query.fields.insert(NAMESPACE.to_owned(), field);
+        self
     }
 
-    pub(super) fn body(self, body: Content) -> Self {
+    /// Takes a request struct as the body.
+    pub(super) fn body<T: JsonSchema>(mut self) -> Self {
+        self.fields.add::<T>();
+        self.content(Content::Fields)
+    }
+
+    pub(super) fn content(self, body: Content) -> Self {
         Self { body, ..self }
     }
 
@@ -202,14 +247,15 @@ impl Route {
         let path = path.map_err(|error| Problem::malformed("path", error.to_string()))?;
         let path = path.iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
         let path = path.collect();
-        let mut values = Values::of_query(parts.uri.query().unwrap_or_default(), &self.query)?;
+        let query = self.query.read_query(parts.uri.query().unwrap_or_default())?;
         let condition = Condition::of(&parts, self.compares)?;
         let mut input = Input {
             node: node.clone(),
             path,
-            values: Values::default(),
-            documents: Vec::new(),
-            json: Value::Null,
+            route: self,
+            query,
+            fields: Map::new(),
+            documents: Mutex::default(),
             key: key.unwrap_or(Key::Given(String::new())),
             condition,
             principal: access.principal,
@@ -225,15 +271,12 @@ impl Route {
             if !matches!(self.body, Content::Nothing) {
                 input.memory = Some(node.reserve_memory(memory)?);
             }
-            let parse = move || input.parse(&self.body, &bytes).map(|fields| (input, fields));
-            let fields;
-            (input, fields) = match is_quick {
+            let parse = move || input.parse(&bytes).map(|()| input);
+            input = match is_quick {
                 true => parse()?,
                 false => compute(&*node, access.principal, parse).await??,
             };
-            values.extend(fields);
         }
-        input.values = values;
         Ok(input)
     }
 }
@@ -249,10 +292,6 @@ fn memory_of(body: &[u8], is_json: bool) -> Result<usize, Problem> {
         return Err(Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE));
     }
     Ok(memory)
-}
-
-fn not_an_object() -> Problem {
-    Reject::invalid("body", "is not a JSON object; expected for example {}").into()
 }
 
 /// Reads a body. The port limits its time and memory.
@@ -397,11 +436,11 @@ pub(super) struct Input {
     pub(super) node: Arc<dyn Backend>,
     pub(super) parts: Parts,
     path: Vec<(String, String)>,
-    /// Parameters of the query, and fields of the body.
-    pub(super) values: Values,
-    pub(super) documents: Vec<Document>,
-    /// The body of a patch.
-    pub(super) json: Value,
+    pub(super) route: &'static Route,
+    query: Map<String, Value>,
+    /// The body, if it is a JSON object.
+    pub(super) fields: Map<String, Value>,
+    documents: Mutex<Vec<Document>>,
     /// Only for changes.
     pub(super) key: Key,
     pub(super) condition: Condition,
@@ -414,29 +453,37 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// Takes the documents or the patch from a body, or returns its fields.
-    fn parse(&mut self, content: &Content, bytes: &[u8]) -> Result<Values, Problem> {
+    /// Takes the fields or the documents from a body.
+    fn parse(&mut self, bytes: &[u8]) -> Result<(), Problem> {
         let is_empty = bytes.trim_ascii().is_empty();
-        match content {
+        let object = || match json(&self.parts, bytes)? {
+            Value::Object(fields) => Ok(fields),
+            _ => Err(Problem::from(Reject::invalid(
+                "body",
+                "is not a JSON object; expected for example {}",
+            ))),
+        };
+        match self.route.body {
             Content::Nothing if is_empty => {}
             Content::Nothing => return Err(Problem::malformed("body", "this request has no body")),
             // A request without fields needs no body.
-            Content::Fields(known) if is_empty => return Values::of_fields(&Map::new(), known),
-            Content::Fields(known) => {
-                let Value::Object(fields) = json(&self.parts, bytes)? else {
-                    return Err(not_an_object());
-                };
-                return Values::of_fields(&fields, known);
-            }
-            Content::Task | Content::Tasks => self.documents = documents(&self.parts, bytes)?,
-            Content::Patch | Content::Settings => {
-                self.json = json(&self.parts, bytes)?;
-                if !self.json.is_object() {
-                    return Err(not_an_object());
-                }
-            }
+            Content::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
+            Content::Task | Content::Tasks => self.documents = documents(&self.parts, bytes)?.into(),
+            Content::Patch | Content::Settings => self.fields = object()?,
         }
-        Ok(Values::default())
+        Ok(())
+    }
+
+    pub(super) fn query<T: DeserializeOwned>(&self) -> Result<T, Problem> {
+        self.route.query.deserialize(&self.query)
+    }
+
+    pub(super) fn body<T: DeserializeOwned>(&self) -> Result<T, Problem> {
+        self.route.fields.deserialize(&self.fields)
+    }
+
+    pub(super) fn take_documents(&self) -> Vec<Document> {
+        std::mem::take(&mut self.documents.lock())
     }
 
     /// Does work that grows with the request on another thread.
@@ -447,12 +494,19 @@ impl Input {
         compute(&*self.node, self.principal, work).await
     }
 
-    pub(super) fn scheduler(&self) -> SchedulerClient<Transport> {
-        SchedulerClient::new(Transport::new(&self.node, &self.parts))
+    /// Makes a call. A change without a key of its own gets that of the HTTP request.
+    pub(super) async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
+        let request = tonic::Request::new(request.with_key(|| self.key.call("")));
+        Ok(Stub::new(Transport::new(&self.node, &self.parts))
+            .unary(request)
+            .await?
+            .into_inner())
     }
 
-    pub(super) fn access(&self) -> AccessClient<Transport> {
-        AccessClient::new(Transport::new(&self.node, &self.parts))
+    /// Makes a call that has a stream of replies.
+    pub(super) async fn stream<R: Rpc>(&self, request: R) -> Result<Streaming<R::Reply>, Problem> {
+        let stub = Stub::new(Transport::new(&self.node, &self.parts));
+        Ok(stub.stream(tonic::Request::new(request)).await?.into_inner())
     }
 
     /// Returns a part of the path.
@@ -463,30 +517,33 @@ impl Input {
 
     /// Returns a number in the path.
     pub(super) fn number(&self, name: &str) -> Result<u64, Problem> {
-        let text = self.part(name);
-        let problem = || format!("{:?} is not a number, for example 7", shortened(text));
-        text.parse().map_err(|_| Reject::invalid(name, problem()).into())
+        number(name, self.part(name))
     }
 
     /// Returns the namespace of names, which is `default` unless the query has another.
     pub(super) fn namespace(&self) -> &str {
-        self.values.text("namespace").unwrap_or("default")
+        self.scope().namespace.unwrap_or("default")
     }
 
-    /// Returns the namespace that limits a filter. With a task there is none: the parameter `namespace` then belongs to the task's name.
-    pub(super) fn namespace_of_tasks(&self, task: Option<&TaskRef>) -> Option<String> {
-        let namespace = self.values.text("namespace").filter(|_| task.is_none());
-        namespace.map(str::to_owned)
+    /// Returns what the names and times of the request refer to.
+    pub(super) fn scope(&self) -> Scope<'_> {
+        Scope {
+            namespace: self.query.get(NAMESPACE).and_then(Value::as_str),
+            now: self.now,
+            zone: None,
+        }
     }
 
     /// Returns the task of the path: digits are an id, everything else is a name.
     pub(super) fn task(&self) -> TaskRef {
-        self.task_named(self.part("task"))
+        TaskRef::read(self.part("task"), self.namespace())
     }
+}
 
-    pub(super) fn task_named(&self, word: &str) -> TaskRef {
-        TaskRef::read(word, self.namespace())
-    }
+/// Reads a number that is sent as a text.
+pub(super) fn number(name: &str, text: &str) -> Result<u64, Problem> {
+    let problem = || format!("{:?} is not a number, for example 7", shortened(text));
+    text.parse().map_err(|_| Reject::invalid(name, problem()).into())
 }
 
 #[cfg(test)]

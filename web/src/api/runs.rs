@@ -1,17 +1,17 @@
 //! Routes of runs.
 
-use super::answer::{json, page};
-use super::key::Key;
-use super::route::{Answer, Input};
-use super::wait::wait;
+use super::answer::{Page, json, page};
+use super::route::{Answer, Input, Namespace, Route, route};
+use super::wait::Wait;
 use crate::problem::Problem;
-use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt, stream};
+use futures::{StreamExt, stream};
 use sched_core::Reject;
 use sched_core::ids::RunId;
+use sched_document::request::{ListRuns, Resolve};
 use sched_document::view::{RunDetails, RunHandle, RunView, run_id};
 use sched_proto::convert::{is_worth_another_try, to_wire};
 use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::rpc::UnaryRpc;
 use sched_proto::v1::{self, wait_request::Subject};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -20,6 +20,31 @@ use serde_json::Value;
 /// Maximum number of concurrent changes of runs. Concurrent changes share log entries.
 const AT_ONCE: usize = 64;
 
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route!(GET "/tasks/{task}/runs" [ListRuns] list(query: ListRuns, query: Page) => RunView,
+            "Lists the runs of a task, newest first")
+        .namespace(Namespace::OfNames)
+        .pages("runs"),
+        route!(GET "/runs" [ListRuns] list(query: ListRuns, query: Page) => RunView,
+            "Lists runs by due time, newest first")
+        .namespace(Namespace::OfTasks)
+        .pages("runs"),
+        route!(GET "/runs/{run}" [GetRun, Wait] get(query: Wait) => RunDetails, "Reads a run, for example 42:3"),
+        route!(GET "/runs/{run}/explain" [Explain] explain => String, "Explains the state of a run").pages("lines"),
+        route!(POST "/runs/{run}/retry" [Retry] retry => RunHandle, "Gives a failed run new attempts"),
+        route!(POST "/runs/{run}/cancel" [Cancel] cancel => RunHandle, "Cancels a run that has not ended"),
+        route!(POST "/runs/{run}/resolve" [Resolve] resolve(body: Resolve) => RunHandle,
+            "Sets the outcome of a LOST run"),
+        route!(POST "/runs/retry" [ListRuns, Retry] retry_all(query: ListRuns, query: Page) => Matching,
+            "Gives all matching runs new attempts, up to 1000 at a time; failed ones by default")
+        .namespace(Namespace::OfTasks),
+        route!(POST "/runs/cancel" [ListRuns, Cancel] cancel_all(query: ListRuns, query: Page) => Matching,
+            "Cancels all matching runs, up to 1000 at a time")
+        .namespace(Namespace::OfTasks),
+    ]
+}
+
 /// Returns the run of the path, for example `42:3`.
 pub(super) fn run_of(input: &Input) -> Result<v1::RunId, Problem> {
     let run: Result<RunId, _> = input.part("run").parse();
@@ -27,90 +52,47 @@ pub(super) fn run_of(input: &Input) -> Result<v1::RunId, Problem> {
         .map_err(|error| Reject::invalid("run", error.to_string()).into())
 }
 
-/// Returns the filter of a request. The task can be in the path.
-fn filter(input: &Input) -> Result<v1::ListRunsRequest, Problem> {
-    let values = &input.values;
-    let task = match input.part("task") {
-        "" => values.text("task").map(|word| input.task_named(word)),
-        word => Some(input.task_named(word)),
-    };
-    let state = |word: &String| v1::RunState::from_str_name(&format!("RUN_STATE_{}", word.to_uppercase()));
-    Ok(v1::ListRunsRequest {
-        task: task.as_ref().map(to_wire::task_ref),
-        states: values.list("state").iter().filter_map(state).map(Into::into).collect(),
-        limit: values.number("limit")?.unwrap_or(0),
-        cursor: values.text_or_empty("cursor"),
-        since_unix_ms: values.instant("since", input.now),
-        until_unix_ms: values.instant("until", input.now),
-        labels: values.map("label"),
-        namespace: input.namespace_of_tasks(task.as_ref()),
-        ..v1::ListRunsRequest::default()
-    })
+async fn list(input: &Input, mut filter: ListRuns, page: Page) -> Answer {
+    if !input.part("task").is_empty() {
+        filter.task = Some(input.part("task").to_owned());
+    }
+    page.answer(input, filter.to_message(&input.scope())?, RunView::new)
+        .await
 }
 
-pub(super) async fn list(input: Input) -> Answer {
-    let reply = input.scheduler().list_runs(filter(&input)?).await?.into_inner();
-    let runs: Vec<_> = reply.runs.into_iter().map(RunView::new).collect();
-    page(&input, "runs", &runs, &reply.cursor)
-}
-
-pub(super) async fn get(input: Input) -> Answer {
-    let run = run_of(&input)?;
-    wait(&input, Subject::Run(run)).await?;
+async fn get(input: &Input, wait: Wait) -> Answer {
+    let run = run_of(input)?;
+    wait.until_ended(input, Subject::Run(run)).await?;
     let request = v1::GetRunRequest { run: Some(run) };
-    let reply = input.scheduler().get_run(request).await?.into_inner();
+    let reply = input.call(request).await?;
     Ok(json(&RunDetails::new(reply)))
 }
 
-pub(super) async fn explain(input: Input) -> Answer {
-    let subject = v1::explain_request::Subject::Run(run_of(&input)?);
+async fn explain(input: &Input) -> Answer {
+    let subject = v1::explain_request::Subject::Run(run_of(input)?);
     let request = v1::ExplainRequest { subject: Some(subject) };
-    let reply = input.scheduler().explain(request).await?.into_inner();
-    page(&input, "lines", &reply.lines, "")
+    let reply = input.call(request).await?;
+    page(input, reply.lines, "")
 }
 
-pub(super) async fn retry(input: Input) -> Answer {
-    let reply = retry_one(&input, run_of(&input)?, input.key.clone()).await?;
-    Ok(json(&RunHandle::from(reply)))
+async fn retry(input: &Input) -> Answer {
+    let run = Some(run_of(input)?);
+    Ok(json(&RunHandle::from(
+        input.call(v1::RetryRequest { request: None, run }).await?,
+    )))
 }
 
-pub(super) async fn cancel(input: Input) -> Answer {
-    let reply = cancel_one(&input, run_of(&input)?, input.key.clone()).await?;
-    Ok(json(&RunHandle::from(reply)))
+async fn cancel(input: &Input) -> Answer {
+    let run = Some(run_of(input)?);
+    Ok(json(&RunHandle::from(
+        input.call(v1::CancelRequest { request: None, run }).await?,
+    )))
 }
 
-pub(super) async fn resolve(input: Input) -> Answer {
-    let resolution = match input.values.text("as") {
-        Some("finished") => v1::Resolution::Finished,
-        Some("retry") => v1::Resolution::Retry,
-        _ => v1::Resolution::Failed,
-    };
-    let request = v1::ResolveRequest {
-        request: input.key.call(""),
-        run: Some(run_of(&input)?),
-        resolution: resolution.into(),
-    };
-    let reply = input.scheduler().resolve(request).await?.into_inner();
-    Ok(json(&RunHandle::from(reply)))
-}
-
-/// Changes one run.
-type Change = for<'a> fn(&'a Input, v1::RunId, Key) -> BoxFuture<'a, Result<v1::RunReply, Problem>>;
-
-fn retry_one(input: &Input, run: v1::RunId, key: Key) -> BoxFuture<'_, Result<v1::RunReply, Problem>> {
-    let request = v1::RetryRequest {
-        request: key.call(""),
-        run: Some(run),
-    };
-    async move { Ok(input.scheduler().retry(request).await?.into_inner()) }.boxed()
-}
-
-fn cancel_one(input: &Input, run: v1::RunId, key: Key) -> BoxFuture<'_, Result<v1::RunReply, Problem>> {
-    let request = v1::CancelRequest {
-        request: key.call(""),
-        run: Some(run),
-    };
-    async move { Ok(input.scheduler().cancel(request).await?.into_inner()) }.boxed()
+async fn resolve(input: &Input, request: Resolve) -> Answer {
+    Ok(json(&RunHandle::from(
+        input.call(request.to_message(run_of(input)?)).await?,
+    )))
 }
 
 /// Result of a change of all runs that match a filter.
@@ -132,34 +114,55 @@ pub(super) struct Skipped {
     problem: Value,
 }
 
-pub(super) async fn retry_all(input: Input) -> Answer {
-    on_all(&input, &[v1::RunState::Failed, v1::RunState::Terminated], retry_one).await
+async fn retry_all(input: &Input, filter: ListRuns, page: Page) -> Answer {
+    let failed = [v1::RunState::Failed, v1::RunState::Terminated];
+    on_all(input, &filter, page, &failed, |request, run| v1::RetryRequest {
+        request,
+        run,
+    })
+    .await
 }
 
-pub(super) async fn cancel_all(input: Input) -> Answer {
+async fn cancel_all(input: &Input, filter: ListRuns, page: Page) -> Answer {
     let alive = [
         v1::RunState::Pending,
         v1::RunState::Assigned,
         v1::RunState::Running,
         v1::RunState::Lost,
     ];
-    on_all(&input, &alive, cancel_one).await
+    on_all(input, &filter, page, &alive, |request, run| v1::CancelRequest {
+        request,
+        run,
+    })
+    .await
 }
 
 /// Changes a page of the matching runs, each under a key of its own. So a repeated request changes no run twice, also if a run was left out
 /// the first time.
-async fn on_all(input: &Input, states: &[v1::RunState], change: Change) -> Answer {
-    let mut request = filter(input)?;
+async fn on_all<R: UnaryRpc>(
+    input: &Input,
+    filter: &ListRuns,
+    page: Page,
+    states: &[v1::RunState],
+    change: fn(Option<v1::RequestKey>, Option<v1::RunId>) -> R,
+) -> Answer {
+    let mut request = filter.to_message(&input.scope())?;
     if request.states.is_empty() {
         request.states = states.iter().map(|state| (*state).into()).collect();
     }
-    if request.limit == 0 {
-        request.limit = PAGE_ITEMS_MAX;
-    }
-    let page = input.scheduler().list_runs(request).await?.into_inner();
+    request.limit = if page.limit == 0 { PAGE_ITEMS_MAX } else { page.limit };
+    request.cursor = page.cursor;
+    let page = input.call(request).await?;
     let runs = page.runs.into_iter().filter_map(|run| run.id);
     let mut changes = stream::iter(runs)
-        .map(|run| async move { (run, change(input, run, input.key.step(run_id(run))).await) })
+        .map(|run| async move {
+            (
+                run,
+                input
+                    .call(change(Some(input.key.step(run_id(run)).call("")), Some(run)))
+                    .await,
+            )
+        })
         .buffer_unordered(AT_ONCE);
     let mut result = Matching {
         next_cursor: Some(page.cursor).filter(|cursor| !cursor.is_empty()),

@@ -1,9 +1,9 @@
 //! Routes of tasks.
 
-use super::answer::{json, page, with_generation, with_status};
+use super::answer::{Page, json, page, with_generation, with_status};
 use super::key::Key;
-use super::route::{Answer, Condition, Input};
-use super::wait::wait;
+use super::route::{Answer, Condition, Content, Input, Namespace, Route, route};
+use super::wait::Wait;
 use crate::backend::Transport;
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
@@ -12,19 +12,81 @@ use axum::response::Response;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskSpec;
 use sched_core::{Reject, TaskId, Timestamp};
-use sched_document::view::{Applied, Deleted, Handle, RunHandle, TaskDetails, TaskView, occurrences, run_id, spec_of};
-use sched_document::{Context, Document, Task};
+use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListTasks, Move, Pause, Time};
+use sched_document::view::{
+    Applied, Deleted, Handle, OccurrenceView, RunHandle, TaskDetails, TaskView, occurrences, run_id, spec_of,
+};
+use sched_document::{Context, Document, Explained, Task};
 use sched_proto::convert::to_wire;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::apply_request::Definition;
 use sched_proto::v1::{self, FailureKind, submit_result, wait_request::Subject};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// How often a ledger is read again because it grew in between.
 const LEDGER_READINGS_MAX: u32 = 5;
 /// Occurrences when the caller does not say how many.
 const OCCURRENCES_DEFAULT: u32 = 5;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route!(GET "/tasks" [ListTasks] list(query: ListTasks, query: Page) => TaskView,
+            "Lists tasks by ascending id")
+        .namespace(Namespace::Filter)
+        .pages("tasks"),
+        route!(POST "/tasks" [Submit] submit => Handle, "Accepts a task")
+            .namespace(Namespace::OfNames)
+            .content(Content::Task),
+        // Not below `/tasks`, where any word can be the name of a task.
+        route!(POST "/batch" [SubmitMany] submit_batch => Handle,
+            "Accepts a list of up to 1000 tasks, each on its own")
+        .namespace(Namespace::OfNames)
+        .content(Content::Tasks),
+        route!(GET "/tasks/{task}" [GetTask, Wait] get(query: Wait) => TaskDetails, "Reads a task, by id or name")
+            .namespace(Namespace::OfNames),
+        route!(PUT "/tasks/{task}" [Apply] put => Applied,
+            "Creates a task, changes it, or leaves it alone if it is equal")
+        .namespace(Namespace::OfNames)
+        .content(Content::Task)
+        .compares(),
+        route!(PATCH "/tasks/{task}" [Apply] patch => Applied,
+            "Changes the fields that the body names, and removes those that are null")
+        .namespace(Namespace::OfNames)
+        .content(Content::Patch)
+        .compares(),
+        route!(DELETE "/tasks/{task}" [Dequeue] dequeue(query: Dequeue) => Handle, "Removes a task from the queue")
+            .namespace(Namespace::OfNames),
+        route!(POST "/tasks/{task}/pause" [Pause] pause(body: Pause) => Handle, "Stops starting a task")
+            .namespace(Namespace::OfNames),
+        route!(POST "/tasks/{task}/resume" [Resume] resume => Handle, "Starts a paused task again")
+            .namespace(Namespace::OfNames),
+        route!(POST "/tasks/{task}/move" [Move] move_task(body: Move) => Handle, "Changes a task's start time")
+            .namespace(Namespace::OfNames)
+            .compares(),
+        route!(POST "/tasks/{task}/run" [Trigger] run(body: Trigger) => RunHandle, "Starts a run now")
+            .namespace(Namespace::OfNames),
+        route!(POST "/tasks/{task}/backfill" [Backfill] backfill(body: Backfill) => RunHandle,
+            "Creates runs for the occurrences of a past time range")
+        .namespace(Namespace::OfNames)
+        .pages("runs"),
+        route!(GET "/tasks/{task}/ledger" [GetTask, ListRuns] ledger(query: Ledger) => OccurrenceView,
+            "Lists the outcomes of a task's occurrences, newest first")
+        .namespace(Namespace::OfNames)
+        .pages("occurrences"),
+        route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] next(query: Next) => Explained,
+            "Lists a task's next occurrences, and describes its schedule")
+        .namespace(Namespace::OfNames),
+        route!(GET "/tasks/{task}/explain" [Explain] explain => String, "Explains the state of a task")
+            .namespace(Namespace::OfNames)
+            .pages("lines"),
+        route!(DELETE "/tasks/{task}/history" [DeleteHistory] delete_history(query: DeleteHistory) => Deleted,
+            "Deletes ended runs and ledger lines of a task")
+        .namespace(Namespace::OfNames),
+    ]
+}
 
 /// Checks a document of a request.
 async fn check_document(input: &Input, document: Document) -> Result<Result<Task, Reject>, Problem> {
@@ -35,16 +97,16 @@ async fn check_document(input: &Input, document: Document) -> Result<Result<Task
 }
 
 /// Checks the only document of a request.
-async fn read_task(input: &mut Input) -> Result<Task, Problem> {
-    let Ok([document]) = <[Document; 1]>::try_from(std::mem::take(&mut input.documents)) else {
+async fn read_task(input: &Input) -> Result<Task, Problem> {
+    let Ok([document]) = <[Document; 1]>::try_from(input.take_documents()) else {
         return Err(Reject::invalid("body", "has several tasks; expected one, or POST /v1/batch").into());
     };
     Ok(check_document(input, document).await??)
 }
 
 /// Checks the documents of a request. A mistake in one refuses all of them.
-async fn read_tasks(input: &mut Input) -> Result<Vec<Task>, Problem> {
-    let documents = std::mem::take(&mut input.documents);
+async fn read_tasks(input: &Input) -> Result<Vec<Task>, Problem> {
+    let documents = input.take_documents();
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!(
             "has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}",
@@ -65,7 +127,7 @@ async fn read_tasks(input: &mut Input) -> Result<Vec<Task>, Problem> {
 fn submission(task: &Task, key: &Key) -> v1::SubmitRequest {
     let own = task.request_id.clone().map(Key::Given);
     v1::SubmitRequest {
-        request: own.as_ref().unwrap_or(key).call(&task.spec.namespace),
+        request: Some(own.as_ref().unwrap_or(key).call(&task.spec.namespace)),
         task: Some(task.to_message()),
         late_ok: task.late_ok,
         document: None,
@@ -80,21 +142,21 @@ fn created<T: Serialize>(location: String, value: &T) -> Response {
     response
 }
 
-pub(super) async fn submit(mut input: Input) -> Answer {
-    let task = read_task(&mut input).await?;
-    let reply = input.scheduler().submit(submission(&task, &input.key)).await?;
-    let handle = Handle::from(reply.into_inner());
+async fn submit(input: &Input) -> Answer {
+    let task = read_task(input).await?;
+    let reply = input.call(submission(&task, &input.key)).await?;
+    let handle = Handle::from(reply);
     Ok(created(format!("tasks/{}", handle.id), &handle))
 }
 
-pub(super) async fn submit_batch(mut input: Input) -> Answer {
-    let tasks = read_tasks(&mut input).await?;
+async fn submit_batch(input: &Input) -> Answer {
+    let tasks = read_tasks(input).await?;
     let numbered = tasks.iter().enumerate();
     let items = numbered
         .map(|(index, task)| submission(task, &input.key.step(index)))
         .collect();
-    let reply = input.scheduler().submit_many(v1::SubmitManyRequest { items }).await?;
-    let results = reply.into_inner().results.into_iter().map(|item| match item.result {
+    let reply = input.call(v1::SubmitManyRequest { items }).await?;
+    let results = reply.results.into_iter().map(|item| match item.result {
         Some(submit_result::Result::Accepted(reply)) => serde_json::to_value(Handle::from(reply)).unwrap_or_default(),
         Some(submit_result::Result::Refused(failure)) => Problem::from(failure).to_value(),
         None => Problem::new(FailureKind::OutcomeUnknown, "the task was not answered").to_value(),
@@ -102,34 +164,14 @@ pub(super) async fn submit_batch(mut input: Input) -> Answer {
     Ok(json(&serde_json::json!({ "results": results.collect::<Vec<Value>>() })))
 }
 
-pub(super) async fn list(input: Input) -> Answer {
-    let values = &input.values;
-    let states = values.list("state").iter();
-    let state = |word: &String| v1::TaskState::from_str_name(&format!("TASK_STATE_{}", word.to_uppercase()));
-    let request = v1::ListTasksRequest {
-        namespace: values.text("namespace").map(str::to_owned),
-        states: states.filter_map(state).map(Into::into).collect(),
-        labels: values.map("label"),
-        limit: values.number("limit")?.unwrap_or(0),
-        cursor: values.text_or_empty("cursor"),
-        name: values.text_or_empty("name"),
-        failing: values.has("failing"),
-        paused: values.has("paused"),
-        due_before_unix_ms: values.instant("due_before", input.now),
-        ..v1::ListTasksRequest::default()
-    };
-    let reply = input.scheduler().list_tasks(request).await?.into_inner();
-    let tasks: Vec<_> = reply.tasks.into_iter().map(TaskView::new).collect();
-    page(&input, "tasks", &tasks, &reply.cursor)
+async fn list(input: &Input, filter: ListTasks, page: Page) -> Answer {
+    page.answer(input, filter.to_message(&input.scope())?, TaskView::new)
+        .await
 }
 
 async fn read(input: &Input, task: &TaskRef) -> Result<v1::GetTaskReply, Problem> {
     let task = Some(to_wire::task_ref(task));
-    Ok(input
-        .scheduler()
-        .get_task(v1::GetTaskRequest { task })
-        .await?
-        .into_inner())
+    input.call(v1::GetTaskRequest { task }).await
 }
 
 /// Returns a task and its definition.
@@ -144,10 +186,10 @@ async fn definition(input: &Input, task: &TaskRef) -> Result<(v1::Task, TaskSpec
     }
 }
 
-pub(super) async fn get(input: Input) -> Answer {
+async fn get(input: &Input, wait: Wait) -> Answer {
     let task = input.task();
-    wait(&input, Subject::Task(to_wire::task_ref(&task))).await?;
-    let reply = read(&input, &task).await?;
+    wait.until_ended(input, Subject::Task(to_wire::task_ref(&task))).await?;
+    let reply = read(input, &task).await?;
     let generation = reply.task.as_ref().map_or(0, |task| task.generation);
     Ok(with_generation(json(&TaskDetails::new(reply)), generation))
 }
@@ -171,8 +213,8 @@ async fn changed(input: &Input, reply: v1::TaskReply) -> Answer {
     })
 }
 
-pub(super) async fn put(mut input: Input) -> Answer {
-    let mut task = read_task(&mut input).await?;
+async fn put(input: &Input) -> Answer {
+    let mut task = read_task(input).await?;
     let reference = match input.task() {
         TaskRef::Id(id) => TaskRef::Id(id),
         TaskRef::Name { name, .. } => {
@@ -191,16 +233,16 @@ pub(super) async fn put(mut input: Input) -> Answer {
         late_ok: task.late_ok,
         ..Default::default()
     };
-    apply(&input, &reference, request).await
+    apply(input, &reference, request).await
 }
 
-pub(super) async fn patch(input: Input) -> Answer {
+async fn patch(input: &Input) -> Answer {
     let request = v1::ApplyRequest {
-        request: input.key.call(""),
-        definition: Some(Definition::Patch(input.json.to_string())),
+        request: None,
+        definition: Some(Definition::Patch(Value::Object(input.fields.clone()).to_string())),
         ..Default::default()
     };
-    apply(&input, &input.task(), request).await
+    apply(input, &input.task(), request).await
 }
 
 async fn apply(input: &Input, task: &TaskRef, mut request: v1::ApplyRequest) -> Answer {
@@ -209,7 +251,7 @@ async fn apply(input: &Input, task: &TaskRef, mut request: v1::ApplyRequest) -> 
         Condition::Exists => request.must_exist = true,
         condition => request.generation = condition.generation()?,
     }
-    let reply = input.scheduler().apply(request).await?.into_inner();
+    let reply = input.call(request).await?;
     let (generation, result) = (reply.generation, reply.result());
     let applied = Applied::from_reply(reply, false);
     let response = match result {
@@ -219,65 +261,48 @@ async fn apply(input: &Input, task: &TaskRef, mut request: v1::ApplyRequest) -> 
     Ok(with_generation(response, generation))
 }
 
-pub(super) async fn dequeue(input: Input) -> Answer {
-    let request = v1::DequeueRequest {
-        request: input.key.call(""),
-        task: Some(to_wire::task_ref(&input.task())),
-        kill: input.values.has("kill"),
-    };
-    let reply = input.scheduler().dequeue(request).await?.into_inner();
+async fn dequeue(input: &Input, request: Dequeue) -> Answer {
+    let reply = input
+        .call(request.to_message(input.part("task"), &input.scope()))
+        .await?;
     Ok(json(&Handle::from(reply)))
 }
 
-pub(super) async fn pause(input: Input) -> Answer {
-    let request = v1::PauseRequest {
-        request: input.key.call(""),
-        task: Some(to_wire::task_ref(&input.task())),
-        until_unix_ms: input.values.instant("until", input.now),
-        note: input.values.text_or_empty("note"),
-    };
-    let reply = input.scheduler().pause(request).await?.into_inner();
-    changed(&input, reply).await
+async fn pause(input: &Input, request: Pause) -> Answer {
+    let request = request.to_message(input.part("task"), &input.scope())?;
+    changed(input, input.call(request).await?).await
 }
 
-pub(super) async fn resume(input: Input) -> Answer {
+async fn resume(input: &Input) -> Answer {
     let request = v1::ResumeRequest {
-        request: input.key.call(""),
+        request: None,
         task: Some(to_wire::task_ref(&input.task())),
     };
-    let reply = input.scheduler().resume(request).await?.into_inner();
-    changed(&input, reply).await
+    let reply = input.call(request).await?;
+    changed(input, reply).await
 }
 
-pub(super) async fn move_task(input: Input) -> Answer {
-    let values = &input.values;
-    let at = values.instant("at", input.now).map(v1::move_request::Start::AtUnixMs);
-    let delay = values
-        .duration("in")
-        .map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
-    let start = match (at, delay.map(v1::move_request::Start::InMs)) {
-        (Some(start), None) | (None, Some(start)) => start,
-        _ => return Err(Reject::invalid("at", "expected one of at and in").into()),
-    };
-    let request = v1::MoveRequest {
-        request: input.key.call(""),
-        task: Some(to_wire::task_ref(&input.task())),
-        start: Some(start),
-        late_ok: values.has("late_ok"),
-        generation: input.condition.generation()?,
-    };
-    let reply = input.scheduler().r#move(request).await?.into_inner();
-    changed(&input, reply).await
+async fn move_task(input: &Input, request: Move) -> Answer {
+    let mut request = request.to_message(input.part("task"), &input.scope())?;
+    request.generation = input.condition.generation()?;
+    changed(input, input.call(request).await?).await
 }
 
-pub(super) async fn run(input: Input) -> Answer {
-    let params: Vec<_> = input.values.map("params").into_iter().collect();
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct Trigger {
+    /// Parameters, which the command gets as `SCHED_PARAM_*`
+    params: BTreeMap<String, String>,
+}
+
+async fn run(input: &Input, trigger: Trigger) -> Answer {
+    let params: Vec<_> = trigger.params.into_iter().collect();
     let request = v1::TriggerRequest {
-        request: input.key.call(""),
+        request: None,
         task: Some(to_wire::task_ref(&input.task())),
         params: to_wire::params(&params),
     };
-    let handle = RunHandle::from(input.scheduler().trigger(request).await?.into_inner());
+    let handle = RunHandle::from(input.call(request).await?);
     Ok(match &handle.run {
         Some(run) => created(format!("../../runs/{run}"), &handle),
         // It waits in the spool until the scheduler is started.
@@ -285,36 +310,35 @@ pub(super) async fn run(input: Input) -> Answer {
     })
 }
 
-pub(super) async fn backfill(input: Input) -> Answer {
-    let instant = |name| input.values.instant(name, input.now).unwrap_or_default();
-    let request = v1::BackfillRequest {
-        request: input.key.call(""),
-        task: Some(to_wire::task_ref(&input.task())),
-        from_unix_ms: instant("from"),
-        to_unix_ms: instant("to"),
-        at_once: input.values.has("at_once"),
-    };
-    let reply = input.scheduler().backfill(request).await?.into_inner();
+async fn backfill(input: &Input, request: Backfill) -> Answer {
+    let request = request.to_message(input.part("task"), &input.scope())?;
+    let reply = input.call(request).await?;
     let handle = |run: v1::RunId| RunHandle {
         task: run.task,
         run: Some(run_id(run)),
     };
-    let runs: Vec<_> = reply.runs.into_iter().map(handle).collect();
-    page(&input, "runs", &runs, "")
+    page(input, reply.runs.into_iter().map(handle), "")
 }
 
-pub(super) async fn explain(input: Input) -> Answer {
+async fn explain(input: &Input) -> Answer {
     let subject = v1::explain_request::Subject::Task(to_wire::task_ref(&input.task()));
     let request = v1::ExplainRequest { subject: Some(subject) };
-    let reply = input.scheduler().explain(request).await?.into_inner();
-    page(&input, "lines", &reply.lines, "")
+    let reply = input.call(request).await?;
+    page(input, reply.lines, "")
+}
+
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct Ledger {
+    /// Maximum number of runs: at most 1000; 100 by default
+    #[schemars(range(max = 1000))]
+    limit: u32,
 }
 
 /// Returns the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
-pub(super) async fn ledger(input: Input) -> Answer {
+async fn ledger(input: &Input, Ledger { limit }: Ledger) -> Answer {
     let task = input.task();
-    let limit = input.values.number("limit")?.unwrap_or(0);
-    let mut lines = read(&input, &task).await?.ledger;
+    let mut lines = read(input, &task).await?.ledger;
     let mut readings = 1;
     // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
     let runs = loop {
@@ -323,8 +347,8 @@ pub(super) async fn ledger(input: Input) -> Answer {
             limit,
             ..v1::ListRunsRequest::default()
         };
-        let runs = input.scheduler().list_runs(request).await?.into_inner().runs;
-        let now = read(&input, &task).await?.ledger;
+        let runs = input.call(request).await?.runs;
+        let now = read(input, &task).await?.ledger;
         let is_done = now == lines || readings == LEDGER_READINGS_MAX;
         lines = now;
         if is_done {
@@ -332,34 +356,30 @@ pub(super) async fn ledger(input: Input) -> Answer {
         }
         readings += 1;
     };
-    page(&input, "occurrences", &occurrences(runs, lines), "")
+    page(input, occurrences(runs, lines), "")
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Next {
+    /// Occurrences: at most 1000; 5 by default
+    #[schemars(range(max = 1000))]
+    count: Option<u32>,
+    /// Only occurrences after this instant; now by default
+    after: Option<Time>,
 }
 
 /// Returns the next occurrences of a task, and a description of its schedule.
-pub(super) async fn next(input: Input) -> Answer {
-    let (_, spec) = definition(&input, &input.task()).await?;
-    let count = input.values.number("count")?.unwrap_or(OCCURRENCES_DEFAULT);
-    let after = input
-        .values
-        .instant("after", input.now)
-        .map_or(input.now, Timestamp::from_millis);
+async fn next(input: &Input, next: Next) -> Answer {
+    let (_, spec) = definition(input, &input.task()).await?;
+    let count = next.count.unwrap_or(OCCURRENCES_DEFAULT);
+    let after = Time::optional(&next.after, "after", &input.scope())?.map_or(input.now, Timestamp::from_millis);
     let caller = (input.principal, Transport::new(&input.node, &input.parts));
     Ok(json(&explain_schedule(&*input.node, caller, spec, after, count).await?))
 }
 
-pub(super) async fn delete_history(input: Input) -> Answer {
-    let state = match input.values.text("state") {
-        Some("finished") => v1::RunState::Finished,
-        Some(_) => v1::RunState::Failed,
-        None => v1::RunState::Unspecified,
-    };
-    let request = v1::DeleteHistoryRequest {
-        request: input.key.call(""),
-        task: Some(to_wire::task_ref(&input.task())),
-        before_unix_ms: input.values.instant("before", input.now),
-        state: state.into(),
-    };
-    let reply = input.scheduler().delete_history(request).await?.into_inner();
+async fn delete_history(input: &Input, request: DeleteHistory) -> Answer {
+    let request = request.to_message(input.part("task"), &input.scope())?;
+    let reply = input.call(request).await?;
     Ok(json(&Deleted {
         runs: reply.runs,
         ledger_lines: reply.ledger_lines,

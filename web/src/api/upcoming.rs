@@ -1,63 +1,87 @@
 //! Routes for future occurrences.
 
-use super::answer::page;
-use super::route::{Answer, Input};
-use sched_core::schedule::parse_duration;
+use super::answer::{Page, page};
+use super::route::{Answer, Input, Namespace, Route, route};
+use sched_document::request::{Label, Past, Time};
 use sched_document::view::{GroupView, MinuteView, UpcomingView};
 use sched_proto::v1::{ListGroupsRequest, MinutesRequest, TimelineRequest};
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 /// Range when the caller names no end: one day.
 const RANGE_MS: i64 = 86_400_000;
 
-pub(super) async fn upcoming(input: Input) -> Answer {
-    let values = &input.values;
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route!(GET "/minutes" [Minutes] minutes(query: Minutes) => MinuteView,
+            "Lists the totals and expected starts of each minute; at most 14 days")
+        .pages("minutes"),
+        route!(GET "/upcoming" [Timeline] upcoming(query: Timeline, query: Page) => UpcomingView,
+            "Lists upcoming runs within a range of time; at most 14 days")
+        .namespace(Namespace::Filter)
+        .pages("tasks"),
+        route!(GET "/groups" [ListGroups] groups(query: Page) => GroupView, "Lists groups whose capacity is in use")
+            .pages("groups"),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct Timeline {
+    /// Beginning of the range; now by default
+    from: Option<Time>,
+    /// End of the range, or its length: 12h; a day by default
+    to: Option<Past>,
+    /// Only tasks with this label; may be repeated
+    label: Vec<Label>,
+}
+
+async fn upcoming(input: &Input, range: Timeline, Page { limit, cursor }: Page) -> Answer {
+    let scope = input.scope();
     let now = input.now.as_millis();
     // `GET /v1/runs` covers the past.
-    let from = values.instant("from", input.now).map_or(now, |from| from.max(now));
+    let from = Time::optional(&range.from, "from", &scope)?.map_or(now, |from| from.max(now));
     // A length of time counts from the beginning of the range.
-    let length = values.text("to").and_then(|text| parse_duration(text).ok());
-    let to = match length.and_then(|ms| i64::try_from(ms).ok()) {
-        Some(ms) => from.saturating_add(ms),
-        None => values.instant("to", input.now).unwrap_or(from.saturating_add(RANGE_MS)),
+    let to = match range.to.as_ref().and_then(Past::duration) {
+        Some(length) => from.saturating_add(length.signed_ms()),
+        None => Past::optional(&range.to, "to", &scope)?.unwrap_or(from.saturating_add(RANGE_MS)),
     };
     let request = TimelineRequest {
         from_unix_ms: from,
         to_unix_ms: to,
-        namespace: values.text("namespace").map(str::to_owned),
-        labels: values.map("label"),
-        limit: values.number("limit")?.unwrap_or(0),
+        namespace: scope.namespace.map(str::to_owned),
+        labels: Label::map(&range.label),
+        limit,
         only_ahead: true,
-        cursor: values.text_or_empty("cursor"),
+        cursor,
         ..TimelineRequest::default()
     };
-    let mut reply = input.scheduler().timeline(request).await?.into_inner();
+    let mut reply = input.call(request).await?;
     reply.tasks.sort_by_key(|task| task.ahead_unix_ms.first().copied());
-    let tasks: Vec<_> = reply.tasks.into_iter().map(UpcomingView::from).collect();
-    page(&input, "tasks", &tasks, &reply.cursor)
+    page(input, reply.tasks.into_iter().map(UpcomingView::from), &reply.cursor)
 }
 
-pub(super) async fn groups(input: Input) -> Answer {
-    let request = ListGroupsRequest {
-        limit: input.values.number("limit")?.unwrap_or(0),
-        cursor: input.values.text_or_empty("cursor"),
-    };
-    let reply = input.scheduler().list_groups(request).await?.into_inner();
-    let groups: Vec<_> = reply.groups.into_iter().map(GroupView::from).collect();
-    page(&input, "groups", &groups, &reply.cursor)
+async fn groups(input: &Input, page: Page) -> Answer {
+    page.answer(input, ListGroupsRequest::default(), GroupView::from).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Minutes {
+    /// Beginning of the range; a day ago by default
+    from: Option<Past>,
+    /// End of the range; in a day by default
+    to: Option<Time>,
 }
 
 /// Returns the totals and expected starts of each minute of a range. The default range is the last day and the next one.
-pub(super) async fn minutes(input: Input) -> Answer {
+async fn minutes(input: &Input, range: Minutes) -> Answer {
     let now = input.now.as_millis();
-    let values = &input.values;
+    let scope = input.scope();
     let request = MinutesRequest {
-        from_unix_ms: values
-            .instant("from", input.now)
-            .unwrap_or(now.saturating_sub(RANGE_MS)),
-        to_unix_ms: values.instant("to", input.now).unwrap_or(now.saturating_add(RANGE_MS)),
+        from_unix_ms: Past::optional(&range.from, "from", &scope)?.unwrap_or(now.saturating_sub(RANGE_MS)),
+        to_unix_ms: Time::optional(&range.to, "to", &scope)?.unwrap_or(now.saturating_add(RANGE_MS)),
     };
-    let reply = input.scheduler().minutes(request).await?.into_inner();
+    let reply = input.call(request).await?;
     let past = reply.past.into_iter().map(MinuteView::from);
-    let minutes: Vec<_> = past.chain(reply.ahead.into_iter().map(MinuteView::from)).collect();
-    page(&input, "minutes", &minutes, "")
+    page(input, past.chain(reply.ahead.into_iter().map(MinuteView::from)), "")
 }

@@ -3,14 +3,16 @@
 //! A client that was disconnected sends the id of its last event (`Last-Event-ID`, which browsers do by themselves), and any node continues from
 //! there.
 
-use super::route::{Answer, Input};
+use super::route::{Answer, Input, Namespace, Route, route};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
 use axum::response::IntoResponse;
 use futures::StreamExt;
+use sched_document::request::Label;
 use sched_document::view::EventView;
-use sched_proto::convert::to_wire;
 use sched_proto::v1::{WatchEvent, WatchKind, WatchRequest};
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 const LAST_EVENT_ID: &str = "last-event-id";
 /// Asks reverse proxies not to buffer events.
@@ -18,20 +20,48 @@ const BUFFERING: &str = "x-accel-buffering";
 /// Event that only marks where a client can continue.
 const BOOKMARK: &str = "bookmark";
 
-pub(super) async fn watch(input: Input) -> Answer {
-    let values = &input.values;
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route!(GET "/watch" [Watch] watch(query: Watch) => EventView,
+            "Sends changes of tasks and runs as they happen")
+        .namespace(Namespace::OfTasks)
+        .text("text/event-stream"),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema, Default)]
+#[serde(default)]
+struct Watch {
+    /// Only this task: its id or name
+    task: Option<String>,
+    /// Only tasks with this label; may be repeated
+    label: Vec<Label>,
+    /// Only these events
+    kinds: Vec<EventKind>,
+    /// Continue after this event, like the header Last-Event-ID
+    after: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema, Clone, Copy)]
+#[serde(rename_all = "lowercase")]
+enum EventKind {
+    Task = WatchKind::Task as isize,
+    Run = WatchKind::Run as isize,
+    Missed = WatchKind::Missed as isize,
+}
+
+async fn watch(input: &Input, watch: Watch) -> Answer {
+    let (scope, task) = (input.scope(), watch.task.as_deref());
     let last = input.parts.headers.get(LAST_EVENT_ID);
-    let last = last.and_then(|id| id.to_str().ok()).or(values.text("after"));
-    let kind = |word: &String| WatchKind::from_str_name(&format!("WATCH_KIND_{}", word.to_uppercase()));
-    let task = values.text("task").map(|word| input.task_named(word));
+    let last = last.and_then(|id| id.to_str().ok()).or(watch.after.as_deref());
     let request = WatchRequest {
         after: last.unwrap_or_default().to_owned(),
-        labels: values.map("label"),
-        kinds: values.list("kinds").iter().filter_map(kind).map(Into::into).collect(),
-        namespace: input.namespace_of_tasks(task.as_ref()),
-        task: task.as_ref().map(to_wire::task_ref),
+        labels: Label::map(&watch.label),
+        kinds: watch.kinds.iter().map(|kind| *kind as i32).collect(),
+        namespace: scope.namespace_unless(task),
+        task: task.and_then(|task| scope.task(task)),
     };
-    let events = input.scheduler().watch(request).await?.into_inner();
+    let events = input.stream(request).await?;
     // An error ends the response. The client connects again, and learns the reason.
     let mut response = Body::from_stream(events.map(|event| event.map(text))).into_response();
     let headers = response.headers_mut();

@@ -1,0 +1,269 @@
+//! Reads a query or a body into a request struct. The struct's JSON schema says which names exist, and what each accepts.
+
+use crate::problem::Problem;
+use sched_core::Reject;
+use sched_core::text::{nearest, shortened};
+use schemars::JsonSchema;
+use schemars::generate::SchemaSettings;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use serde_path_to_error::Segment;
+
+/// The fields of request structs.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Schema {
+    /// The schema of each field, by name.
+    pub(super) fields: Map<String, Value>,
+    pub(super) required: Vec<String>,
+}
+
+impl Schema {
+    /// Adds the fields of a struct.
+    pub(super) fn add<T: JsonSchema>(&mut self) {
+        let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
+        let schema = T::json_schema(&mut settings.into_generator()).to_value();
+        for (name, field) in schema["properties"].as_object().into_iter().flatten() {
+            let known = self.fields.insert(name.clone(), normalized(field.clone()));
+            debug_assert!(known.is_none(), "two fields are named {name}");
+        }
+        let required = schema["required"].as_array().into_iter().flatten();
+        self.required
+            .extend(required.filter_map(Value::as_str).map(str::to_owned));
+    }
+
+    /// Returns the values of a query, with the types of their fields.
+    ///
+    /// # Errors
+    /// A parameter is unknown or given twice.
+    pub(super) fn read_query(&self, query: &str) -> Result<Map<String, Value>, Problem> {
+        let mut values = Map::new();
+        for (name, text) in form_urlencoded::parse(query.as_bytes()) {
+            let field = self.field(&name)?;
+            if let Some(item) = field.get("items") {
+                let separators: &[char] = if item.get("enum").is_some() { &[','] } else { &[] };
+                if let Value::Array(items) = values.entry(name).or_insert(Value::Array(Vec::new())) {
+                    items.extend(text.split(separators).map(|text| typed(item, text)));
+                }
+            } else if values.insert(name.to_string(), typed(field, &text)).is_some() {
+                return Err(Problem::malformed(&name, format!("{name} is given twice")));
+            }
+        }
+        self.check(values)
+    }
+
+    /// Returns the values without `null`, which stands for an absent one.
+    ///
+    /// # Errors
+    /// A field is unknown, is required and missing, or is outside its range.
+    pub(super) fn check(&self, mut values: Map<String, Value>) -> Result<Map<String, Value>, Problem> {
+        for (name, value) in &values {
+            let field = self.field(name)?;
+            let is_too_large = value
+                .as_u64()
+                .zip(field["maximum"].as_u64())
+                .is_some_and(|(given, most)| given > most);
+            let is_other_word =
+                value.is_string() && field["enum"].as_array().is_some_and(|words| !words.contains(value));
+            if is_too_large || is_other_word {
+                return Err(wrong_value(name, value, field));
+            }
+        }
+        values.retain(|_, value| !value.is_null());
+        if let Some(name) = self.required.iter().find(|name| !values.contains_key(*name)) {
+            let problem = format!("is missing; expected {}", expected(self.field(name)?));
+            return Err(Reject::invalid(name, problem).into());
+        }
+        Ok(values)
+    }
+
+    /// Takes a struct from checked values.
+    ///
+    /// # Errors
+    /// A value has the wrong type or form.
+    pub(super) fn deserialize<T: DeserializeOwned>(&self, values: &Map<String, Value>) -> Result<T, Problem> {
+        serde_path_to_error::deserialize(values).map_err(|error| {
+            let mut path = error.path().iter();
+            let name = path.next().map(ToString::to_string).unwrap_or_default();
+            match (values.get(&name).zip(self.fields.get(&name)), path.next()) {
+                (Some((value, field)), Some(Segment::Seq { index })) => {
+                    wrong_value(&name, &value[index], &field["items"])
+                }
+                (Some((value, field)), _) => wrong_value(&name, value, field),
+                (None, _) => Reject::invalid("body", error.to_string()).into(),
+            }
+        })
+    }
+
+    fn field(&self, name: &str) -> Result<&Value, Problem> {
+        self.fields.get(name).ok_or_else(|| {
+            let name = shortened(name);
+            let names: Vec<&str> = self.fields.keys().map(String::as_str).collect();
+            let detail = match (nearest(&name, &names), names.is_empty()) {
+                (Some(meant), _) => format!("unknown parameter {name:?}; did you mean {meant:?}?"),
+                (None, true) => format!("unknown parameter {name:?}; this request has none"),
+                (None, false) => format!("unknown parameter {name:?}; expected {}", names.join(", ")),
+            };
+            Problem::malformed(&name, detail)
+        })
+    }
+}
+
+/// Removes `null` and the default from a field's schema, and states the maximum of a number.
+fn normalized(mut field: Value) -> Value {
+    if let Some(kind) = field["type"].get(0).cloned() {
+        field["type"] = kind;
+    }
+    if let Some(Value::Array(words)) = field.get_mut("enum") {
+        words.retain(|word| !word.is_null());
+    }
+    if let Value::Object(keywords) = &mut field {
+        keywords.remove("default");
+        if keywords.get("type").is_some_and(|kind| kind == "integer") {
+            let is_short = keywords.remove("format").is_some_and(|format| format == "uint32");
+            keywords
+                .entry("maximum")
+                .or_insert(if is_short { u32::MAX.into() } else { u64::MAX.into() });
+        }
+    }
+    field
+}
+
+/// Gives a text of a query the type of its field. A text that does not fit stays one, and is refused later.
+fn typed(field: &Value, text: &str) -> Value {
+    let is_instant = field["title"]
+        .as_str()
+        .is_some_and(|title| title.starts_with("an instant"));
+    match (field["type"].as_str(), text) {
+        (Some("boolean"), "" | "1" | "true") => true.into(),
+        (Some("boolean"), "0" | "false") => false.into(),
+        (Some("integer"), _) => text.parse::<u64>().map_or_else(|_| text.into(), Value::from),
+        // Words are also written in capitals, as in documents.
+        _ if field.get("enum").is_some() => text.to_lowercase().into(),
+        // A plus sign that is not encoded arrives as a space.
+        _ if is_instant => text.replace(' ', "+").into(),
+        _ => text.into(),
+    }
+}
+
+fn wrong_value(name: &str, value: &Value, field: &Value) -> Problem {
+    Reject::invalid(
+        name,
+        format!("{} is not {}", shortened(&value.to_string()), expected(field)),
+    )
+    .into()
+}
+
+/// Describes the values that a field accepts.
+fn expected(field: &Value) -> String {
+    if let Some(title) = field["title"].as_str() {
+        return title.to_owned();
+    }
+    if let Some(words) = field["enum"].as_array() {
+        let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();
+        return format!("one of {}", words.join(", "));
+    }
+    match field["type"].as_str() {
+        Some("boolean") => "true or false".to_owned(),
+        Some("integer") if field["maximum"] == u64::MAX => "a whole number, for example 10".to_owned(),
+        Some("integer") => format!("a whole number up to {}", field["maximum"]),
+        Some("array") => format!("a list, each item {}", expected(&field["items"])),
+        Some("object") => "names with texts, for example {\"size\": \"large\"}".to_owned(),
+        _ => "a text".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sched_core::Timestamp;
+    use sched_document::request::{Backfill, ListRuns, ListTasks, Scope};
+    use sched_proto::v1::{ListRunsRequest, RunState};
+    use serde_json::json;
+
+    #[derive(serde::Deserialize, JsonSchema)]
+    struct Limit {
+        #[schemars(range(max = 1000))]
+        #[serde(rename = "limit")]
+        _limit: Option<u32>,
+    }
+
+    fn query<T: JsonSchema + DeserializeOwned>(text: &str) -> Result<T, Problem> {
+        let mut schema = Schema::default();
+        schema.add::<T>();
+        schema.deserialize(&schema.read_query(text)?)
+    }
+
+    fn runs(text: &str) -> Result<ListRunsRequest, Problem> {
+        let now = Timestamp::from_millis(100_000_000);
+        Ok(query::<ListRuns>(text)?.to_message(&Scope {
+            namespace: None,
+            now,
+            zone: None,
+        })?)
+    }
+
+    #[test]
+    fn query_becomes_a_message() {
+        let request =
+            runs("since=1h&until=1970-01-02T01:00:00+01:00&state=FAILED,lost&label=a=b,c%3Dd&label=e=").unwrap();
+        assert_eq!(
+            (request.since_unix_ms, request.until_unix_ms),
+            (Some(96_400_000), Some(86_400_000))
+        );
+        assert_eq!(request.states().collect::<Vec<_>>(), [RunState::Failed, RunState::Lost]);
+        assert_eq!(json!(request.labels), json!({ "a": "b,c=d", "e": "" }));
+        assert!(query::<ListTasks>("failing&paused=false").is_ok());
+    }
+
+    #[test]
+    fn wrong_query_names_the_parameter_and_the_accepted_values() {
+        for (problem, field, status, part) in [
+            (runs("tas=x").err(), "tas", 400, "did you mean \"task\"?"),
+            (runs("x").err(), "x", 400, "since, state"),
+            (runs("task=a&task=b").err(), "task", 400, "twice"),
+            (runs("since=soon").err(), "since", 422, "2027-03-01T09:00:00Z"),
+            (
+                runs("state=failed,dead").err(),
+                "state",
+                422,
+                "\"dead\" is not one of pending, assigned",
+            ),
+            (runs("label=x").err(), "label", 422, "KEY=VALUE"),
+            (query::<Limit>("limit=-1").err(), "limit", 422, "a whole number"),
+            (query::<Limit>("limit=1001").err(), "limit", 422, "up to 1000"),
+            (
+                query::<ListTasks>("failing=perhaps").err(),
+                "failing",
+                422,
+                "true or false",
+            ),
+        ] {
+            let Problem {
+                status: given, failure, ..
+            } = problem.expect(part);
+            assert_eq!((given.as_u16(), failure.field.as_str()), (status, field), "{part}");
+            assert!(failure.message.contains(part), "{}", failure.message);
+        }
+    }
+
+    #[test]
+    fn body_fields_need_their_json_types() {
+        let mut schema = Schema::default();
+        schema.add::<Backfill>();
+        let read = |body: Value| schema.deserialize::<Backfill>(&schema.check(body.as_object().unwrap().clone())?);
+        assert!(read(json!({ "from": "a", "to": "b", "at_once": null })).is_ok());
+        for (body, field, status) in [
+            (json!({ "from": 7, "to": "b" }), "from", 422),
+            (json!({ "from": "a", "to": null }), "to", 422),
+            (json!({ "from": "a", "to": "b", "at_once": "true" }), "at_once", 422),
+            (json!({ "form": "a" }), "form", 400),
+        ] {
+            let problem = read(body.clone()).unwrap_err();
+            assert_eq!(
+                (problem.failure.field.as_str(), problem.status.as_u16()),
+                (field, status),
+                "{body}"
+            );
+        }
+    }
+}
