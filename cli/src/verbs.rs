@@ -42,7 +42,7 @@ use sched_core::trace::TraceContext;
 use sched_core::{Timestamp, validate};
 use sched_document::Context;
 use sched_document::request::Scope;
-use sched_document::view::run_state;
+use sched_document::view::State;
 use sched_proto::convert::to_wire;
 use sched_proto::rpc::PagedRpc;
 use sched_trust::{Credentials, Untrusted, is_loopback};
@@ -323,7 +323,7 @@ impl Cluster {
         if let Some(id) = runs.into_iter().find_map(|run| run.id) {
             return Ok(core_id(id));
         }
-        let states: Vec<String> = states.iter().map(|state| run_state(*state)).collect();
+        let states: Vec<String> = states.iter().map(|state| State(*state).to_string()).collect();
         output::print_message(&format!(
             "schedcli: task {word} has no run that is {}",
             states.join(" or ")

@@ -3,13 +3,14 @@
 use crate::table::{Table, printable};
 use sched_core::task::POLICIES;
 use sched_core::text::without_passwords;
-use sched_document::view::{Applied, Handle, TaskDetails, TaskView};
+use sched_document::view::{Applied, Handle, Instant, TaskDetails, TaskView};
 use sched_document::{Document, fields};
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
-/// Writes a table's empty cell.
-fn or_dash(text: Option<&str>) -> String {
-    text.filter(|text| !text.is_empty()).unwrap_or("-").to_owned()
+/// Writes a table's cell, which may be empty.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    let text = value.map(|value| value.to_string()).filter(|text| !text.is_empty());
+    text.unwrap_or_else(|| "-".to_owned())
 }
 
 /// Lists tasks after a change.
@@ -17,7 +18,7 @@ pub(crate) fn handles(handles: &[Handle]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN"]);
     for handle in handles {
         let (name, next) = (or_dash(handle.name.as_deref()), next_of_handle(handle));
-        let state = shown_state(&handle.state, handle.paused);
+        let state = shown_state(or_dash(handle.state), handle.paused);
         table.row([handle.id.to_string(), name, state, or_dash(next.as_deref())]);
     }
     table.render()
@@ -37,7 +38,7 @@ pub(crate) fn applied(list: &[Applied]) -> String {
         table.row([
             id,
             name,
-            or_dash(Some(&shown_state(&task.state, task.paused))),
+            shown_state(or_dash(task.state), task.paused),
             or_dash(next.as_deref()),
             format!("{result}{note}"),
         ]);
@@ -46,25 +47,27 @@ pub(crate) fn applied(list: &[Applied]) -> String {
 }
 
 /// Writes an instant on the clock of the task's zone.
-fn clock(task: &TaskView, instant: Option<&str>) -> Option<String> {
+fn clock(task: &TaskView, instant: Option<Instant>) -> Option<String> {
     time::shown(instant, &task.time_zone)
 }
 
 fn state_of(task: &TaskView) -> String {
-    let state = if task.waiting { "WAITING" } else { &task.state };
-    shown_state(state, task.paused)
+    match task.waiting {
+        true => shown_state("WAITING", task.paused),
+        false => shown_state(task.state, task.paused),
+    }
 }
 
 /// Writes when a task runs next, taking closed days into account.
 fn next_of(task: &TaskView) -> Option<String> {
-    let next = clock(task, task.next_run.as_deref());
-    let open = clock(task, task.next_open_run.as_deref());
+    let next = clock(task, task.next_run);
+    let open = clock(task, task.next_open_run);
     open_run(next, open, task.closed_by.as_deref())
 }
 
 fn next_of_handle(task: &Handle) -> Option<String> {
-    let next = time::shown(task.next_run.as_deref(), &task.time_zone);
-    let open = time::shown(task.next_open_run.as_deref(), &task.time_zone);
+    let next = time::shown(task.next_run, &task.time_zone);
+    let open = time::shown(task.next_open_run, &task.time_zone);
     open_run(next, open, task.closed_by.as_deref())
 }
 
@@ -76,7 +79,7 @@ fn open_run(next: Option<String>, open: Option<String>, closed_by: Option<&str>)
     Some(format!("{open} ({} is closed by {calendar})", next.unwrap_or_default()))
 }
 
-fn shown_state(state: &str, paused: bool) -> String {
+fn shown_state(state: impl Display, paused: bool) -> String {
     let pause = if paused { " (paused)" } else { "" };
     format!("{state}{pause}")
 }
@@ -89,7 +92,11 @@ pub(crate) fn tasks(tasks: &[TaskView], is_wide: bool) -> String {
             task.id.to_string(),
             or_dash(task.name.as_deref()),
             state_of(task),
-            or_dash(if is_wide { task.next_run.clone() } else { next_of(task) }.as_deref()),
+            if is_wide {
+                or_dash(task.next_run)
+            } else {
+                or_dash(next_of(task))
+            },
             if is_wide {
                 task.schedule.clone()
             } else {
@@ -123,10 +130,10 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
     let pause = task.pause.as_ref().map(|pause| {
-        let until = clock(task, pause.until.as_deref())
+        let until = clock(task, pause.until)
             .map(|until| format!(" until {until}"))
             .unwrap_or_default();
-        let since = clock(task, Some(&pause.since)).unwrap_or_default();
+        let since = clock(task, Some(pause.since)).unwrap_or_default();
         format!("since {since}{until} {}", pause.note)
     });
     let some = |text: &str| Some(text.to_owned());
@@ -139,16 +146,16 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         ("schedule", Some(time::in_text(&task.schedule, &task.time_zone))),
         ("time zone", some(&task.time_zone)),
         ("next run", next_of(task)),
-        ("searched again", clock(task, task.searched_again_at.as_deref())),
+        ("searched again", clock(task, task.searched_again_at)),
         ("action", some(&task.action)),
         ("labels", Some(labels.join(", "))),
         ("owner", some(&task.owner)),
         ("created by", some(&task.by)),
         ("description", some(&task.description)),
         ("generation", some(&task.generation.to_string())),
-        ("created", clock(task, Some(&task.created_at))),
-        ("last scheduled", clock(task, task.last_scheduled_at.as_deref())),
-        ("ended", clock(task, task.ended_at.as_deref())),
+        ("created", clock(task, Some(task.created_at))),
+        ("last scheduled", clock(task, task.last_scheduled_at)),
+        ("ended", clock(task, task.ended_at)),
         (
             "runs",
             Some(format!(
@@ -163,12 +170,12 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
     if !details.ledger.is_empty() {
         let mut table = Table::new(&["AT", "FACT", "FIRST", "LAST", "COUNT", "REASON"]);
         for line in &details.ledger {
-            let occurrence = |instant: &str| time::occurrence(instant, &task.time_zone);
+            let occurrence = |instant: Instant| time::occurrence(instant, &task.time_zone);
             table.row([
-                occurrence(&line.at),
+                occurrence(line.at),
                 line.fact.to_owned(),
-                or_dash(line.first.as_deref().map(occurrence).as_deref()),
-                or_dash(line.last.as_deref().map(occurrence).as_deref()),
+                or_dash(line.first.map(occurrence).as_deref()),
+                or_dash(line.last.map(occurrence).as_deref()),
                 line.count.to_string(),
                 time::in_text(&line.reason, &task.time_zone),
             ]);

@@ -1,5 +1,6 @@
 //! When a schedule occurs, and what it means in words.
 
+use crate::view::Instant;
 use sched_core::Timestamp;
 use sched_core::schedule::{Clock, Next, Occurrences, Recurrence, Schedule};
 use schemars::JsonSchema;
@@ -16,7 +17,7 @@ pub struct Explained {
     /// General effect of clock changes: `untouched`, `wall` or `absolute`.
     pub clock: &'static str,
     /// The next occurrences.
-    pub times: Vec<String>,
+    pub times: Vec<Instant>,
     /// The next changes of the local clock that touch the schedule.
     pub clock_changes: Vec<ClockChange>,
 }
@@ -25,11 +26,11 @@ pub struct Explained {
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct ClockChange {
     /// When the clock changes.
-    pub at: String,
+    pub at: Instant,
     /// `gap` or `fold`.
     pub kind: &'static str,
     /// When the occurrence runs whose local time is skipped or repeated.
-    pub runs_at: Option<String>,
+    pub runs_at: Option<Instant>,
     /// The same in a sentence.
     pub text: String,
 }
@@ -41,7 +42,7 @@ impl Explained {
         recurrence: &Recurrence,
         after: Timestamp,
         meaning: String,
-        times: Vec<String>,
+        times: Vec<Instant>,
     ) -> Self {
         let zone = match schedule {
             Schedule::Cron { zone, .. } | Schedule::Rrule { zone, .. } => zone.as_str(),
@@ -59,9 +60,9 @@ impl Explained {
             times,
             clock_changes: changes
                 .map(|change| ClockChange {
-                    at: change.at.to_string(),
+                    at: Instant(change.at),
                     kind: if change.gap { "gap" } else { "fold" },
-                    runs_at: change.runs_at.map(|at| at.to_string()),
+                    runs_at: change.runs_at.map(Instant),
                     text: change.text,
                 })
                 .collect(),
@@ -70,13 +71,13 @@ impl Explained {
 }
 
 /// Returns up to `most` occurrences after an instant, and when the search gave up, the time up to which it found no other.
-pub fn next_occurrences(open: &Occurrences<'_>, after: Timestamp, most: u32) -> (Vec<String>, Option<Timestamp>) {
+pub fn next_occurrences(open: &Occurrences<'_>, after: Timestamp, most: u32) -> (Vec<Instant>, Option<Timestamp>) {
     let mut after = after;
     let mut times = Vec::new();
     for _ in 0..most {
         match open.next_open(after) {
             Next::At(at) => {
-                times.push(at.to_string());
+                times.push(Instant(at));
                 after = at;
             }
             Next::Exhausted => break,

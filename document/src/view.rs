@@ -29,13 +29,33 @@ pub use workers::WorkerView;
 
 use sched_core::Timestamp;
 use sched_proto::v1;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Serialize, Serializer};
+use std::borrow::Cow;
+use std::fmt;
 
-/// Writes an instant as everywhere: RFC 3339 in UTC with milliseconds.
-pub fn instant(unix_ms: i64) -> String {
-    Timestamp::from_millis(unix_ms).to_string()
+/// An instant. It is written as RFC 3339 in UTC with milliseconds.
+#[derive(JsonSchema, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+#[schemars(with = "String", inline, extend("format" = "date-time"))]
+pub struct Instant(pub Timestamp);
+
+impl fmt::Display for Instant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
 }
 
-fn instant_or_none(unix_ms: Option<i64>) -> Option<String> {
+impl Serialize for Instant {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+pub fn instant(unix_ms: i64) -> Instant {
+    Instant(Timestamp::from_millis(unix_ms))
+}
+
+fn instant_or_none(unix_ms: Option<i64>) -> Option<Instant> {
     unix_ms.map(instant)
 }
 
@@ -44,16 +64,46 @@ fn word(name: &str, prefix: &str) -> String {
     name.strip_prefix(prefix).unwrap_or(name).to_owned()
 }
 
-pub fn task_state(state: v1::TaskState) -> String {
-    word(state.as_str_name(), "TASK_STATE_")
+/// A state. It is written as its word: `QUEUED`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct State<E>(pub E);
+
+macro_rules! states {
+    ($($states:ident $prefix:literal,)*) => {$(
+        impl fmt::Display for State<v1::$states> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(&word(self.0.as_str_name(), $prefix))
+            }
+        }
+
+        impl Serialize for State<v1::$states> {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_str(self)
+            }
+        }
+
+        impl JsonSchema for State<v1::$states> {
+            fn schema_name() -> Cow<'static, str> {
+                stringify!($states).into()
+            }
+
+            fn json_schema(_: &mut SchemaGenerator) -> Schema {
+                let states = (1..).map_while(|number| v1::$states::try_from(number).ok());
+                json_schema!({ "type": "string", "enum": states.map(Self).collect::<Vec<_>>() })
+            }
+        }
+    )*};
 }
 
-pub fn run_state(state: v1::RunState) -> String {
-    word(state.as_str_name(), "RUN_STATE_")
+states! {
+    TaskState "TASK_STATE_",
+    RunState "RUN_STATE_",
+    WorkerState "WORKER_STATE_",
+    NodeRole "NODE_ROLE_",
 }
 
 /// Returns the next run time, if there is one.
-fn next_run(next: Option<v1::NextRun>) -> Option<String> {
+fn next_run(next: Option<v1::NextRun>) -> Option<Instant> {
     match next.and_then(|next| next.next) {
         Some(v1::next_run::Next::AtUnixMs(at)) => Some(instant(at)),
         _ => None,

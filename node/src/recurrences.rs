@@ -1,9 +1,7 @@
 //! Caches the compiled schedules of tasks that fire often.
 
-use sched_core::Reject;
 use sched_core::ids::TaskId;
-use sched_core::schedule::{Recurrence, Schedule, Zones};
-use sched_core::task::TaskSpec;
+use sched_core::schedule::Recurrence;
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum number of cached schedules, of some KiB each: some tens of MiB in total.

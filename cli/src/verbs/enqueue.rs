@@ -5,14 +5,14 @@ use crate::args::Enqueue;
 use crate::error::CliError;
 use crate::flags::{in_flags, usage, with_files};
 use crate::output;
+use crate::view::or_dash;
 use crate::view::time::{length, now, on_the_clock};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
-use sched_core::Timestamp;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
 use sched_document::Document;
-use sched_document::view::{Handle, task_state};
+use sched_document::view::{Handle, Instant, State};
 
 pub(super) async fn enqueue(cluster: &Cluster, args: Enqueue) -> Result<(), CliError> {
     match &args.file {
@@ -63,12 +63,8 @@ async fn dry_run(cluster: &Cluster, submission: &Submission) -> Result<(), CliEr
 
 /// Prints when a task is due, so that a wrong date or zone is seen at once.
 fn tell(spec: &TaskSpec, document: &Document, handle: &Handle) {
-    let due = handle
-        .next_run
-        .as_deref()
-        .and_then(|next| next.parse::<Timestamp>().ok());
-    match due {
-        Some(due) => {
+    match handle.next_run {
+        Some(Instant(due)) => {
             let wait = due.millis_since(now());
             let zone = spec.time_zone().unwrap_or_default();
             let clock = on_the_clock(due, zone);
@@ -81,7 +77,7 @@ fn tell(spec: &TaskSpec, document: &Document, handle: &Handle) {
             let wait = u64::try_from(wait).map_or_else(|_| "now".to_owned(), |ms| format!("in {}", length(ms)));
             output::print_message(&format!("task {} is due {clock}{local}, {wait}", handle.id));
         }
-        None => output::hint(&format!("task {} is {}", handle.id, handle.state)),
+        None => output::hint(&format!("task {} is {}", handle.id, or_dash(handle.state))),
     }
     if document.has("action.command") && !document.has("action.dir") && !document.has("action.image") {
         output::hint("it runs in the work folder of its worker; --dir PATH names another");
@@ -106,7 +102,7 @@ async fn explained(cluster: &Cluster, error: ClientError) -> CliError {
 /// Returns advice about the task that has the name.
 fn taken(task: &v1::Task) -> String {
     let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
-    let (id, name, state) = (task.id, name.unwrap_or_default(), task_state(task.state()));
+    let (id, name, state) = (task.id, name.unwrap_or_default(), State(task.state()).to_string());
     if task.ended_at_unix_ms.is_some() {
         format!(
             "task {id} {name:?} has {state}; to run it again: schedcli run {name}; to free the name: schedcli dequeue {name}"

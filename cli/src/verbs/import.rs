@@ -14,6 +14,7 @@ use sched_core::Timestamp;
 use sched_core::schedule::Zones as _;
 use sched_core::task::PolicySpec;
 use sched_document::Document;
+use sched_document::view::Instant;
 use sched_import::{Carrier, Context, Dialect, Job, LABEL, Problem};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -270,9 +271,9 @@ struct Explained {
     /// The same schedule as a task has it.
     schedule: String,
     /// The next runs there.
-    there: Vec<String>,
+    there: Vec<Instant>,
     /// The next runs here.
-    here: Vec<String>,
+    here: Vec<Instant>,
     differences: Vec<String>,
 }
 
@@ -303,7 +304,7 @@ pub(super) fn expression(format: Format, from: &str, args: &Next) -> Result<(), 
         };
         CliError::Usage(format!("{text:?} {what}{problem}"))
     })?;
-    let texts = |times: Vec<Timestamp>| times.iter().map(Timestamp::to_string).collect();
+    let texts = |times: Vec<Timestamp>| times.into_iter().map(Instant).collect();
     let count = args.count as usize;
     let explained = Explained {
         meaning: read.words.clone(),

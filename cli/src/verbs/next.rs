@@ -9,6 +9,7 @@ use crate::view::time::{in_text, occurrence, on_the_clock};
 use sched_client::zones::SystemZones;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
 use sched_core::validate;
+use sched_document::view::Instant;
 use sched_document::{Explained, next_occurrences};
 use sched_proto::convert::from_wire;
 use std::path::Path;
@@ -73,10 +74,10 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
 }
 
 /// Writes instants on the clock of a zone, one in each line; for a wide table in UTC.
-pub(super) fn lines(times: &[String], format: Format, zone: &str) -> String {
-    let line = |time: &String| match format {
+pub(super) fn lines(times: &[Instant], format: Format, zone: &str) -> String {
+    let line = |time: &Instant| match format {
         Format::Wide => format!("{time}\n"),
-        _ => format!("{}\n", occurrence(time, zone)),
+        _ => format!("{}\n", occurrence(*time, zone)),
     };
     times.iter().map(line).collect()
 }

@@ -9,7 +9,7 @@ use crate::view::{self, time::in_text};
 use futures::StreamExt as _;
 use sched_client::{LogsOf, Waited, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_document::view::{Deleted, RunHandle, RunView, run_state, task_state, TaskView, run_id, spec_of};
+use sched_document::view::{Deleted, RunHandle, RunView, State, TaskView, run_id, spec_of};
 use sched_proto::convert::to_wire;
 use std::time::Duration;
 
@@ -207,7 +207,7 @@ pub(super) async fn wait_for_task(
     if cluster.global.output.is_for_people()
         && let Some(task) = &waited.task
     {
-        output::print_message(&format!("task {} is {}", task.id, task_state(task.state())));
+        output::print_message(&format!("task {} is {}", task.id, State(task.state())));
     }
     judge_task(&waited)
 }
@@ -217,7 +217,7 @@ async fn wait_for_run(cluster: &Cluster, run: RunId, timeout: Option<Duration>) 
     if cluster.global.output.is_for_people()
         && let Some(state) = waited.run.as_ref().map(v1::Run::state)
     {
-        output::print_message(&format!("run {run} is {}", run_state(state)));
+        output::print_message(&format!("run {run} is {}", State(state)));
     }
     judge_run(&waited)
 }
@@ -255,7 +255,7 @@ fn judge(waited: &Waited, finished: bool) -> Result<(), CliError> {
             0 => String::new(),
             _ => format!("; output: schedcli logs {name}"),
         };
-        let text = format!("schedcli: run {name} is {}: {reason}{logs}", run_state(run.state()));
+        let text = format!("schedcli: run {name} is {}: {reason}{logs}", State(run.state()));
         output::print_message(&output::visible(&text));
     }
     Err(CliError::Said(REFUSED))

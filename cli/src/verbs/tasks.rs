@@ -12,7 +12,7 @@ use sched_client::v1::explain_request::Subject;
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskState;
-use sched_document::view::{Handle, RunDetails, RunView, task_state, TaskDetails, TaskView, occurrences, spec_of};
+use sched_document::view::{Handle, RunDetails, RunView, State, TaskDetails, TaskView, occurrences, spec_of};
 use sched_proto::convert::to_wire;
 
 /// A ledger that keeps changing while it is read is shown as it was read last.
@@ -158,7 +158,7 @@ fn states_of(word: TaskStateWord) -> &'static [TaskState] {
 
 /// Whether a list shows a task in this state.
 fn is_shown_as(task: &v1::Task, word: TaskStateWord) -> bool {
-    let state = task_state(task.state());
+    let state = State(task.state()).to_string();
     let may_be = states_of(word).iter().any(|known| known.as_str() == state);
     may_be
         && match word {

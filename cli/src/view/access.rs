@@ -69,10 +69,10 @@ pub(crate) fn tokens(tokens: &[TokenView]) -> String {
             token.name.clone(),
             token.role.clone(),
             allowed(token.namespaces.as_ref()),
-            token.expires_at.clone().unwrap_or_else(|| "never".to_owned()),
-            or_dash(token.uses_left.map(|uses| uses.to_string()).as_deref()),
+            token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string()),
+            or_dash(token.uses_left),
             // Only the day is known.
-            or_dash(token.last_used_at.as_deref().and_then(|at| at.split('T').next())),
+            or_dash(token.last_used_at.map(|at| format!("{:.10}", at.to_string()))),
             or_dash(Some(&token.by)),
             or_dash(Some(&limits.join("; "))),
         ]);
@@ -119,7 +119,7 @@ pub(crate) fn secrets(secrets: &[SecretView]) -> String {
             secret.name.clone(),
             secret.version.to_string(),
             allowed(secret.hosts.as_ref()),
-            secret.changed_at.clone(),
+            secret.changed_at.to_string(),
             or_dash(Some(&secret.by)),
             state.to_owned(),
         ]);
@@ -156,7 +156,7 @@ fn cells(line: &AuditLineView) -> [String; 5] {
         times => format!(" REFUSED {times} times"),
     };
     [
-        line.at.clone(),
+        line.at.to_string(),
         who,
         or_dash(Some(&line.address)),
         format!("{}{refused}", line.call),

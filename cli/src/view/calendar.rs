@@ -2,7 +2,7 @@
 
 use super::{lines, time};
 use crate::table::Table;
-use sched_document::view::{CalendarHandle, CalendarSummary, CalendarView, SourceView};
+use sched_document::view::{CalendarHandle, CalendarSummary, CalendarView, Instant, SourceView};
 
 /// Shows a calendar after a change.
 pub(crate) fn handle(handle: &CalendarHandle) -> String {
@@ -21,19 +21,19 @@ pub(crate) fn calendar(view: &CalendarView) -> String {
     let some = |text: &str| Some(text.to_owned());
     let users: Vec<String> = view.used_by.iter().map(u64::to_string).collect();
     let of_source = |part: fn(&SourceView) -> String| view.source.as_ref().map(part);
-    let at = |instant: Option<String>| time::shown(instant.as_deref(), &view.tz);
+    let at = |part: fn(&SourceView) -> Instant| time::shown(view.source.as_ref().map(part), &view.tz);
     let mut text = lines(&[
         ("name", some(&view.name)),
         ("description", some(&view.description)),
         ("tz", some(&view.tz)),
         ("generation", some(&view.generation.to_string())),
-        ("changed", time::shown(Some(&view.changed_at), &view.tz)),
+        ("changed", time::shown(Some(view.changed_at), &view.tz)),
         ("source", of_source(|source| source.url.clone())),
         ("only", of_source(|source| source.only.join(", "))),
         ("except", of_source(|source| source.except.join(", "))),
         ("open", of_source(|source| source.open.join(", "))),
-        ("read", at(of_source(|source| source.read_at.clone()))),
-        ("next read", at(of_source(|source| source.next_at.clone()))),
+        ("read", at(|source| source.read_at)),
+        ("next read", at(|source| source.next_at)),
         (
             "problem",
             of_source(|source| source.problem.clone().unwrap_or_default()),
@@ -48,8 +48,8 @@ pub(crate) fn calendar(view: &CalendarView) -> String {
         table.row([day.clone(), "whole day".to_owned()]);
     }
     for interval in &view.intervals {
-        let clock = |instant: &str| time::shown(Some(instant), &view.tz).unwrap_or_default();
-        table.row([clock(&interval.from), clock(&interval.to)]);
+        let clock = |instant: Instant| time::shown(Some(instant), &view.tz).unwrap_or_default();
+        table.row([clock(interval.from), clock(interval.to)]);
     }
     text.push('\n');
     text.push_str(&table.render());
@@ -75,7 +75,7 @@ pub(crate) fn list(calendars: &[CalendarSummary]) -> String {
             calendar.days.to_string(),
             calendar.intervals.to_string(),
             calendar.tz.clone(),
-            time::shown(Some(&calendar.changed_at), &calendar.tz).unwrap_or_default(),
+            time::shown(Some(calendar.changed_at), &calendar.tz).unwrap_or_default(),
             source(calendar),
             calendar.description.clone(),
         ]);
@@ -88,7 +88,7 @@ fn source(calendar: &CalendarSummary) -> String {
     let Some(source) = &calendar.source else {
         return "-".to_owned();
     };
-    let read = time::short(&source.read_at, &calendar.tz);
+    let read = time::short(source.read_at, &calendar.tz);
     match source.failures {
         0 => format!("read {read}"),
         _ => format!("FAILING, read {read}"),

@@ -68,7 +68,7 @@ pub(crate) fn status(status: &StatusView) -> String {
         ),
         ("lateness", status.lateness.as_deref().and_then(lateness)),
         ("workers", Some(format!("{}, {} slots", status.workers, status.slots))),
-        ("time", some(&status.now)),
+        ("time", Some(status.now.to_string())),
         (
             "answered by",
             Some(format!(
@@ -99,7 +99,7 @@ pub(crate) fn nodes(nodes: &[NodeView]) -> String {
         table.row([
             or_dash(Some(&node.name)),
             node.id.clone(),
-            node.role.clone(),
+            node.role.to_string(),
             or_dash(Some(&node.client_address)),
             or_dash(Some(&node.peer_address)),
             if node.reachable { "yes" } else { "NO" }.to_owned(),
@@ -124,7 +124,7 @@ pub(crate) fn spool(ops: &[SpoolView]) -> String {
             op.kind.clone(),
             task,
             or_dash(op.name.as_deref()),
-            op.accepted_at.clone(),
+            op.accepted_at.to_string(),
         ]);
     }
     table.render()

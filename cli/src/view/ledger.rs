@@ -1,11 +1,11 @@
 //! Tables of the outcomes of a task's occurrences.
 
 use super::{Table, or_dash, time};
-use sched_document::view::OccurrenceView;
+use sched_document::view::{Instant, OccurrenceView};
 
 /// Lists the outcomes of occurrences, on the clock of a zone. Without one, instants stay in UTC.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
-    let clock = |instant: &str| zone.map_or_else(|| instant.to_owned(), |zone| time::occurrence(instant, zone));
+    let clock = |instant: Instant| zone.map_or_else(|| instant.to_string(), |zone| time::occurrence(instant, zone));
     let mut table = Table::new(&[
         "SCHEDULED",
         "LAST",
@@ -18,13 +18,13 @@ pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> S
     ]);
     for one in list {
         table.row([
-            clock(&one.scheduled_at),
-            or_dash(one.last.as_deref().map(clock).as_deref()),
+            clock(one.scheduled_at),
+            or_dash(one.last.map(clock)),
             one.count.to_string(),
             one.fact.to_owned(),
-            or_dash(one.late_ms.map(|ms| ms.to_string()).as_deref()),
+            or_dash(one.late_ms),
             or_dash(one.run.as_deref()),
-            or_dash(one.state.as_deref()),
+            or_dash(one.state),
             zone.map_or_else(|| one.reason.clone(), |zone| time::in_text(&one.reason, zone)),
         ]);
     }

@@ -2,25 +2,22 @@
 
 use super::{lines, or_dash, time};
 use crate::table::Table;
-use sched_core::Timestamp;
-use sched_document::view::{ProgressView, RunDetails, RunView};
+use sched_client::v1::RunState;
+use sched_document::view::{Instant, ProgressView, RunDetails, RunView};
 
 fn state_of(run: &RunView) -> String {
     match (&run.pending, run.cancelling) {
         (Some(pending), _) => format!("{} ({pending})", run.state),
         (None, true) => format!("{} (cancelling)", run.state),
-        (None, false) => run.state.clone(),
+        (None, false) => run.state.to_string(),
     }
 }
 
 /// How long it has run, or ran; unknown for a LOST run.
 fn length_of(run: &RunView) -> Option<String> {
-    let ms = match run.state.as_str() {
-        "ASSIGNED" | "RUNNING" => {
-            let started: Timestamp = run.started_at.as_ref()?.parse().ok()?;
-            u64::try_from(time::now().millis_since(started)).ok()
-        }
-        "LOST" => None,
+    let ms = match run.state.0 {
+        RunState::Assigned | RunState::Running => u64::try_from(time::now().millis_since(run.started_at?.0)).ok(),
+        RunState::Lost => None,
         _ => run.ran_ms,
     };
     ms.map(time::length)
@@ -52,13 +49,13 @@ pub(crate) fn runs(runs: &[RunView], is_of_one_task: bool) -> String {
     }
     let mut table = Table::new(&header);
     for run in runs {
-        let started = run.started_at.as_deref();
-        let started = started.map(|started| time::beside(started, &run.scheduled_at, &run.time_zone));
+        let started = run.started_at;
+        let started = started.map(|started| time::beside(started, run.scheduled_at, &run.time_zone));
         let mut cells = vec![
             run.run.clone(),
             or_dash(run.name.as_deref()),
             state_of(run),
-            time::short(&run.scheduled_at, &run.time_zone),
+            time::short(run.scheduled_at, &run.time_zone),
             or_dash(started.as_deref()),
             or_dash(length_of(run).as_deref()),
             time::in_text(&reason_of(run), &run.time_zone),
@@ -86,18 +83,17 @@ pub(crate) fn wide_runs(runs: &[RunView]) -> String {
         "REASON",
     ];
     let mut table = Table::new(&header);
-    let number = |number: Option<i64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for run in runs {
         table.row([
             run.run.clone(),
             state_of(run),
-            run.scheduled_at.clone(),
-            or_dash(run.started_at.as_deref()),
-            or_dash(run.ended_at.as_deref()),
-            number(run.late_ms),
+            run.scheduled_at.to_string(),
+            or_dash(run.started_at),
+            or_dash(run.ended_at),
+            or_dash(run.late_ms),
             or_dash(run.worker.as_deref()),
             run.attempts.to_string(),
-            number(run.exit_code.map(i64::from)),
+            or_dash(run.exit_code),
             reason_of(run),
         ]);
     }
@@ -108,16 +104,16 @@ pub(crate) fn wide_runs(runs: &[RunView]) -> String {
 pub(crate) fn run_details(details: &RunDetails) -> String {
     let run = &details.run;
     let params: Vec<_> = run.params.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let clock = |instant: Option<&str>| time::shown(instant, &run.time_zone);
+    let clock = |instant: Option<Instant>| time::shown(instant, &run.time_zone);
     let mut text = lines(&[
         ("run", Some(run.run.clone())),
         ("name", run.name.clone()),
         ("state", Some(state_of(run))),
-        ("delayed until", clock(run.delayed_until.as_deref())),
-        ("scheduled", clock(Some(&run.scheduled_at))),
-        ("assigned", clock(run.assigned_at.as_deref())),
-        ("started", clock(run.started_at.as_deref())),
-        ("ended", clock(run.ended_at.as_deref())),
+        ("delayed until", clock(run.delayed_until)),
+        ("scheduled", clock(Some(run.scheduled_at))),
+        ("assigned", clock(run.assigned_at)),
+        ("started", clock(run.started_at)),
+        ("ended", clock(run.ended_at)),
         ("late", run.late_ms.map(|ms| format!("{ms} ms"))),
         ("queue", run.queue.clone()),
         ("worker", run.worker.clone()),
@@ -127,7 +123,7 @@ pub(crate) fn run_details(details: &RunDetails) -> String {
                 format!(
                     "{} (at {})",
                     progress(last),
-                    time::short(&last.reported_at, &run.time_zone)
+                    time::short(last.reported_at, &run.time_zone)
                 )
             }),
         ),
@@ -148,7 +144,7 @@ pub(crate) fn run_details(details: &RunDetails) -> String {
             table.row([
                 attempt.token.clone(),
                 attempt.worker.clone(),
-                clock(Some(&attempt.assigned_at)).unwrap_or_default(),
+                clock(Some(attempt.assigned_at)).unwrap_or_default(),
                 ended,
             ]);
         }

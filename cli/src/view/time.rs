@@ -5,6 +5,7 @@ use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
 use sched_core::schedule::Zones as _;
 use sched_core::time::rewrite_instants;
+use sched_document::view::Instant;
 use std::sync::LazyLock;
 
 static ZONES: LazyLock<SystemZones> = LazyLock::new(SystemZones::open);
@@ -34,25 +35,22 @@ fn zoned(at: Timestamp, zone: &str) -> Option<jiff::Zoned> {
     Some(instant.to_zoned(zone.unwrap_or(jiff::tz::TimeZone::UTC)))
 }
 
-/// The same for the text of an occurrence. Others may follow within the same second, so milliseconds are shown if they are not zero.
-pub(crate) fn occurrence(instant: &str, zone: &str) -> String {
-    let zoned = instant.parse::<Timestamp>().ok().and_then(|at| zoned(at, zone));
-    match zoned {
+/// The same for an occurrence. Others may follow within the same second, so milliseconds are shown if they are not zero.
+pub(crate) fn occurrence(at: Instant, zone: &str) -> String {
+    match zoned(at.0, zone) {
         Some(zoned) if zoned.subsec_nanosecond() != 0 => zoned.strftime("%a %Y-%m-%d %H:%M:%S%.f %Z").to_string(),
-        _ => shown(Some(instant), zone).unwrap_or_default(),
+        _ => on_the_clock(at.0, zone),
     }
 }
 
-/// The same for the text of an instant. Other texts stay as they are.
-pub(crate) fn shown(instant: Option<&str>, zone: &str) -> Option<String> {
-    let instant = instant?;
-    let at = instant.parse::<Timestamp>();
-    Some(at.map_or_else(|_| instant.to_owned(), |at| on_the_clock(at, zone)))
+/// The same for an instant that may be absent.
+pub(crate) fn shown(at: Option<Instant>, zone: &str) -> Option<String> {
+    at.map(|at| on_the_clock(at.0, zone))
 }
 
 /// The same without the weekday, where columns are narrow: `2026-12-18 03:00 CET`.
-pub(crate) fn short(instant: &str, zone: &str) -> String {
-    let text = shown(Some(instant), zone).unwrap_or_default();
+pub(crate) fn short(at: Instant, zone: &str) -> String {
+    let text = on_the_clock(at.0, zone);
     match text.split_once(' ') {
         Some((_, rest)) => rest.to_owned(),
         None => text,
@@ -60,9 +58,8 @@ pub(crate) fn short(instant: &str, zone: &str) -> String {
 }
 
 /// Writes an instant beside an earlier one: on the same day of the same clock, only the time.
-pub(crate) fn beside(instant: &str, earlier: &str, zone: &str) -> String {
-    let read = |text: &str| text.parse::<Timestamp>().ok().and_then(|at| zoned(at, zone));
-    match (read(instant), read(earlier)) {
+pub(crate) fn beside(instant: Instant, earlier: Instant, zone: &str) -> String {
+    match (zoned(instant.0, zone), zoned(earlier.0, zone)) {
         (Some(at), Some(earlier)) if at.date() == earlier.date() && at.offset() == earlier.offset() => {
             at.strftime("%H:%M:%S").to_string()
         }
@@ -105,41 +102,50 @@ pub(crate) fn length(ms: u64) -> String {
 mod tests {
     use super::*;
 
+    fn instant(text: &str) -> Instant {
+        Instant(text.parse().expect("an instant"))
+    }
+
     #[test]
     fn instants_are_those_of_the_zones_clock() {
         let at: Timestamp = "2026-12-18T02:00:00Z".parse().expect("an instant");
         assert_eq!(on_the_clock(at, "Europe/Zurich"), "Fri 2026-12-18 03:00 CET");
         assert_eq!(on_the_clock(at.plus_millis(7001), ""), "Fri 2026-12-18 02:00:07 UTC");
         assert_eq!(
-            shown(Some("2026-12-18T02:00:00.000Z"), "Mars/Olympus").as_deref(),
+            shown(Some(instant("2026-12-18T02:00:00.000Z")), "Mars/Olympus").as_deref(),
             Some("Fri 2026-12-18 02:00 UTC")
         );
-        assert_eq!(shown(Some("soon"), "").as_deref(), Some("soon"));
     }
 
     #[test]
     fn occurrences_within_a_second_differ() {
         let zone = "Europe/Zurich";
         assert_eq!(
-            occurrence("2026-12-18T02:00:00.250Z", zone),
+            occurrence(instant("2026-12-18T02:00:00.250Z"), zone),
             "Fri 2026-12-18 03:00:00.25 CET"
         );
-        assert_eq!(occurrence("2026-12-18T02:00:00.000Z", zone), "Fri 2026-12-18 03:00 CET");
+        assert_eq!(
+            occurrence(instant("2026-12-18T02:00:00.000Z"), zone),
+            "Fri 2026-12-18 03:00 CET"
+        );
     }
 
     #[test]
     fn a_start_is_written_beside_its_time() {
         let scheduled = "2026-12-18T02:00:00.000Z";
-        assert_eq!(short(scheduled, "Europe/Zurich"), "2026-12-18 03:00 CET");
+        assert_eq!(short(instant(scheduled), "Europe/Zurich"), "2026-12-18 03:00 CET");
         for (started, expected) in [
             ("2026-12-18T02:00:07.001Z", "03:00:07"),
             ("2026-12-18T23:30:00.000Z", "2026-12-19 00:30 CET"),
         ] {
-            assert_eq!(beside(started, scheduled, "Europe/Zurich"), expected);
+            assert_eq!(beside(instant(started), instant(scheduled), "Europe/Zurich"), expected);
         }
         // The clock is set back: 02:30 is there twice.
         let (first, second) = ("2026-10-25T00:30:00.000Z", "2026-10-25T01:30:00.000Z");
-        assert_eq!(beside(second, first, "Europe/Zurich"), "2026-10-25 02:30 CET");
+        assert_eq!(
+            beside(instant(second), instant(first), "Europe/Zurich"),
+            "2026-10-25 02:30 CET"
+        );
     }
 
     #[test]

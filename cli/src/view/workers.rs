@@ -21,7 +21,7 @@ pub(crate) fn workers(workers: &[WorkerView]) -> String {
             .map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
         table.row([
             worker.name.clone(),
-            worker.state.clone(),
+            worker.state.to_string(),
             match &worker.drain_note {
                 Some(note) => format!("yes: {note}"),
                 None if worker.drained => "yes".to_owned(),

@@ -1,6 +1,6 @@
 //! Tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
-use super::{instant, instant_or_none, word};
+use super::{Instant, instant, instant_or_none, word};
 use sched_core::text::hex;
 use sched_proto::v1;
 use schemars::JsonSchema;
@@ -25,11 +25,11 @@ pub struct TokenView {
     pub labels: Option<Vec<String>>,
     /// Remaining uses of a one-time token.
     pub uses_left: Option<u32>,
-    pub expires_at: Option<String>,
-    pub created_at: String,
+    pub expires_at: Option<Instant>,
+    pub created_at: Instant,
     pub by: String,
     /// The day; may be a day behind.
-    pub last_used_at: Option<String>,
+    pub last_used_at: Option<Instant>,
     pub calls_per_second_max: Option<u32>,
 }
 
@@ -94,7 +94,7 @@ pub struct SecretView {
     pub version: u64,
     /// `null` means all.
     pub hosts: Option<Vec<String>>,
-    pub changed_at: String,
+    pub changed_at: Instant,
     pub by: String,
     /// The cluster has lost the key that opens it.
     pub locked: bool,
@@ -152,7 +152,7 @@ pub struct AuditLineView {
     /// `CLUSTER` or `TASKS`. Each part has its own numbers and chain of hashes.
     pub part: String,
     pub number: u64,
-    pub at: String,
+    pub at: Instant,
     pub log_index: u64,
     /// `token 7` or `key 0`. Empty if the call was not authenticated.
     pub principal: String,

@@ -1,6 +1,6 @@
 //! Calendars.
 
-use super::instant;
+use super::{Instant, instant};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -35,7 +35,7 @@ pub struct CalendarView {
     pub generation: u64,
     pub description: String,
     pub tz: String,
-    pub changed_at: String,
+    pub changed_at: Instant,
     pub days: Vec<String>,
     pub intervals: Vec<IntervalView>,
     /// The file that it follows.
@@ -55,9 +55,9 @@ pub struct SourceView {
     pub invert: bool,
     pub strict: bool,
     /// Last successful reading. The calendar is as it was then.
-    pub read_at: String,
+    pub read_at: Instant,
     /// Next attempt.
-    pub next_at: String,
+    pub next_at: Instant,
     /// Failed attempts since the last successful reading.
     pub failures: u32,
     /// Why the newest attempt failed.
@@ -86,8 +86,8 @@ impl From<v1::CalendarSource> for SourceView {
 /// A stretch of time.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct IntervalView {
-    pub from: String,
-    pub to: String,
+    pub from: Instant,
+    pub to: Instant,
 }
 
 impl CalendarView {
@@ -121,7 +121,7 @@ pub struct CalendarSummary {
     pub generation: u64,
     pub description: String,
     pub tz: String,
-    pub changed_at: String,
+    pub changed_at: Instant,
     pub days: u32,
     pub intervals: u32,
     /// The file that it follows.

@@ -1,6 +1,6 @@
 //! Answers to changes.
 
-use super::{Handle, TaskView, word};
+use super::{Handle, Instant, TaskView, word};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -32,7 +32,7 @@ impl Applied {
         let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
         let mut task = Handle::from(TaskView::new(reply.task.unwrap_or_default()));
         if task.id == 0 {
-            task.state.clear();
+            task.state = None;
         }
         Self::new(
             task,
@@ -68,7 +68,7 @@ pub struct SchedulerState {
 /// The time of the state.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct ClockView {
-    pub now: String,
+    pub now: Instant,
 }
 
 /// A worker after it was drained or undrained.

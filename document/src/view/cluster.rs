@@ -1,6 +1,6 @@
 //! The cluster as a whole.
 
-use super::{instant, word};
+use super::{Instant, State, instant, word};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -43,7 +43,7 @@ pub struct StatusView {
     pub node: String,
     pub version: String,
     pub zone_data: String,
-    pub now: String,
+    pub now: Instant,
 }
 
 /// Runs in one bucket of lateness.
@@ -60,8 +60,7 @@ pub struct NodeView {
     pub name: String,
     /// A text: it has up to 19 digits, more than most readers of JSON keep of a number.
     pub id: String,
-    /// `LEADER`, `FOLLOWER`, `LEARNER` or `CANDIDATE`.
-    pub role: String,
+    pub role: State<v1::NodeRole>,
     pub client_address: String,
     pub peer_address: String,
     pub reachable: bool,
@@ -78,62 +77,114 @@ pub struct NodeView {
 
 impl NodeView {
     pub fn new(node: v1::Node) -> Self {
+        let role = node.role();
+        let v1::Node {
+            id,
+            role: _,
+            client_address,
+            peer_address,
+            reachable,
+            lag_entries,
+            disk_low,
+            worker_fault,
+            clock_ahead_ms,
+            zone_data,
+            name,
+            needs_snapshot,
+        } = node;
         Self {
-            name: node.name.clone(),
-            id: node.id.to_string(),
-            role: word(node.role().as_str_name(), "NODE_ROLE_"),
-            client_address: node.client_address,
-            peer_address: node.peer_address,
-            reachable: node.reachable,
-            lag_entries: node.lag_entries,
-            needs_snapshot: node.needs_snapshot,
-            disk_low: node.disk_low,
-            worker_fault: node.worker_fault.map(|fault| fault.reason),
-            clock_ahead_ms: node.clock_ahead_ms,
-            zone_data: node.zone_data,
+            name,
+            id: id.to_string(),
+            role: State(role),
+            client_address,
+            peer_address,
+            reachable,
+            lag_entries,
+            needs_snapshot,
+            disk_low,
+            worker_fault: worker_fault.map(|fault| fault.reason),
+            clock_ahead_ms,
+            zone_data,
         }
     }
 }
 
 impl StatusView {
     pub fn new(reply: v1::StatusReply) -> Self {
-        let counted = |number: u64| (!reply.counts_hidden).then_some(number);
-        let lateness = reply.lateness.iter().map(|bucket| LatenessView {
+        let state = reply.state();
+        let v1::StatusReply {
+            state: _,
+            shutdown_message,
+            leader,
+            term,
+            nodes,
+            spooled,
+            waiting,
+            ready,
+            running,
+            failed,
+            finished,
+            confirmed,
+            node,
+            version,
+            zone_data,
+            cluster,
+            now_unix_ms,
+            workers,
+            slots,
+            delayed,
+            lost,
+            missed,
+            skipped,
+            stale_reports,
+            lateness,
+            refuses_work,
+            clocks_apart,
+            counts_hidden,
+            failing: _,
+            paused: _,
+            tasks: _,
+            state_unix_ms: _,
+            problems,
+            replica: _,
+        } = reply;
+        let counted = |number: u64| (!counts_hidden).then_some(number);
+        let lateness = lateness.iter().map(|bucket| LatenessView {
             late_ms_max: bucket.late_ms_max,
             runs: bucket.runs,
         });
         Self {
-            state: match reply.confirmed {
-                true => word(reply.state().as_str_name(), "SCHEDULER_STATE_"),
+            state: match confirmed {
+                true => word(state.as_str_name(), "SCHEDULER_STATE_"),
                 false => "NO QUORUM".to_owned(),
             },
-            shutdown_message: Some(reply.shutdown_message).filter(|message| !message.is_empty()),
-            leader: reply.leader.map(|leader| leader.to_string()),
-            problems: reply.problems,
-            term: reply.term,
-            nodes: reply.nodes.into_iter().map(NodeView::new).collect(),
-            spooled: counted(reply.spooled),
-            waiting: counted(reply.waiting),
-            ready: counted(reply.ready),
-            running: counted(reply.running),
-            failed: counted(reply.failed),
-            finished: counted(reply.finished),
-            delayed: counted(reply.delayed),
-            lost: counted(reply.lost),
-            missed: counted(reply.missed),
-            skipped: counted(reply.skipped),
-            stale_reports: counted(reply.stale_reports),
-            refuses_work: reply.refuses_work,
-            clocks_apart: reply.clocks_apart,
-            lateness: (!reply.counts_hidden).then(|| lateness.collect()),
-            workers: reply.workers,
-            slots: reply.slots,
-            confirmed: reply.confirmed,
-            cluster: reply.cluster,
-            node: reply.node.to_string(),
-            version: reply.version,
-            zone_data: reply.zone_data,
-            now: instant(reply.now_unix_ms),
+            shutdown_message: Some(shutdown_message).filter(|message| !message.is_empty()),
+            leader: leader.map(|leader| leader.to_string()),
+            problems,
+            term,
+            nodes: nodes.into_iter().map(NodeView::new).collect(),
+            spooled: counted(spooled),
+            waiting: counted(waiting),
+            ready: counted(ready),
+            running: counted(running),
+            failed: counted(failed),
+            finished: counted(finished),
+            delayed: counted(delayed),
+            lost: counted(lost),
+            missed: counted(missed),
+            skipped: counted(skipped),
+            stale_reports: counted(stale_reports),
+            refuses_work,
+            clocks_apart,
+            lateness: (!counts_hidden).then(|| lateness.collect()),
+            workers,
+            slots,
+            confirmed,
+            cluster,
+            node: node.to_string(),
+            version,
+            zone_data,
+            now: instant(now_unix_ms),
         }
     }
 }
@@ -145,7 +196,7 @@ pub struct SpoolView {
     pub kind: String,
     pub task: u64,
     pub name: Option<String>,
-    pub accepted_at: String,
+    pub accepted_at: Instant,
     pub principal: String,
 }
 

@@ -1,18 +1,19 @@
 //! A task's ledger: its lines, and the outcomes of all its occurrences.
 
-use super::{RunView, instant, instant_or_none, run_id};
+use super::{Instant, RunView, State, instant, instant_or_none, run_id};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::cmp::Reverse;
 
 /// A line of a task's ledger.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct LedgerView {
-    pub at: String,
+    pub at: Instant,
     /// `missed`, `skipped` or `drain_failed`.
     pub fact: &'static str,
-    pub first: Option<String>,
-    pub last: Option<String>,
+    pub first: Option<Instant>,
+    pub last: Option<Instant>,
     pub count: u64,
     pub reason: String,
 }
@@ -73,16 +74,16 @@ pub(super) fn ledger_line(line: v1::LedgerLine) -> LedgerView {
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct OccurrenceView {
     /// When it was due; the first of several. For a line about another event, the time of that event.
-    pub scheduled_at: String,
+    pub scheduled_at: Instant,
     /// When the last of several was due.
-    pub last: Option<String>,
+    pub last: Option<Instant>,
     pub count: u64,
     /// With a run: `ran`, `running`, `waiting`, `lost`, `expired`, `not_run`. Without one: `missed`, `skipped`, `expired`. About no
     /// occurrence: `stale_report`, `resolved` and `drain_failed`.
     pub fact: &'static str,
     pub late_ms: Option<i64>,
     pub run: Option<String>,
-    pub state: Option<String>,
+    pub state: Option<State<v1::RunState>>,
     pub reason: String,
 }
 
@@ -90,22 +91,15 @@ pub struct OccurrenceView {
 pub fn occurrences(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLine>) -> Vec<OccurrenceView> {
     let mut list: Vec<_> = runs.into_iter().map(|run| of_run(RunView::new(run))).collect();
     list.extend(lines.into_iter().map(|line| of_line(ledger_line(line))));
-    list.sort_by(|a, b| b.newest().cmp(a.newest()));
+    list.sort_by_key(|view| Reverse(view.last.unwrap_or(view.scheduled_at)));
     list
 }
 
-impl OccurrenceView {
-    /// Returns when its last occurrence was due. All instants have the same format, so they sort as texts.
-    fn newest(&self) -> &str {
-        self.last.as_deref().unwrap_or(&self.scheduled_at)
-    }
-}
-
 fn of_run(run: RunView) -> OccurrenceView {
-    let fact = match run.state.as_str() {
-        "PENDING" => "waiting",
-        "ASSIGNED" | "RUNNING" => "running",
-        "LOST" => "lost",
+    let fact = match run.state.0 {
+        v1::RunState::Pending => "waiting",
+        v1::RunState::Assigned | v1::RunState::Running => "running",
+        v1::RunState::Lost => "lost",
         _ if run.attempts > 0 => "ran",
         _ => expired_or("not_run", &run.reason),
     };

@@ -1,6 +1,6 @@
 //! Runs.
 
-use super::{instant, instant_or_none, run_id, run_state, word};
+use super::{Instant, State, instant, instant_or_none, run_id, word};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -29,17 +29,17 @@ pub struct RunView {
     pub run: String,
     pub task: u64,
     pub name: Option<String>,
-    pub state: String,
+    pub state: State<v1::RunState>,
     /// Why a pending run does not run: `ready`, `delayed`, `deferred`, `blocked` or `paused`.
     pub pending: Option<String>,
-    pub delayed_until: Option<String>,
+    pub delayed_until: Option<Instant>,
     /// The zone of its task's times, by its IANA name.
     pub time_zone: String,
     pub manual: bool,
-    pub scheduled_at: String,
-    pub assigned_at: Option<String>,
-    pub started_at: Option<String>,
-    pub ended_at: Option<String>,
+    pub scheduled_at: Instant,
+    pub assigned_at: Option<Instant>,
+    pub started_at: Option<Instant>,
+    pub ended_at: Option<Instant>,
     /// How long its newest attempt ran, by the worker's clock; absent until it has ended.
     pub ran_ms: Option<u64>,
     pub late_ms: Option<i64>,
@@ -56,6 +56,16 @@ pub struct RunView {
     pub queue: Option<String>,
     /// Its newest progress report, while it runs.
     pub progress: Option<ProgressView>,
+    /// The generation of the task that created it.
+    pub generation: u64,
+    pub backfill: bool,
+    /// It makes up for a missed occurrence.
+    pub catch_up: bool,
+    pub snoozes: u32,
+    /// Usual duration of the task's runs that finish.
+    pub usual_ms: Option<u64>,
+    /// Last line of the output, if it failed.
+    pub last_line: Option<String>,
 }
 
 /// Progress of a run.
@@ -63,7 +73,7 @@ pub struct RunView {
 pub struct ProgressView {
     pub percent: Option<u32>,
     pub message: String,
-    pub reported_at: String,
+    pub reported_at: Instant,
 }
 
 impl ProgressView {
@@ -78,46 +88,87 @@ impl ProgressView {
 
 impl RunView {
     pub fn new(run: v1::Run) -> Self {
-        let id = run.id.unwrap_or_default();
-        let is_alive = matches!(run.state(), v1::RunState::Assigned | v1::RunState::Running);
+        let pending = run.pending();
+        let state = run.state();
+        let v1::Run {
+            id,
+            task_name,
+            state: _,
+            pending: _,
+            delayed_until_unix_ms,
+            manual,
+            scheduled_at_unix_ms,
+            assigned_at_unix_ms,
+            started_at_unix_ms,
+            ended_at_unix_ms,
+            late_ms,
+            worker,
+            attempts_count,
+            attempts,
+            exit_code,
+            reason,
+            priority,
+            params,
+            cancelling,
+            losses,
+            stale_reports,
+            generation,
+            backfill,
+            snoozes,
+            catch_up,
+            progress,
+            queue,
+            zone,
+            ran_ms,
+            usual_ms,
+            last_line,
+        } = run;
+        let id = id.unwrap_or_default();
+        let is_alive = matches!(state, v1::RunState::Assigned | v1::RunState::Running);
         // The worker reports neither value while the attempt is in progress.
         let started = if is_alive {
-            run.attempts.last().map(|attempt| attempt.assigned_at_unix_ms)
+            attempts.last().map(|attempt| attempt.assigned_at_unix_ms)
         } else {
-            run.started_at_unix_ms
+            started_at_unix_ms
         };
-        let pending = match run.pending() {
+        let pending = match pending {
             v1::Pending::Unspecified => None,
             pending => Some(word(pending.as_str_name(), "PENDING_").to_ascii_lowercase()),
         };
         Self {
             run: run_id(id),
             task: id.task,
-            state: run_state(run.state()),
+            state: State(state),
             pending,
-            delayed_until: instant_or_none(run.delayed_until_unix_ms),
-            manual: run.manual,
-            scheduled_at: instant(run.scheduled_at_unix_ms),
-            assigned_at: instant_or_none(run.assigned_at_unix_ms),
+            delayed_until: instant_or_none(delayed_until_unix_ms),
+            manual,
+            scheduled_at: instant(scheduled_at_unix_ms),
+            assigned_at: instant_or_none(assigned_at_unix_ms),
             started_at: instant_or_none(started),
-            time_zone: Some(run.zone)
+            time_zone: Some(zone)
                 .filter(|zone| !zone.is_empty())
                 .unwrap_or_else(|| "UTC".to_owned()),
-            ended_at: instant_or_none(run.ended_at_unix_ms),
-            ran_ms: run.ran_ms,
-            late_ms: run.late_ms,
-            attempts: run.attempts_count,
-            exit_code: run.exit_code.filter(|_| !is_alive),
-            cancelling: run.cancelling,
-            losses: run.losses,
-            stale_reports: run.stale_reports,
-            priority: run.priority,
-            params: run.params.into_iter().map(|param| (param.key, param.value)).collect(),
-            name: run.task_name,
-            worker: Some(run.worker).filter(|worker| !worker.is_empty()),
-            reason: run.reason,
-            queue: run.queue,
-            progress: run.progress.map(ProgressView::new),
+            ended_at: instant_or_none(ended_at_unix_ms),
+            ran_ms,
+            late_ms,
+            attempts: attempts_count,
+            exit_code: exit_code.filter(|_| !is_alive),
+            cancelling,
+            losses,
+            stale_reports,
+            priority,
+            params: params.into_iter().map(|param| (param.key, param.value)).collect(),
+            name: task_name,
+            worker: Some(worker).filter(|worker| !worker.is_empty()),
+            reason,
+            queue,
+            progress: progress.map(ProgressView::new),
+            generation,
+            backfill,
+            catch_up,
+            snoozes,
+            usual_ms,
+            last_line: Some(last_line).filter(|line| !line.is_empty()),
         }
     }
 }
@@ -140,7 +191,7 @@ pub struct RunDetails {
 pub struct AttemptView {
     pub token: String,
     pub worker: String,
-    pub assigned_at: String,
+    pub assigned_at: Instant,
     /// Absent while it is in progress.
     pub ended: Option<String>,
 }

@@ -2,14 +2,14 @@
 
 use super::action::action_line;
 use super::ledger::{LedgerView, ledger_line};
-use super::{instant, instant_or_none, next_run, task_state};
+use super::{Instant, State, instant, instant_or_none, next_run};
 use crate::Document;
 use sched_core::Timestamp;
 use sched_core::task::TaskSpec;
 use sched_proto::convert::from_wire;
 use sched_proto::v1;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 /// A task after a change.
@@ -17,9 +17,12 @@ use std::collections::BTreeMap;
 pub struct Handle {
     pub id: u64,
     pub name: Option<String>,
-    pub state: String,
+    /// Empty for a task that a dry run would create.
+    #[serde(serialize_with = "state_or_empty")]
+    #[schemars(with = "State<v1::TaskState>")]
+    pub state: Option<State<v1::TaskState>>,
     pub paused: bool,
-    pub next_run: Option<String>,
+    pub next_run: Option<Instant>,
     /// For tables: the zone of its times. Empty means UTC.
     #[serde(skip)]
     pub time_zone: String,
@@ -28,7 +31,14 @@ pub struct Handle {
     pub closed_by: Option<String>,
     /// For tables: the first occurrence that no calendar closes.
     #[serde(skip)]
-    pub next_open_run: Option<String>,
+    pub next_open_run: Option<Instant>,
+}
+
+fn state_or_empty<S: Serializer>(state: &Option<State<v1::TaskState>>, serializer: S) -> Result<S::Ok, S::Error> {
+    state
+        .map(|state| state.to_string())
+        .unwrap_or_default()
+        .serialize(serializer)
 }
 
 impl From<TaskView> for Handle {
@@ -36,7 +46,7 @@ impl From<TaskView> for Handle {
         Self {
             id: task.id,
             name: task.name,
-            state: task.state,
+            state: Some(task.state),
             paused: task.paused,
             next_run: task.next_run,
             time_zone: task.time_zone,
@@ -50,7 +60,7 @@ impl From<v1::SubmitReply> for Handle {
     fn from(reply: v1::SubmitReply) -> Self {
         Self {
             id: reply.id,
-            state: task_state(reply.state()),
+            state: Some(State(reply.state())),
             next_run: next_run(reply.next_run),
             name: reply.name,
             ..Self::default()
@@ -62,7 +72,7 @@ impl From<v1::TaskReply> for Handle {
     fn from(reply: v1::TaskReply) -> Self {
         Self {
             id: reply.id,
-            state: task_state(reply.state()),
+            state: Some(State(reply.state())),
             next_run: next_run(reply.next_run),
             name: reply.name,
             ..Self::default()
@@ -76,19 +86,19 @@ pub struct TaskView {
     pub id: u64,
     pub name: Option<String>,
     pub namespace: String,
-    pub state: String,
+    pub state: State<v1::TaskState>,
     pub paused: bool,
     /// It is RUNNING, and no worker has any of its runs yet.
     pub waiting: bool,
-    pub next_run: Option<String>,
+    pub next_run: Option<Instant>,
     /// The calendar that closes that time.
     pub closed_by: Option<String>,
     /// Then the first occurrence that none closes.
-    pub next_open_run: Option<String>,
+    pub next_open_run: Option<Instant>,
     /// The zone of its times, by its IANA name.
     pub time_zone: String,
     /// The search for the next run met its bound; it is searched again then.
-    pub searched_again_at: Option<String>,
+    pub searched_again_at: Option<Instant>,
     /// In one line.
     pub schedule: String,
     /// In one line.
@@ -100,9 +110,9 @@ pub struct TaskView {
     pub description: String,
     pub generation: u64,
     pub periodic: bool,
-    pub created_at: String,
-    pub last_scheduled_at: Option<String>,
-    pub ended_at: Option<String>,
+    pub created_at: Instant,
+    pub last_scheduled_at: Option<Instant>,
+    pub ended_at: Option<Instant>,
     pub runs_created: u64,
     pub live: Vec<String>,
     pub deferred: Vec<String>,
@@ -115,8 +125,8 @@ pub struct TaskView {
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
 pub struct PauseView {
     pub note: String,
-    pub until: Option<String>,
-    pub since: String,
+    pub until: Option<Instant>,
+    pub since: Instant,
 }
 
 /// Returns the task's definition; `None` when this release does not understand it.
@@ -126,41 +136,74 @@ pub fn spec_of(task: &v1::Task) -> Option<TaskSpec> {
 
 impl TaskView {
     pub fn new(task: v1::Task) -> Self {
-        let spec = spec_of(&task);
-        let wire = task.spec.clone().unwrap_or_default();
-        let runs = |numbers: &[u64]| numbers.iter().map(|number| format!("{}:{number}", task.id)).collect();
-        let again = match task.next_run.and_then(|next| next.next) {
+        let state = task.state();
+        let known = spec_of(&task);
+        let v1::Task {
+            id,
+            spec,
+            created_at_unix_ms,
+            state: _,
+            generation,
+            periodic,
+            next_run,
+            pause,
+            last_scheduled_at_unix_ms,
+            runs_created,
+            live,
+            deferred,
+            finished,
+            failed,
+            ended_at_unix_ms,
+            occurrences: _,
+            waits_for: _,
+            waiting,
+            closed_by,
+            next_open_unix_ms,
+            policy_defaults: _,
+            by,
+            recent: _,
+            finished_at_unix_ms: _,
+            failed_at_unix_ms: _,
+            missed_at_unix_ms: _,
+            failing_since_unix_ms: _,
+            usual_ms: _,
+            last_failure: _,
+        } = task;
+
+        let wire = spec.unwrap_or_default();
+        let runs = |numbers: &[u64]| numbers.iter().map(|number| format!("{id}:{number}")).collect();
+        let again = match next_run.and_then(|next| next.next) {
             Some(v1::next_run::Next::GaveUp(gave_up)) => Some(instant(gave_up.retry_at_unix_ms)),
             _ => None,
         };
         Self {
-            id: task.id,
-            state: task_state(task.state()),
-            paused: task.pause.is_some(),
-            waiting: task.waiting,
-            next_run: next_run(task.next_run),
-            closed_by: task.closed_by.clone(),
-            next_open_run: instant_or_none(task.next_open_unix_ms),
-            time_zone: spec.as_ref().and_then(TaskSpec::time_zone).unwrap_or("UTC").to_owned(),
+            id,
+            state: State(state),
+            paused: pause.is_some(),
+            waiting,
+            next_run: super::next_run(next_run),
+            closed_by: closed_by.clone(),
+            next_open_run: instant_or_none(next_open_unix_ms),
+            time_zone: known.as_ref().and_then(TaskSpec::time_zone).unwrap_or("UTC").to_owned(),
             searched_again_at: again,
-            schedule: spec.as_ref().map(|spec| spec.schedule.to_string()).unwrap_or_default(),
+            schedule: known.as_ref().map(|spec| spec.schedule.to_string()).unwrap_or_default(),
             action: wire
                 .action
                 .and_then(|action| action.kind)
                 .as_ref()
                 .map(action_line)
                 .unwrap_or_default(),
-            generation: task.generation,
-            periodic: task.periodic,
-            created_at: instant(task.created_at_unix_ms),
-            last_scheduled_at: instant_or_none(task.last_scheduled_at_unix_ms),
-            ended_at: instant_or_none(task.ended_at_unix_ms),
-            runs_created: task.runs_created,
-            live: runs(&task.live),
-            deferred: runs(&task.deferred),
-            finished: task.finished,
-            failed: task.failed,
-            pause: task.pause.map(|pause| PauseView {
+            generation,
+            periodic,
+            created_at: instant(created_at_unix_ms),
+            last_scheduled_at: instant_or_none(last_scheduled_at_unix_ms),
+            ended_at: instant_or_none(ended_at_unix_ms),
+            runs_created,
+            live: runs(&live),
+            deferred: runs(&deferred),
+            finished,
+            failed,
+            pause: pause.map(|pause| PauseView {
                 note: pause.note,
                 until: instant_or_none(pause.until_unix_ms),
                 since: instant(pause.since_unix_ms),
@@ -169,7 +212,7 @@ impl TaskView {
             namespace: wire.namespace,
             labels: wire.labels,
             owner: wire.owner,
-            by: task.by,
+            by,
             description: wire.description,
         }
     }

@@ -1,6 +1,6 @@
 //! Upcoming runs, and runs that wait for capacity.
 
-use super::instant;
+use super::{Instant, instant};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -14,7 +14,7 @@ pub struct UpcomingView {
     /// The zone of its times, by its IANA name.
     pub time_zone: String,
     /// Its first runs within the range, at most 60.
-    pub times: Vec<String>,
+    pub times: Vec<Instant>,
     /// There are more.
     pub more: bool,
 }
@@ -60,7 +60,7 @@ impl From<v1::Group> for GroupView {
 #[derive(Serialize, JsonSchema, Default, Debug)]
 pub struct MinuteView {
     /// Its beginning.
-    pub at: String,
+    pub at: Instant,
     /// Starts to come. With more than 10,000 tasks, they are estimated.
     pub expected: u64,
     /// Runs that were given to a worker.

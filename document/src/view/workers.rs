@@ -1,6 +1,6 @@
 //! Workers.
 
-use super::{instant, word};
+use super::{Instant, State, instant};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -10,10 +10,9 @@ use std::collections::BTreeMap;
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct WorkerView {
     pub name: String,
-    /// `CONNECTED`, `DISCONNECTED`, `LEAVING`, `GONE` or `FAULTY`.
-    pub state: String,
+    pub state: State<v1::WorkerState>,
     pub drained: bool,
-    pub drained_since: Option<String>,
+    pub drained_since: Option<Instant>,
     pub drain_note: Option<String>,
     pub slots: u32,
     pub running: u32,
@@ -28,21 +27,35 @@ pub struct WorkerView {
 
 impl WorkerView {
     pub fn new(worker: v1::Worker) -> Self {
-        let state = word(worker.state().as_str_name(), "WORKER_STATE_");
-        let drain = worker.drain.as_ref();
+        let state = worker.state();
+        let v1::Worker {
+            name,
+            state: _,
+            node,
+            session,
+            slots,
+            running,
+            labels,
+            last_contact_ms,
+            drain,
+            fault,
+            queues: _,
+        } = worker;
+
+        let drain = drain.as_ref();
         Self {
-            state,
+            state: State(state),
             drained: drain.is_some(),
             drained_since: drain.map(|drain| instant(drain.since_unix_ms)),
             drain_note: drain.map(|drain| drain.note.clone()).filter(|note| !note.is_empty()),
-            name: worker.name,
-            slots: worker.slots,
-            running: worker.running,
-            node: worker.node.map(|node| node.to_string()),
-            labels: worker.labels.into_iter().collect(),
-            session: Some(worker.session).filter(|session| !session.is_empty()),
-            last_contact_ms: worker.last_contact_ms,
-            fault: Some(worker.fault).filter(|fault| !fault.is_empty()),
+            name,
+            slots,
+            running,
+            node: node.map(|node| node.to_string()),
+            labels: labels.into_iter().collect(),
+            session: Some(session).filter(|session| !session.is_empty()),
+            last_contact_ms,
+            fault: Some(fault).filter(|fault| !fault.is_empty()),
         }
     }
 }

@@ -9,7 +9,6 @@ use crate::leader::disk_guard;
 use crate::shared::OrStop;
 use crate::zones::SystemZones;
 use crate::{state, status};
-use sched_core::access::Principal;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{Command, Remembered, Reply};
@@ -23,7 +22,7 @@ use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::hidden::refuse_in_params;
 use sched_proto::v1::{
     BackfillReply, BackfillRequest, CancelRequest, ClearSpoolReply, ClearSpoolRequest, DequeueRequest,
-    DrainWorkerReply, DrainWorkerRequest, MoveRequest, PauseRequest, RequestKey, ResetClockReply, ResetClockRequest,
+    DrainWorkerReply, DrainWorkerRequest, MoveRequest, PauseRequest, ResetClockReply, ResetClockRequest,
     ResolveRequest, ResumeRequest, RetryRequest, RunReply, ShutdownReply, ShutdownRequest, StartReply, StartRequest,
     TaskReply, TriggerRequest, UndrainWorkerReply, UndrainWorkerRequest, move_request,
 };

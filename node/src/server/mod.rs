@@ -12,7 +12,6 @@ use crate::api::{ApiContext, Callers, Grpc, Service, has_one_message};
 use crate::auth;
 use crate::auth::cross_site::{self, WebNames};
 use crate::auth::origin::{Connection, InProgress};
-use crate::shared::Shared;
 use axum::Router;
 use body_limits::{Memory, Receiving};
 use connections::Incoming;
@@ -26,7 +25,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tonic::body::Body;
-use tonic::service::Routes;
 use tonic::transport::Server;
 use tower::{ServiceExt, service_fn};
 

@@ -231,11 +231,7 @@ async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Probl
     page.has_preview = true;
     page.meaning = explained.meaning;
     page.clock_changes = explained.clock_changes.into_iter().map(|change| change.text).collect();
-    for at in explained
-        .times
-        .iter()
-        .flat_map(|at| at.parse().map(Timestamp::as_millis))
-    {
+    for at in explained.times.iter().map(|at| at.0.as_millis()) {
         page.starts.push(Start {
             at: visit.clock.exact(at),
             others: others(visit, at).await?,

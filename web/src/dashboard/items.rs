@@ -6,7 +6,7 @@ use super::words::{escape, length};
 use sched_core::call::Call;
 use sched_core::schedule::explain;
 use sched_core::task::catch_panic;
-use sched_document::view::{run_id, run_state, spec_of, task_state};
+use sched_document::view::{State, run_id, spec_of};
 use sched_proto::v1::{self, Mark, RunState, TaskState, next_run::Next};
 
 /// Class of states that need attention.
@@ -46,9 +46,9 @@ pub(super) fn state_of(task: &v1::Task) -> (String, &'static str) {
         _ if task.pause.is_some() => ("PAUSED".to_owned(), OFF),
         _ if is_failing => ("FAILING".to_owned(), BAD),
         TaskState::Running if task.waiting => ("WAITING".to_owned(), ""),
-        TaskState::Failed => (task_state(task.state()), BAD),
-        state @ (TaskState::Finished | TaskState::Terminated) => (task_state(state), OFF),
-        state => (task_state(state), ""),
+        TaskState::Failed => (State(task.state()).to_string(), BAD),
+        state @ (TaskState::Finished | TaskState::Terminated) => (State(state).to_string(), OFF),
+        state => (State(state).to_string(), ""),
     }
 }
 
@@ -170,7 +170,7 @@ impl RunRow {
         Self {
             task: id.task,
             name: name_of(run.task_name.as_deref(), id.task),
-            state: run_state(state),
+            state: State(state).to_string(),
             kind: kind_of(state),
             at: visit.clock.time(run.scheduled_at_unix_ms),
             late: late(run),

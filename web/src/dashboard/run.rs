@@ -9,7 +9,7 @@ use super::words::{count, escape, length, link};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::{run_id, run_state};
+use sched_document::view::{State, run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
 
@@ -105,7 +105,7 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
         up: visit.up.clone(),
         task: id.task,
         name: name_of(run.task_name.as_deref(), id.task),
-        state: run_state(state),
+        state: State(state).to_string(),
         kind: kind_of(state),
         is_bad: matches!(state, RunState::Failed | RunState::Lost),
         reason: run.reason.clone(),

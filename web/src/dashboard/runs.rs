@@ -13,7 +13,7 @@ use sched_core::hash;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::parse_duration;
 use sched_document::instant;
-use sched_document::view::run_state;
+use sched_document::view::State;
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState};
@@ -259,7 +259,7 @@ fn group(visit: &Visit, hash: &str, runs: &[&v1::Run], is_single: bool) -> Group
         hash: hash.to_owned(),
         is_open: is_single,
         count: size,
-        state: run_state(state),
+        state: State(state).to_string(),
         kind: kind_of(state),
         reason: newest.map(reason_of).unwrap_or_default(),
         tasks: count(tasks_of(runs), "task"),

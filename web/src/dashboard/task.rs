@@ -10,7 +10,7 @@ use sched_core::Timestamp;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
 use sched_core::task::{catch_panic, compile_schedule};
-use sched_document::view::{run_id, run_state, spec_of};
+use sched_document::view::{State, run_id, spec_of};
 use sched_document::{Document, yaml};
 use sched_proto::convert::to_wire;
 use sched_proto::v1::explain_request::Subject;
@@ -204,7 +204,7 @@ fn marks(
     for run in runs {
         let id = run_id(run.id.unwrap_or_default());
         let ms = ran_ms(visit, run).unwrap_or(0);
-        let state = run_state(run.state());
+        let state = State(run.state()).to_string();
         let class = match run.state() {
             RunState::Finished | RunState::Running | RunState::Assigned => "ok",
             RunState::Failed | RunState::Lost => "no",
