@@ -17,7 +17,7 @@ pub(crate) use runs::{Backfill, Explain, Ledger, ListRuns, Logs, Resolve, RunNow
 use crate::flags::{RecurrenceFlags, TASK, TaskFlags, kinds, pair, whole};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use sched_document::{ACTIONS, SCHEDULES, request};
+use sched_document::{ACTIONS, SCHEDULES, name, request};
 use std::path::PathBuf;
 
 /// Enqueues, watches and manages tasks of a scheduler cluster
@@ -350,17 +350,17 @@ pub(crate) struct Paging {
 
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("rule").args(["schedule.every", "schedule.cron", "schedule.rrule", "from"]).required(true)),
+    group(clap::ArgGroup::new("rule").args([name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE, "from"]).required(true)),
     after_help = "Examples:\n  schedcli next --cron '0 9 * * 1-5' --tz Europe/Zurich\n  schedcli next --rrule 'FREQ=MONTHLY;BYDAY=-1FR' --dtstart 2027-01-01T17:00:00Z -n 12\n  schedcli next --from quartz '0 0 12 ? * 2-6'"
 )]
 pub(crate) struct Next {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
     /// Explain an expression of another system; see docs/moving-in.md
-    #[arg(long, value_name = "SYSTEM", value_parser = systems(), requires = "expression", conflicts_with_all = ["schedule.calendars", "schedule.dst", "explain"])]
+    #[arg(long, value_name = "SYSTEM", value_parser = systems(), requires = "expression", conflicts_with_all = [name::SCHEDULE_CALENDARS, name::SCHEDULE_DST, "explain"])]
     pub(crate) from: Option<String>,
     /// With --from: the expression
-    #[arg(value_name = "EXPRESSION", requires = "from", conflicts_with_all = ["schedule.every", "schedule.cron", "schedule.rrule"])]
+    #[arg(value_name = "EXPRESSION", requires = "from", conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE])]
     pub(crate) expression: Option<String>,
     /// Only occurrences after this instant [default: now]
     #[arg(long, value_name = "T")]

@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches};
 use sched_core::Reject;
 use sched_core::limits::PAYLOAD_BYTES_MAX;
 use sched_document::request::Label;
-use sched_document::{ACTIONS, Document, Field, Form, fields};
+use sched_document::{ACTIONS, Document, Field, Form, fields, name};
 use std::path::Path;
 
 /// Reads `K=V`.
@@ -24,9 +24,9 @@ pub(crate) fn whole<T: std::str::FromStr>(text: &str) -> Result<T, String> {
 /// Returns the flag of a field, without dashes; `command` has none and follows `--`.
 pub(crate) fn flag_of(name: &str) -> String {
     match name {
-        "schedule.calendars" => "calendar".to_owned(),
+        name::SCHEDULE_CALENDARS => "calendar".to_owned(),
         "labels" => "label".to_owned(),
-        "action.mail.subject" | "action.mail.text" => name["action.mail.".len()..].to_owned(),
+        name::ACTION_MAIL_SUBJECT | name::ACTION_MAIL_TEXT => name["action.mail.".len()..].to_owned(),
         name if name.starts_with("action.mail.") => name["action.".len()..].replace('.', "-"),
         name => name.rsplit('.').next().unwrap_or(name).replace('_', "-"),
     }
@@ -85,11 +85,11 @@ fn heading(field: &Field) -> &'static str {
 }
 
 /// The one kind of action that a command can belong to.
-const IMAGE: &str = "action.image";
+const IMAGE: &str = name::ACTION_IMAGE;
 
 /// Returns the fields for kinds of actions that exclude each other: all but the command, which a container can have.
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
-    ACTIONS.into_iter().filter(|kind| *kind != "action.command")
+    ACTIONS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
 }
 
 fn arg(field: &'static Field) -> Arg {
@@ -247,4 +247,4 @@ pub(crate) fn with_files(document: &Document, folder: &Path) -> Result<Document,
 }
 
 /// Fields whose items have a value that can come from a file, and the separator before the value.
-const VALUES_FROM_FILES: [(&str, char); 2] = [("action.env", '='), ("action.header", ':')];
+const VALUES_FROM_FILES: [(&str, char); 2] = [(name::ACTION_ENV, '='), (name::ACTION_HEADER, ':')];

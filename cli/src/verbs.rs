@@ -40,9 +40,9 @@ use sched_core::schedule::{Calendars, Zones as _, parse_duration};
 use sched_core::text::nearest;
 use sched_core::trace::TraceContext;
 use sched_core::{Timestamp, validate};
-use sched_document::Context;
 use sched_document::request::Scope;
 use sched_document::view::State;
+use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
 use sched_proto::rpc::PagedRpc;
 use sched_trust::{Credentials, Untrusted, is_loopback};
@@ -77,7 +77,7 @@ struct Cluster {
 pub(crate) fn carry_out(args: Cli) -> Result<(), CliError> {
     let global = args.global;
     match args.verb {
-        Verb::Next(next) if !next.schedule.0.has("schedule.calendars") => {
+        Verb::Next(next) if !next.schedule.0.has(name::SCHEDULE_CALENDARS) => {
             next::next(global.output, &next, &Calendars::default())
         }
         Verb::Import(import) if !import.apply && !import.prune => import::show(&global, &import),

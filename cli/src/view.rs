@@ -4,7 +4,7 @@ use crate::table::{Table, printable};
 use sched_core::task::POLICIES;
 use sched_core::text::without_passwords;
 use sched_document::view::{Applied, Handle, Instant, TaskDetails, TaskView};
-use sched_document::{Document, fields};
+use sched_document::{Document, fields, name};
 use std::fmt::{Display, Write as _};
 
 /// Writes a table's cell, which may be empty.
@@ -264,7 +264,7 @@ fn given(document: &Document, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, 
 /// Masks passwords, and the values of variables and headers whose names suggest a secret.
 fn without_secret(field: &str, item: &str) -> String {
     const SECRETS: [&str; 6] = ["auth", "cookie", "key", "pass", "secret", "token"];
-    if matches!(field, "action.env" | "action.header")
+    if matches!(field, name::ACTION_ENV | name::ACTION_HEADER)
         && let Some(end) = item.find(['=', ':'])
     {
         let name = item[..end].to_ascii_lowercase();

@@ -1,7 +1,7 @@
 //! A task with some fields changed, and all else as it was.
 
 use crate::document::{self, Document};
-use crate::field::{ACTIONS, Field, Form, SCHEDULES, field, fields};
+use crate::field::{ACTIONS, Field, Form, SCHEDULES, field, fields, name};
 use crate::task::{Context, Task};
 use sched_core::Reject;
 use sched_core::task::TaskSpec;
@@ -152,7 +152,7 @@ fn make_way(merged: &mut Document, given: &Document) {
     if let Some(kind) = ACTIONS.into_iter().find(|kind| given.has(kind))
         && !merged.has(kind)
         // A container without a command of its own can get one.
-        && !(kind == "action.command" && merged.has("action.image"))
+        && !(kind == name::ACTION_COMMAND && merged.has(name::ACTION_IMAGE))
     {
         merged.retain(|field| !field.name.starts_with("action."));
     }

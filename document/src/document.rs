@@ -1,6 +1,6 @@
 //! A task document in memory, and its place in JSON and YAML.
 
-use crate::field::{Field, Form, field, fields};
+use crate::field::{Field, Form, field, fields, name};
 use crate::secret::{self, Given};
 use sched_core::Reject;
 use sched_core::text::nearest;
@@ -122,10 +122,10 @@ impl Document {
                 .to_ascii_lowercase(),
         };
         for (given, instead) in [
-            ("action.env", "action.secret_env"),
-            ("action.secret_env", "action.env"),
-            ("action.header", "action.secret_header"),
-            ("action.secret_header", "action.header"),
+            (name::ACTION_ENV, name::ACTION_SECRET_ENV),
+            (name::ACTION_SECRET_ENV, name::ACTION_ENV),
+            (name::ACTION_HEADER, name::ACTION_SECRET_HEADER),
+            (name::ACTION_SECRET_HEADER, name::ACTION_HEADER),
         ] {
             let keys: Vec<String> = over.list(given).iter().map(|item| key(given, item)).collect();
             let is_kept = |item: &&String| !keys.contains(&key(instead, item));
@@ -135,10 +135,10 @@ impl Document {
             }
         }
         for (given, instead) in [
-            ("action.stdin", "action.secret_input"),
-            ("action.body", "action.secret_input"),
-            ("action.secret_input", "action.stdin"),
-            ("action.secret_input", "action.body"),
+            (name::ACTION_STDIN, name::ACTION_SECRET_INPUT),
+            (name::ACTION_BODY, name::ACTION_SECRET_INPUT),
+            (name::ACTION_SECRET_INPUT, name::ACTION_STDIN),
+            (name::ACTION_SECRET_INPUT, name::ACTION_BODY),
         ] {
             if let Some(field) = field(instead).filter(|_| over.has(given)) {
                 self.set(field, Vec::new());
@@ -216,7 +216,7 @@ impl Serialize for Part<'_> {
             };
             match rest.split_once('.') {
                 // Written together with the secrets.
-                None if field.name == "action.env" && document.has("action.secret_env") => {}
+                None if field.name == name::ACTION_ENV && document.has(name::ACTION_SECRET_ENV) => {}
                 None if document.has(&field.name) => {
                     let key = match rest {
                         "secret_env" => "env",
@@ -253,10 +253,10 @@ impl Serialize for Written<'_> {
         let name = &self.field.name;
         let (items, text) = (self.document.list(name), self.document.text(name).unwrap_or_default());
         match name.as_str() {
-            "action.secret_input" => return secret::to_value(text).serialize(serializer),
-            "action.secret_header" => return serializer.collect_map(secrets(items)),
-            "action.secret_env" => {
-                let texts = self.document.list("action.env").iter();
+            name::ACTION_SECRET_INPUT => return secret::to_value(text).serialize(serializer),
+            name::ACTION_SECRET_HEADER => return serializer.collect_map(secrets(items)),
+            name::ACTION_SECRET_ENV => {
+                let texts = self.document.list(name::ACTION_ENV).iter();
                 let texts = texts.filter_map(|item| item.split_once('='));
                 let texts = texts.map(|(key, text)| (key, serde_json::Value::from(text)));
                 return serializer.collect_map(texts.chain(secrets(items)));
@@ -393,14 +393,14 @@ impl Reading<'_> {
     /// Reads a part of an action whose values can be secrets. Returns `false` for other keys.
     fn visit_secrets<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error> {
         let (texts, separator, secrets) = match name {
-            "action.env" => ("action.env", "=", "action.secret_env"),
-            "action.headers" => ("action.header", ": ", "action.secret_header"),
+            name::ACTION_ENV => (name::ACTION_ENV, "=", name::ACTION_SECRET_ENV),
+            "action.headers" => (name::ACTION_HEADER, ": ", name::ACTION_SECRET_HEADER),
             "action.input" => {
                 let secret: secret::InDocument = map.next_value()?;
-                if self.document.has("action.secret_input") {
+                if self.document.has(name::ACTION_SECRET_INPUT) {
                     return Err(de::Error::custom("`input` is given twice, in two ways"));
                 }
-                self.push("action.secret_input", secret.into_text());
+                self.push(name::ACTION_SECRET_INPUT, secret.into_text());
                 return Ok(true);
             }
             _ => return Ok(false),

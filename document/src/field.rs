@@ -1,8 +1,10 @@
 //! The table of fields that a task document can have. Each is also a flag of `schedcli enqueue`.
 
+use crate::slot::Slot;
 use sched_core::schedule::{DstPolicy, Fold, Gap};
 use sched_core::task::{POLICIES, PolicyForm};
 use sched_core::text::shortened;
+use sched_proto::action::Action;
 use std::sync::LazyLock;
 
 /// A field of a task document.
@@ -18,6 +20,8 @@ pub struct Field {
     pub with: &'static [&'static str],
     /// Help text, with other fields in backticks.
     pub help: String,
+    /// Its place in an action. Other fields, and irregular ones such as `action.http`, are read and written by hand.
+    pub(crate) slot: fn(&mut Action) -> Option<Slot<'_>>,
 }
 
 /// How the value of a field is written.
@@ -68,48 +72,62 @@ pub(crate) const NOW: &str = "now";
 
 /// Fields that select the form of a schedule.
 pub const SCHEDULES: [&str; 8] = [
-    "schedule.at",
-    "schedule.in",
-    "schedule.every",
-    "schedule.cron",
-    "schedule.rrule",
-    "schedule.manual",
-    "schedule.after",
-    "schedule.after_each",
+    name::SCHEDULE_AT,
+    name::SCHEDULE_IN,
+    name::SCHEDULE_EVERY,
+    name::SCHEDULE_CRON,
+    name::SCHEDULE_RRULE,
+    name::SCHEDULE_MANUAL,
+    name::SCHEDULE_AFTER,
+    name::SCHEDULE_AFTER_EACH,
 ];
 
 /// Fields that select the kind of an action. Only `action.command` can be combined with another one: an image.
 pub const ACTIONS: [&str; 7] = [
-    "action.image",
-    "action.command",
-    "action.http",
-    "action.kubernetes",
-    "action.mail.to",
-    "action.queue",
-    "action.sample",
+    name::ACTION_IMAGE,
+    name::ACTION_COMMAND,
+    name::ACTION_HTTP,
+    name::ACTION_KUBERNETES,
+    name::ACTION_MAIL_TO,
+    name::ACTION_QUEUE,
+    name::ACTION_SAMPLE,
 ];
 
-const EVERY: &[&str] = &["schedule.every"];
-const RRULE: &[&str] = &["schedule.rrule"];
-const WALL_CLOCK: &[&str] = &["schedule.cron", "schedule.rrule"];
-const RECURRING: &[&str] = &["schedule.every", "schedule.cron", "schedule.rrule"];
-const COMMAND: &[&str] = &["action.command"];
-const COMMAND_OR_IMAGE: &[&str] = &["action.command", "action.image"];
-const IMAGE: &[&str] = &["action.image"];
-const HTTP: &[&str] = &["action.http"];
-const MAIL: &[&str] = &["action.mail.to"];
-const QUEUE: &[&str] = &["action.queue"];
-const COMMAND_OR_HTTP: &[&str] = &["action.command", "action.http"];
+const EVERY: &[&str] = &[name::SCHEDULE_EVERY];
+const RRULE: &[&str] = &[name::SCHEDULE_RRULE];
+const WALL_CLOCK: &[&str] = &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
+const RECURRING: &[&str] = &[name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE];
+const COMMAND: &[&str] = &[name::ACTION_COMMAND];
+const COMMAND_OR_IMAGE: &[&str] = &[name::ACTION_COMMAND, name::ACTION_IMAGE];
+const IMAGE: &[&str] = &[name::ACTION_IMAGE];
+const HTTP: &[&str] = &[name::ACTION_HTTP];
+const MAIL: &[&str] = &[name::ACTION_MAIL_TO];
+const QUEUE: &[&str] = &[name::ACTION_QUEUE];
+const COMMAND_OR_HTTP: &[&str] = &[name::ACTION_COMMAND, name::ACTION_HTTP];
 
-type Row = (&'static str, &'static str, Form, &'static [&'static str], &'static str);
+/// Describes all fields but the policies, which `sched-core` has. A row has a constant, a name, a placeholder and a form; after `of` the
+/// fields of which it needs one; after `=>` its [`Slot`] in each kind of action; and its help text.
+macro_rules! rows {
+    ($($constant:ident $name:literal $value:literal $form:ident $(($words:expr))? $(of $with:expr)?
+        $(=> $slot:ident($($kind:ident.$member:ident$(.$inner:ident)?),+))?, $help:literal;)*) => {
+        /// The names of fields.
+        pub mod name {
+            $(#[doc = concat!("`", $name, "`.")] pub const $constant: &str = $name;)*
+        }
 
-/// Describes a field: its name, placeholder and form, the fields of which it needs one, and its help text.
-macro_rules! row {
-    ($name:literal $value:literal $form:ident $(($words:ident))?, $help:literal) => {
-        row!($name $value $form $(($words))? of &[], $help)
-    };
-    ($name:literal $value:literal $form:ident $(($words:ident))? of $with:expr, $help:literal) => {
-        ($name, $value, Form::$form $(($words))?, $with, $help)
+        fn rows() -> Vec<Field> {
+            vec![$(Field {
+                name: $name.to_owned(),
+                value: $value,
+                form: Form::$form $(($words.to_vec()))?,
+                with: [&[] as &[&str] $(, $with)?].last().copied().unwrap_or_default(),
+                help: $help.to_owned(),
+                slot: |action| match action {
+                    $($(Action::$kind(action) => Some(Slot::$slot(&mut action.$member$(.get_or_insert_default().$inner)?)),)+)?
+                    _ => None,
+                },
+            }),*]
+        }
     };
 }
 
@@ -138,145 +156,140 @@ fn meaning(dst: DstPolicy) -> &'static str {
     }
 }
 
-/// Name, placeholder, form, companions and help of every field but the policies, which `sched-core` has.
-fn rows() -> Vec<Row> {
-    let endings = vec![
-        ("success", "They finished (default)"),
-        ("failure", "They failed, were missed or cancelled"),
-        ("any", "Either"),
-    ];
-    let on_closed = vec![
-        ("skip", "It is skipped (default)"),
-        ("before", "It moves to the same time of the last open day before"),
-        ("after", "It moves to the same time of the next open day"),
-    ];
-    let pull = vec![
-        ("missing", "When the machine does not have it (default)"),
-        ("always", "Before each run"),
-        ("never", "Never"),
-    ];
-    let dst = DstPolicy::ALL.map(|(dst, word)| (word, meaning(dst))).to_vec();
-    vec![
-        row!("name" "N" Text, "A name, unique in its namespace"),
-        row!("namespace" "N" Text, "Namespace of the name, and of names in `schedule.after` [default: default]"),
-        row!("labels" "K=V" Map, "A label to select by; may be repeated"),
-        row!("owner" "S" Text, "Person or team that owns the task"),
-        row!("description" "S" Text, "Free text that describes the task"),
-        row!("schedule.at" "T" Text, "Once, at an instant: RFC 3339, or a local time in `schedule.tz`"),
-        row!("schedule.in" "D" Text, "Once, after a delay: 500ms, 1s, 90m, 1h30m, 2d, PT5M"),
-        row!("schedule.every" "D" Text, "At a fixed interval of absolute time, counted from `schedule.anchor`"),
-        row!("schedule.anchor" "T" Text of EVERY,
-            "The occurrence from which `schedule.every` counts [default: 1970-01-01T00:00:00Z]"),
-        row!("schedule.cron" "E" Text,
-            "By a cron expression: 5 fields, 6 with seconds first, 7 with years last; names, L W # H, words such as @daily"),
-        row!("schedule.rrule" "R" Texts, "By an RFC 5545 rule; repeat the flag for several"),
-        row!("schedule.dtstart" "T" Text of RRULE,
-            "Start of the rules [default: now; for a task, the time when it is accepted]"),
-        row!("schedule.rdate" "T" Texts of RRULE, "Add an instant to the rules; may be repeated"),
-        row!("schedule.exdate" "T" Texts of RRULE, "Exclude an instant from the rules; may be repeated"),
-        row!("schedule.after" "ID|NAME,…" Texts,
-            "Once, when these tasks have ended: ids or names, separated by commas"),
-        row!("schedule.after_each" "ID|NAME,…" Texts,
-            "Each time that a run of one of these tasks has ended: ids or names, separated by commas"),
-        row!("schedule.on" "END" Word(endings) of &["schedule.after", "schedule.after_each"],
-            "How the tasks of `schedule.after`, or the runs of `schedule.after_each`, must have ended [default: success]"),
-        row!("schedule.not_before" "T" Text of RECURRING, "No occurrence before this instant"),
-        row!("schedule.until" "T" Text of RECURRING, "No occurrence after this instant"),
-        row!("schedule.expires" "T" Text of &["schedule.at", "schedule.in", "schedule.after", NOW],
-            "Latest start of a task that occurs once; after it, the task fails"),
-        row!("schedule.count" "N" Number of RECURRING, "Maximum number of occurrences, whether they run or not"),
-        row!("schedule.jitter" "D" Text of RECURRING,
-            "Delay each occurrence by a fixed amount below this, never past the next one"),
-        row!("schedule.calendars" "NAME" Texts of &["schedule.at", "schedule.in", "schedule.every", "schedule.cron", "schedule.rrule"],
-            "Do not run in the times that this calendar closes (see `schedcli calendar`); may be repeated"),
-        row!("schedule.on_closed" "POLICY" Word(on_closed) of WALL_CLOCK,
-            "What happens to an occurrence whose time a calendar closes [default: skip]"),
-        row!("schedule.manual" "" Flag, "Only when triggered by `schedcli run`"),
-        row!("schedule.tz" "Z" Text of &["schedule.cron", "schedule.rrule", "schedule.at", "schedule.every"],
-            "Zone of cron, rules and local times, by its IANA name [default: UTC; a local time needs one]"),
-        row!("schedule.dst" "POLICY" Word(dst) of WALL_CLOCK,
-            "What happens to local times that a clock change skips or repeats; see docs/schedules.md [default: shift]"),
-        row!("schedule.before" "D" Text of &["schedule.at"],
-            "Run this long before `schedule.at`: a reminder of an event, which `schedcli move` moves with the event"),
-        row!("action.command" "CMD ARG" Command,
-            "Program and arguments, started without a shell; with `action.image`, for the entrypoint of the image"),
-        row!("action.dir" "PATH" Text of COMMAND_OR_IMAGE,
-            "Folder in which CMD runs, on the worker or in the container; on the worker, a relative path starts at your current folder [default: the worker's work folder, or the image's]"),
-        row!("action.env" "K=V" Map of COMMAND_OR_IMAGE,
-            "Set an environment variable for CMD; may be repeated. K=@FILE reads the value from a local file"),
-        row!("action.secret_env" "K=SECRET" Map of COMMAND_OR_IMAGE,
-            "Set an environment variable for CMD to the value of a secret (see `schedcli secret`); may be repeated"),
-        row!("action.stdin" "TEXT" Content of COMMAND,
-            "Text for CMD's standard input; @FILE reads it from a local file"),
-        row!("action.success_code" "N" Numbers of COMMAND_OR_IMAGE,
-            "An exit code of CMD that counts as success; may be repeated [default: 0]"),
-        row!("action.user" "NAME" Text of COMMAND_OR_IMAGE,
-            "User that CMD runs as, where the worker runs as root, or in the container [default: the worker's user, its --task-user if that is root, or the image's user]"),
-        row!("action.limit_cpu" "D" Text of COMMAND,
-            "Processor time that each process of CMD may use, in whole seconds [default: none]"),
-        row!("action.limit_memory" "SIZE" Text of COMMAND_OR_IMAGE,
-            "Memory that each process of CMD may use, or the whole container: 512M, 2G, or bytes [default: none]"),
-        row!("action.limit_files" "N" Number of COMMAND,
-            "Files that each process of CMD may have open [default: none]"),
-        row!("action.keep_processes" "" Flag of COMMAND,
-            "Keep processes running that CMD leaves behind, such as a service that it has restarted [default: they are killed]"),
-        row!("action.image" "IMAGE" Text,
-            "Run a container of this image, through Docker or Podman on a worker that allows it: ghcr.io/acme/backup:1.4"),
-        row!("action.entrypoint" "WORD" Texts of IMAGE,
-            "Replace the entrypoint of the image; repeat the flag for each further word"),
-        row!("action.volume" "SOURCE:PATH[:ro]" Texts of IMAGE,
-            "Mount a folder that the worker's owner allows, or a volume of the engine, at PATH in the container; may be repeated"),
-        row!("action.cpus" "N" Number of IMAGE, "Processors that the container may use: 0.5, 2 [default: all]"),
-        row!("action.pull" "WHEN" Word(pull) of IMAGE,
-            "When the worker gets the image from its registry [default: missing]"),
-        row!("action.network" "NAME" Text of IMAGE,
-            "Network of the container: none, one that the engine has, or host if the worker's owner allows it [default: the engine's]"),
-        row!("action.privileged" "" Flag of IMAGE,
-            "Give the container all rights on the worker's machine, if the worker's owner allows it"),
-        row!("action.kubernetes" "JSON" Json,
-            "Run a Kubernetes Job on a worker that allows it: its template, or @FILE for the manifest of a Job"),
-        row!("action.http" "METHOD URL" Text,
-            "Send an HTTP request: \"POST https://host/path\", or the address alone for GET; redirects are not followed"),
-        row!("action.header" "H" Texts of HTTP,
-            "A header of the request, \"Name: value\"; may be repeated. \"Name: @FILE\" reads the value from a local file"),
-        row!("action.secret_header" "NAME=SECRET" Map of HTTP,
-            "A header whose value is a secret, or ends with one: \"Authorization=Bearer {api}\"; may be repeated"),
-        row!("action.body" "TEXT" Content of HTTP, "Body of the request; @FILE reads it from a local file"),
-        row!("action.secret_input" "SECRET" Text of COMMAND_OR_HTTP,
-            "Give a secret on CMD's standard input, or send it as body of the request"),
-        row!("action.http_status" "N" Numbers of HTTP,
-            "A status that counts as success; may be repeated [default: 200 to 299]"),
-        row!("action.http_timeout" "D" Text of HTTP, "Time limit of the whole request [default: 30s]"),
-        row!("action.expect" "RE" Text of HTTP,
-            "A regular expression that the body of a successful answer must match somewhere: ok|done"),
-        row!("action.expect_header" "H" Texts of HTTP,
-            "A header that a successful answer must have, and a regular expression for its value: \"Content-Type: json\"; may be repeated"),
-        row!("action.queue" "Q" Text, "Run on a remote worker that serves this queue"),
-        row!("action.payload" "JSON" Json of QUEUE,
-            "Input for the remote worker: JSON, or @FILE for the bytes of a local file"),
-        row!("action.progress_timeout" "D" Text of QUEUE,
-            "Fail the attempt when the remote worker's handler reports no progress for this long [default: none]"),
-        row!("action.sample" "ok|fail[,MS]" Text, "Sleep MS milliseconds, then succeed or fail: ok, fail, ok,500"),
-        row!("action.mail.to" "A" Texts,
-            "Send a mail to this address, through the relay of the worker's node; may be repeated. Sent at most once unless `policy.delivery` says otherwise"),
-        row!("action.mail.cc" "A" Texts of MAIL, "Send a copy of the mail to this address; may be repeated"),
-        row!("action.mail.from" "A" Text of MAIL, "Sender of the mail [default: the worker's --smtp-from]"),
-        row!("action.mail.subject" "S" Text of MAIL, "Subject of the mail"),
-        row!("action.mail.text" "TEXT" Content of MAIL, "Text of the mail; @FILE reads it from a local file"),
-        row!("late_ok" "" Flag, "Accept an instant in the past, and run at once"),
-        row!("request_id" "ID" Text,
-            "Makes it safe to repeat this command for 24 hours: the same id gets the first answer"),
-    ]
+const ENDINGS: [(&str, &str); 3] = [
+    ("success", "They finished (default)"),
+    ("failure", "They failed, were missed or cancelled"),
+    ("any", "Either"),
+];
+const ON_CLOSED: [(&str, &str); 3] = [
+    ("skip", "It is skipped (default)"),
+    ("before", "It moves to the same time of the last open day before"),
+    ("after", "It moves to the same time of the next open day"),
+];
+const PULL: [(&str, &str); 3] = [
+    ("missing", "When the machine does not have it (default)"),
+    ("always", "Before each run"),
+    ("never", "Never"),
+];
+
+rows! {
+    NAME "name" "N" Text, "A name, unique in its namespace";
+    NAMESPACE "namespace" "N" Text, "Namespace of the name, and of names in `schedule.after` [default: default]";
+    LABELS "labels" "K=V" Map, "A label to select by; may be repeated";
+    OWNER "owner" "S" Text, "Person or team that owns the task";
+    DESCRIPTION "description" "S" Text, "Free text that describes the task";
+    SCHEDULE_AT "schedule.at" "T" Text, "Once, at an instant: RFC 3339, or a local time in `schedule.tz`";
+    SCHEDULE_IN "schedule.in" "D" Text, "Once, after a delay: 500ms, 1s, 90m, 1h30m, 2d, PT5M";
+    SCHEDULE_EVERY "schedule.every" "D" Text, "At a fixed interval of absolute time, counted from `schedule.anchor`";
+    SCHEDULE_ANCHOR "schedule.anchor" "T" Text of EVERY,
+        "The occurrence from which `schedule.every` counts [default: 1970-01-01T00:00:00Z]";
+    SCHEDULE_CRON "schedule.cron" "E" Text,
+        "By a cron expression: 5 fields, 6 with seconds first, 7 with years last; names, L W # H, words such as @daily";
+    SCHEDULE_RRULE "schedule.rrule" "R" Texts, "By an RFC 5545 rule; repeat the flag for several";
+    SCHEDULE_DTSTART "schedule.dtstart" "T" Text of RRULE,
+        "Start of the rules [default: now; for a task, the time when it is accepted]";
+    SCHEDULE_RDATE "schedule.rdate" "T" Texts of RRULE, "Add an instant to the rules; may be repeated";
+    SCHEDULE_EXDATE "schedule.exdate" "T" Texts of RRULE, "Exclude an instant from the rules; may be repeated";
+    SCHEDULE_AFTER "schedule.after" "ID|NAME,…" Texts,
+        "Once, when these tasks have ended: ids or names, separated by commas";
+    SCHEDULE_AFTER_EACH "schedule.after_each" "ID|NAME,…" Texts,
+        "Each time that a run of one of these tasks has ended: ids or names, separated by commas";
+    SCHEDULE_ON "schedule.on" "END" Word(ENDINGS) of &[name::SCHEDULE_AFTER, name::SCHEDULE_AFTER_EACH],
+        "How the tasks of `schedule.after`, or the runs of `schedule.after_each`, must have ended [default: success]";
+    SCHEDULE_NOT_BEFORE "schedule.not_before" "T" Text of RECURRING, "No occurrence before this instant";
+    SCHEDULE_UNTIL "schedule.until" "T" Text of RECURRING, "No occurrence after this instant";
+    SCHEDULE_EXPIRES "schedule.expires" "T" Text of &[name::SCHEDULE_AT, name::SCHEDULE_IN, name::SCHEDULE_AFTER, NOW],
+        "Latest start of a task that occurs once; after it, the task fails";
+    SCHEDULE_COUNT "schedule.count" "N" Number of RECURRING, "Maximum number of occurrences, whether they run or not";
+    SCHEDULE_JITTER "schedule.jitter" "D" Text of RECURRING,
+        "Delay each occurrence by a fixed amount below this, never past the next one";
+    SCHEDULE_CALENDARS "schedule.calendars" "NAME" Texts of &[name::SCHEDULE_AT, name::SCHEDULE_IN, name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE],
+        "Do not run in the times that this calendar closes (see `schedcli calendar`); may be repeated";
+    SCHEDULE_ON_CLOSED "schedule.on_closed" "POLICY" Word(ON_CLOSED) of WALL_CLOCK,
+        "What happens to an occurrence whose time a calendar closes [default: skip]";
+    SCHEDULE_MANUAL "schedule.manual" "" Flag, "Only when triggered by `schedcli run`";
+    SCHEDULE_TZ "schedule.tz" "Z" Text of &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_AT, name::SCHEDULE_EVERY],
+        "Zone of cron, rules and local times, by its IANA name [default: UTC; a local time needs one]";
+    SCHEDULE_DST "schedule.dst" "POLICY" Word(DstPolicy::ALL.map(|(dst, word)| (word, meaning(dst)))) of WALL_CLOCK,
+        "What happens to local times that a clock change skips or repeats; see docs/schedules.md [default: shift]";
+    SCHEDULE_BEFORE "schedule.before" "D" Text of &[name::SCHEDULE_AT],
+        "Run this long before `schedule.at`: a reminder of an event, which `schedcli move` moves with the event";
+    ACTION_COMMAND "action.command" "CMD ARG" Command => Texts(Command.argv, Container.command),
+        "Program and arguments, started without a shell; with `action.image`, for the entrypoint of the image";
+    ACTION_DIR "action.dir" "PATH" Text of COMMAND_OR_IMAGE => Optional(Command.dir, Container.dir),
+        "Folder in which CMD runs, on the worker or in the container; on the worker, a relative path starts at your current folder [default: the worker's work folder, or the image's]";
+    ACTION_ENV "action.env" "K=V" Map of COMMAND_OR_IMAGE => Map(Command.env, Container.env),
+        "Set an environment variable for CMD; may be repeated. K=@FILE reads the value from a local file";
+    ACTION_SECRET_ENV "action.secret_env" "K=SECRET" Map of COMMAND_OR_IMAGE => Secrets(Command.secret_env, Container.secret_env),
+        "Set an environment variable for CMD to the value of a secret (see `schedcli secret`); may be repeated";
+    ACTION_STDIN "action.stdin" "TEXT" Content of COMMAND => Content(Command.stdin),
+        "Text for CMD's standard input; @FILE reads it from a local file";
+    ACTION_SUCCESS_CODE "action.success_code" "N" Numbers of COMMAND_OR_IMAGE => Codes(Command.success_codes, Container.success_codes),
+        "An exit code of CMD that counts as success; may be repeated [default: 0]";
+    ACTION_USER "action.user" "NAME" Text of COMMAND_OR_IMAGE => Optional(Command.user, Container.user),
+        "User that CMD runs as, where the worker runs as root, or in the container [default: the worker's user, its --task-user if that is root, or the image's user]";
+    ACTION_LIMIT_CPU "action.limit_cpu" "D" Text of COMMAND => Seconds(Command.limits.cpu_s),
+        "Processor time that each process of CMD may use, in whole seconds [default: none]";
+    ACTION_LIMIT_MEMORY "action.limit_memory" "SIZE" Text of COMMAND_OR_IMAGE => Size(Command.limits.memory_bytes, Container.limits.memory_bytes),
+        "Memory that each process of CMD may use, or the whole container: 512M, 2G, or bytes [default: none]";
+    ACTION_LIMIT_FILES "action.limit_files" "N" Number of COMMAND => Count(Command.limits.files),
+        "Files that each process of CMD may have open [default: none]";
+    ACTION_KEEP_PROCESSES "action.keep_processes" "" Flag of COMMAND => Flag(Command.keep_processes),
+        "Keep processes running that CMD leaves behind, such as a service that it has restarted [default: they are killed]";
+    ACTION_IMAGE "action.image" "IMAGE" Text => Text(Container.image),
+        "Run a container of this image, through Docker or Podman on a worker that allows it: ghcr.io/acme/backup:1.4";
+    ACTION_ENTRYPOINT "action.entrypoint" "WORD" Texts of IMAGE => Texts(Container.entrypoint),
+        "Replace the entrypoint of the image; repeat the flag for each further word";
+    ACTION_VOLUME "action.volume" "SOURCE:PATH[:ro]" Texts of IMAGE => Volumes(Container.volumes),
+        "Mount a folder that the worker's owner allows, or a volume of the engine, at PATH in the container; may be repeated";
+    ACTION_CPUS "action.cpus" "N" Number of IMAGE => Cpus(Container.limits.millicpus),
+        "Processors that the container may use: 0.5, 2 [default: all]";
+    ACTION_PULL "action.pull" "WHEN" Word(PULL) of IMAGE => Pull(Container.pull),
+        "When the worker gets the image from its registry [default: missing]";
+    ACTION_NETWORK "action.network" "NAME" Text of IMAGE => Optional(Container.network),
+        "Network of the container: none, one that the engine has, or host if the worker's owner allows it [default: the engine's]";
+    ACTION_PRIVILEGED "action.privileged" "" Flag of IMAGE => Flag(Container.privileged),
+        "Give the container all rights on the worker's machine, if the worker's owner allows it";
+    ACTION_KUBERNETES "action.kubernetes" "JSON" Json,
+        "Run a Kubernetes Job on a worker that allows it: its template, or @FILE for the manifest of a Job";
+    ACTION_HTTP "action.http" "METHOD URL" Text,
+        "Send an HTTP request: \"POST https://host/path\", or the address alone for GET; redirects are not followed";
+    ACTION_HEADER "action.header" "H" Texts of HTTP => Headers(Http.headers),
+        "A header of the request, \"Name: value\"; may be repeated. \"Name: @FILE\" reads the value from a local file";
+    ACTION_SECRET_HEADER "action.secret_header" "NAME=SECRET" Map of HTTP => Secrets(Http.secret_headers),
+        "A header whose value is a secret, or ends with one: \"Authorization=Bearer {api}\"; may be repeated";
+    ACTION_BODY "action.body" "TEXT" Content of HTTP => Content(Http.body),
+        "Body of the request; @FILE reads it from a local file";
+    ACTION_SECRET_INPUT "action.secret_input" "SECRET" Text of COMMAND_OR_HTTP => Secret(Command.secret_input, Http.secret_input),
+        "Give a secret on CMD's standard input, or send it as body of the request";
+    ACTION_HTTP_STATUS "action.http_status" "N" Numbers of HTTP => Statuses(Http.success_statuses),
+        "A status that counts as success; may be repeated [default: 200 to 299]";
+    ACTION_HTTP_TIMEOUT "action.http_timeout" "D" Text of HTTP => Duration(Http.timeout_ms),
+        "Time limit of the whole request [default: 30s]";
+    ACTION_EXPECT "action.expect" "RE" Text of HTTP => Optional(Http.expect),
+        "A regular expression that the body of a successful answer must match somewhere: ok|done";
+    ACTION_EXPECT_HEADER "action.expect_header" "H" Texts of HTTP => Headers(Http.expect_headers),
+        "A header that a successful answer must have, and a regular expression for its value: \"Content-Type: json\"; may be repeated";
+    ACTION_QUEUE "action.queue" "Q" Text => Text(Worker.queue), "Run on a remote worker that serves this queue";
+    ACTION_PAYLOAD "action.payload" "JSON" Json of QUEUE,
+        "Input for the remote worker: JSON, or @FILE for the bytes of a local file";
+    ACTION_PROGRESS_TIMEOUT "action.progress_timeout" "D" Text of QUEUE => Duration(Worker.progress_timeout_ms),
+        "Fail the attempt when the remote worker's handler reports no progress for this long [default: none]";
+    ACTION_SAMPLE "action.sample" "ok|fail[,MS]" Text, "Sleep MS milliseconds, then succeed or fail: ok, fail, ok,500";
+    ACTION_MAIL_TO "action.mail.to" "A" Texts => Texts(Mail.to),
+        "Send a mail to this address, through the relay of the worker's node; may be repeated. Sent at most once unless `policy.delivery` says otherwise";
+    ACTION_MAIL_CC "action.mail.cc" "A" Texts of MAIL => Texts(Mail.cc),
+        "Send a copy of the mail to this address; may be repeated";
+    ACTION_MAIL_FROM "action.mail.from" "A" Text of MAIL => Optional(Mail.from),
+        "Sender of the mail [default: the worker's --smtp-from]";
+    ACTION_MAIL_SUBJECT "action.mail.subject" "S" Text of MAIL, "Subject of the mail";
+    ACTION_MAIL_TEXT "action.mail.text" "TEXT" Content of MAIL, "Text of the mail; @FILE reads it from a local file";
+    LATE_OK "late_ok" "" Flag, "Accept an instant in the past, and run at once";
+    REQUEST_ID "request_id" "ID" Text,
+        "Makes it safe to repeat this command for 24 hours: the same id gets the first answer";
 }
 
 static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
-    let rows = rows().into_iter().map(|(name, value, form, with, help)| Field {
-        name: name.to_owned(),
-        value,
-        form,
-        with,
-        help: help.to_owned(),
-    });
     let policies = POLICIES.iter().map(|policy| Field {
         name: format!("policy.{}", policy.name),
         value: policy.value,
@@ -288,12 +301,13 @@ static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
             PolicyForm::Map => Form::Map,
         },
         with: &[],
+        slot: |_| None,
         help: match policy.built_in() {
             Some(default) => format!("{} [default: {default}]", policy.help),
             None => policy.help.to_owned(),
         },
     });
-    rows.chain(policies).collect()
+    rows().into_iter().chain(policies).collect()
 });
 
 /// Returns all fields, in the order of help texts and documents.

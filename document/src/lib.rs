@@ -17,6 +17,7 @@ mod read;
 pub mod request;
 mod schema;
 mod secret;
+mod slot;
 mod task;
 pub mod view;
 mod write;
@@ -26,12 +27,13 @@ pub use change::{changed, patched};
 pub use closed::{closed_days, closed_interval, open_times};
 pub use compare::differences;
 pub use document::Document;
-pub use field::{ACTIONS, Field, Form, SCHEDULES, field, fields};
+pub use field::{ACTIONS, Field, Form, SCHEDULES, field, fields, name};
 pub use instant::instant;
 pub use next::{ClockChange, Explained, next_occurrences};
 pub use read::{Unreadable, may_repeat, parse, parse_field, read};
 pub use schema::file_schema;
-pub use task::{Context, Task, size};
+pub use slot::size;
+pub use task::{Context, Task};
 
 #[cfg(test)]
 mod tests;

@@ -63,6 +63,7 @@ impl Recurrences {
 mod tests {
     use super::*;
     use sched_core::Timestamp;
+    use sched_core::schedule::{Schedule, Zones};
 
     struct NoZones;
     impl Zones for NoZones {

@@ -11,8 +11,8 @@ use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
-use sched_document::Document;
 use sched_document::view::{Handle, Instant, State};
+use sched_document::{Document, name};
 
 pub(super) async fn enqueue(cluster: &Cluster, args: Enqueue) -> Result<(), CliError> {
     match &args.file {
@@ -79,7 +79,7 @@ fn tell(spec: &TaskSpec, document: &Document, handle: &Handle) {
         }
         None => output::hint(&format!("task {} is {}", handle.id, or_dash(handle.state))),
     }
-    if document.has("action.command") && !document.has("action.dir") && !document.has("action.image") {
+    if document.has(name::ACTION_COMMAND) && !document.has(name::ACTION_DIR) && !document.has(name::ACTION_IMAGE) {
         output::hint("it runs in the work folder of its worker; --dir PATH names another");
     }
 }

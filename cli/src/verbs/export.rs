@@ -10,8 +10,8 @@ use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::task::{TaskSpec, TaskState};
 use sched_core::{Reject, TaskId};
-use sched_document::Document;
 use sched_document::view::spec_of;
+use sched_document::{Document, name};
 use sched_proto::convert::to_wire;
 
 /// States of tasks that have not ended.
@@ -103,7 +103,7 @@ async fn with_named_parents(
         };
         let named = task.as_ref().and_then(spec_of);
         let named = named.and_then(|spec| Some((spec.namespace, spec.name?)));
-        let invalid = |problem: String| Reject::invalid("schedule.after", problem);
+        let invalid = |problem: String| Reject::invalid(name::SCHEDULE_AFTER, problem);
         let (namespace, name) = named.ok_or_else(|| {
             let advice = format!("schedcli update {id} --name NAME");
             invalid(format!("task {id} has no name; give it one: {advice}"))

@@ -13,8 +13,8 @@ use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
 use sched_core::schedule::Zones as _;
 use sched_core::task::PolicySpec;
-use sched_document::Document;
 use sched_document::view::Instant;
+use sched_document::{Document, name};
 use sched_import::{Carrier, Context, Dialect, Job, LABEL, Problem};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -70,7 +70,10 @@ pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliErr
 /// Returns advice about the users that the commands name. A new cluster allows none.
 fn users(jobs: &[Job], namespace: &str) -> String {
     let documents = documents(jobs);
-    let users: BTreeSet<&str> = documents.iter().filter_map(|task| task.text("action.user")).collect();
+    let users: BTreeSet<&str> = documents
+        .iter()
+        .filter_map(|task| task.text(name::ACTION_USER))
+        .collect();
     if users.is_empty() {
         return String::new();
     }
@@ -280,7 +283,7 @@ struct Explained {
 /// Explains one expression of another system.
 pub(super) fn expression(format: Format, from: &str, args: &Next) -> Result<(), CliError> {
     let zones = SystemZones::open();
-    let tz = args.schedule.0.text("schedule.tz");
+    let tz = args.schedule.0.text(name::SCHEDULE_TZ);
     let zone = tz.unwrap_or("UTC");
     if zones.zone(zone).is_none() {
         return Err(unknown_zone(zone));

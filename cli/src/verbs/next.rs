@@ -10,7 +10,7 @@ use sched_client::zones::SystemZones;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
 use sched_core::validate;
 use sched_document::view::Instant;
-use sched_document::{Explained, next_occurrences};
+use sched_document::{Explained, name, next_occurrences};
 use sched_proto::convert::from_wire;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 pub(super) async fn among_calendars(cluster: &Cluster, args: &Next) -> Result<(), CliError> {
     let zones = SystemZones::open();
     let mut named = Vec::new();
-    for name in args.schedule.0.list("schedule.calendars") {
+    for name in args.schedule.0.list(name::SCHEDULE_CALENDARS) {
         validate::name("--calendar", name).map_err(|reject| CliError::Usage(reject.to_string()))?;
         let reply = cluster.client.calendar(cluster.global.namespace(), name).await?;
         let spec = from_wire::calendar(reply.calendar).map_err(|reject| CliError::Usage(reject.to_string()))?;
@@ -44,11 +44,11 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
         return Err(CliError::Usage(format!("--on-closed: {problem}")));
     }
     let after = match &args.after {
-        Some(after) => instant("--after", after, input.text("schedule.tz"))?,
+        Some(after) => instant("--after", after, input.text(name::SCHEDULE_TZ))?,
         None => context.now,
     };
     let (times, gave_up) = next_occurrences(&open, after, args.count);
-    let zone = input.text("schedule.tz").unwrap_or("UTC");
+    let zone = input.text(name::SCHEDULE_TZ).unwrap_or("UTC");
     if args.explain {
         let meaning = explain(&schedule, &args.name, &zones).map_err(|error| CliError::Usage(error.to_string()))?;
         let explained = Explained::new(&schedule, &recurrence, after, meaning, times.clone());

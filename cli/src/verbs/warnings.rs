@@ -10,8 +10,8 @@ use sched_core::schedule::{Schedule, skipped_months};
 use sched_core::session::{NODE_QUEUE, serves};
 use sched_core::task::TaskSpec;
 use sched_core::{TaskId, Timestamp};
-use sched_document::Document;
 use sched_document::view::{Applied, Handle, TaskView};
+use sched_document::{Document, name};
 use sched_proto::action::{CONTAINER_QUEUE, KUBERNETES_QUEUE};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ pub(super) async fn print(cluster: &Cluster, checks: impl Future<Output = Vec<St
 /// Checks a task that was just accepted. A check that cannot be made gives no warning.
 pub(super) async fn of(cluster: &Cluster, id: u64, spec: &TaskSpec, document: &Document) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let [word] = document.list("action.command")
+    if let [word] = document.list(name::ACTION_COMMAND)
         && word.contains(char::is_whitespace)
         && !word.contains('/')
     {

@@ -1,0 +1,200 @@
+//! The kinds of values that actions have, and how each is read from a document and written to one.
+
+use crate::document::Document;
+use crate::field::name;
+use crate::secret;
+use bytes::Bytes;
+use sched_core::Reject;
+use sched_core::schedule::parse_duration;
+use sched_core::text::shortened;
+use sched_proto::action::{Header, PullPolicy, SecretRef, Volume};
+use std::collections::BTreeMap;
+
+/// A member of an action.
+pub(crate) enum Slot<'a> {
+    Text(&'a mut String),
+    Optional(&'a mut Option<String>),
+    Texts(&'a mut Vec<String>),
+    Map(&'a mut BTreeMap<String, String>),
+    Content(&'a mut Bytes),
+    Flag(&'a mut bool),
+    Count(&'a mut Option<u32>),
+    Codes(&'a mut Vec<i32>),
+    Statuses(&'a mut Vec<u32>),
+    /// Milliseconds.
+    Duration(&'a mut Option<u64>),
+    Seconds(&'a mut Option<u64>),
+    /// Bytes.
+    Size(&'a mut Option<u64>),
+    /// Thousandths of a processor.
+    Cpus(&'a mut Option<u32>),
+    Secret(&'a mut Option<SecretRef>),
+    Secrets(&'a mut BTreeMap<String, SecretRef>),
+    Headers(&'a mut Vec<Header>),
+    Volumes(&'a mut Vec<Volume>),
+    Pull(&'a mut i32),
+}
+
+impl Slot<'_> {
+    /// Fills it from a field of a document.
+    pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Reject> {
+        let (text, items) = (document.text(name), document.list(name));
+        let invalid = |problem| Reject::invalid(name, problem);
+        match self {
+            Slot::Text(value) => text.unwrap_or_default().clone_into(value),
+            Slot::Optional(value) => *value = text.map(str::to_owned),
+            Slot::Texts(value) => items.clone_into(value),
+            Slot::Map(value) => *value = document.map(name)?,
+            Slot::Content(value) => *value = document.content(name).into(),
+            Slot::Flag(value) => *value = document.has(name),
+            Slot::Count(value) => *value = document.numbers(name)?.pop(),
+            Slot::Codes(value) => *value = document.numbers(name)?,
+            Slot::Statuses(value) => *value = document.numbers(name)?,
+            Slot::Duration(value) => *value = document.duration(name)?,
+            Slot::Seconds(value) => *value = document.read(name, whole_seconds)?,
+            Slot::Size(value) => *value = document.read(name, size)?,
+            Slot::Cpus(value) => *value = document.read(name, millicpus)?,
+            Slot::Secret(value) => *value = text.map(|text| secret::read(name, text)).transpose()?,
+            Slot::Secrets(value) => {
+                for (key, text) in document.map(name)? {
+                    value.insert(key, secret::read(name, &text)?);
+                }
+            }
+            Slot::Headers(value) => {
+                for text in items {
+                    value.push(header(name, text).map_err(invalid)?);
+                }
+            }
+            Slot::Volumes(value) => {
+                for text in items {
+                    value.push(volume(text).map_err(invalid)?);
+                }
+            }
+            Slot::Pull(value) => {
+                let policy = PULL_POLICIES.iter().find(|(word, _)| Some(*word) == text);
+                *value = policy.map_or(0, |(_, policy)| *policy as i32);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes it as a field of a document.
+    pub(crate) fn write(self, document: &mut Document, name: &str) {
+        match self {
+            Slot::Text(value) => document.write(name, [value]),
+            Slot::Optional(value) => document.write(name, value),
+            Slot::Texts(value) => document.write(name, value),
+            Slot::Map(value) => document.write_map(name, value),
+            Slot::Content(value) => document.write_content(name, value),
+            Slot::Flag(value) => document.write(name, value.then_some(true)),
+            Slot::Count(value) => document.write(name, value),
+            Slot::Size(value) => document.write(name, value),
+            Slot::Codes(value) => document.write(name, value),
+            Slot::Statuses(value) => document.write(name, value),
+            Slot::Duration(value) => document.write_duration(name, *value),
+            Slot::Seconds(value) => document.write_duration(name, value.map(|seconds| seconds.saturating_mul(1000))),
+            Slot::Cpus(value) => document.write(name, value.map(processors)),
+            Slot::Secret(value) => document.write(name, value.as_ref().map(secret::write)),
+            Slot::Secrets(value) => {
+                let pairs = value
+                    .iter()
+                    .map(|(key, secret)| format!("{key}={}", secret::write(secret)));
+                document.write(name, pairs);
+            }
+            Slot::Headers(value) => {
+                let lines = value.iter().map(|header| format!("{}: {}", header.name, header.value));
+                document.write(name, lines);
+            }
+            Slot::Volumes(value) => {
+                let mode = |volume: &Volume| if volume.read_only { ":ro" } else { "" };
+                let text = |volume: &Volume| format!("{}:{}{}", volume.source, volume.target, mode(volume));
+                document.write(name, value.iter().map(text));
+            }
+            Slot::Pull(value) => {
+                let policy = PULL_POLICIES.iter().find(|(_, policy)| *policy as i32 == *value);
+                document.write(name, policy.map(|(word, _)| word));
+            }
+        }
+    }
+}
+
+/// Those that are not the default.
+const PULL_POLICIES: [(&str, PullPolicy); 2] = [("always", PullPolicy::Always), ("never", PullPolicy::Never)];
+
+fn header(field: &str, text: &str) -> Result<Header, String> {
+    match text.split_once(':') {
+        Some((name, value)) if !name.trim().is_empty() => Ok(Header {
+            name: name.trim().to_owned(),
+            value: value.trim().to_owned(),
+        }),
+        _ if field == name::ACTION_EXPECT_HEADER => Err(format!(
+            "{text:?} is not \"Name: regular expression\", such as Content-Type: json"
+        )),
+        _ => Err(format!("{text:?} is not \"Name: value\"")),
+    }
+}
+
+/// The system counts whole seconds.
+fn whole_seconds(text: &str) -> Result<u64, String> {
+    match parse_duration(text).map_err(|error| error.to_string())? {
+        ms if ms > 0 && ms % 1000 == 0 => Ok(ms / 1000),
+        _ => Err(format!(
+            "{text:?} is not a number of whole seconds; expected for example 90s"
+        )),
+    }
+}
+
+/// Reads bytes, with K, M, G or T for powers of 1024.
+///
+/// # Errors
+/// The text is not a size.
+pub fn size(text: &str) -> Result<u64, String> {
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let shift = match unit {
+        "" => Some(0),
+        "K" | "KiB" => Some(10),
+        "M" | "MiB" => Some(20),
+        "G" | "GiB" => Some(30),
+        "T" | "TiB" => Some(40),
+        _ => None,
+    };
+    let bytes = shift.and_then(|shift| digits.parse::<u64>().ok()?.checked_mul(1 << shift));
+    bytes.ok_or_else(|| format!("{text:?} is not a size; expected for example 512M or 2G"))
+}
+
+/// Reads a number of processors, to the thousandth.
+fn millicpus(text: &str) -> Result<u32, String> {
+    let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
+    let is_number = |digits: &str| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+    let thousandths = || {
+        let part: u32 = format!("{part:0<3}").parse().ok()?;
+        whole.parse::<u32>().ok()?.checked_mul(1000)?.checked_add(part)
+    };
+    let read = thousandths().filter(|_| is_number(whole) && is_number(part) && part.len() <= 3);
+    read.ok_or_else(|| format!("{text:?} is not a number of processors; expected for example 0.5 or 2"))
+}
+
+fn volume(text: &str) -> Result<Volume, String> {
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, read_only) = match parts[..] {
+        [source, target] | [source, target, "rw"] => (source, target, false),
+        [source, target, "ro"] => (source, target, true),
+        _ => {
+            let text = shortened(text);
+            return Err(format!(
+                "{text:?} is not a volume; expected for example /srv/backup:/backup, or /etc/app:/etc/app:ro"
+            ));
+        }
+    };
+    Ok(Volume {
+        source: source.to_owned(),
+        target: target.to_owned(),
+        read_only,
+    })
+}
+
+/// Writes a number of processors: 500 thousandths are 0.5.
+fn processors(thousandths: u32) -> String {
+    let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
