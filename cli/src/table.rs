@@ -1,6 +1,6 @@
 //! Tables for people: columns as wide as their content, control characters made visible.
 
-use sched_core::text::is_harmless;
+use sched_core::text::{is_harmless, shortened_to};
 use std::fmt::Write as _;
 
 /// Widest cell of a column that is not the last, in characters; longer ones are cut.
@@ -24,7 +24,10 @@ impl Table {
 
     /// Adds a row.
     pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        let cells = cells.into_iter().map(|cell| shortened(&printable(&cell))).collect();
+        let cells = cells
+            .into_iter()
+            .map(|cell| shortened_to(&printable(&cell), CELL_CHARS_MAX))
+            .collect();
         self.rows.push(cells);
     }
 
@@ -51,13 +54,6 @@ impl Table {
             text.push('\n');
         }
         text
-    }
-}
-
-fn shortened(cell: &str) -> String {
-    match cell.char_indices().nth(CELL_CHARS_MAX) {
-        Some((cut, _)) => format!("{}…", &cell[..cut]),
-        None => cell.to_owned(),
     }
 }
 

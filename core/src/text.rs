@@ -88,13 +88,15 @@ pub fn without_mark(bytes: &[u8]) -> Cow<'_, [u8]> {
 
 /// Returns the beginning of a text, short enough for an error message.
 pub fn shortened(text: &str) -> String {
-    const SHOWN_CHARS: usize = 80;
-    let mut chars = text.chars();
-    let mut shown: String = chars.by_ref().take(SHOWN_CHARS).collect();
-    if chars.next().is_some() {
-        shown.push('…');
+    shortened_to(text, 80)
+}
+
+/// Returns at most this many characters of a text, and `…` if it has more.
+pub fn shortened_to(text: &str, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
+        Some((cut, _)) => format!("{}…", &text[..cut]),
+        None => text.to_owned(),
     }
-    shown
 }
 
 /// Writes bytes in hexadecimal.

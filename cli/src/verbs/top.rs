@@ -5,6 +5,7 @@ use crate::args::dashboard::Top;
 use crate::error::CliError;
 use crate::output;
 use crate::view::time;
+use crate::view::time::length;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind};
 use ratatui::layout::{Constraint, Layout};
@@ -148,16 +149,6 @@ async fn load(client: &Client) -> Result<Loaded, ClientError> {
     Ok((status, items))
 }
 
-/// Returns how long ago something was, in the two largest units.
-fn ago(ms: u64) -> String {
-    let rounded = match ms {
-        0..60_000 => ms - ms % 1000,
-        60_000..86_400_000 => ms - ms % 60_000,
-        _ => ms - ms % 3_600_000,
-    };
-    format_duration(rounded)
-}
-
 /// Returns the newest occurrences as characters, oldest first.
 fn strip(marks: &[i32]) -> String {
     let character = |mark: &i32| match Mark::try_from(*mark) {
@@ -191,7 +182,7 @@ fn of_task(kind: &'static str, task: &v1::Task, text: String) -> Item {
 
 fn of_failing(task: v1::Task, now: Timestamp) -> Item {
     let since = task.failing_since_unix_ms.unwrap_or_default();
-    let since = ago(now.as_millis().abs_diff(since));
+    let since = length(now.as_millis().abs_diff(since));
     let run = task.last_failure.clone().unwrap_or_default();
     let text = format!("for {since}: {} {}", run.reason, run.last_line);
     Item {
@@ -202,7 +193,7 @@ fn of_failing(task: v1::Task, now: Timestamp) -> Item {
 
 fn of_missed(task: v1::Task, now: Timestamp) -> Item {
     let at = task.missed_at_unix_ms.unwrap_or_default();
-    let text = format!("a start, {} ago", ago(now.as_millis().abs_diff(at)));
+    let text = format!("a start, {} ago", length(now.as_millis().abs_diff(at)));
     of_task("MISSED", &task, text)
 }
 
@@ -210,7 +201,7 @@ fn of_running(ran: u64, run: v1::Run) -> Item {
     let id = core_id(run.id.unwrap_or_default());
     let usual = run
         .usual_ms
-        .map(|ms| format!(", usually {}", ago(ms)))
+        .map(|ms| format!(", usually {}", length(ms)))
         .unwrap_or_default();
     let progress = run.progress.as_ref().and_then(|progress| progress.percent);
     let progress = progress.map(|percent| format!(", {percent} %")).unwrap_or_default();
@@ -221,7 +212,7 @@ fn of_running(ran: u64, run: v1::Run) -> Item {
         run: Some(id),
         name: plain(run.task_name.as_deref().unwrap_or("a task without a name")),
         strip: String::new(),
-        text: plain(&format!("{id} for {}{usual}{progress}, on {}", ago(ran), run.worker)),
+        text: plain(&format!("{id} for {}{usual}{progress}, on {}", length(ran), run.worker)),
         is_paused: false,
     }
 }

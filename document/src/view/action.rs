@@ -1,7 +1,10 @@
 //! An action in one line.
 
-use sched_core::text::without_passwords;
+use sched_core::text::{shortened_to, without_passwords};
 use sched_proto::action::Action;
+
+/// Longest text within a line.
+const SHOWN_CHARS: usize = 60;
 
 /// Writes an action in one line, without the passwords of its addresses.
 pub(super) fn action_line(action: &Action) -> String {
@@ -34,7 +37,7 @@ pub(super) fn action_line(action: &Action) -> String {
         Action::Worker(worker) if worker.payload.is_empty() => format!("queue {}", worker.queue),
         Action::Worker(worker) => {
             let payload = String::from_utf8_lossy(&worker.payload);
-            format!("queue {}: {}", worker.queue, shortened(&payload))
+            format!("queue {}: {}", worker.queue, shortened_to(&payload, SHOWN_CHARS))
         }
     }
 }
@@ -43,15 +46,6 @@ pub(super) fn action_line(action: &Action) -> String {
 fn words(words: &[String]) -> String {
     let words = words.iter().map(|word| quoted(&without_passwords(word)));
     words.collect::<Vec<_>>().join(" ")
-}
-
-/// Returns as much of a text as fits a line.
-fn shortened(text: &str) -> String {
-    const SHOWN_CHARS: usize = 60;
-    match text.char_indices().nth(SHOWN_CHARS) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_owned(),
-    }
 }
 
 /// Quotes an argument as a shell would need it.

@@ -1,9 +1,9 @@
 //! The events of a file, with their times.
 
-use super::line::{Line, Problem, decoded, is_timed, lines, shortened};
+use super::line::{Line, Problem, decoded, is_timed, lines};
 use super::zone::{Definition, Observance};
 use super::{LeftOut, Options};
-use sched_core::text::without_mark;
+use sched_core::text::{shortened, without_mark};
 use std::collections::BTreeMap;
 
 /// Events of one file: the meetings of a lifetime.

@@ -1,6 +1,7 @@
 //! Content lines: unfolded, decoded, and split into name, parameters and value.
 
 use jiff::civil::{Date, DateTime, Time};
+use sched_core::text::shortened;
 use std::borrow::Cow;
 use std::fmt;
 
@@ -15,8 +16,6 @@ const TIMED: [&str; 8] = [
     "RECURRENCE-ID",
     "RRULE",
 ];
-/// Longest quote of a file in a message, in characters.
-const QUOTED_CHARS_MAX: usize = 60;
 /// Parameters of one line; real ones have up to ten. Each item of a list checks all of them: without a limit, one line could take hours.
 const PARAMETERS_MAX: usize = 32;
 /// Longest date or time, with spaces around it. It is read again for each event that it is compared with, so no longer text is searched.
@@ -190,14 +189,6 @@ pub(super) fn is_timed(bytes: &[u8]) -> bool {
             .get(..name.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(name.as_bytes()))
     })
-}
-
-/// Returns a quote of the file for a message.
-pub(super) fn shortened(text: &str) -> String {
-    match text.char_indices().nth(QUOTED_CHARS_MAX) {
-        Some((cut, _)) => format!("{}…", &text[..cut]),
-        None => text.to_owned(),
-    }
 }
 
 /// Returns the unfolded lines of a file with their numbers, without empty ones.

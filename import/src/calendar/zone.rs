@@ -1,10 +1,11 @@
 //! Time zones by the names that files use: IANA names, also behind a prefix, Windows names, and definitions in the file.
 
-use super::line::{Form, Line, Problem, shortened};
+use super::line::{Form, Line, Problem};
 use super::times::{Failure, Series, Work, instant};
 use jiff::tz::{Offset, TimeZone};
 use sched_core::Timestamp;
 use sched_core::schedule::Zones;
+use sched_core::text::shortened;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use windows_timezones::WindowsTimezone;
