@@ -2,6 +2,7 @@
 
 use sched_core::text::{is_harmless, shortened_to};
 use std::fmt::Write as _;
+use unicode_width::UnicodeWidthStr as _;
 
 /// Widest cell of a column that is not the last, in characters; longer ones are cut.
 const CELL_CHARS_MAX: usize = 60;
@@ -38,7 +39,7 @@ impl Table {
                 .rows
                 .iter()
                 .filter_map(|row| row.get(column))
-                .map(|cell| cell.chars().count());
+                .map(|cell| cell.width());
             cells.chain([self.header[column].len()]).max().unwrap_or(0)
         };
         let widths: Vec<usize> = (0..self.header.len()).map(width_of).collect();
@@ -47,8 +48,8 @@ impl Table {
         for row in std::iter::once(&header).chain(&self.rows) {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
-                // Writing into a String cannot fail.
-                let _ = write!(line, "{cell:<width$}  ");
+                line.push_str(cell);
+                line.push_str(&" ".repeat(width + 2 - cell.width()));
             }
             text.push_str(line.trim_end());
             text.push('\n');
@@ -74,6 +75,13 @@ pub(crate) fn printable(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_characters_take_two_columns() {
+        let mut table = Table::new(&["NAME", "ID"]);
+        table.row(["日本語".to_owned(), "1".to_owned()]);
+        assert_eq!(table.render(), "NAME    ID\n日本語  1\n");
+    }
 
     #[test]
     fn columns_are_aligned_and_cut() {
