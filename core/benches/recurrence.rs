@@ -135,5 +135,12 @@ fn main() {
             searching[0], searching[1]
         );
     }
+    // The crate `rrule` walks from the start of a rule to the instant in question.
+    let (rule, start) = (RULES[0].0, "20250601T010101Z");
+    let theirs: rrule::RRuleSet = format!("DTSTART:{start}\nRRULE:{rule}").parse().expect("a rule");
+    let from = chrono::DateTime::parse_from_rfc3339("2026-11-23T12:34:56Z").expect("an instant");
+    let theirs = theirs.after(from.with_timezone(&rrule::Tz::UTC));
+    let ns = median_ns(|| assert_eq!(theirs.clone().all(1).dates.len(), 1));
+    println!("{:>21} {ns:>10}  {rule} UTC, with the crate rrule", "");
     assert_eq!(exceeded, 0, "{exceeded} time limits were exceeded");
 }

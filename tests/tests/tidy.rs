@@ -213,6 +213,7 @@ fn core_dependencies_are_known() {
         "chrono",
         "crc32c",
         "jiff",
+        "rrule",
         "serde",
         "serde_bytes",
         // For the audit log.

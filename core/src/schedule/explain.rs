@@ -7,13 +7,14 @@ use super::bounds::Ending;
 use super::civil::{self, DAY_S};
 use super::cron::{Cron, DayRule, Fields};
 use super::error::ScheduleError;
-use super::parts::{Freq, Parts, Until};
+use super::parts::{Parts, Until};
 use super::short_months::{EVERY_MONTH, skipped};
 use super::times::{HOURS, SIXTY};
 use super::words::{self, counted, every, list, ordinal};
 use super::zone::Zone;
 use super::{Recurrence, Schedule, Zones, format_duration, seconds};
 use crate::time::Timestamp;
+use rrule::Frequency;
 
 /// Note for rules that select only a fifth weekday.
 const MONTHS_SKIPPED: &str = " (months without it are skipped)";
@@ -213,7 +214,7 @@ fn cron_days(rule: &DayRule) -> (String, String) {
 /// Describes an RRULE; `local` is the local time at its start.
 fn rrule(parts: &Parts, local: i64, dtstart: Timestamp) -> String {
     let (mut text, implied) = match parts.freq {
-        Freq::Hourly | Freq::Minutely | Freq::Secondly => absolute(parts),
+        Frequency::Hourly | Frequency::Minutely | Frequency::Secondly => absolute(parts),
         _ => (on_the_wall(parts, local), false),
     };
     for (number, filter) in day_filters(parts, local).into_iter().enumerate() {
@@ -231,7 +232,7 @@ fn rrule(parts: &Parts, local: i64, dtstart: Timestamp) -> String {
     if parts.interval > 1 || implied {
         text.push_str(&format!(", counted from {}", instant(dtstart)));
     }
-    if parts.interval > 1 && parts.freq == Freq::Weekly {
+    if parts.interval > 1 && parts.freq == Frequency::Weekly {
         let first = words::WEEKDAYS[usize::from(parts.week_start)];
         text.push_str(&format!(" in weeks that begin on {first}"));
     }
@@ -253,15 +254,15 @@ fn rrule(parts: &Parts, local: i64, dtstart: Timestamp) -> String {
     text
 }
 
-fn unit(freq: Freq) -> &'static str {
+fn unit(freq: Frequency) -> &'static str {
     match freq {
-        Freq::Yearly => "year",
-        Freq::Monthly => "month",
-        Freq::Weekly => "week",
-        Freq::Daily => "day",
-        Freq::Hourly => "hour",
-        Freq::Minutely => "minute",
-        Freq::Secondly => "second",
+        Frequency::Yearly => "year",
+        Frequency::Monthly => "month",
+        Frequency::Weekly => "week",
+        Frequency::Daily => "day",
+        Frequency::Hourly => "hour",
+        Frequency::Minutely => "minute",
+        Frequency::Secondly => "second",
     }
 }
 
@@ -285,7 +286,7 @@ fn absolute(parts: &Parts) -> (String, bool) {
     let (minutes, seconds) = (parts.minutes != 0, parts.seconds != 0);
     let at = |unit: &str, mask: u64| counted(unit, mask);
     let implied = match parts.freq {
-        Freq::Hourly => {
+        Frequency::Hourly => {
             let given = [(minutes, "minute", parts.minutes), (seconds, "second", parts.seconds)];
             let given: Vec<String> = given
                 .iter()
@@ -297,7 +298,7 @@ fn absolute(parts: &Parts) -> (String, bool) {
             }
             !minutes || !seconds
         }
-        Freq::Minutely => {
+        Frequency::Minutely => {
             if seconds {
                 text.push_str(&format!(" at {}", at("second", parts.seconds)));
             }
@@ -305,10 +306,10 @@ fn absolute(parts: &Parts) -> (String, bool) {
         }
         _ => false,
     };
-    if parts.freq == Freq::Secondly && seconds && parts.seconds != SIXTY {
+    if parts.freq == Frequency::Secondly && seconds && parts.seconds != SIXTY {
         text.push_str(&format!(", only at {}", at("second", parts.seconds)));
     }
-    if parts.freq != Freq::Hourly && minutes && parts.minutes != SIXTY {
+    if parts.freq != Frequency::Hourly && minutes && parts.minutes != SIXTY {
         text.push_str(&format!(", only in {}", at("minute", parts.minutes)));
     }
     if parts.hours != 0 && parts.hours != HOURS {
@@ -365,7 +366,7 @@ fn day_filters(parts: &Parts, local: i64) -> Vec<String> {
 
 /// Describes BYDAY.
 fn weekday_filter(parts: &Parts) -> String {
-    let of = if parts.freq == Freq::Yearly && parts.months == 0 {
+    let of = if parts.freq == Frequency::Yearly && parts.months == 0 {
         "year"
     } else {
         "month"
@@ -406,16 +407,16 @@ fn implied_day(parts: &Parts, local: i64) -> Option<String> {
         some => format!(" in {}", words::months(some)),
     };
     match parts.freq {
-        Freq::Yearly if parts.months == 0 => {
+        Frequency::Yearly if parts.months == 0 => {
             let name = words::MONTHS[usize::from(month) - 1];
             let short = short_months(1 << month_day, 1 << month);
             Some(format!("on {month_day} {name}{short}"))
         }
-        Freq::Yearly | Freq::Monthly => {
+        Frequency::Yearly | Frequency::Monthly => {
             let short = short_months(1 << month_day, parts.months);
             Some(format!("on day {month_day} of the month{months}{short}"))
         }
-        Freq::Weekly => {
+        Frequency::Weekly => {
             let name = words::WEEKDAYS[usize::from(civil::weekday_of(day))];
             Some(format!("on {name}{months}"))
         }

@@ -1,7 +1,11 @@
 //! Parsing of RRULEs into their parts.
+//!
+//! Frequencies and weekdays are those of the crate `rrule`. Its parser of whole rules (0.14) takes less than RFC 5545 and python-dateutil
+//! allow: no INTERVAL above 65535, and one BYEASTER only.
 
 use super::civil::{self, DAY_S};
 use super::error::ScheduleError;
+use rrule::{Frequency, NWeekday};
 
 /// Longest text of one rule in bytes: enough for complete lists in most parts.
 pub(super) const RULE_BYTES_MAX: usize = 4096;
@@ -12,37 +16,7 @@ const COUNT_MAX: u64 = u32::MAX as u64;
 /// Largest offset to Easter, in days.
 const EASTER_OFFSET_MAX: i64 = 366;
 
-/// FREQ, from long to short periods.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Freq {
-    /// FREQ=YEARLY
-    Yearly,
-    /// FREQ=MONTHLY
-    Monthly,
-    /// FREQ=WEEKLY
-    Weekly,
-    /// FREQ=DAILY
-    Daily,
-    /// FREQ=HOURLY
-    Hourly,
-    /// FREQ=MINUTELY
-    Minutely,
-    /// FREQ=SECONDLY
-    Secondly,
-}
-
-const FREQS: [(&str, Freq); 7] = [
-    ("YEARLY", Freq::Yearly),
-    ("MONTHLY", Freq::Monthly),
-    ("WEEKLY", Freq::Weekly),
-    ("DAILY", Freq::Daily),
-    ("HOURLY", Freq::Hourly),
-    ("MINUTELY", Freq::Minutely),
-    ("SECONDLY", Freq::Secondly),
-];
-
-/// Weekday names, from Monday.
-pub(super) const WEEKDAYS: [&str; 7] = ["MO", "TU", "WE", "TH", "FR", "SA", "SU"];
+const FREQUENCIES: &str = "one of YEARLY, MONTHLY, WEEKLY, DAILY, HOURLY, MINUTELY, SECONDLY";
 
 /// UNTIL, as written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,7 +30,7 @@ pub(super) enum Until {
 /// The parts of an RRULE. A missing list is empty, a missing mask is 0.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Parts {
-    pub(super) freq: Freq,
+    pub(super) freq: Frequency,
     pub(super) interval: i64,
     pub(super) count: Option<u64>,
     pub(super) until: Option<Until>,
@@ -119,7 +93,7 @@ impl Parts {
                 expected: "one of YEARLY, MONTHLY, WEEKLY, DAILY, HOURLY, MINUTELY, SECONDLY, for example FREQ=DAILY",
             });
         };
-        let mut parts = Self::with_freq(read_freq(freq)?);
+        let mut parts = Self::with_freq(freq.parse().map_err(|_| invalid("FREQ", freq, FREQUENCIES))?);
         for (name, value) in pairs {
             parts.set(name, value)?;
         }
@@ -127,7 +101,7 @@ impl Parts {
     }
 
     /// Returns a rule that has only FREQ.
-    pub(super) fn with_freq(freq: Freq) -> Self {
+    pub(super) fn with_freq(freq: Frequency) -> Self {
         Self {
             freq,
             interval: 1,
@@ -204,7 +178,7 @@ impl Parts {
                     "an ordinal of -53 to 53 without 0, for example 2MO or -1FR",
                 )
             })?;
-            if self.freq > Freq::Monthly {
+            if self.freq > Frequency::Monthly {
                 return Err(contradiction(
                     format!("BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count"),
                     format!("write BYDAY={day}, or FREQ=MONTHLY"),
@@ -247,25 +221,12 @@ fn contradiction(what: String, instead: impl Into<String>) -> ScheduleError {
     }
 }
 
-fn read_freq(value: &str) -> Result<Freq, ScheduleError> {
-    FREQS
-        .iter()
-        .find(|(name, _)| *name == value)
-        .map(|(_, freq)| *freq)
-        .ok_or_else(|| {
-            invalid(
-                "FREQ",
-                value,
-                "one of YEARLY, MONTHLY, WEEKLY, DAILY, HOURLY, MINUTELY, SECONDLY",
-            )
-        })
-}
-
+/// Parses a weekday without an ordinal. Monday is 0.
 fn read_weekday(part: &str, value: &str) -> Result<u8, ScheduleError> {
-    match WEEKDAYS.iter().position(|name| *name == value) {
-        // Below 7.
-        Some(weekday) => Ok(weekday as u8),
-        None => Err(invalid(part, value, "one of MO, TU, WE, TH, FR, SA, SU")),
+    // The crate takes any text before the name for "no ordinal", so it gets only the name.
+    match (value.len() == 2 && value.is_ascii()).then(|| value.parse()) {
+        Some(Ok(NWeekday::Every(weekday))) => Ok(weekday as u8),
+        _ => Err(invalid(part, value, "one of MO, TU, WE, TH, FR, SA, SU")),
     }
 }
 

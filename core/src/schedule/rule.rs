@@ -6,7 +6,7 @@ use super::cron::Fields;
 use super::days::Days;
 use super::dst::{DstPolicy, Fold, Gap};
 use super::error::{ScheduleError, quoted};
-use super::parts::{Freq, Parts, Until};
+use super::parts::{Parts, Until};
 use super::positions::Positions;
 use super::search::{Miss, Seek, Steps};
 use super::slots::{Slots, Unit};
@@ -14,6 +14,7 @@ use super::times::{HOURS, SIXTY, Times};
 use super::yearly;
 use super::zone::Zone;
 use crate::time::Timestamp;
+use rrule::Frequency;
 
 /// Cost of mapping a local time to an instant, in steps.
 const READING_STEPS: u32 = 8;
@@ -43,7 +44,7 @@ impl Rule {
     pub(super) fn from_rrule(text: &str, begin: i64, zone: &Zone, dst: DstPolicy) -> Result<Self, ScheduleError> {
         let parts = Parts::read(text)?;
         let local = begin + zone.offset_at(begin);
-        let on_wall_clock = parts.freq <= Freq::Daily;
+        let on_wall_clock = parts.freq <= Frequency::Daily;
         let end = match parts.until {
             Some(Until::Instant(until)) => until,
             Some(Until::Local(until)) => {
@@ -270,14 +271,14 @@ fn with_default_days(parts: &Parts, local: i64) -> Parts {
     let (month, month_day) =
         super::civil::month_and_day(super::civil::is_leap(year), day - super::civil::year_start(year));
     match parts.freq {
-        Freq::Yearly => {
+        Frequency::Yearly => {
             if parts.months == 0 {
                 parts.months = 1 << month;
             }
             parts.month_days = 1 << month_day;
         }
-        Freq::Monthly => parts.month_days = 1 << month_day,
-        Freq::Weekly => parts.weekdays = 1 << super::civil::weekday_of(day),
+        Frequency::Monthly => parts.month_days = 1 << month_day,
+        Frequency::Weekly => parts.weekdays = 1 << super::civil::weekday_of(day),
         _ => {}
     }
     parts
@@ -293,7 +294,7 @@ fn days_on_weekday(parts: &Parts, local: i64) -> Days {
     let weekday = super::civil::weekday_of(local.div_euclid(DAY_S));
     let on_it = Parts {
         weekdays: 1 << weekday,
-        ..Parts::with_freq(Freq::Daily)
+        ..Parts::with_freq(Frequency::Daily)
     };
     let days = |kind| yearly::days_of(parts, kind).and(yearly::days_of(&on_it, kind));
     Days::new(days, parts.easter.clone())
@@ -309,16 +310,16 @@ fn calendar(parts: &Parts, local: i64) -> Calendar {
     let parts = with_default_days(parts, local);
     Calendar {
         period: match parts.freq {
-            Freq::Yearly => Period::Year,
-            Freq::Monthly => Period::Month,
-            Freq::Weekly => Period::Week {
+            Frequency::Yearly => Period::Year,
+            Frequency::Monthly => Period::Month,
+            Frequency::Weekly => Period::Week {
                 start: parts.week_start,
             },
             _ => Period::Day,
         },
         interval: parts.interval,
         days: match parts.freq {
-            Freq::Daily if parts.interval % 7 == 0 => days_on_weekday(&parts, local),
+            Frequency::Daily if parts.interval % 7 == 0 => days_on_weekday(&parts, local),
             _ => days(&parts),
         },
         times: Times {
@@ -342,11 +343,11 @@ fn slots(parts: &Parts, begin: i64, local: i64, zone: &Zone) -> Slots {
     let hours = if parts.hours != 0 { parts.hours } else { HOURS };
     let all = |mask: u64| if mask != 0 { mask } else { SIXTY };
     let (unit, interval) = match parts.freq {
-        Freq::Hourly if parts.minutes != 0 => (Unit::Hour, parts.interval),
-        Freq::Hourly if parts.seconds != 0 => (Unit::Minute, parts.interval * 60),
-        Freq::Hourly => (Unit::Second, parts.interval * 3600),
-        Freq::Minutely if parts.seconds != 0 => (Unit::Minute, parts.interval),
-        Freq::Minutely => (Unit::Second, parts.interval * 60),
+        Frequency::Hourly if parts.minutes != 0 => (Unit::Hour, parts.interval),
+        Frequency::Hourly if parts.seconds != 0 => (Unit::Minute, parts.interval * 60),
+        Frequency::Hourly => (Unit::Second, parts.interval * 3600),
+        Frequency::Minutely if parts.seconds != 0 => (Unit::Minute, parts.interval),
+        Frequency::Minutely => (Unit::Second, parts.interval * 60),
         _ => (Unit::Second, parts.interval),
     };
     let seconds = match unit {

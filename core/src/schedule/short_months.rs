@@ -2,9 +2,10 @@
 
 use super::civil::{self, DAY_S};
 use super::cron::{Cron, Fields};
-use super::parts::{Freq, Parts};
+use super::parts::Parts;
 use super::zone::Zone;
 use super::{Schedule, Zones, seconds};
+use rrule::Frequency;
 
 /// Bits 1 to 12.
 pub(super) const EVERY_MONTH: u16 = 0b1_1111_1111_1110;
@@ -85,8 +86,8 @@ fn selected(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<(u
             let year = civil::year_of(day);
             let (month, day) = civil::month_and_day(civil::is_leap(year), day - civil::year_start(year));
             match parts.freq {
-                Freq::Yearly if parts.months == 0 => Some((1 << day, 1 << month)),
-                Freq::Yearly | Freq::Monthly => Some((1 << day, parts.months)),
+                Frequency::Yearly if parts.months == 0 => Some((1 << day, 1 << month)),
+                Frequency::Yearly | Frequency::Monthly => Some((1 << day, parts.months)),
                 _ => None,
             }
         }

@@ -7,7 +7,8 @@
 
 use super::civil;
 use super::days::{DaySet, YearKind};
-use super::parts::{Freq, Parts};
+use super::parts::Parts;
+use rrule::Frequency;
 
 /// Returns the days that match all BY-parts except BYEASTER in a year of this kind.
 pub(super) fn days_of(parts: &Parts, kind: YearKind) -> DaySet {
@@ -106,7 +107,7 @@ fn on_nth_weekdays(parts: &Parts, kind: YearKind) -> DaySet {
             }
         }
     };
-    if parts.freq == Freq::Yearly && parts.months == 0 {
+    if parts.freq == Frequency::Yearly && parts.months == 0 {
         mark(0, kind.days() - 1);
     } else {
         months_of(parts.months, kind).for_each(|(first, last)| mark(first, last));
