@@ -2,10 +2,11 @@
 
 use super::{Figure, Row, Settings};
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use sched_client::Options;
 use sched_tests::stats::Samples;
 use sched_tests::{Cluster, Plan, tasks};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
@@ -78,7 +79,7 @@ impl Acknowledged {
                         continue;
                     };
                     match client.submit(submission).await {
-                        Ok(_) => at.lock().unwrap_or_else(PoisonError::into_inner).push(Instant::now()),
+                        Ok(_) => at.lock().push(Instant::now()),
                         Err(_) => failed += 1,
                     }
                     // Skip the calls missed during an election.
@@ -92,7 +93,7 @@ impl Acknowledged {
 
     /// Returns the longest gap between acknowledgements since `from`.
     fn longest_since(&self, from: Instant) -> Duration {
-        let at = self.at.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = self.at.lock();
         let mut at: Vec<Instant> = at.iter().copied().filter(|at| *at >= from).collect();
         at.sort();
         let mut longest = Duration::ZERO;
@@ -110,7 +111,7 @@ impl Acknowledged {
         while let Some(caller) = self.callers.join_next().await {
             failed += caller.context("a caller panicked")?;
         }
-        let count = self.at.lock().unwrap_or_else(PoisonError::into_inner).len();
+        let count = self.at.lock().len();
         Ok((count, failed))
     }
 }

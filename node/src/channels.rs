@@ -1,9 +1,10 @@
 //! Cached connections to the client ports of other nodes. Names are resolved at each dial.
 
 use crate::keys::Keys;
+use parking_lot::Mutex;
 pub(crate) use sched_raft::Channel;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 use tower::ServiceExt;
@@ -37,7 +38,7 @@ impl Channels {
 
     /// Returns the connection to an address, or `None` if the address is invalid.
     pub(crate) fn get(&self, address: &str) -> Option<Channel> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         if let Some((_, channel)) = kept.iter().find(|(known, _)| known == address) {
             return Some(channel.clone());
         }
@@ -56,7 +57,7 @@ impl Channels {
 
     /// Forgets all connections, because they trust a cluster key that was replaced. Calls in progress continue.
     pub(crate) fn clear(&self) {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.kept.lock().clear();
     }
 }
 

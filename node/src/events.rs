@@ -3,12 +3,12 @@
 //! An event is named by its place in the log, which is the same on each node. So a watcher can continue on any node where it stopped on
 //! another one. Each node keeps the newest events in memory. It starts with none after a restart, and after it has received a snapshot.
 
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::Effect;
 use sched_core::ids::{RunId, TaskId};
 use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// Events kept, some megabytes in total. A watcher that is further behind must list again.
@@ -120,7 +120,7 @@ impl Events {
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 
     /// Adds the effects of whole entries. If some are missing, the gap shows when the next entry is added.

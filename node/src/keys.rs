@@ -10,6 +10,7 @@ pub use obtain::KeyError;
 
 use crate::config::Config;
 use files::Folder;
+use parking_lot::{RwLock, RwLockReadGuard};
 use sched_core::NodeId;
 use sched_core::access::Trust;
 use sched_raft::Identity;
@@ -17,7 +18,7 @@ use sched_trust::{ClusterKey, Fingerprint, KeyHash, NodeCertificate, NodeKey, Se
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 /// Creates the node's own key in a restored data folder, and stores the cluster keys, which are given as PEM by epoch. Returns the hash of the
 /// node's key.
@@ -118,7 +119,7 @@ impl Keys {
     }
 
     fn ring(&self) -> RwLockReadGuard<'_, Ring> {
-        self.ring.read().unwrap_or_else(PoisonError::into_inner)
+        self.ring.read()
     }
 
     /// Returns the newest cluster key.
@@ -201,7 +202,7 @@ impl Keys {
     }
 
     fn change(&self, change: impl FnOnce(&mut ByEpoch)) -> io::Result<()> {
-        let mut ring = self.ring.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.ring.write();
         let mut keys = ring.keys.clone();
         change(&mut keys);
         let fingerprints = |keys: &ByEpoch| -> Vec<(u32, Fingerprint)> {

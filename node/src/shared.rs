@@ -11,6 +11,7 @@ pub(crate) use crate::offload::offload;
 use crate::state;
 use crate::watchers::Watchers;
 use crate::zones::SystemZones;
+use parking_lot::Mutex;
 use sched_core::command::{Item, Reply};
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::text::hex;
@@ -20,8 +21,8 @@ use sched_raft::{Bootstrap, Origin, ProposeError, Replica, Role};
 use sched_worker::executors::MailOptions;
 use sched_worker::traces::Tracer;
 use std::io::Write;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -63,12 +64,12 @@ pub(crate) struct WorkerFault(Mutex<Option<String>>);
 impl WorkerFault {
     /// Sets the fault and the advice. It stays set until the node restarts.
     pub(crate) fn set(&self, reason: String) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
+        *self.0.lock() = Some(reason);
     }
 
     /// Returns the fault.
     pub(crate) fn get(&self) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

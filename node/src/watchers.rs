@@ -1,9 +1,10 @@
 //! Watchers of tasks, runs and access records. Every node has them; the effects of applied commands wake them, without polling.
 
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::Effect;
 use sched_core::ids::TaskId;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 
 /// Watchers by task.
@@ -16,8 +17,7 @@ pub(crate) struct Watchers {
 
 impl Watchers {
     fn lock(&self) -> MutexGuard<'_, HashMap<TaskId, (Arc<Notify>, usize)>> {
-        // The map is consistent after every statement, so a panic elsewhere cannot have corrupted it.
-        self.by_task.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_task.lock()
     }
 
     /// Returns a handle that is notified of every change of the task or its runs, until it is dropped.

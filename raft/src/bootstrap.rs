@@ -21,7 +21,7 @@ use sched_proto::peer::{HelloReply, HelloRequest};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status};
 
@@ -83,13 +83,13 @@ pub(crate) fn load(core: &Core) -> Result<(), RaftError> {
         problem: format!("damaged: {e}"),
         advice: "start this node with an empty data folder and add it to the cluster as a new member".to_owned(),
     })?;
-    *core.agreed.lock().unwrap_or_else(PoisonError::into_inner) = Some(agreement);
+    *core.agreed.lock() = Some(agreement);
     Ok(())
 }
 
 /// Returns this node's agreement.
 pub(crate) fn agreed(core: &Core) -> Option<Agreement> {
-    core.agreed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    core.agreed.lock().clone()
 }
 
 /// Whether this node's log is lost, and with it the votes that the node has given. It must not serve peers: it could vote twice in a term, and
@@ -102,7 +102,7 @@ pub(crate) fn has_lost_log(core: &Core) -> bool {
 
 fn save(core: &Core, agreement: Agreement) -> Result<(), RaftError> {
     core.data.save_formation(&agreement.encode())?;
-    *core.agreed.lock().unwrap_or_else(PoisonError::into_inner) = Some(agreement);
+    *core.agreed.lock() = Some(agreement);
     Ok(())
 }
 

@@ -21,10 +21,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::network::RPCOption;
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{RaftNetworkV2, ServerState};
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::hash::stable;
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -105,7 +106,7 @@ impl Timers {
 
     /// Returns the state as of now. [`run`] looks at it once per heartbeat, so a longer gap is time in which this node did not run.
     fn now(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let now = Instant::now();
         let ran = now.duration_since(state.counted_at).min(2 * self.heartbeat);
         state.counted_at = now;

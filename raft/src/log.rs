@@ -11,12 +11,13 @@ use bytes::Bytes;
 use futures::{FutureExt, Stream, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
+use parking_lot::Mutex;
 use sched_storage::{LogStore, offload};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Maximum size of the entries in one message to a follower, and in one read for apply: far below the message limit of peers, and large
@@ -230,9 +231,8 @@ struct SizesInner {
 }
 
 impl Sizes {
-    fn lock(&self) -> std::sync::MutexGuard<'_, SizesInner> {
-        // No code panics between two changes, so a poisoned lock still guards consistent data.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, SizesInner> {
+        self.0.lock()
     }
 
     fn appended(&self, records: &[(u64, Bytes)]) {

@@ -3,11 +3,12 @@
 //! Each call needs a few small records: the token of its caller, the settings, the rules of a namespace. Between two batches they are the
 //! same for all calls. So the shared view reads each of them once, and a call neither locks the database for a view of its own nor reads it.
 
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::Fault;
 use sched_core::tables::{Pair, Table, View};
 use sched_storage::{StateStore, StateView};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Maximum number of records that a view keeps of a table: more than there are callers between two batches.
 const RECORDS_MAX: usize = 1024;
@@ -32,7 +33,7 @@ impl Views {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<Shared>>> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     /// Returns the shared view. It shows all changes that were complete before the call.
@@ -77,7 +78,7 @@ impl Shared {
     }
 
     fn records(&self) -> MutexGuard<'_, BTreeMap<Table, Records>> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.records.lock()
     }
 
     fn known(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
@@ -125,7 +126,7 @@ pub(crate) fn with_limit<T>(view: StateView, records: usize, read: impl FnOnce(S
         view,
         left: left.clone(),
     }));
-    left.lock().ok()?.map(|_| result)
+    left.lock().map(|_| result)
 }
 
 struct Limited {
@@ -142,7 +143,7 @@ impl Limited {
         records: impl FnOnce(&T) -> usize,
     ) -> Result<T, Fault> {
         let exceeded = || Fault::Storage("too many reads".to_owned());
-        let mut left = self.left.lock().map_err(|_| exceeded())?;
+        let mut left = self.left.lock();
         let before = left.take().and_then(|left| left.checked_sub(1)).ok_or_else(exceeded)?;
         let found = read(before)?;
         *left = Some(before.checked_sub(records(&found)).ok_or_else(exceeded)?);
@@ -201,7 +202,7 @@ mod tests {
 
     impl StateStore for Store {
         fn write(&self, changes: Changes, _: &Applied) -> Result<(), StorageError> {
-            self.tables.lock().unwrap().write(changes);
+            self.tables.lock().write(changes);
             Ok(())
         }
 
@@ -210,7 +211,7 @@ mod tests {
         }
 
         fn view(&self) -> StateView {
-            Box::new(Counting(self.tables.lock().unwrap().clone(), self.reads.clone()))
+            Box::new(Counting(self.tables.lock().clone(), self.reads.clone()))
         }
 
         fn view_without_waiting(&self) -> Option<StateView> {

@@ -3,10 +3,11 @@
 use crate::log::Image as LogImage;
 use crate::snapshots::Stored;
 use crate::tables::Image;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
 use sched_storage::Identity;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Format of the data folder. Nothing depends on it here.
@@ -62,11 +63,11 @@ impl Disk {
     }
 
     pub(crate) fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 
     fn weather(&self) -> MutexGuard<'_, DiskWeather> {
-        self.weather.lock().unwrap_or_else(PoisonError::into_inner)
+        self.weather.lock()
     }
 
     /// Cuts the current process off: nothing that it writes from now on reaches the disk.

@@ -4,12 +4,13 @@ use crate::chance::Chance;
 use crate::mutants::Mutant;
 use crate::net::Net;
 use crate::tables::Image;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::check::Checker;
 use sched_core::tables::Change;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -71,10 +72,6 @@ struct Watched {
     checks: u64,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Environment {
     /// Creates the environment of this thread. Call it within a runtime whose clock is paused.
     pub fn begin(seed: u64, mutant: Option<Mutant>) -> Arc<Self> {
@@ -104,7 +101,7 @@ impl Environment {
 
     /// Draws from the shared random numbers.
     pub fn draw<T>(&self, with: impl FnOnce(&mut Chance) -> T) -> T {
-        with(&mut locked(&self.chance))
+        with(&mut self.chance.lock())
     }
 
     /// Returns a new stream of random numbers, so that the draws of one host do not depend on those of another.
@@ -124,12 +121,12 @@ impl Environment {
 
     /// Returns the wall clock of a host, which may be wrong.
     pub fn wall_ms(&self, host: &str) -> i64 {
-        self.now_ms() + locked(&self.offsets).get(host).copied().unwrap_or(0)
+        self.now_ms() + self.offsets.lock().get(host).copied().unwrap_or(0)
     }
 
     /// Sets the error of a host's wall clock.
     pub fn set_wall_offset(&self, host: &str, offset_ms: i64) {
-        locked(&self.offsets).insert(host.to_owned(), offset_ms);
+        self.offsets.lock().insert(host.to_owned(), offset_ms);
     }
 
     /// Returns the time since boot, the same on all hosts.
@@ -139,7 +136,7 @@ impl Environment {
 
     /// Adds an event to the trace, which a replay must repeat.
     pub fn event(&self, kind: &str, a: u64, b: u64) {
-        let mut watched = locked(&self.watched);
+        let mut watched = self.watched.lock();
         let at = u64::try_from(self.elapsed().as_micros()).unwrap_or(u64::MAX);
         let mut hash = watched.trace;
         for part in [at, a, b] {
@@ -157,7 +154,7 @@ impl Environment {
         let line = line.as_ref();
         self.event(line, 0, 0);
         let at = self.elapsed();
-        let mut watched = locked(&self.watched);
+        let mut watched = self.watched.lock();
         if watched.lines.len() < LINES_MAX {
             watched.lines.push(format!("{:>9.3} {line}", at.as_secs_f64()));
         }
@@ -166,7 +163,7 @@ impl Environment {
     /// Records a violation.
     pub fn finding(&self, what: impl AsRef<str>) {
         self.note(format!("FINDING {}", what.as_ref()));
-        let mut watched = locked(&self.watched);
+        let mut watched = self.watched.lock();
         if watched.findings.len() < FINDINGS_MAX {
             watched.findings.push(what.as_ref().to_owned());
         }
@@ -174,40 +171,37 @@ impl Environment {
 
     /// Whether there are no findings so far.
     pub fn is_sound(&self) -> bool {
-        locked(&self.watched).findings.is_empty()
+        self.watched.lock().findings.is_empty()
     }
 
     /// Returns the findings.
     pub fn findings(&self) -> Vec<String> {
-        locked(&self.watched).findings.clone()
+        self.watched.lock().findings.clone()
     }
 
     /// Returns the hash of the trace and its number of events.
     pub fn trace(&self) -> (u64, u64) {
-        let watched = locked(&self.watched);
+        let watched = self.watched.lock();
         (watched.trace, watched.events)
     }
 
     /// Returns the number of checked states.
     pub fn checks(&self) -> u64 {
-        locked(&self.watched).checks
+        self.watched.lock().checks
     }
 
     /// Returns the event log.
     pub fn log(&self) -> String {
-        locked(&self.watched)
-            .lines
-            .iter()
-            .fold(String::new(), |mut text, line| {
-                // Writing into a string cannot fail.
-                let _ = writeln!(text, "{line}");
-                text
-            })
+        self.watched.lock().lines.iter().fold(String::new(), |mut text, line| {
+            // Writing into a string cannot fail.
+            let _ = writeln!(text, "{line}");
+            text
+        })
     }
 
     /// Records the leader of a term. There may be only one.
     pub(crate) fn leads(&self, node: u64, term: u64) {
-        let other = *locked(&self.watched).leaders.entry(term).or_insert(node);
+        let other = *self.watched.lock().leaders.entry(term).or_insert(node);
         if other != node {
             self.finding(format!("nodes {other} and {node} both lead term {term}"));
         }
@@ -215,15 +209,15 @@ impl Environment {
 
     /// Sets the function that examines the changes of each state that no node has reached before.
     pub fn watch(&self, watcher: impl Fn(&Self, &[Change]) + Send + Sync + 'static) {
-        *locked(&self.watcher) = Some(Arc::new(watcher));
+        *self.watcher.lock() = Some(Arc::new(watcher));
     }
 
     /// Passes the changes that lead to a log index to the watcher, once per index.
     pub(crate) fn changes(&self, index: u64, changes: &[Change]) {
-        if locked(&self.watched).states.contains_key(&index) {
+        if self.watched.lock().states.contains_key(&index) {
             return;
         }
-        let watcher = locked(&self.watcher).clone();
+        let watcher = self.watcher.lock().clone();
         if let Some(watcher) = watcher {
             watcher(self, changes);
         }
@@ -233,7 +227,7 @@ impl Environment {
     pub fn panicked(what: &str) {
         let env = ENVIRONMENT.with(|env| env.try_borrow().ok().and_then(|env| env.clone()));
         if let Some(env) = env
-            && let Ok(mut watched) = env.watched.try_lock()
+            && let Some(mut watched) = env.watched.try_lock()
         {
             watched.findings.push(format!("panic: {what}"));
         }
@@ -244,7 +238,7 @@ impl Environment {
         let index = image.applied.index().unwrap_or(0);
         self.event("applied", node, index);
         self.event("state", index, image.hash());
-        let known = locked(&self.watched).states.get(&index).copied();
+        let known = self.watched.lock().states.get(&index).copied();
         match known {
             Some((hash, first)) => {
                 if hash != image.hash() {
@@ -253,7 +247,7 @@ impl Environment {
             }
             None => {
                 let checks = {
-                    let mut watched = locked(&self.watched);
+                    let mut watched = self.watched.lock();
                     watched.states.insert(index, (image.hash(), node));
                     watched.checks += 1;
                     watched.checks

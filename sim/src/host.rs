@@ -9,6 +9,7 @@ use crate::mutants::Mutant;
 use crate::net::{Port, peer_address};
 use http::{Request, Response};
 use http_body_util::BodyExt;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::{NodeId, Timestamp};
 use sched_raft::{Bootstrap, Options, Replica};
 use sched_trust::{ClusterKey, TrustError};
@@ -21,7 +22,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -92,7 +93,7 @@ impl Host {
     }
 
     fn process(&self) -> MutexGuard<'_, Option<Process>> {
-        self.process.lock().unwrap_or_else(PoisonError::into_inner)
+        self.process.lock()
     }
 
     /// Returns the replica, if the node runs.

@@ -4,10 +4,11 @@ use crate::dir::{DataDir, Result};
 use crate::environment::{Environment, env};
 use crate::mutants::Mutant;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sched_storage::{Done, Durable, LogPosition, LogStats, LogStore, Storage, StorageError};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
@@ -89,7 +90,7 @@ impl Log {
     }
 
     fn now(&self) -> MutexGuard<'_, Now> {
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+        self.now.lock()
     }
 
     fn issue(&self, now: &mut Now, change: Change, done: Done) {

@@ -7,13 +7,14 @@ use crate::body::delayed;
 use crate::environment::{Environment, env};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
+use parking_lot::{Mutex, MutexGuard};
 use sched_raft::{Channel, Network, Remote};
 use sched_trust::{KeyHash, Peer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -166,7 +167,7 @@ impl Default for Net {
 
 impl Net {
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     fn is_cut(&self, link: &Link) -> bool {

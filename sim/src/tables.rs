@@ -2,11 +2,12 @@
 
 use crate::dir::{DataDir, Result};
 use crate::environment::env;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::Fault;
 use sched_core::check::Checker;
 use sched_core::tables::{Change, Changes, MemTables, Pair, Table, View};
 use sched_storage::{Applied, LogPosition, StateStore, StateView, Storage, StorageError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Of a thousand batches, this many reach the disk without a checkpoint.
 const FLUSHED_PERMILLE: u64 = 30;
@@ -172,7 +173,7 @@ impl Tables {
     }
 
     fn now(&self) -> MutexGuard<'_, Now> {
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+        self.now.lock()
     }
 
     pub(crate) fn image(&self) -> Arc<Image> {

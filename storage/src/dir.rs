@@ -8,6 +8,7 @@ use crate::record::Identity;
 use crate::rocks::Shared;
 use crate::snapshot::StoredSnapshots;
 use crate::state::RocksState;
+use parking_lot::Mutex;
 use sched_core::codec::{self, DecodeError, Kind};
 use sched_core::ids::NodeId;
 use sched_core::text::hex;
@@ -15,7 +16,7 @@ use sched_ownership::AccessError;
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Data folder format version.
 const FORMAT: u32 = 3;
@@ -120,7 +121,7 @@ pub(crate) struct Lock {
 impl Drop for Lock {
     fn drop(&mut self) {
         drop(self.file.take());
-        let waiting = std::mem::take(self.on_release.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let waiting = std::mem::take(self.on_release.get_mut());
         waiting.into_iter().for_each(|call| call());
     }
 }
@@ -234,7 +235,7 @@ impl DataDir {
 
     /// Registers a callback for when the lock is released: after the last clone and the last handle of the groups are dropped.
     pub fn on_release(&self, call: impl FnOnce() + Send + 'static) {
-        locked(&self.inner.lock.on_release).push(Box::new(call));
+        self.inner.lock.on_release.lock().push(Box::new(call));
     }
 
     /// Returns the folder for the worker's journal and output files.
@@ -254,11 +255,11 @@ impl Storage for DataDir {
     }
 
     fn identity(&self) -> Identity {
-        *locked(&self.inner.identity)
+        *self.inner.identity.lock()
     }
 
     fn set_cluster(&self, id: [u8; 16]) -> Result<()> {
-        let mut identity = locked(&self.inner.identity);
+        let mut identity = self.inner.identity.lock();
         let path = self.inner.path.join(IDENTITY);
         match identity.cluster {
             Some(found) if found == id => Ok(()),
@@ -299,7 +300,7 @@ impl Storage for DataDir {
 
     fn group(&self, group: u32) -> Result<Group> {
         let dir = self.inner.path.join(GROUPS).join(group.to_string());
-        if !locked(&self.inner.opened).insert(group) {
+        if !self.inner.opened.lock().insert(group) {
             return Err(StorageError::misuse(&dir, "the group is already open in this process"));
         }
         files::make_dir(&dir)?;
@@ -311,7 +312,7 @@ impl Storage for DataDir {
         };
         let opened = ctx.open();
         if opened.is_err() {
-            locked(&self.inner.opened).remove(&group);
+            self.inner.opened.lock().remove(&group);
         }
         opened
     }
@@ -405,9 +406,4 @@ fn create_identity(dir: &Path) -> Result<Identity> {
     };
     files::replace(&path, &codec::encode(Kind::Identity, &identity))?;
     Ok(identity)
-}
-
-/// Locks a mutex and ignores poisoning. Only for values that are valid after every single update.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,6 +3,7 @@
 use crate::{Cluster, keys};
 use anyhow::{Result, bail};
 use futures::future::{BoxFuture, FutureExt as _, pending, ready};
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 use sched_client::worker::WorkerClock;
 use sched_client::worker::driver::{Host, drive, no_output};
@@ -14,7 +15,7 @@ use sched_engine::{Engine, Event, Identity, Order, Record, Recovered};
 use sched_proto::action::Action;
 use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -110,7 +111,7 @@ impl Drop for Fleet {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Dials once it has a turn.

@@ -4,6 +4,7 @@ use crate::error::{Result, TrustError};
 use crate::node_key::{NodeKey, for_tls};
 use crate::{ClusterKey, files, server};
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, date_time_ymd};
 use ring::digest::{Context, SHA256};
 use rustls::ServerConfig;
@@ -11,7 +12,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
@@ -74,7 +75,7 @@ impl WebCertificate {
     /// # Errors
     /// The files are unusable or do not match, and the certificate from before is still served; or it has expired.
     pub fn refresh(&self, now_unix_s: u64) -> Result<()> {
-        let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut served = self.served.lock();
         let loaded = match &self.files {
             Some(files) => self.load(files, &mut served, now_unix_s),
             None => Ok(()),

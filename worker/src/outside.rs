@@ -7,6 +7,7 @@
 
 use crate::WorkerClock;
 use crate::wire::{Job, job_from_wire, job_to_wire};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use sched_core::{Timestamp, Token};
 use sched_proto::action::Action;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
@@ -124,7 +125,7 @@ impl Outside {
 
     fn files(&self) -> MutexGuard<'_, Files> {
         // Each change is a single step.
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.files.lock()
     }
 
     /// Returns the attempts that have a file.

@@ -14,7 +14,6 @@ use ratatui::text::Text;
 use ratatui::widgets::{Paragraph, Row, Table, TableState, Wrap};
 use sched_client::{Client, ClientError, v1};
 use sched_core::ids::{RunId, TaskRef};
-use sched_core::schedule::format_duration;
 use sched_core::text::is_harmless;
 use sched_core::{TaskId, Timestamp};
 use sched_document::view::{is_too_long, run_id};

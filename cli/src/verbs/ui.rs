@@ -18,14 +18,15 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
 use sched_client::{Client, v1};
 use serde::Serialize;
 use std::convert::Infallible;
 use std::error::Error;
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
@@ -244,7 +245,7 @@ impl Proxy {
 
     /// Prints why the cluster does not answer, once.
     fn tell(&self, problem: &str) -> String {
-        let mut last = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.problem.lock();
         if *last != problem {
             problem.clone_into(&mut last);
             if !problem.is_empty() {

@@ -5,11 +5,11 @@ use crate::endpoint::Connection;
 use crate::error::ClientError;
 use crate::request::Submission;
 use futures::{Stream, StreamExt as _};
+use parking_lot::Mutex;
 use sched_core::call::Call;
 use sched_proto::convert::{self, is_worth_another_try};
 use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
 use sched_proto::v1;
-use std::sync::{Mutex, PoisonError};
 
 /// Batches of [`Client::submit_all`] in flight at once: enough to keep a leader busy while one answer travels.
 const BATCHES_IN_FLIGHT: usize = 4;
@@ -71,7 +71,7 @@ impl Client {
             let (mut node, request, last) = (node.scheduler(), request.clone(), &last);
             async move {
                 let reply = node.submit_many(request).await?;
-                *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(reply.get_ref().clone());
+                *last.lock() = Some(reply.get_ref().clone());
                 // An item that a node could not decide is not refused: the batch goes to the next node, like a failed call. Under the same
                 // request keys, accepted items get the same answer as before.
                 match reply.get_ref().results.iter().find_map(undecided) {
@@ -83,7 +83,7 @@ impl Client {
         let reply = match self.caller.call(self.limits(Call::SubmitMany), send).await {
             Ok(reply) => reply,
             Err(error) => {
-                let last = last.into_inner().unwrap_or_else(PoisonError::into_inner);
+                let last = last.into_inner();
                 let reply = last
                     .filter(|last| last.results.len() == batch.len())
                     .ok_or(error.clone())?;

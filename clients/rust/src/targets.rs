@@ -2,8 +2,9 @@
 
 use crate::endpoint::{Address, Connection};
 use crate::error::ClientError;
+use parking_lot::{Mutex, MutexGuard};
 use sched_trust::{Credentials, Token};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -34,7 +35,7 @@ impl Target {
 
     /// Returns the one connection to this node.
     pub(crate) fn connection(&self) -> Result<Arc<Connection>, ClientError> {
-        let mut current = lock(&self.connection);
+        let mut current = self.connection.lock();
         if let Some(connection) = &*current {
             return Ok(connection.clone());
         }
@@ -45,7 +46,7 @@ impl Target {
 
     /// Reads the token again after a connection was refused for it: its file may have changed. Returns whether there is another one to try.
     pub(crate) fn renew(&self, refused: &Arc<Connection>) -> bool {
-        let mut current = lock(&self.connection);
+        let mut current = self.connection.lock();
         if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, refused)) {
             // Another call was faster.
             return true;
@@ -61,15 +62,15 @@ impl Target {
 
     /// Notes that it could not be reached.
     pub(crate) fn suspect(&self) {
-        *lock(&self.suspect_until) = Some(Instant::now() + SUSPECT_FOR);
+        *self.suspect_until.lock() = Some(Instant::now() + SUSPECT_FOR);
     }
 
     fn trust(&self) {
-        *lock(&self.suspect_until) = None;
+        *self.suspect_until.lock() = None;
     }
 
     fn is_suspect(&self) -> bool {
-        lock(&self.suspect_until).is_some_and(|until| Instant::now() < until)
+        self.suspect_until.lock().is_some_and(|until| Instant::now() < until)
     }
 }
 
@@ -113,7 +114,7 @@ impl Targets {
 
     /// Returns the nodes in the order in which to ask them.
     pub(crate) fn in_order(&self) -> Vec<Arc<Target>> {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         let mut order: Vec<Arc<Target>> = Vec::with_capacity(self.given.len() + 1);
         order.extend(known.leader.iter().filter(|leader| !leader.is_suspect()).cloned());
         for step in 0..self.given.len() {
@@ -129,7 +130,7 @@ impl Targets {
 
     /// Notes the leader, and returns that node unless it could not be reached lately.
     pub(crate) fn learn_leader(&self, authority: &str) -> Option<Arc<Target>> {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         let same = |target: &&Arc<Target>| target.address.authority == authority;
         let target = match self.given.iter().chain(&known.learned).find(same) {
             Some(target) => target.clone(),
@@ -153,7 +154,7 @@ impl Targets {
     pub(crate) fn answered(&self, target: &Target) {
         target.trust();
         if let Some(at) = self.given.iter().position(|given| given.address == target.address) {
-            lock(&self.known).first = at;
+            self.known.lock().first = at;
         }
     }
 
@@ -167,7 +168,7 @@ impl Targets {
         if unreachable {
             target.suspect();
         }
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         if known
             .leader
             .as_ref()
@@ -176,11 +177,6 @@ impl Targets {
             known.leader = None;
         }
     }
-}
-
-/// Locks a mutex. The data behind these locks is valid at every step, so a panic elsewhere does not spoil it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -213,7 +209,7 @@ mod tests {
         assert_eq!(order(&all), ["b:1", "c:1", "a:1"]);
         assert!(all.learn_leader("a:1").is_none(), "a suspect leader is not gone to");
         // As if the time had passed.
-        *lock(&all.given[0].suspect_until) = Some(Instant::now());
+        *all.given[0].suspect_until.lock() = Some(Instant::now());
         assert_eq!(order(&all), ["a:1", "b:1", "c:1"]);
     }
 
@@ -229,7 +225,7 @@ mod tests {
         for n in 1..100 {
             all.learn_leader(&format!("n{n}:1"));
         }
-        assert!(lock(&all.known).learned.len() <= LEARNED_MAX);
+        assert!(all.known.lock().learned.len() <= LEARNED_MAX);
     }
 
     #[tokio::test]

@@ -4,10 +4,10 @@
 //! updated, too. So the newest available data is used, and only names that it does not know are looked up in the other.
 
 use jiff::tz::{TimeZone, TimeZoneDatabase};
+use parking_lot::RwLock;
 use sched_core::schedule::Zones;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
 
 /// Where systems keep compiled zone data; the first that has some counts.
 const FOLDERS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/etc/zoneinfo"];
@@ -61,7 +61,7 @@ impl SystemZones {
     /// Checks whether the system's data was updated. Returns the data that is used from now on.
     pub fn refresh(&self) -> ZoneData {
         let newest = newest(self.system.as_ref().map(|(folder, _)| folder.as_path()));
-        let mut used = self.used.write().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.write();
         if *used != newest {
             if let Some((_, db)) = &self.system {
                 db.reset();
@@ -73,7 +73,7 @@ impl SystemZones {
 
     /// Returns the version in use, and where it is from.
     pub fn version(&self) -> ZoneData {
-        self.used.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.used.read().clone()
     }
 }
 

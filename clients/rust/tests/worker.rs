@@ -438,13 +438,13 @@ fn one_that_blocks_its_thread_is_left_behind() {
 async fn leaves_a_blocked_handler_behind() {
     let mut leader = FakeLeader::start().await;
     let (tx, rx) = std::sync::mpsc::channel::<()>();
-    let rx = Arc::new(std::sync::Mutex::new(rx));
+    let rx = Arc::new(parking_lot::Mutex::new(rx));
     let worker = tokio::spawn(worker(&leader).slots(1).run(move |job: Job| {
         let rx = rx.clone();
         async move {
             if job.payload() == b"stuck" {
                 // Until the test lets go.
-                let _ = rx.lock().expect("one handler has it").recv();
+                let _ = rx.lock().recv();
             }
         }
     }));

@@ -4,11 +4,11 @@
 //! until all of them are authenticated, decoded and checked, and so would the workers. So only a few calls at a time do this work. The
 //! others wait for a permit, which costs next to nothing.
 
+use parking_lot::{Mutex, MutexGuard};
 use sched_raft::{FairQueue, Origin, Ticket};
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 /// Permits of the gate. More would only make others wait: a call works for some tens of microseconds before it waits for the log.
@@ -43,7 +43,7 @@ impl FairSemaphore {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits for a permit.

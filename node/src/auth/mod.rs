@@ -29,6 +29,7 @@ use effort::Effort;
 use fair_semaphore::FairSemaphore;
 use futures::{Stream, StreamExt, stream};
 use origin::{Connection, Source};
+use parking_lot::{Mutex, MutexGuard};
 use rate_limit::Rates;
 use sched_core::Reject;
 use sched_core::access::{Access, AccessToken, Principal};
@@ -41,7 +42,7 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -119,7 +120,7 @@ impl Gate {
 
     /// Returns what happened on this node since the last report.
     pub(crate) fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.notes.lock()
     }
 }
 
@@ -133,7 +134,7 @@ impl Flows {
         let Principal::Token(id) = caller.principal else {
             return None;
         };
-        let mut flows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flows = self.0.lock();
         if let Some(flow) = flows.get(&id).and_then(Weak::upgrade) {
             return Some(flow);
         }
@@ -196,7 +197,7 @@ pub(crate) async fn recognize(auth: &Gate, request: &Parts, calls: &[Call]) -> R
         allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal))?;
     }
     if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
-        let mut requests = auth.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = auth.requests.lock();
         let counted = requests.count(id, most, auth.shared.clock.boot());
         counted.map_err(|refusal| status::rejected(&refusal))?;
     }
@@ -432,7 +433,7 @@ async fn admit(
         auth.notes().used(id, &token, auth.shared.clock.now());
         let is_limited = auth.shared.replica.roles().borrow().leading;
         if let Some(most) = token.calls_per_second_max.filter(|_| is_limited) {
-            let mut rates = auth.rates.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut rates = auth.rates.lock();
             rates.count(id, most, auth.shared.clock.boot()).map_err(refused)?;
         }
     }

@@ -1,9 +1,10 @@
 //! The leader's side of a worker connection: sends messages, and receives output that was asked for.
 
+use parking_lot::{Mutex, MutexGuard};
 use sched_proto::worker::{OutputChunk, OutputRequest, ToWorker};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -68,7 +69,7 @@ impl Link {
     }
 
     fn outputs(&self) -> MutexGuard<'_, HashMap<u64, oneshot::Sender<OutputChunk>>> {
-        self.outputs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outputs.lock()
     }
 
     /// Requests a piece of output. Sets the number of the request.

@@ -35,14 +35,15 @@ pub(crate) use sessions::Gateway;
 use crate::auth::Gate;
 use crate::reporter;
 use crate::shared::{OrStop, Shared};
+use parking_lot::{Mutex, MutexGuard};
 use registry::Registry;
 use sched_core::Timestamp;
 use sched_core::command::{Command, Item, Reply};
 use sched_proto::v1::{Node, ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -91,31 +92,31 @@ pub(crate) struct Term {
 impl Term {
     /// Returns the latest state of the other members' replicas, by node id.
     pub(crate) fn replicas(&self) -> MutexGuard<'_, BTreeMap<u64, ReplicaState>> {
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replicas.lock()
     }
 
     fn undelivered(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
-        self.undelivered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.undelivered.lock()
     }
 
     /// Returns the voters that reported low disk space.
     pub(crate) fn low_disks(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.low_disks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.low_disks.lock()
     }
 
     /// Returns the reported faults of the other members' own workers, by node id.
     pub(crate) fn faulty_workers(&self) -> MutexGuard<'_, BTreeMap<u64, WorkerFault>> {
-        self.faulty_workers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.faulty_workers.lock()
     }
 
     /// Latest status of the other members, by node id.
     pub(crate) fn members(&self) -> MutexGuard<'_, BTreeMap<u64, Node>> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.members.lock()
     }
 
     /// Latest clock comparison with the other voters.
     pub(crate) fn clocks(&self) -> MutexGuard<'_, Vec<clocks::Difference>> {
-        self.clocks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clocks.lock()
     }
 
     /// Whether clock differences keep this leader from firing tasks.
@@ -145,11 +146,11 @@ impl Leadership {
 
     /// Returns the current term, while this node leads.
     pub(crate) fn term(&self) -> Option<Arc<Term>> {
-        self.term.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.term.lock().clone()
     }
 
     fn set_term(&self, term: Option<Arc<Term>>) {
-        *self.term.lock().unwrap_or_else(PoisonError::into_inner) = term;
+        *self.term.lock() = term;
     }
 }
 

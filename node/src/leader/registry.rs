@@ -9,17 +9,17 @@ pub(super) use slots::Slots;
 use super::link::Link;
 use crate::clock::Clock;
 use crate::state;
-use sched_core::Fault;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::access::AllowList;
 use sched_core::ids::{RunId, SessionId, Token};
-use sched_core::lease;
 use sched_core::plan::Demands;
 use sched_core::session::Silence;
 use sched_core::tables::View;
+use sched_core::{Fault, lease};
 use sched_proto::v1::Progress;
 use sched_proto::worker::{HeartbeatAck, Redirect, Refused, ToWorker};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -238,7 +238,7 @@ impl Registry {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -4,6 +4,7 @@ use super::Term;
 use super::link::Link;
 use super::sessions::refuse_journal;
 use crate::shared::Shared;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::Reject;
 use sched_core::command::{Item, Reply};
 use sched_core::ids::{RunId, SessionId, Token};
@@ -11,7 +12,7 @@ use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::ToWorker;
 use sched_raft::ProposeError;
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// Maximum number of queued reports. Further ones are dropped; workers repeat each report until it is answered.
@@ -67,7 +68,7 @@ pub(super) fn queue() -> (Queue, mpsc::Receiver<Report>) {
 
 impl Queue {
     fn open(&self) -> MutexGuard<'_, HashSet<Id>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// Queues a report without blocking, because a heartbeat may follow it.

@@ -13,6 +13,7 @@ use crate::recurrences::{Recurrences, TRY_AGAIN_MS};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::command::{AssignItem, Command, FireItem, Item, MissedRange, Reply};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::{LATE_NOT_MISSED_MS, ROUND_ITEMS_MAX};
@@ -23,8 +24,8 @@ use sched_core::task::{NextRun, Overlap, ScheduleKind, TaskStatus, catch_panic, 
 use sched_core::{Fault, Reject, Timestamp};
 use sched_raft::ProposeError;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -61,7 +62,7 @@ pub(super) struct Wake {
 
 impl Wake {
     fn heads(&self) -> MutexGuard<'_, Heads> {
-        self.heads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.heads.lock()
     }
 
     /// Notes an entry that is due at `at`. Wakes the ticker if it is the first of its part.

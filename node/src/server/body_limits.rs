@@ -6,10 +6,11 @@
 use axum::body::{Bytes, HttpBody};
 use futures::task::AtomicWaker;
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep};
@@ -65,7 +66,7 @@ impl Memory {
 
     fn begin(self: &Arc<Self>) -> Part {
         let dropped = Arc::new(Dropped::default());
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         held.begun += 1;
         let number = held.begun;
         held.messages.insert(number, (0, dropped.clone()));
@@ -80,7 +81,7 @@ impl Memory {
 impl Part {
     /// Adds received bytes, and drops the oldest messages while the limit is exceeded.
     fn grow(&self, bytes: usize) {
-        let mut held = self.memory.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.memory.held.lock();
         if let Some((size, _)) = held.messages.get_mut(&self.number) {
             *size += bytes;
             held.bytes += bytes;
@@ -97,7 +98,7 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        let mut held = self.memory.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.memory.held.lock();
         if let Some((size, _)) = held.messages.remove(&self.number) {
             held.bytes -= size;
         }
@@ -337,11 +338,11 @@ mod tests {
             .await
             .unwrap();
         half.frame().await.unwrap().unwrap();
-        assert_eq!(memory.held.lock().unwrap().bytes, 9);
+        assert_eq!(memory.held.lock().bytes, 9);
         assert!(error(&mut half).await.contains("in time"));
         assert!(begun.elapsed() < 2 * TIMEOUT);
         drop(half);
-        assert_eq!(memory.held.lock().unwrap().bytes, 0);
+        assert_eq!(memory.held.lock().bytes, 0);
     }
 
     #[tokio::test]
@@ -359,6 +360,6 @@ mod tests {
         tx.send(Ok(vec![7; 500].into())).await.unwrap();
         body.frame().await.unwrap().expect("the newest is complete");
         bodies.clear();
-        assert_eq!(memory.held.lock().unwrap().bytes, 0);
+        assert_eq!(memory.held.lock().bytes, 0);
     }
 }

@@ -6,6 +6,7 @@
 use crate::auth::origin::Connection;
 use crate::shared::Shared;
 use futures::Stream;
+use parking_lot::Mutex;
 use sched_trust::{Listener, Peer};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -13,7 +14,7 @@ use std::future::Future;
 use std::io;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -41,7 +42,7 @@ struct Open {
 impl Open {
     fn enter(self: &Arc<Self>, from: IpAddr, connection: Arc<Connection>) -> Entered {
         let number = connection.number();
-        let mut open = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.connections.lock();
         open.insert(number, (from, connection));
         Entered {
             open: self.clone(),
@@ -51,7 +52,7 @@ impl Open {
 
     /// Closes an idle connection: the oldest one of the address with the most connections.
     fn close_idle(&self) {
-        let mut open = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.connections.lock();
         let mut of_address: HashMap<IpAddr, usize> = HashMap::new();
         for (address, _) in open.values() {
             *of_address.entry(*address).or_default() += 1;
@@ -74,7 +75,7 @@ struct Entered {
 
 impl Drop for Entered {
     fn drop(&mut self) {
-        let mut open = self.open.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.connections.lock();
         open.remove(&self.number);
     }
 }

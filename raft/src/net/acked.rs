@@ -5,8 +5,8 @@
 //! line says to replace it. Positions acknowledged to earlier leaders are unknown, so their loss is not detected.
 
 use crate::types::LogId;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 /// By member: the leader's term, and the newest entry acknowledged in it.
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub(crate) struct Acked {
 impl Acked {
     /// Records that a member has acknowledged the log up to `matched` to the leader of `term`.
     pub(crate) fn note(&self, member: u64, term: u64, matched: Option<LogId>) {
-        let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut members = self.members.lock();
         let known = members.entry(member).or_insert((term, None));
         if known.0 < term {
             *known = (term, None);
@@ -29,7 +29,7 @@ impl Acked {
 
     /// Whether a member that lacks the entry at `lacking` had acknowledged it to the leader of `term`.
     pub(crate) fn went_backwards(&self, member: u64, term: u64, lacking: LogId) -> bool {
-        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = self.members.lock();
         members
             .get(&member)
             .is_some_and(|(known, matched)| *known == term && *matched >= Some(lacking))

@@ -5,11 +5,12 @@ use super::acked::Acked;
 use super::refusals::{LogOnce, Refusals};
 use crate::transport::{Channel, Network};
 use crate::types::Addresses;
+use parking_lot::Mutex;
 use sched_proto::peer::Route;
 use sched_proto::peer::peer_client::PeerClient;
 use sched_trust::KeyHash;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use tonic::transport::Error;
 
 pub(crate) type Client = PeerClient<Channel>;
@@ -94,7 +95,7 @@ impl Peers {
     /// # Errors
     /// The address is invalid. Addresses are checked before they enter a membership.
     pub(crate) fn connect(&self, node: u64, addresses: &Addresses) -> Result<Peer, Error> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         if let Some(peer) = peers
             .get(&node)
             .filter(|peer| peer.addresses.peer_address == addresses.peer_address && peer.addresses.key == addresses.key)
@@ -124,19 +125,12 @@ impl Peers {
 
     /// Returns the connections to a member, if it is known.
     pub(crate) fn get(&self, node: u64) -> Option<Peer> {
-        self.peers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&node)
-            .cloned()
+        self.peers.lock().get(&node).cloned()
     }
 
     /// Drops the connections to nodes that are no longer members.
     pub(crate) fn retain_members(&self, members: &BTreeMap<u64, Addresses>) {
-        self.peers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|node, _| members.contains_key(node));
+        self.peers.lock().retain(|node, _| members.contains_key(node));
         self.refusals.retain_members(members);
     }
 }

@@ -2,9 +2,9 @@
 //! retries forever, so repeated log lines are suppressed.
 
 use crate::types::Addresses;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ pub(crate) struct Refusals {
 
 impl Refusals {
     fn known(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// Records that a member refused a message.
@@ -60,7 +60,7 @@ pub(crate) struct Returned(Mutex<BTreeMap<u64, (String, Instant)>>);
 
 impl Returned {
     pub(crate) fn note(&self, node: u64, address: &str) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.retain(|_, (_, at)| at.elapsed() < RETURNED_REMEMBERED);
         if known.len() < SENDERS_MAX || known.contains_key(&node) {
             known.insert(node, (address.to_owned(), Instant::now()));
@@ -69,7 +69,7 @@ impl Returned {
 
     /// Returns the nodes of the last hour.
     pub(crate) fn list(&self) -> Vec<(NodeId, String)> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         let recent = known.iter().filter(|(_, (_, at))| at.elapsed() < RETURNED_REMEMBERED);
         recent
             .map(|(node, (address, _))| (NodeId(*node), address.clone()))
@@ -99,7 +99,7 @@ impl<T> LogOnce<T> {
 impl<T: Ord> LogOnce<T> {
     /// Whether to log a line about this subject now.
     pub(crate) fn should_log(&self, about: T) -> bool {
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         if logged.get(&about).is_some_and(|at| at.elapsed() < self.interval) {
             return false;
         }
@@ -143,6 +143,6 @@ mod tests {
         assert_eq!((refusals.reason(1), refusals.reason(2)), (None, None));
         // The memory is bounded, however many nodes there are.
         assert!((0..1000).all(|about| about < 4 || refusals.logged.should_log(about)));
-        assert!(refusals.logged.logged.lock().unwrap().len() <= SENDERS_MAX);
+        assert!(refusals.logged.logged.lock().len() <= SENDERS_MAX);
     }
 }

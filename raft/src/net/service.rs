@@ -1,20 +1,18 @@
 //! The gRPC service for peers. Every call is checked for its sender and its receiver. Invalid input ends only that call or stream.
 
 use super::senders::{check_member, check_sender, remote};
-use super::wire;
-use super::{CALL_TIMEOUT, snapshot};
+use super::{CALL_TIMEOUT, snapshot, wire};
 use crate::bootstrap::agreed;
 use crate::core::Core;
-use crate::election;
 use crate::error::ProposeError;
-use crate::join;
 use crate::machine::{Snapshot, SnapshotData, meta_of};
-use crate::reads;
 use crate::role::Leader;
 use crate::transport::Remote;
+use crate::{election, join, reads};
 use futures::{Stream, StreamExt, future, stream};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
+use parking_lot::Mutex;
 use sched_core::text::hex;
 use sched_proto::peer::snapshot_part::Part;
 use sched_proto::peer::{
@@ -24,7 +22,7 @@ use sched_proto::peer::{
 };
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
@@ -295,7 +293,7 @@ async fn append_stream(core: Arc<Core>, remote: Remote, inbound: Streaming<Appen
                 match next_append(&core, &remote, &mut inbound, &mut sender).await {
                     Ok(append) => append.map(|append| (append, (inbound, sender))),
                     Err(status) => {
-                        *bad.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+                        *bad.lock() = Some(status);
                         None
                     }
                 }
@@ -306,7 +304,7 @@ async fn append_stream(core: Arc<Core>, remote: Remote, inbound: Streaming<Appen
         Ok(result) => Ok(wire::append_reply(&result)),
         Err(error) => Err(fatal(&error)),
     });
-    let final_error = stream::once(async move { bad.lock().unwrap_or_else(PoisonError::into_inner).take() });
+    let final_error = stream::once(async move { bad.lock().take() });
     let stop = core.stop.clone().cancelled_owned();
     let final_error = final_error.filter_map(|bad| future::ready(bad.map(Err)));
     Box::pin(replies.chain(final_error).take_until(stop))

@@ -4,9 +4,9 @@ use super::fair::{FairQueue, Ticket};
 use super::{Answer, Origin, refuse};
 use crate::error::ProposeError;
 use crate::options::Options;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::codec::EncodedItem;
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, oneshot};
 
 /// Delay before a retry when the queue is full: the time of some tens of entries.
@@ -76,8 +76,7 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, Lanes> {
-        // No code panics between two changes of the queue, so a poisoned lock still guards consistent data.
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lanes.lock()
     }
 
     /// Returns the number of queued commands.

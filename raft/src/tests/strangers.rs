@@ -2,6 +2,7 @@
 
 use super::support::*;
 use crate::{Channel, EnterError, KeyHolder, Metrics, Replica, enter};
+use parking_lot::Mutex;
 use sched_core::NodeId;
 use sched_proto::peer::join_reply::Outcome;
 use sched_proto::peer::peer_client::PeerClient;
@@ -9,7 +10,7 @@ use sched_proto::peer::{Ballot, JoinRequest, Route, SnapshotHead, SnapshotPart, 
 use sched_trust::{ClusterKey, NodeCertificate, NodeKey, Peer, Trusted};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status};
 use tower::ServiceExt;
@@ -250,7 +251,7 @@ struct OneToken(Mutex<Option<Peer>>);
 impl KeyHolder for OneToken {
     async fn accept(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
         assert!(address.is_some_and(|address| address.is_loopback()));
-        match (token, *self.0.lock().unwrap().get_or_insert(node)) {
+        match (token, *self.0.lock().get_or_insert(node)) {
             ("token", by) if by == node => Ok(()),
             ("token", _) => Err(Status::unauthenticated("the token was already used")),
             _ => Err(Status::unauthenticated("no such token")),

@@ -1,12 +1,13 @@
 //! The accepted connections. Their number is limited, and that of strangers more so: everyone can do a handshake.
 
 use super::{Identity, Remote};
+use parking_lot::Mutex;
 use sched_trust::Peer;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -62,7 +63,7 @@ impl Connections {
             return None;
         };
         let remote = Remote::limited(peer, Some(from.ip().to_canonical()), stranger);
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         open.retain(|remote| !remote.closed().is_cancelled());
         open.push(remote.clone());
         Some(Connection {
@@ -76,7 +77,7 @@ impl Connections {
 
     /// Closes the connections of a node.
     pub(super) fn close(&self, node: u64) {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         let of_node = |remote: &&Remote| remote.peer().is_some_and(|peer| peer.node == node);
         open.iter().filter(of_node).for_each(Remote::close);
     }

@@ -1,7 +1,8 @@
 //! What a node shows to its peers, and how it recognizes them.
 
+use parking_lot::RwLock;
 use sched_trust::{ClusterKey, Fingerprint, KeyHash, NodeCertificate, Plain, ServerTls, TrustError, Trusted};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 /// Text of `/readyz` on the peer port, which has no state of its own.
 const READY: &str = "this is the peer port; ask the client port\n";
@@ -59,7 +60,7 @@ impl Identity {
     ) -> Result<(), TrustError> {
         self.0.tls.replace(&certificate)?;
         self.0.plain.replace(cluster);
-        *self.0.current.write().unwrap_or_else(PoisonError::into_inner) = Current {
+        *self.0.current.write() = Current {
             cluster: trusted,
             certificate,
         };
@@ -85,6 +86,6 @@ impl Identity {
     }
 
     fn current(&self) -> Current {
-        self.0.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.current.read().clone()
     }
 }

@@ -1,8 +1,9 @@
 //! The other end of a connection.
 
+use parking_lot::Mutex;
 use sched_trust::Peer;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
@@ -45,11 +46,11 @@ impl Remote {
 
     /// Records that the node may send messages. So it no longer counts as a stranger, whose time is limited.
     pub(crate) fn admit(&self) {
-        self.0.stranger.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.0.stranger.lock().take();
     }
 
     pub(super) fn is_stranger(&self) -> bool {
-        let stranger = self.0.stranger.lock().unwrap_or_else(PoisonError::into_inner);
+        let stranger = self.0.stranger.lock();
         stranger.is_some()
     }
 

@@ -7,9 +7,9 @@ use crate::net::{
     STREAM_WINDOW_BYTES,
 };
 use futures::{Stream, stream};
+use parking_lot::Mutex;
 use sched_trust::{KeyHash, Listener, Untrusted};
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -81,7 +81,7 @@ impl Network for Tcp {
     }
 
     async fn serve(&self, routes: Routes, stop: CancellationToken) {
-        let Some(listener) = self.listener.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+        let Some(listener) = self.listener.lock().take() else {
             return tracing::error!("the peer port is served already");
         };
         let (tls, plain) = self.identity.tls();

@@ -6,6 +6,7 @@
 use crate::recorder::{Recorder, Start};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _, ready};
+use parking_lot::{Mutex, MutexGuard};
 use sched_client::worker::WorkerClock;
 use sched_client::worker::driver::{Host, drive, no_output};
 use sched_client::worker::link::{Connection, Dial, Link};
@@ -24,7 +25,7 @@ use sched_sim::{Chance, Environment, Mutant, Port, env};
 use sched_worker::journal::{Book, extend};
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -95,10 +96,6 @@ fn boot() -> Duration {
     env.boot() / slowness(&env)
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Actor {
     pub(crate) fn new(
         name: String,
@@ -144,14 +141,16 @@ impl Actor {
 
     /// The machine goes down: no process is left.
     pub(crate) fn kill_processes(&self) {
-        let processes = std::mem::take(&mut *locked(&self.processes));
+        let processes = std::mem::take(&mut *self.processes.lock());
         processes.values().for_each(|process| process.kill.cancel());
     }
 
     /// Tells the worker to leave without its processes.
     pub(crate) fn leave(&self) {
         self.tell(Event::Leave(Duration::from_secs(1)));
-        for (token, _) in locked(&self.processes)
+        for (token, _) in self
+            .processes
+            .lock()
             .iter()
             .filter(|(_, process)| process.result.is_none())
         {
@@ -161,14 +160,14 @@ impl Actor {
 
     fn tell(&self, event: Event) {
         // A worker that is away finds out when it starts.
-        if let Some(tell) = locked(&self.tell).as_ref() {
+        if let Some(tell) = self.tell.lock().as_ref() {
             let _ = tell.send(event);
         }
     }
 
     /// Whether the worker knows how an attempt ended, or will.
     pub(crate) fn knows(&self, token: Token) -> bool {
-        let disk = locked(&self.disk);
+        let disk = self.disk.lock();
         let is_settled = disk.book.settled.contains(&token) && !self.recorder.is_interrupted(token);
         disk.book.open.contains_key(&token) || is_settled
     }
@@ -188,7 +187,7 @@ impl Actor {
 
     async fn run(self: Arc<Self>, port: Port, mut chance: Chance) {
         let (tell, events) = mpsc::unbounded_channel();
-        *locked(&self.tell) = Some(tell.clone());
+        *self.tell.lock() = Some(tell.clone());
         let recovered = self.recover();
         let identity = Identity {
             name: self.name.clone(),
@@ -206,8 +205,8 @@ impl Actor {
         tokio::spawn(write(self.clone(), port.life.clone(), chance, records, tell));
         // Before the first Hello, as the product does.
         let number = env().draw(Chance::number);
-        locked(&self.disk).append(&[Record::Opening { number }]);
-        let state = locked(&self.disk).state();
+        self.disk.lock().append(&[Record::Opening { number }]);
+        let state = self.disk.lock().state();
         let mut engine = Engine::new(identity, state, recovered, boot());
         engine.handle(Event::Nodes(nodes), boot());
         let mut machine = Machine {
@@ -237,8 +236,8 @@ impl Actor {
         if env().is(Mutant::JournalNotRead) {
             return Recovered::nothing();
         }
-        let mut recovered = locked(&self.disk).book.recovered(self.wall());
-        let processes = locked(&self.processes);
+        let mut recovered = self.disk.lock().book.recovered(self.wall());
+        let processes = self.processes.lock();
         for record in &recovered.open {
             let Record::Started { token, .. } = record else {
                 continue;
@@ -276,7 +275,7 @@ async fn write(
         }
         let marks = batch.iter().filter_map(Record::mark).collect();
         let state = {
-            let mut disk = locked(&actor.disk);
+            let mut disk = actor.disk.lock();
             disk.append(&batch);
             disk.state()
         };
@@ -319,7 +318,7 @@ impl Machine {
             lease: (job.delivery == Delivery::AtLeastOnce).then_some(job.lease),
             result: None,
         };
-        locked(&actor.processes).insert(job.token, supervised);
+        actor.processes.lock().insert(job.token, supervised);
         tokio::spawn(process(actor, job, kill));
     }
 }
@@ -343,7 +342,7 @@ async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken) {
     let (run, token): (RunId, Token) = (job.run, job.token);
     actor.recorder.ended(&env, run, token, verdict == Verdict::Success);
     // Nothing is left of it if the machine has died.
-    if let Some(process) = locked(&actor.processes).get_mut(&token) {
+    if let Some(process) = actor.processes.lock().get_mut(&token) {
         let result = RunResult::new(verdict, begun, actor.wall());
         process.result = Some(result.clone());
         actor.tell(Event::Ended(token, result));
@@ -367,12 +366,12 @@ impl Host for Machine {
         match order {
             Order::Write(record) => {
                 if let Record::Recorded { token } = &record {
-                    locked(&self.actor.processes).remove(token);
+                    self.actor.processes.lock().remove(token);
                 }
                 self.write(record);
             }
             Order::Opened => {
-                if let Some(number) = locked(&self.actor.disk).book.openings.last().copied() {
+                if let Some(number) = self.actor.disk.lock().book.openings.last().copied() {
                     self.write(Record::Opened { number });
                 }
                 let number = self.env.draw(Chance::number);
@@ -390,7 +389,7 @@ impl Host for Machine {
                     .finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
             },
             Order::Stop(token, _, cause) => {
-                let processes = locked(&self.actor.processes);
+                let processes = self.actor.processes.lock();
                 let Some(process) = processes.get(&token).filter(|process| process.result.is_none()) else {
                     return;
                 };

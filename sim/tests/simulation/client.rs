@@ -2,6 +2,7 @@
 //! request key until it is answered.
 
 use crate::faults::Focus;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::ids::{RunId, TaskId};
 use sched_proto::convert;
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -15,8 +16,8 @@ use sched_raft::Channel;
 use sched_sim::{Chance, Environment, Port, client_address, env};
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -67,7 +68,7 @@ pub(crate) struct Answers {
 
 impl Answers {
     pub(crate) fn told(&self) -> MutexGuard<'_, BTreeMap<String, Told>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.told.lock()
     }
 }
 

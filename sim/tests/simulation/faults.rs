@@ -1,10 +1,11 @@
 //! Faults of nodes, workers and the network.
 
 use crate::actor::Actor;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
 use sched_sim::{Chance, Environment, Host, Port, Weather};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +33,7 @@ impl Seat {
     }
 
     fn port(&self) -> MutexGuard<'_, Port> {
-        self.port.lock().unwrap_or_else(PoisonError::into_inner)
+        self.port.lock()
     }
 
     /// Crashes the worker, or its whole machine with all processes.

@@ -1,5 +1,6 @@
 //! Records every start and end of a process by true time, independently of the product.
 
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::codec::{self, Kind};
 use sched_core::ids::{RunId, Token};
 use sched_core::run::{AttemptEnd, Run};
@@ -7,7 +8,6 @@ use sched_core::tables::{Change, Key, Meta, Table};
 use sched_engine::Cause;
 use sched_sim::Environment;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Maximum time by which a process may start early: leader time may be ahead of a quorum's clocks.
@@ -52,7 +52,7 @@ pub(crate) struct Start {
 
 impl Recorder {
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Records the start of a process, and checks that it is allowed.

@@ -172,17 +172,17 @@ pub(crate) fn seeds(
     failures_max: usize,
 ) -> Vec<Outcome> {
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
-    let seeds = std::sync::Mutex::new(seeds);
-    let outcomes = std::sync::Mutex::new(Vec::new());
-    let locked = |outcomes: &std::sync::Mutex<Vec<Outcome>>| {
-        let outcomes = outcomes.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let seeds = parking_lot::Mutex::new(seeds);
+    let outcomes = parking_lot::Mutex::new(Vec::new());
+    let locked = |outcomes: &parking_lot::Mutex<Vec<Outcome>>| {
+        let outcomes = outcomes.lock();
         outcomes.iter().filter(|outcome| !outcome.findings.is_empty()).count()
     };
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 while locked(&outcomes) < failures_max {
-                    let next = seeds.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next();
+                    let next = seeds.lock().next();
                     let Some(next) = next else { return };
                     let mut outcome = seed(next, mutant);
                     if outcome.findings.is_empty() && std::env::var_os("SIM_LOG").is_none() {
@@ -190,15 +190,12 @@ pub(crate) fn seeds(
                         outcome.log.clear();
                         outcome.log.shrink_to_fit();
                     }
-                    outcomes
-                        .lock()
-                        .unwrap_or_else(std::sync::PoisonError::into_inner)
-                        .push(outcome);
+                    outcomes.lock().push(outcome);
                 }
             });
         }
     });
-    outcomes.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner)
+    outcomes.into_inner()
 }
 
 /// Returns random seeds derived from one.

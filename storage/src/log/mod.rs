@@ -14,7 +14,7 @@ mod tail;
 mod witness;
 mod writer;
 
-use crate::dir::{GroupContext, locked};
+use crate::dir::GroupContext;
 use crate::error::{REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{Done, Durable, LogStats, LogStore};
@@ -22,10 +22,11 @@ use crate::record::LogPosition;
 use bytes::Bytes;
 use disk::Disk;
 use inventory::{Inventory, fingerprint};
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
 use tail::Tail;
 use tokio::sync::oneshot;
@@ -139,7 +140,7 @@ impl RocksLog {
     fn order(&self, change: impl FnOnce(&mut LogState) -> Result<Option<Change>>) -> Ticket {
         let log = self.log();
         let folder = log.disk.folder.clone();
-        let mut state = locked(&log.state);
+        let mut state = log.state.lock();
         let changed = match state.refusal() {
             Some(e) => Err(e),
             None => change(&mut state),
@@ -167,7 +168,7 @@ impl LogStore for RocksLog {
             .iter()
             .map(|(index, bytes)| fingerprint(*index, bytes))
             .collect();
-        let mut state = locked(&log.state);
+        let mut state = log.state.lock();
         let first = match state.accepts(&log.disk.folder, &entries) {
             Ok(first) => first,
             Err(e) => {
@@ -240,7 +241,7 @@ impl LogStore for RocksLog {
 
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()> {
         let log = self.log();
-        let mut state = locked(&log.state);
+        let mut state = log.state.lock();
         if let Some(e) = state.refusal() {
             return Err(e);
         }
@@ -250,7 +251,9 @@ impl LogStore for RocksLog {
     }
 
     fn vote(&self) -> Option<Bytes> {
-        locked(&self.log().state)
+        self.log()
+            .state
+            .lock()
             .inventory
             .standing()
             .vote
@@ -259,22 +262,22 @@ impl LogStore for RocksLog {
     }
 
     fn purged(&self) -> Option<LogPosition> {
-        locked(&self.log().state).inventory.standing().purged
+        self.log().state.lock().inventory.standing().purged
     }
 
     fn committed(&self) -> Option<LogPosition> {
-        locked(&self.log().state).committed
+        self.log().state.lock().committed
     }
 
     fn first_index(&self) -> Option<u64> {
-        let state = locked(&self.log().state);
+        let state = self.log().state.lock();
         let first = state.inventory.standing().first;
         (first < state.tail.next()).then_some(first)
     }
 
     fn last_entry(&self) -> Result<Option<(u64, Bytes)>> {
         let next = {
-            let state = locked(&self.log().state);
+            let state = self.log().state.lock();
             if state.inventory.standing().first == state.tail.next() {
                 return Ok(None);
             }
@@ -380,7 +383,7 @@ fn check_not_shortened(folder: &Path, seen: u64, number: u64) -> Result<()> {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        locked(&self.log.state).closing = true;
+        self.log.state.lock().closing = true;
         self.log.wake.notify_one();
         if let Some(writer) = self.writer.take() {
             // If a callback drops the last handle, this is the writer thread itself. It then ends on its own.

@@ -1,7 +1,6 @@
 //! Reads log entries: recent ones from memory, older ones from disk.
 
 use super::{Log, LogState};
-use crate::dir::locked;
 use crate::error::{REJOIN, Result, StorageError};
 use bytes::Bytes;
 
@@ -67,15 +66,15 @@ impl Read {
 impl Log {
     /// See [`crate::LogStore::read`].
     pub(super) fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>> {
-        let mut read = Read::start(&locked(&self.state), from, to, max_bytes);
+        let mut read = Read::start(&self.state.lock(), from, to, max_bytes);
         loop {
-            let step = read.take_from_memory(&locked(&self.state));
+            let step = read.take_from_memory(&self.state.lock());
             match step {
                 Step::Done => return Ok(read.found),
-                Step::Again => read = Read::start(&locked(&self.state), from, to, max_bytes),
+                Step::Again => read = Read::start(&self.state.lock(), from, to, max_bytes),
                 Step::Disk(before) => {
                     let missing = self.disk.read(&mut read, before)?;
-                    let state = locked(&self.state);
+                    let state = self.state.lock();
                     if state.removals != read.removals {
                         // Entries were removed during the read, and may be among those found.
                         read = Read::start(&state, from, to, max_bytes);

@@ -3,14 +3,13 @@
 use super::disk::key;
 use super::inventory::Standing;
 use super::{Done, Log, Witness};
-use crate::dir::locked;
 use crate::error::{Result, StorageError};
 use crate::record::LogPosition;
 use crate::rocks::LOG_ENTRIES;
 use bytes::Bytes;
 use rocksdb::{WriteBatch, WriteOptions};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
 /// Maximum size of a batch. Larger batches would delay their first writer without reducing the load on the disk.
@@ -77,7 +76,7 @@ impl Writer {
 
     /// Waits for work. Returns `None` when the log is closed.
     fn next(&self) -> Option<Work> {
-        let mut state = locked(&self.log.state);
+        let mut state = self.log.state.lock();
         // The commit marker is not worth a write of its own: it waits for the next write or for the shutdown.
         while state.queue.is_empty() {
             if state.closing {
@@ -86,7 +85,7 @@ impl Writer {
                 }
                 return None;
             }
-            state = self.log.wake.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.log.wake.wait(&mut state);
         }
         let mut writes = Vec::with_capacity(state.queue.len());
         let mut bytes = 0;
@@ -154,7 +153,7 @@ impl Writer {
 
     fn completed(&self, work: Work) {
         if let Some(last) = work.writes.last() {
-            locked(&self.log.state).tail.evict(last.standing.number);
+            self.log.state.lock().tail.evict(last.standing.number);
         }
         let purged = work.writes.iter().filter_map(|w| match w.change {
             Change::Purge { first, upto } if first < upto => Some((first, upto)),
@@ -180,7 +179,7 @@ impl Writer {
 
     fn failed(&self, work: Work, e: StorageError) {
         tracing::error!(error = %e, "log write failed; the log is closed");
-        locked(&self.log.state).failure = Some(e.clone());
+        self.log.state.lock().failure = Some(e.clone());
         for write in work.writes {
             (write.done)(Err(e.clone()));
         }
@@ -195,7 +194,7 @@ struct CloseOnExit {
 impl Drop for CloseOnExit {
     fn drop(&mut self) {
         let (waiting, refusal) = {
-            let mut state = locked(&self.log.state);
+            let mut state = self.log.state.lock();
             let ended = || StorageError::misuse(&self.log.disk.folder, "the log's writer thread has ended");
             state.failure.get_or_insert_with(ended);
             (std::mem::take(&mut state.queue), state.refusal())

@@ -1,18 +1,19 @@
 //! Snapshots on disk.
 
 use super::manifest::{MANIFEST_FILE, Manifest, ManifestFile};
-use crate::dir::{GroupContext, locked};
+use crate::dir::GroupContext;
 use crate::error::{DROP_SNAPSHOT, Result, StorageError};
 use crate::files::{self, Scratch};
 use crate::interface::SnapshotReader;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 /// Subfolder of the snapshots in the group's folder.
 const FOLDER: &str = "snap";
@@ -59,13 +60,13 @@ impl StoredSnapshots {
     }
 
     pub(crate) fn newest(&self) -> Option<StoredReader> {
-        locked(&self.list).last().map(|stored| StoredReader {
+        self.list.lock().last().map(|stored| StoredReader {
             stored: Arc::clone(stored),
         })
     }
 
     pub(super) fn find(&self, id: &str) -> Option<StoredReader> {
-        let list = locked(&self.list);
+        let list = self.list.lock();
         list.iter().find(|s| s.manifest.id == id).map(|stored| StoredReader {
             stored: Arc::clone(stored),
         })
@@ -85,7 +86,7 @@ impl StoredSnapshots {
         let folder = self.folder().join(&manifest.id);
         files.keep_as(&folder)?;
         let stored = Arc::new(Stored::new(&self.context, folder, manifest));
-        let mut list = locked(&self.list);
+        let mut list = self.list.lock();
         list.push(Arc::clone(&stored));
         list.sort_by_key(|s| s.order());
         Ok(StoredReader { stored })
@@ -93,7 +94,7 @@ impl StoredSnapshots {
 
     /// Marks all but the newest snapshots for removal.
     pub(super) fn prune(&self) {
-        let mut list = locked(&self.list);
+        let mut list = self.list.lock();
         // Keep at least one, because the log is purged up to it.
         let kept = self.context.shared.options().snapshots_kept.max(1);
         let old = list.len().saturating_sub(kept);
@@ -174,7 +175,7 @@ impl StoredReader {
 
     /// Verifies a file against the manifest, once per process.
     fn verify_file(&self, name: &str, remedy: &'static str) -> Result<()> {
-        if locked(&self.stored.verified).contains(name) {
+        if self.stored.verified.lock().contains(name) {
             return Ok(());
         }
         let Some(file) = self.manifest().file(name) else {
@@ -188,7 +189,7 @@ impl StoredReader {
 
     /// Marks a file as verified, after it has just been hashed.
     pub(super) fn mark_verified(&self, name: &str) {
-        locked(&self.stored.verified).insert(name.to_owned());
+        self.stored.verified.lock().insert(name.to_owned());
     }
 
     /// Returns the manifest's entry of a table file if `path` is a link to it. Its hash is known, because RocksDB never changes such files.

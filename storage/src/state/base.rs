@@ -3,13 +3,13 @@
 use super::buffer::{Buffer, Hidden, Outcome, Query};
 use super::db::StateDb;
 use super::gaps::{Found, Gaps, SKIPPED_MIN, after};
-use crate::dir::locked;
 use crate::error::Result;
+use parking_lot::Mutex;
 use rocksdb::perf::PerfContext;
 use rocksdb::{DBRawIterator, PerfMetric, ReadOptions, ReadTier, Snapshot};
 use sched_core::tables::{Pair, Table};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 self_cell::self_cell!(
     /// A RocksDB snapshot together with its database, in one owned value.
@@ -89,9 +89,9 @@ impl Base {
 
     /// Takes over the gaps that scans have found in the state before a buffer was written.
     pub(super) fn inherit_gaps(&self, before: &Self, written: &Buffer) {
-        let known = locked(&before.gaps).clone();
+        let known = before.gaps.lock().clone();
         let rest = |table: Table| known[table as usize].without(|from, to| written.keys_put(table, from, to));
-        *locked(&self.gaps) = Table::ALL.map(rest).map(Arc::new);
+        *self.gaps.lock() = Table::ALL.map(rest).map(Arc::new);
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8], reach: Reach) -> Result<Option<Vec<u8>>> {
@@ -145,7 +145,7 @@ impl Base {
     fn scan_with(&self, mut options: ReadOptions, query: Query<'_>, is_hidden: Hidden<'_>) -> Result<Vec<Pair>> {
         let db = self.db();
         options.set_iterate_range(query.from.to_vec()..query.to.to_vec());
-        let known = locked(&self.gaps)[query.table as usize].clone();
+        let known = self.gaps.lock()[query.table as usize].clone();
         let mut scan = Scan {
             iterator: db.db()?.raw_iterator_cf_opt(db.table(query.table)?, options),
             query,
@@ -161,7 +161,7 @@ impl Base {
         let status = scan.iterator.status();
         status.map_err(|e| db.use_error("scan the tables", &e))?;
         if !scan.found.is_empty() {
-            Arc::make_mut(&mut locked(&self.gaps)[query.table as usize]).learn(scan.found);
+            Arc::make_mut(&mut self.gaps.lock()[query.table as usize]).learn(scan.found);
         }
         Ok(pairs)
     }

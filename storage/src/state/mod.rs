@@ -17,7 +17,7 @@ mod gaps;
 mod view;
 mod writer;
 
-use crate::dir::{GroupContext, locked};
+use crate::dir::GroupContext;
 use crate::error::{DROP_SNAPSHOT, REBUILD, REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{SnapshotReader, StateStore, StateView};
@@ -27,8 +27,9 @@ use arc_swap::ArcSwap;
 use base::Reach;
 use current::Current;
 use db::StateDb;
+use parking_lot::Mutex;
 use sched_core::tables::Changes;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use view::{LayeredView, Layers};
 use writer::Writer;
 
@@ -58,10 +59,10 @@ impl Inner {
 
     /// Writes all batches so far to the database, and returns it. Other batches can be added meanwhile.
     fn write_back(&self) -> Result<Arc<StateDb>> {
-        let before = locked(&self.writing).0.write_back();
+        let before = self.writing.lock().0.write_back();
         before.finish()?;
         let last = {
-            let writer = &mut locked(&self.writing).0;
+            let writer = &mut self.writing.lock().0;
             // Otherwise the buffer is sealed already, or the tables are replaced.
             if Arc::ptr_eq(&writer.write_back(), &before) {
                 self.seal(writer)?;
@@ -124,7 +125,7 @@ impl RocksState {
 
     /// Atomically replaces the tables with those of a stored, verified snapshot. Durable when this returns.
     pub(crate) fn replace(&self, snapshot: &StoredReader) -> Result<()> {
-        let (writer, current) = &mut *locked(&self.inner.writing);
+        let (writer, current) = &mut *self.inner.writing.lock();
         let db = StateDb::from_snapshot(&self.inner.context, current, snapshot, DROP_SNAPSHOT)?;
         let replaced = std::mem::replace(writer, Writer::new(db)?);
         replaced.layers().base.db().remove_when_closed();
@@ -135,7 +136,7 @@ impl RocksState {
 
 impl StateStore for RocksState {
     fn write(&self, changes: Changes, applied: &Applied) -> Result<()> {
-        let writer = &mut locked(&self.inner.writing).0;
+        let writer = &mut self.inner.writing.lock().0;
         if self.is_full(writer) {
             self.inner.seal(writer)?;
         }
@@ -152,7 +153,7 @@ impl StateStore for RocksState {
     }
 
     fn view_without_waiting(&self) -> Option<StateView> {
-        let writer = &locked(&self.inner.writing).0;
+        let writer = &self.inner.writing.lock().0;
         let must_wait = writer.is_busy() && self.is_full(writer);
         (!must_wait).then(|| Box::new(LayeredView::new(writer.layers().clone(), Reach::Memory)) as StateView)
     }

@@ -3,9 +3,10 @@
 use super::base::{Base, Reach};
 use super::buffer::{Batch, Buffer, Hidden, Query};
 use crate::error::Result;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sched_core::Fault;
 use sched_core::tables::{Pair, Table, View};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 type Read<T> = std::result::Result<T, Fault>;
 
@@ -19,11 +20,11 @@ impl SharedBuffer {
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Buffer> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Buffer> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.write()
     }
 }
 

@@ -5,6 +5,7 @@ use super::shim::Tools;
 use crate::checker::{Answer, Call, Delivery, Operation, Plan, Reply, TaskAsked};
 use crate::{Cluster, tasks};
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sched_client::{Client, ClientError, Options};
@@ -12,8 +13,8 @@ use sched_core::ids::TaskRef;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -141,7 +142,7 @@ impl Workload {
         while let Some(ended) = self.callers.join_next().await {
             ended??;
         }
-        let mut asked = self.shared.asked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut asked = self.shared.asked.lock();
         Ok((std::mem::take(&mut asked.tasks), std::mem::take(&mut asked.operations)))
     }
 }
@@ -160,11 +161,7 @@ impl Shared {
         if matches!(task.answer, Answer::Accepted { .. }) {
             self.accepted.fetch_add(1, Ordering::Relaxed);
         }
-        self.asked
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .tasks
-            .push(task);
+        self.asked.lock().tasks.push(task);
     }
 
     /// Returns a named task whose process reports to the recorder.
@@ -432,12 +429,7 @@ async fn calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Result<()> {
                 call,
                 reply,
             };
-            shared
-                .asked
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .operations
-                .push(operation);
+            shared.asked.lock().operations.push(operation);
             // Let callers meet at the same task, and leave capacity for other load.
             sleep(Duration::from_millis(rng.random_range(0..120))).await;
         }

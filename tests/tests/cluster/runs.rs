@@ -2,10 +2,11 @@
 
 use crate::{LIMIT, SOON, rows, text};
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
 use sched_tests::{Plan, Recorder, eventually, scenario, share};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -241,7 +242,7 @@ impl Server {
                 } else {
                     "404 Not Found"
                 };
-                kept.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+                kept.lock().push(request);
                 let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
                 // The client may have disconnected.
                 let _ = stream.write_all(answer.as_bytes()).await;
@@ -251,7 +252,7 @@ impl Server {
     }
 
     fn requests(&self) -> Vec<String> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.requests.lock().clone()
     }
 }
 

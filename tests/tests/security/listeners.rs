@@ -2,13 +2,14 @@
 
 use crate::{LIMIT, SOON, token};
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use sched_proto::v1::schedule::Form;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::{metadata, v1};
 use sched_tests::{Plan, cli, eventually, scenario, tasks};
 use sched_trust::{ClusterKey, NodeKey, ServerTls, Token};
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::Request;
@@ -48,7 +49,7 @@ impl Eavesdropper {
                     let mut bytes = Vec::new();
                     // A client that hangs up is what the tests expect.
                     let _ = listen(stream, answer, &mut bytes).await;
-                    kept.lock().unwrap_or_else(PoisonError::into_inner).push(bytes);
+                    kept.lock().push(bytes);
                 });
             }
         });
@@ -57,7 +58,7 @@ impl Eavesdropper {
 
     /// Returns what each ended connection has sent so far.
     fn notes(&self) -> Vec<Vec<u8>> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.notes.lock().clone()
     }
 
     /// Waits for the end of a connection, and returns what each has sent.

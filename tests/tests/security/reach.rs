@@ -2,6 +2,7 @@
 
 use crate::{SOON, set_rules};
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use sched_proto::v1;
 use sched_proto::v1::action::Kind;
 use sched_proto::v1::schedule::Form;
@@ -9,7 +10,7 @@ use sched_tests::{Cluster, Plan, Site, eventually, ports, scenario, tasks};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -89,10 +90,7 @@ impl Trap {
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 if let Ok(at) = stream.local_addr() {
-                    noted
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .insert(at.ip().to_canonical());
+                    noted.lock().insert(at.ip().to_canonical());
                 }
                 tokio::spawn(async move {
                     let mut request = [0; 4096];
@@ -107,7 +105,7 @@ impl Trap {
     }
 
     fn reached(&self) -> BTreeSet<IpAddr> {
-        self.reached.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.reached.lock().clone()
     }
 }
 

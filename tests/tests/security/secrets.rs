@@ -2,12 +2,13 @@
 
 use crate::{LIMIT, SOON, audit};
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use sched_proto::v1;
 use sched_tests::{Cluster, Plan, eventually, scenario, tasks};
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -225,7 +226,7 @@ impl Server {
                 let length = request.len();
                 let answer =
                     format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{request}");
-                kept.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+                kept.lock().push(request);
                 // The client may have gone.
                 let _ = stream.write_all(answer.as_bytes()).await;
             }
@@ -234,6 +235,6 @@ impl Server {
     }
 
     fn requests(&self) -> Vec<String> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.requests.lock().clone()
     }
 }

@@ -6,11 +6,12 @@
 use super::visit::Content;
 use super::words::length;
 use crate::problem::Problem;
+use parking_lot::Mutex;
 use sched_proto::v1::FailureKind;
 use std::collections::HashMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -88,7 +89,7 @@ impl Renders {
     }
 
     fn entry(&self, key: String, change: u64) -> Arc<Entry> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         let is_new = |entry: &Arc<Entry>| entry.change >= change && entry.began.elapsed() < AGE_MAX;
         let before = kept.get(&key);
         if let Some(entry) = before.filter(|entry| is_new(entry)) {

@@ -1,13 +1,13 @@
 //! Rules of Landlock that hide the worker's files. Building them takes up to 20 ms, so they are used for all commands until a folder above a
 //! hidden file changes.
 
+use parking_lot::Mutex;
 use sched_supervisor::Ruleset;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::{fs, io};
 
 /// Namespaces whose rules are kept. Each costs some KiB of the kernel's memory.
 const KEPT_MAX: usize = 64;
@@ -43,7 +43,7 @@ impl Rulesets {
     pub(super) fn showing(&self, shown: &Path) -> io::Result<Arc<Ruleset>> {
         let state = State::of(&self.hidden)?;
         // Others wait: they need the same rules.
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         if let Some((known, rules)) = kept.get(shown)
             && *known == state
         {

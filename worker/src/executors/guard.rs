@@ -3,13 +3,13 @@
 //! A name can resolve to anything, and to something else a moment later. So the check is part of the connection: the client looks the name up
 //! itself, and dials only the addresses that have passed.
 
+use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, redirect};
 use sched_core::reach::Reach;
 use sched_core::text::chain;
 use std::error::Error;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Until a connection is made; the timeout of the whole exchange may be shorter.
@@ -32,7 +32,7 @@ static CLIENTS: Mutex<Vec<(Reach, Client)>> = Mutex::new(Vec::new());
 /// # Errors
 /// The client cannot be created, because this process has no TLS provider or the system no trusted certificates.
 pub fn guarded_client(reach: &Reach) -> Result<Client, String> {
-    let mut clients = CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut clients = CLIENTS.lock();
     let known = clients.iter().position(|(known, _)| known == reach);
     let entry = match known {
         Some(at) => clients.remove(at),

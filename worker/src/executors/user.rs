@@ -1,12 +1,12 @@
 //! The users of this machine, as far as a process needs to know its own: from files or a directory service, as the system is set up.
 
 use nix::unistd::{self, Gid, Uid, getgrouplist};
+use parking_lot::{Mutex, MutexGuard};
 use sched_supervisor::birth::Credentials;
 use sched_supervisor::boot;
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Of users that no list knows.
@@ -53,8 +53,7 @@ impl Users {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Duration, User)>> {
-        // Each change is a single step.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,9 +1,10 @@
 //! The thread that owns the file: takes whatever waits, makes it durable, says so.
 
 use super::file::JournalFile;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use sched_engine::{Event, Record};
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
@@ -45,8 +46,7 @@ pub(super) struct Queue {
 
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing panics between two changes of the queue.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -102,7 +102,7 @@ impl Writer {
                 }
             }
             Writer::Inline(scribe) => {
-                let mut scribe = scribe.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut scribe = scribe.lock();
                 if let Some(scribe) = scribe.as_mut() {
                     scribe.carry_out(vec![order]);
                 }
@@ -122,7 +122,7 @@ impl Writer {
                     tracing::error!("the thread that writes the journal has failed");
                 }
             }
-            Writer::Inline(scribe) => *scribe.get_mut().unwrap_or_else(PoisonError::into_inner) = None,
+            Writer::Inline(scribe) => *scribe.get_mut() = None,
         }
     }
 }
@@ -138,21 +138,17 @@ fn next(queue: &Queue) -> Option<Vec<Order>> {
     let mut state = queue.lock();
     loop {
         let left = state.due.map(|due| due.saturating_duration_since(Instant::now()));
-        state = match left {
+        match left {
             None if state.closed => return None,
-            None => queue.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
+            None => queue.wake.wait(&mut state),
             Some(left) if left.is_zero() || state.closed => {
                 state.due = None;
                 return Some(std::mem::take(&mut state.orders));
             }
             Some(left) => {
-                queue
-                    .wake
-                    .wait_timeout(state, left)
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .0
+                queue.wake.wait_for(&mut state, left);
             }
-        };
+        }
     }
 }
 

@@ -6,11 +6,12 @@ use super::writer::Progress;
 use super::{OutputId, OutputLimits};
 use crate::WorkerClock;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::{RunId, Timestamp};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
@@ -167,8 +168,7 @@ impl OutputStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic while it is held cannot leave the index worse than incomplete.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Adds what an earlier life left. What has begun anew meanwhile is newer.

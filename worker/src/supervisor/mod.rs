@@ -16,6 +16,7 @@ use crate::stop::{Cause, StopSignal, Urgency};
 use crate::wire::Job;
 use cgroup::Cgroups;
 use idle::{Idle, Supervisor};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Signal, kill_process};
 use sched_core::Token;
@@ -33,7 +34,7 @@ use std::io::{self, ErrorKind, PipeWriter};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::process::Command;
@@ -324,12 +325,12 @@ impl Supervision {
 impl Inner {
     fn server(&self) -> MutexGuard<'_, Option<ForkServer>> {
         // Each change is a single step.
-        self.server.lock().unwrap_or_else(PoisonError::into_inner)
+        self.server.lock()
     }
 
     fn idle(&self) -> MutexGuard<'_, Idle> {
         // Each change is a single step.
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 
     /// Sends a [`request`] to an idle supervisor with this view, if there is one. Drops those that have exited.

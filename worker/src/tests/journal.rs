@@ -282,12 +282,12 @@ fn the_first_error_of_a_sync_is_the_last_write() {
 #[tokio::test]
 async fn runs_that_start_together_share_a_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let (gate, syncs) = (Arc::new(std::sync::Mutex::new(())), Arc::new(AtomicUsize::new(0)));
+    let (gate, syncs) = (Arc::new(parking_lot::Mutex::new(())), Arc::new(AtomicUsize::new(0)));
     let sync = {
         let (gate, syncs) = (gate.clone(), syncs.clone());
         move |file: &File| {
             syncs.fetch_add(1, Ordering::Relaxed);
-            drop(gate.lock().unwrap());
+            drop(gate.lock());
             file.sync_data()
         }
     };
@@ -297,7 +297,7 @@ async fn runs_that_start_together_share_a_sync() {
     };
     let (mut journal, _) = Journal::open(dir.path(), options, Timestamp::EPOCH).unwrap();
     let before = syncs.load(Ordering::Relaxed);
-    let closed = gate.lock().unwrap();
+    let closed = gate.lock();
     (1..=1000).for_each(|n| journal.write(started(n)));
     drop(closed);
     let mut durable = 0;

@@ -1,10 +1,10 @@
 use super::*;
 use crate::stop::{Cause, Stopper};
 use crate::tests::{Bench, job};
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sched_core::run::{RunResult, Verdict};
-use std::sync::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -245,7 +245,7 @@ async fn choosy_relay(refused: &'static [(&'static str, &'static str)]) -> (Rela
             if told.contains(&"DATA".to_owned()) {
                 let accepted = told.iter().filter(|line| answer(line).is_none());
                 let to = accepted.filter_map(|line| line.strip_prefix("RCPT TO:"));
-                got.lock().unwrap().extend(to.map(str::to_owned));
+                got.lock().extend(to.map(str::to_owned));
             }
         }
     });
@@ -263,7 +263,7 @@ async fn choosy_relay(refused: &'static [(&'static str, &'static str)]) -> (Rela
 async fn who_got_it(taken: &Mutex<Vec<String>>, expected: usize) -> Vec<String> {
     let all = tokio::time::timeout(Duration::from_secs(20), async {
         loop {
-            let now = taken.lock().unwrap().clone();
+            let now = taken.lock().clone();
             if now.len() >= expected {
                 return now;
             }
@@ -347,7 +347,7 @@ async fn a_relay_that_closes_the_connection_is_asked_again_for_all() {
         "{:?}",
         finished.verdict
     );
-    assert_eq!((finished.result, taken.lock().unwrap().len()), (Vec::new(), 0));
+    assert_eq!((finished.result, taken.lock().len()), (Vec::new(), 0));
 }
 
 #[test]

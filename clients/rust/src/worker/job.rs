@@ -3,6 +3,7 @@
 use super::output::Output;
 use super::stop::{Cause, StopSignal, Urgency};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use sched_core::trace::TraceContext;
 use sched_core::{RunId, Timestamp, Token};
@@ -12,7 +13,7 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -226,7 +227,7 @@ pub(super) struct Heard {
 
 impl Heard {
     fn tokens(&self) -> MutexGuard<'_, BTreeSet<Token>> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokens.lock()
     }
 
     /// Adds an attempt.
@@ -283,7 +284,7 @@ impl Said {
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
         // The data stays consistent if a handler panics: each change is one assignment.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     fn progress(&self, percent: Option<u32>, message: String) {

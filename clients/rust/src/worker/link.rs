@@ -8,13 +8,14 @@ use crate::endpoint::{Bearer, Service};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use sched_core::text::chain;
 use sched_proto::metadata::RELAY;
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_trust::{Trusted, Untrusted};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -91,7 +92,7 @@ impl Grpc {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// Logs a failure, and returns its reason. The worker keeps dialling, so a repetition is not logged.

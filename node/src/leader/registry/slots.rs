@@ -5,13 +5,13 @@
 
 use super::{Entry, State, names_of_drained};
 use crate::state;
+use parking_lot::MutexGuard;
 use sched_core::Fault;
 use sched_core::ids::{RunId, SessionId, Token};
 use sched_core::plan::Demands;
 use sched_core::session::serves;
 use sched_core::tables::View;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::MutexGuard;
 
 /// Order in which workers get runs: those that only prefetch last, and the least loaded one first.
 type Rank = (bool, u32, SessionId);

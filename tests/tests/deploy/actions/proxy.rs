@@ -1,8 +1,9 @@
 //! Stands between a worker and its container engine, and spoils single exchanges.
 
+use parking_lot::Mutex;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -66,7 +67,7 @@ impl Proxy {
 
     /// Spoils the next exchange whose first line contains `part`.
     pub(crate) fn spoil(&self, part: &'static str, fault: Fault) {
-        *self.plan.next.lock().unwrap_or_else(PoisonError::into_inner) = Some((part, fault));
+        *self.plan.next.lock() = Some((part, fault));
     }
 
     /// Waits until a request is held.
@@ -90,7 +91,7 @@ impl Drop for Proxy {
 
 impl Plan {
     fn fault_of(&self, line: &str) -> Option<Fault> {
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next.lock();
         let (_, fault) = next.take_if(|(part, _)| line.contains(*part))?;
         Some(fault)
     }
