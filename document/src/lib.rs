@@ -30,7 +30,7 @@ pub use document::Document;
 pub use field::{ACTIONS, Field, Form, SCHEDULES, field, fields, name};
 pub use instant::instant;
 pub use next::{ClockChange, Explained, next_occurrences};
-pub use read::{Unreadable, may_repeat, parse, parse_field, read};
+pub use read::{Unreadable, parse, parse_field, read, read_remote};
 pub use schema::file_schema;
 pub use slot::size;
 pub use task::{Context, Task};

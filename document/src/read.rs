@@ -7,13 +7,13 @@
 
 use crate::document::{Document, Reading, TASKS};
 use crate::field::{Form, field};
+use crate::yaml::{self, Aliases};
 use sched_core::Reject;
 use sched_core::text::shortened;
 use sched_proto::v1;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, Visitor};
-use std::collections::HashSet;
 use std::fmt;
 
 /// Reads every task of a text. The ending of `name` decides whether it is JSON. Without an ending, a text that begins like JSON and is JSON
@@ -22,6 +22,18 @@ use std::fmt;
 /// # Errors
 /// Names the invalid part and its position.
 pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
+    read_with(name, text, Aliases::Allowed)
+}
+
+/// The same for a text from the network, which must have no aliases.
+///
+/// # Errors
+/// Names the invalid part and its position.
+pub fn read_remote(name: &str, text: &str) -> Result<Vec<Document>, String> {
+    read_with(name, text, Aliases::Refused)
+}
+
+fn read_with(name: &str, text: &str, aliases: Aliases) -> Result<Vec<Document>, String> {
     // Some editors put a byte order mark first, which is not part of the text. Of files that were joined, each may begin with one.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let joined = text.contains("\n\u{feff}").then(|| text.replace("\n\u{feff}", "\n"));
@@ -38,31 +50,14 @@ pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
         return Ok(tasks);
     }
     let mut tasks = Vec::new();
-    for document in serde_norway::Deserializer::from_str(text) {
-        let read = Tasks::deserialize(document);
+    for document in yaml::documents::<Tasks>(text, aliases) {
         tasks.extend(
-            read.map_err(|error| at(name, tasks.len(), &error) + hint(text, &error.to_string()))?
+            document
+                .map_err(|error| at(name, tasks.len(), &error) + hint(text, &error))?
                 .0,
         );
     }
     some(name, tasks)
-}
-
-/// Whether a YAML text may have aliases: `*NAME` repeats the value after `&NAME`, so a few megabytes can expand to terabytes. Refuse such a
-/// text from the network before you [`read`] it. `&NAME` and `*NAME` within values count, too.
-pub fn may_repeat(text: &str) -> bool {
-    let anchors: HashSet<&str> = names_after('&', text).collect();
-    names_after('*', text).any(|name| anchors.contains(name))
-}
-
-/// Returns the names directly after a sign.
-fn names_after(sign: char, text: &str) -> impl Iterator<Item = &str> {
-    let is_end = |c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '-';
-    let names = text
-        .split(sign)
-        .skip(1)
-        .filter_map(move |rest| rest.split(is_end).next());
-    names.filter(|name| !name.is_empty())
 }
 
 fn read_json(name: &str, text: &str) -> Result<Vec<Document>, String> {

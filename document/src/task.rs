@@ -3,6 +3,7 @@
 use crate::document::Document;
 use crate::field::{ACTIONS, Field, NOW, SCHEDULES, fields, name};
 use crate::instant::instant;
+use crate::yaml::{self, Aliases};
 use jiff::tz::TimeZone;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{Bounds, DstPolicy, Ending, Jitter, OnClosed, Recurrence, Schedule, Zones, parse_duration};
@@ -359,7 +360,12 @@ impl Document {
     /// Reads the template of a Job. A manifest, which can be YAML, also says that it is one.
     fn job_template(&self) -> Result<Vec<u8>, Reject> {
         let name = name::ACTION_KUBERNETES;
-        let read = serde_norway::from_slice::<serde_json::Value>(&self.content(name));
+        let text = String::from_utf8(self.content(name)).map_err(|_| Reject::invalid(name, "is not UTF-8"))?;
+        let mut documents = yaml::documents::<serde_json::Value>(&text, Aliases::Refused).into_iter();
+        let read = match (documents.next(), documents.next()) {
+            (Some(read), None) | (Some(read @ Err(_)), _) => read,
+            _ => Err("it is not one document".to_owned()),
+        };
         let mut job = read.map_err(|error| {
             let problem = format!("is neither YAML nor JSON ({error}); expected the template of a Job, or @FILE");
             Reject::invalid(name, problem)

@@ -180,7 +180,7 @@ fn a_task_written_as_a_document_is_read_as_the_same_task() {
     ] {
         let text = text.replace("{command: ls}", "{command: [ls]}");
         let spec = one(&text).spec;
-        let written = serde_norway::to_string(&Document::of(&spec)).expect("writes");
+        let written = yaml::to_string(&Document::of(&spec)).expect("writes");
         assert_eq!(one(&written).spec, spec, "{written}");
         let written = serde_json::to_string(&Document::of(&spec)).expect("writes");
         let read = read("x.json", &written).expect("reads");
@@ -214,7 +214,7 @@ fn a_copy_that_a_viewer_has_read_is_refused() {
         let mut shown = to_wire::task_spec(&one(text).spec);
         hide(&mut shown);
         let shown = from_wire::task_spec(shown, context().now).expect("a viewer can read it");
-        let written = serde_norway::to_string(&Document::of(&shown)).expect("writes");
+        let written = yaml::to_string(&Document::of(&shown)).expect("writes");
         let copy = read("x.yaml", &written).expect("reads");
         let reject = copy[0].task(&context()).expect_err(&written);
         assert!(
@@ -544,13 +544,14 @@ fn a_text_that_repeats_parts_of_itself_is_recognized() {
         ("- &a {action: {sample: ok}}\n- *a", true),
         ("- &a-1 {action: {sample: ok}}\n- [*a-1, *a-1]", true),
         (
-            "schedule: {cron: \"*/5 * * * *\"}\naction: {command: [sh, -c, \"a && b *.txt 2>&1\"]}",
+            "schedule: {cron: \"*/5 * * * *\"}\naction: {command: [sh, -c, \"a && b *.txt 2>&1 | grep *1\"]}",
             false,
         ),
         ("action: {http: \"https://example.org/?a=1&b=2\"}", false),
         ("", false),
     ] {
-        assert_eq!(may_repeat(text), expected, "{text}");
+        let is_refused = read_remote("x.yaml", text).is_err_and(|problem| problem.contains("&NAME and *NAME"));
+        assert_eq!(is_refused, expected, "{text}");
     }
 }
 

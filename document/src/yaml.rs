@@ -1,17 +1,86 @@
-//! YAML in which every text is quoted: run `1:2` would be the number 62 to a reader of YAML 1.1, and `NO` would be false.
+//! Reads YAML 1.2, and writes YAML in which every text is quoted: run `1:2` would be the number 62 to a reader of YAML 1.1, and `NO` would be false.
 
+use indexmap::IndexMap;
 use sched_core::text::is_harmless;
+use serde::Deserialize;
 use serde::Serialize;
-use serde_norway::Value;
+use serde::de::{DeserializeOwned, Deserializer, Error as _};
+use serde_saphyr::budget::BudgetBreach;
+use serde_saphyr::{DuplicateKeyPolicy, Error, Options, UserMessageFormatter};
 use std::fmt::Write as _;
+
+/// Whether a text may repeat parts of itself with `&NAME` and `*NAME`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Aliases {
+    /// For the user's own files.
+    Allowed,
+    /// For texts from the network, which must not unfold into much larger ones.
+    Refused,
+}
+
+/// Reads the documents of a text, without empty ones. An error has the field and the line, and ends the list.
+pub(crate) fn documents<T: DeserializeOwned>(text: &str, aliases: Aliases) -> Vec<Result<T, String>> {
+    let mut options = Options::default();
+    // YAML 1.2: `no`, `0700` and `1_000` are texts.
+    options.strict_booleans = true;
+    options.leading_zero_numbers_as_strings = true;
+    options.underscored_numbers_as_strings = true;
+    options.null_as_string = true;
+    // The readers of documents report them, as they do in JSON.
+    options.duplicate_keys = DuplicateKeyPolicy::LastWins;
+    options.with_snippet = false;
+    if let Some(budget) = &mut options.budget {
+        // A file may have any number of tasks, each with an alias.
+        budget.max_documents = usize::MAX;
+        budget.max_nodes = budget.max_nodes.max(text.len());
+        budget.max_events = budget.max_events.max(2 * text.len());
+        budget.enforce_alias_anchor_ratio = false;
+        if aliases == Aliases::Refused {
+            (budget.max_aliases, budget.max_anchors) = (0, 0);
+        }
+    }
+    let mut bytes = text.as_bytes();
+    let mut documents = Vec::new();
+    for document in serde_saphyr::read_with_options(&mut bytes, options) {
+        documents.push(document.map(|WithPath(value)| value).map_err(|error| match error {
+            Error::Budget {
+                breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. },
+                ..
+            } => "repeats parts of itself with &NAME and *NAME; write them out".to_owned(),
+            error => error.render_with_formatter(&UserMessageFormatter),
+        }));
+    }
+    documents
+}
+
+/// A value whose errors begin with the path of their field.
+struct WithPath<T>(T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithPath<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        serde_path_to_error::deserialize(deserializer)
+            .map(Self)
+            .map_err(D::Error::custom)
+    }
+}
+
+/// A JSON value that keeps the order of its keys.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Value {
+    Mapping(IndexMap<String, Value>),
+    Sequence(Vec<Value>),
+    Text(String),
+    Other(serde_json::Value),
+}
 
 /// Writes a value as one YAML document.
 ///
 /// # Errors
 /// The value has keys that are no texts.
-pub fn to_string<T: Serialize>(value: &T) -> Result<String, serde_norway::Error> {
+pub fn to_string<T: Serialize>(value: &T) -> Result<String, serde_json::Error> {
     let mut text = String::new();
-    match serde_norway::to_value(value)? {
+    match serde_json::from_str(&serde_json::to_string(value)?)? {
         Value::Mapping(map) if map.is_empty() => text.push_str("{}\n"),
         Value::Sequence(list) if list.is_empty() => text.push_str("[]\n"),
         value => block(&mut text, &value, 0),
@@ -25,7 +94,8 @@ fn block(text: &mut String, value: &Value, depth: usize) {
         Value::Mapping(map) => {
             for (key, value) in map {
                 indent(text, depth);
-                text.push_str(key.as_str().unwrap_or_default());
+                let is_plain = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c));
+                text.push_str(&if is_plain { key.clone() } else { quoted(key) });
                 text.push(':');
                 after_key(text, value, depth + 1);
             }
@@ -37,10 +107,8 @@ fn block(text: &mut String, value: &Value, depth: usize) {
                 after_key(text, value, depth + 1);
             }
         }
-        scalar => {
-            text.push_str(&plain(scalar));
-            text.push('\n');
-        }
+        Value::Text(value) => text.push_str(&format!("{}\n", quoted(value))),
+        Value::Other(value) => text.push_str(&format!("{value}\n")),
     }
 }
 
@@ -67,15 +135,6 @@ fn after_key(text: &mut String, value: &Value, depth: usize) {
 fn indent(text: &mut String, depth: usize) {
     for _ in 0..depth {
         text.push_str("  ");
-    }
-}
-
-fn plain(scalar: &Value) -> String {
-    match scalar {
-        Value::Null => "null".to_owned(),
-        Value::Bool(flag) => flag.to_string(),
-        Value::Number(number) => number.to_string(),
-        other => quoted(other.as_str().unwrap_or_default()),
     }
 }
 
@@ -111,6 +170,7 @@ mod tests {
             json!({"run": "1:2", "no": "NO", "at": "2027-01-15T08:00:00.000Z", "n": -3, "f": 1.5, "b": true, "z": null}),
             json!([{"a": [], "b": {}, "c": [1, [2, {"d": "x"}]]}, "x", []]),
             json!({"text": "two\nlines \"quoted\" \\ \u{1b}[31m \u{202e} ä 漢 😀 # no: comment"}),
+            json!({"a: b": "key", "": "", "# c": 1}),
             json!([]),
             json!({}),
             json!("x"),
@@ -118,7 +178,7 @@ mod tests {
         ] {
             let text = to_string(&value).expect("writes");
             let read: serde_json::Value =
-                serde_norway::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
+                serde_saphyr::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
             assert_eq!(read, value, "{text}");
             assert!(text.ends_with('\n') && !text.contains('\u{1b}'), "{text}");
         }

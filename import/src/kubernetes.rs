@@ -82,9 +82,14 @@ fn flag<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
 pub fn kubernetes(files: &[File], carrier: Carrier, context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
-        for document in serde_norway::Deserializer::from_str(&file.text) {
-            let object = Option::<Object>::deserialize(document).map_err(|error| format!("{}: {error}", file.path))?;
-            let Some(object) = object else { continue };
+        let options = serde_saphyr::options! {
+            strict_booleans: true,
+            leading_zero_numbers_as_strings: true,
+            with_snippet: false,
+            budget: serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX },
+        };
+        for object in serde_saphyr::read_with_options::<_, Object>(&mut file.text.as_bytes(), options) {
+            let object = object.map_err(|error| format!("{}: {error}", file.path))?;
             let Object { items, .. } = &object;
             for object in items.iter().chain([&object]).filter(|object| object.kind == "CronJob") {
                 jobs.push(job(file, object, carrier, context));

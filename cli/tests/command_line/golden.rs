@@ -149,7 +149,7 @@ fn data_keeps_to_its_conventions() {
     let mut wrong = Vec::new();
     for ((line, json), (_, yaml)) in json.iter().zip(&yaml) {
         let json: Value = serde_json::from_str(json).expect("JSON");
-        let yaml: Value = serde_norway::from_str(yaml).expect("YAML");
+        let yaml: Value = serde_saphyr::from_str(yaml).expect("YAML");
         if shape(&json) != shape(&yaml) {
             wrong.push(format!("{line}: YAML and JSON have different keys"));
         }

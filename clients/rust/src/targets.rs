@@ -2,7 +2,7 @@
 
 use crate::endpoint::{Address, Connection};
 use crate::error::ClientError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_trust::{Credentials, Token};
 use std::sync::Arc;
 use std::time::Duration;

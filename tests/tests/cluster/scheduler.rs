@@ -38,7 +38,7 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
         }
         eventually("no findings", SOON, async || cluster.cli(&["check"]).await?.done()).await?;
         let yaml = cluster.cli(&["--output", "yaml", "status"]).await?.done()?;
-        let yaml: serde_json::Value = serde_norway::from_str(&yaml)?;
+        let yaml: serde_json::Value = serde_saphyr::from_str(&yaml)?;
         ensure!(yaml["state"] == "RUNNING", "{yaml}");
         Ok(())
     });

@@ -97,7 +97,7 @@ async fn kubernetes_and_the_programs_accept_every_option() -> Result<()> {
 #[test]
 fn chart_installs_this_release() -> Result<()> {
     let chart = std::fs::read_to_string(binaries::repository().join("deploy/helm/Chart.yaml"))?;
-    let chart: Value = serde_norway::from_str(&chart)?;
+    let chart: Value = serde_saphyr::from_str(&chart)?;
     for field in ["/version", "/appVersion"] {
         assert_eq!(text_at(&chart, field)?, env!("CARGO_PKG_VERSION"), "{field}");
     }
@@ -115,12 +115,9 @@ async fn rendered(values: &str) -> Result<BTreeMap<String, Value>> {
         .arg(file.path());
     let text = run(helm, COMMAND_LIMIT).await?;
     let mut objects = BTreeMap::new();
-    for document in serde_norway::Deserializer::from_str(&text) {
-        let object = Value::deserialize(document)?;
-        if !object.is_null() {
-            let name = format!("{}/{}", text_at(&object, "/kind")?, text_at(&object, "/metadata/name")?);
-            objects.insert(name, object);
-        }
+    for object in serde_saphyr::from_multiple::<Value>(&text)? {
+        let name = format!("{}/{}", text_at(&object, "/kind")?, text_at(&object, "/metadata/name")?);
+        objects.insert(name, object);
     }
     Ok(objects)
 }

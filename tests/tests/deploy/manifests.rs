@@ -278,13 +278,12 @@ async fn rendered() -> Result<String> {
 async fn objects() -> Result<BTreeMap<String, Value>> {
     let mut objects = BTreeMap::new();
     for folder in KUSTOMIZATIONS {
-        let kustomization: Value = serde_norway::from_str(&read(&format!("{folder}/kustomization.yaml"))?)?;
+        let kustomization: Value = serde_saphyr::from_str(&read(&format!("{folder}/kustomization.yaml"))?)?;
         // The others are folders of the same list.
         let files = list_at(&kustomization, "/resources")?.iter().filter_map(Value::as_str);
         for file in files.filter(|file| file.ends_with(".yaml")) {
             let path = format!("{folder}/{file}");
-            for document in serde_norway::Deserializer::from_str(&read(&path)?) {
-                let object = Value::deserialize(document).with_context(|| path.clone())?;
+            for object in serde_saphyr::from_multiple::<Value>(&read(&path)?).with_context(|| path.clone())? {
                 let name = format!("{}/{}", text_at(&object, "/kind")?, text_at(&object, "/metadata/name")?);
                 objects.insert(name, object);
             }
@@ -295,7 +294,7 @@ async fn objects() -> Result<BTreeMap<String, Value>> {
 
 /// Returns what distinguishes the workers that run Jobs from the others.
 fn job_workers() -> Result<Value> {
-    Ok(serde_norway::from_str(&read("deploy/kubernetes/jobs/worker.yaml")?)?)
+    Ok(serde_saphyr::from_str(&read("deploy/kubernetes/jobs/worker.yaml")?)?)
 }
 
 /// Returns the named ports of the pod's container.
@@ -324,9 +323,8 @@ pub(crate) fn environment(set: &Value) -> Result<BTreeMap<String, String>> {
 
 /// Returns the nodes of the compose file, with anchors merged.
 fn compose_services() -> Result<BTreeMap<String, Value>> {
-    let mut file: serde_norway::Value = serde_norway::from_str(&read("deploy/compose.yaml")?)?;
-    file.apply_merge()?;
-    let file: Value = serde_json::to_value(file)?;
+    let file: Value = serde_saphyr::from_str(&read("deploy/compose.yaml")?)?;
+
     let services = map_at(&file, "/services")?;
     // The other service creates the cluster key, and ends.
     Ok(services

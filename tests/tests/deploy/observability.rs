@@ -141,7 +141,7 @@ fn read(path: &str) -> Result<String> {
 }
 
 fn rules() -> Result<Vec<Value>> {
-    let file: Value = serde_norway::from_str(&read(&format!("{FOLDER}/rules.yaml"))?)?;
+    let file: Value = serde_saphyr::from_str(&read(&format!("{FOLDER}/rules.yaml"))?)?;
     let groups = list_at(&file, "/groups")?;
     let rules = groups.iter().map(|group| Ok(list_at(group, "/rules")?.clone()));
     Ok(rules.collect::<Result<Vec<_>>>()?.concat())

@@ -18,8 +18,6 @@ mod upcoming;
 mod wait;
 mod watch;
 
-pub(crate) use self::route::read_yaml;
-
 use crate::backend::Backend;
 use crate::problem::Problem;
 use axum::Router;

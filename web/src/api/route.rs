@@ -33,9 +33,6 @@ use tonic::Streaming;
 const VALUE_BYTES: usize = 320;
 /// Largest body in JSON that is parsed in place. That takes less time than to wake a thread.
 const IN_PLACE_BYTES_MAX: usize = 4096;
-/// Largest product of the length of a text in YAML and its brackets. The parser's time grows with both; this is about a second.
-const YAML_WORK_MAX: usize = 1 << 30;
-
 /// Result of a handler.
 pub(super) type Answer = Result<Response, Problem>;
 /// Answers a request whose parameters and body were read.
@@ -358,22 +355,7 @@ fn documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
         return Err(wrong_type(kind, "application/json or application/yaml"));
     }
     let text = std::str::from_utf8(bytes).map_err(|error| Problem::malformed("body", error.to_string()))?;
-    read_yaml("body.yaml", text).map_err(|problem| Reject::invalid("body", problem).into())
-}
-
-/// Reads task documents from the network, as YAML that cannot unfold into a much larger text.
-///
-/// # Errors
-/// Names the invalid part and its position.
-pub(crate) fn read_yaml(name: &str, text: &str) -> Result<Vec<Document>, String> {
-    if sched_document::may_repeat(text) {
-        return Err("repeats parts of itself with &NAME and *NAME; write them out".to_owned());
-    }
-    let brackets = text.bytes().filter(|byte| b"{[".contains(byte)).count();
-    if brackets.saturating_mul(text.len()) > YAML_WORK_MAX {
-        return Err("has too many brackets for YAML of its length; send it as JSON, or in several requests".to_owned());
-    }
-    sched_document::read(name, text)
+    sched_document::read_remote("body.yaml", text).map_err(|problem| Reject::invalid("body", problem).into())
 }
 
 /// A precondition of a change on the stored object.

@@ -6,7 +6,6 @@ use super::task::{definition, task_ref};
 use super::visit::{Content, Visit, read_form};
 use super::words::number;
 use super::{Ui, failed, refused};
-use crate::api::read_yaml;
 use crate::backend::{Transport, compute};
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
@@ -175,7 +174,8 @@ async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
     let (zones, now) = (visit.ui.node.zones(), Timestamp::from_millis(visit.clock.now));
     let text = text.to_owned();
     let read = move || {
-        let documents = read_yaml("task.yaml", &text).map_err(|problem| Reject::invalid(DOCUMENT, problem))?;
+        let documents =
+            sched_document::read_remote("task.yaml", &text).map_err(|problem| Reject::invalid(DOCUMENT, problem))?;
         let [document] = documents.as_slice() else {
             let problem = format!("has {} tasks; expected one", documents.len());
             return Err(Reject::invalid(DOCUMENT, problem));
