@@ -474,6 +474,21 @@ impl Command {
             | Command::SourceRead { .. } => Call::Internal,
         }
     }
+
+    /// Returns the stored task that a client's command changes or starts, if it names one.
+    pub fn task(&self) -> Option<&TaskRef> {
+        match self {
+            Command::Update { task, .. }
+            | Command::Dequeue { task, .. }
+            | Command::Move { task, .. }
+            | Command::Trigger { task, .. }
+            | Command::Pause { task, .. }
+            | Command::Resume { task, .. }
+            | Command::Backfill { task, .. }
+            | Command::DeleteHistory { task, .. } => Some(task),
+            _ => None,
+        }
+    }
 }
 
 /// The reply to an accepted command.

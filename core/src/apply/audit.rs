@@ -80,7 +80,6 @@ fn object(command: &Command, reply: &Reply) -> Option<String> {
         (_, Reply::Task { id, .. }) => format!("task {id}"),
         (_, Reply::Run { run: Some(run), .. }) => format!("run {run}"),
         (_, Reply::Run { run: None, task }) => format!("task {task}"),
-        (Command::Backfill { task, .. } | Command::DeleteHistory { task, .. }, _) => format!("task {task}"),
         (Command::SetCalendar { namespace, name, .. } | Command::DeleteCalendar { namespace, name, .. }, _) => {
             format!("calendar {namespace}/{name}")
         }
@@ -95,7 +94,7 @@ fn object(command: &Command, reply: &Reply) -> Option<String> {
         (Command::ResetClock { .. }, _) => "clock".to_owned(),
         (Command::Upgrade { .. }, _) => "feature level".to_owned(),
         (Command::Access(change), reply) => change.object(reply)?,
-        _ => return None,
+        (command, _) => format!("task {}", command.task()?),
     })
 }
 

@@ -72,19 +72,13 @@ pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<()
 fn changes_task_of_nodes<V: View>(ctx: &Ctx<'_, V>, command: &Command) -> Result<bool, Stop> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {
-        Command::Update { task, .. }
-        | Command::Dequeue { task, .. }
-        | Command::Move { task, .. }
-        | Command::Trigger { task, .. }
-        | Command::Pause { task, .. }
-        | Command::Resume { task, .. }
-        | Command::Backfill { task, .. }
-        | Command::DeleteHistory { task, .. } => ctx.resolve(task).and_then(of_task),
         // A run keeps its queue when its task gets another one.
         Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. } => ctx
             .run(*run)
             .and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?)),
-        _ => Ok(false),
+        command => command
+            .task()
+            .map_or(Ok(false), |task| ctx.resolve(task).and_then(of_task)),
     };
     match found {
         Err(Stop::Reject(_)) => Ok(false),
