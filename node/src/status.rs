@@ -6,6 +6,34 @@ use sched_proto::v1::{Failure, FailureKind};
 use sched_raft::ProposeError;
 use tonic::Status;
 
+/// The failure of a call. `?` makes one of a reject, of a failed proposal, and of a status.
+#[derive(Debug)]
+pub(crate) struct ApiError(pub(crate) Status);
+
+impl From<Status> for ApiError {
+    fn from(status: Status) -> Self {
+        Self(status)
+    }
+}
+
+impl From<Reject> for ApiError {
+    fn from(reject: Reject) -> Self {
+        Self(rejected(&reject))
+    }
+}
+
+impl From<ProposeError> for ApiError {
+    fn from(error: ProposeError) -> Self {
+        Self(refuse(&error))
+    }
+}
+
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        error.0
+    }
+}
+
 /// Returns the failure that a client gets for a failed proposal.
 pub(crate) fn failure(e: &ProposeError) -> Failure {
     match e {

@@ -4,7 +4,7 @@ use crate::chance::Chance;
 use crate::mutants::Mutant;
 use crate::net::Net;
 use crate::tables::Image;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::check::Checker;
 use sched_core::tables::Change;
 use std::cell::RefCell;

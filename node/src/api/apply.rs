@@ -4,12 +4,13 @@
 //! of the tables that is thrown away, so it refuses what the real call refuses.
 
 use super::asked::Asked;
-use super::changes::{CONFLICTS_MAX, Seen, look, other_call, stored_reply, wire};
+use super::changes::{CONFLICTS_MAX, Seen, look, other_call, stored_reply};
 use super::{ApiContext, definitions, reads, submit};
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::shared::OrStop;
+use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::apply::{Position, apply_entry};
 use sched_core::call::Call;
@@ -23,7 +24,6 @@ use sched_proto::convert::{self, from_wire};
 use sched_proto::v1::apply_request::Definition;
 use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
 use sched_raft::ProposeError;
-use tonic::Status;
 
 /// What a call comes down to.
 struct Plan {
@@ -34,17 +34,17 @@ struct Plan {
     items: Vec<Item>,
 }
 
-pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequest) -> Result<ApplyReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
+pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
     for _ in 0..CONFLICTS_MAX {
         reads::barrier(api).await?;
         // Before any precondition: the first request has changed their subject.
         if let Some(stored) = stored_reply(&api.replica.view(), &asked).filter(|_| !call.dry_run) {
             let first_call = stored.call;
-            let reply = wire(stored.for_request(first_call, asked.content))?;
+            let reply = stored.for_request(first_call, asked.content)?;
             return describe(api, caller, &reply, first_call == Call::Submit, Vec::new()).await;
         }
-        let now = wire(api.leader_time().await)?;
+        let now = api.leader_time().await?;
         let plan = plan(api, caller, &asked, &call, now).await?;
         if call.dry_run {
             return dry_run(api, caller, plan, now).await;
@@ -56,10 +56,10 @@ pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequ
             // Another change was faster. The next plan decides.
             Err(ProposeError::Reject(Reject::Conflict { .. })) => {}
             Err(ProposeError::Reject(Reject::NameTaken { .. })) if is_created => {}
-            Err(error) => return Err(status::refuse(&error)),
+            Err(error) => return Err(error.into()),
         }
     }
-    Err(status::overloaded("the task changes too often", 100))
+    Err(status::overloaded("the task changes too often", 100).into())
 }
 
 async fn plan(
@@ -68,7 +68,7 @@ async fn plan(
     asked: &Asked,
     call: &ApplyRequest,
     now: Timestamp,
-) -> Result<Plan, Status> {
+) -> Result<Plan, ApiError> {
     let (wanted, stored) = wanted_and_stored(api, caller, call, now).await?;
     check_preconditions(call, stored.as_ref())?;
     let is_parent_alive = |parent: &TaskRef| is_created_before(call, parent) || is_alive(api, caller, parent);
@@ -112,16 +112,15 @@ async fn wanted_and_stored(
     caller: &Caller,
     call: &ApplyRequest,
     now: Timestamp,
-) -> Result<(Task, Option<Seen>), Status> {
+) -> Result<(Task, Option<Seen>), ApiError> {
     let definition = call.definition.clone();
     let definition =
         definition.ok_or_else(|| status::invalid("definition", "is absent; expected a spec, a document or a patch"))?;
-    let target = wire(
-        call.task
-            .clone()
-            .map(|task| from_wire::task_ref(Some(task)))
-            .transpose(),
-    )?;
+    let target = call
+        .task
+        .clone()
+        .map(|task| from_wire::task_ref(Some(task)))
+        .transpose()?;
     let patched_task = match (&definition, &target) {
         (Definition::Patch(_), Some(target)) => Some(look(api, caller, target)?),
         _ => None,
@@ -142,13 +141,17 @@ async fn wanted_and_stored(
         ),
         (Definition::Patch(_), None) => Err(Reject::invalid("task", "is absent; a patch needs one")),
     };
-    let mut wanted = wire(api.auth.effort.run(caller.principal, read).await?)?;
+    let mut wanted = api.auth.effort.run(caller.principal, read).await??;
     wanted.late_ok |= call.late_ok;
     let namespace = wanted.spec.namespace.clone();
     let stored = match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
         _ if patched_task.is_some() => patched_task,
         Some(target) => match look(api, caller, &target) {
-            Err(status) if status.code() == tonic::Code::NotFound && matches!(target, TaskRef::Name { .. }) => None,
+            Err(ApiError(status))
+                if status.code() == tonic::Code::NotFound && matches!(target, TaskRef::Name { .. }) =>
+            {
+                None
+            }
             stored => Some(stored?),
         },
         None => None,
@@ -156,7 +159,7 @@ async fn wanted_and_stored(
     Ok((wanted, stored))
 }
 
-fn check_preconditions(call: &ApplyRequest, stored: Option<&Seen>) -> Result<(), Status> {
+fn check_preconditions(call: &ApplyRequest, stored: Option<&Seen>) -> Result<(), ApiError> {
     let generation = stored.map_or(0, |stored| stored.status.generation);
     if call.generation.is_none_or(|expected| expected == generation) && (stored.is_some() || !call.must_exist) {
         return Ok(());
@@ -168,7 +171,8 @@ fn check_preconditions(call: &ApplyRequest, stored: Option<&Seen>) -> Result<(),
     Err(convert::status(&v1::Failure {
         existing_task: stored.map(|stored| stored.id.0),
         ..convert::failure(FailureKind::Conflict, problem)
-    }))
+    })
+    .into())
 }
 
 /// Whether a task has ended with the tasks that it followed, and there are runs to follow again.
@@ -210,8 +214,8 @@ async fn submit_command(
     asked: &Asked,
     wanted: Task,
     now: Timestamp,
-) -> Result<Command, Status> {
-    wire(disk_guard::check(&api.leadership))?;
+) -> Result<Command, ApiError> {
+    disk_guard::check(&api.leadership)?;
     let (basis, asked) = (submit::Basis::new(api, caller, api.replica.view(), now), asked.clone());
     let request = v1::SubmitRequest {
         task: Some(wanted.to_message()),
@@ -219,7 +223,7 @@ async fn submit_command(
         ..Default::default()
     };
     let work = move || basis.command(&mut Compiled::default(), &asked, request);
-    wire(api.auth.effort.run(caller.principal, work).await?)
+    Ok(api.auth.effort.run(caller.principal, work).await??)
 }
 
 /// Returns the `Update` of a task, and the parts that it changes. An equal task gets one too, so that the answer is remembered: a
@@ -231,16 +235,12 @@ async fn update_command(
     mut wanted: Task,
     stored: Seen,
     now: Timestamp,
-) -> Result<(Command, Vec<String>), Status> {
+) -> Result<(Command, Vec<String>), ApiError> {
     let (id, state, spec) = (stored.id, stored.status.state, &stored.task.spec);
     let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, stored.task.created_at);
     if state.is_ended() && !changed.is_empty() {
         let advice = format!("only a task that can still run can be changed; `schedcli dequeue {id}` frees its name");
-        return Err(status::rejected(&Reject::wrong_state(
-            format!("task {id}"),
-            state.as_str(),
-            advice,
-        )));
+        return Err(Reject::wrong_state(format!("task {id}"), state.as_str(), advice).into());
     }
     if !changed.contains(&"schedule") {
         // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
@@ -255,7 +255,7 @@ async fn update_command(
     let basis = definitions::Basis::read(api, caller, request.spec.as_ref())?;
     let (zones, asked) = (api.zones.clone(), asked.clone());
     let work = move || basis.updated(&zones, stored, &request, &asked, now);
-    let command = wire(api.auth.effort.run(caller.principal, work).await?)?;
+    let command = api.auth.effort.run(caller.principal, work).await??;
     Ok((command, changed.into_iter().map(str::to_owned).collect()))
 }
 
@@ -266,7 +266,7 @@ async fn describe(
     reply: &Reply,
     is_created: bool,
     changed: Vec<String>,
-) -> Result<ApplyReply, Status> {
+) -> Result<ApplyReply, ApiError> {
     let Reply::Task {
         id,
         generation,
@@ -298,7 +298,7 @@ async fn describe(
     })
 }
 
-async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) -> Result<ApplyReply, Status> {
+async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) -> Result<ApplyReply, ApiError> {
     let Plan { result, changed, items } = plan;
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
     let work = move || {
@@ -319,13 +319,13 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) 
 }
 
 /// Applies items without their request keys, and returns the task of the last one.
-fn apply_staged(tables: &mut Staged<impl View>, now: Timestamp, items: Vec<Item>) -> Result<TaskId, Status> {
+fn apply_staged(tables: &mut Staged<impl View>, now: Timestamp, items: Vec<Item>) -> Result<TaskId, ApiError> {
     let items = items.into_iter().map(|item| Item { request: None, ..item }).collect();
     // Any position will do: it only names attempts and lines of the audit log.
     let outcomes = apply_entry(tables, Position { index: 1, term: 0 }, &Entry { term: 0, now, items });
     match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
         Some(Ok(Reply::Task { id, .. })) => Ok(id),
-        Some(Err(reject)) => Err(status::rejected(&reject)),
-        _ => Err(status::internal("a dry run without a task")),
+        Some(Err(reject)) => Err(reject.into()),
+        _ => Err(status::internal("a dry run without a task").into()),
     }
 }

@@ -3,7 +3,7 @@
 //! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong address.
 
 use super::asked::Asked;
-use super::changes::{change, other_call, remembered, wire};
+use super::changes::{change, other_call, remembered};
 use super::reads::barrier;
 use super::{ApiContext, hidden};
 use crate::auth::Caller;
@@ -11,6 +11,7 @@ use crate::leader::disk_guard;
 use crate::shared::OrStop;
 use crate::sources::{self, Reading};
 use crate::status;
+use crate::status::ApiError;
 use sched_core::access::{Access, NamespaceRules};
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::call::Call;
@@ -26,7 +27,6 @@ use sched_proto::v1::{
     ListCalendarsRequest, SetCalendarReply, SetCalendarRequest,
 };
 use tokio::sync::Semaphore;
-use tonic::Status;
 
 /// Maximum number of a calendar's users in a reply.
 const USERS_MAX: usize = 100;
@@ -39,24 +39,22 @@ pub(super) async fn set(
     api: &ApiContext,
     caller: &Caller,
     mut call: SetCalendarRequest,
-) -> Result<SetCalendarReply, Status> {
-    wire(disk_guard::check(&api.leadership))?;
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let (namespace, name) = wire(from_wire::calendar_name(call.namespace, call.name))?;
-    let (mut calendar, mut warnings) = (wire(from_wire::calendar(call.calendar))?, Vec::new());
-    wire(validate::calendar(&calendar))?;
+) -> Result<SetCalendarReply, ApiError> {
+    disk_guard::check(&api.leadership)?;
+    let asked = Asked::read(caller, &mut call)?;
+    let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
+    let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
+    validate::calendar(&calendar)?;
     if let Some(source) = calendar.source.take() {
         if let Some(reply) = remembered(&api.replica.view(), &asked, Call::SetCalendar)? {
             return set_reply(api, (&namespace, &name), &reply, warnings);
         }
         Reading { calendar, warnings } = follow(api, caller, &namespace, (calendar, *source)).await?;
     }
-    wire(
-        ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Reject::Invalid {
-            field: "calendar.zone".into(),
-            problem: e.to_string(),
-        }),
-    )?;
+    ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Reject::Invalid {
+        field: "calendar.zone".into(),
+        problem: e.to_string(),
+    })?;
     let command = Command::SetCalendar {
         namespace: namespace.clone(),
         name: name.clone(),
@@ -73,7 +71,7 @@ fn set_reply(
     (namespace, name): (&str, &str),
     reply: &Reply,
     warnings: Vec<String>,
-) -> Result<SetCalendarReply, Status> {
+) -> Result<SetCalendarReply, ApiError> {
     let reply = to_wire::set_calendar_reply(reply).ok_or_else(other_call)?;
     let key = Key::Calendar(namespace, name);
     let stored: Option<Calendar> = read_record(&api.replica.view(), &key, Kind::Calendar).or_stop();
@@ -92,24 +90,24 @@ async fn follow(
     caller: &Caller,
     namespace: &str,
     (calendar, source): (CalendarSpec, CalendarSource),
-) -> Result<Reading, Status> {
+) -> Result<Reading, ApiError> {
     if calendar.entries() > 0 {
         let problem = "come from the address; leave them out, or leave out the address";
-        return Err(status::invalid("days", format!("days and intervals {problem}")));
+        return Err(Reject::invalid("days", format!("days and intervals {problem}")).into());
     }
     let rules = {
         let view = api.replica.view();
         let access = caller.on(&view, Call::SetCalendar)?;
-        wire(access.allows(Call::SetCalendar, Some(namespace)))?;
-        wire(access.allows_source(&source))?;
+        access.allows(Call::SetCalendar, Some(namespace))?;
+        access.allows_source(&source)?;
         NamespaceRules::read(&view, namespace).or_stop()
     };
-    let now = wire(api.leader_time().await)?;
+    let now = api.leader_time().await?;
     let Ok(_place) = READINGS.try_acquire() else {
-        return Err(status::overloaded("the leader is reading other calendars", 500));
+        return Err(status::overloaded("the leader is reading other calendars", 500).into());
     };
     let reading = sources::read(&api.zones, &rules, (calendar.description, source), now).await;
-    reading.map_err(|problem| status::invalid("url", problem))
+    Ok(reading.map_err(|problem| status::invalid("url", problem))?)
 }
 
 /// Returns the source of a calendar as the caller may see it, if it has one.
@@ -132,9 +130,9 @@ pub(super) async fn delete(
     api: &ApiContext,
     caller: &Caller,
     mut call: DeleteCalendarRequest,
-) -> Result<DeleteCalendarReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let (namespace, name) = wire(from_wire::calendar_name(call.namespace, call.name))?;
+) -> Result<DeleteCalendarReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let command = Command::DeleteCalendar {
         namespace,
         name,
@@ -148,12 +146,12 @@ pub(super) async fn get(
     api: &ApiContext,
     caller: &Caller,
     call: GetCalendarRequest,
-) -> Result<GetCalendarReply, Status> {
-    let (namespace, name) = wire(from_wire::calendar_name(call.namespace, call.name))?;
+) -> Result<GetCalendarReply, ApiError> {
+    let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     barrier(api).await?;
     let view = api.replica.view();
     let access = caller.on(&view, Call::GetCalendar)?;
-    wire(access.allows(Call::GetCalendar, Some(&namespace)))?;
+    access.allows(Call::GetCalendar, Some(&namespace))?;
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key, Kind::Calendar).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
@@ -179,13 +177,13 @@ pub(super) async fn list(
     api: &ApiContext,
     caller: &Caller,
     call: ListCalendarsRequest,
-) -> Result<ListCalendarsReply, Status> {
+) -> Result<ListCalendarsReply, ApiError> {
     // The name is a placeholder; only the namespace is used.
-    let (namespace, _) = wire(from_wire::calendar_name(call.namespace, "any".to_owned()))?;
+    let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
     barrier(api).await?;
     let view = api.replica.view();
     let access = caller.on(&view, Call::ListCalendars)?;
-    wire(access.allows(Call::ListCalendars, Some(&namespace)))?;
+    access.allows(Call::ListCalendars, Some(&namespace))?;
     let (from, to) = Key::calendars_of(&namespace);
     let most = usize::try_from(CALENDARS_MAX).unwrap_or(usize::MAX);
     let mut calendars = Vec::new();

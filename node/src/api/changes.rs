@@ -7,6 +7,7 @@ use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;
 use crate::shared::OrStop;
+use crate::status::ApiError;
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::call::Call;
@@ -27,7 +28,6 @@ use sched_proto::v1::{
     TaskReply, TriggerRequest, UndrainWorkerReply, UndrainWorkerRequest, move_request,
 };
 use sched_raft::ProposeError;
-use tonic::Status;
 
 /// Attempts to compute a change while the task keeps changing.
 pub(super) const CONFLICTS_MAX: usize = 5;
@@ -39,8 +39,8 @@ pub(super) async fn propose(api: &ApiContext, asked: &Asked, command: Command) -
         .unwrap_or(Err(ProposeError::Stopped))
 }
 
-pub(super) async fn change(api: &ApiContext, asked: &Asked, command: Command) -> Result<Reply, Status> {
-    propose(api, asked, command).await.map_err(|e| status::refuse(&e))
+pub(super) async fn change(api: &ApiContext, asked: &Asked, command: Command) -> Result<Reply, ApiError> {
+    Ok(propose(api, asked, command).await?)
 }
 
 /// Returns the stored reply to an earlier call with the same request key.
@@ -53,57 +53,55 @@ pub(super) fn stored_reply(view: &impl View, asked: &Asked) -> Option<Remembered
 ///
 /// # Errors
 /// The key was used for another call, or for other content.
-pub(super) fn remembered(view: &impl View, asked: &Asked, call: Call) -> Result<Option<Reply>, Status> {
-    wire(
-        stored_reply(view, asked)
-            .map(|known| known.for_request(call, asked.content))
-            .transpose(),
-    )
+pub(super) fn remembered(view: &impl View, asked: &Asked, call: Call) -> Result<Option<Reply>, ApiError> {
+    Ok(stored_reply(view, asked)
+        .map(|known| known.for_request(call, asked.content))
+        .transpose()?)
 }
 
-pub(super) fn task_reply(reply: &Reply) -> Result<TaskReply, Status> {
+pub(super) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
     to_wire::task_reply(reply).ok_or_else(other_call)
 }
 
-fn run_reply(reply: &Reply) -> Result<RunReply, Status> {
+fn run_reply(reply: &Reply) -> Result<RunReply, ApiError> {
     to_wire::run_reply(reply).ok_or_else(other_call)
 }
 
 /// Returns the error for a request key whose stored reply belongs to another call.
-pub(super) fn other_call() -> Status {
-    status::invalid("request", "this request key was used for another call; use a new one")
+pub(super) fn other_call() -> ApiError {
+    Reject::invalid("request", "this request key was used for another call; use a new one").into()
 }
 
-pub(super) fn wire<T>(result: Result<T, Reject>) -> Result<T, Status> {
-    result.map_err(|e| status::rejected(&e))
-}
-
-pub(super) async fn dequeue(api: &ApiContext, caller: &Caller, mut call: DequeueRequest) -> Result<TaskReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let task = wire(from_wire::task_ref(call.task))?;
+pub(super) async fn dequeue(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: DequeueRequest,
+) -> Result<TaskReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task)?;
     task_reply(&change(api, &asked, Command::Dequeue { task, kill: call.kill }).await?)
 }
 
-pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: TriggerRequest) -> Result<RunReply, Status> {
-    wire(disk_guard::check(&api.leadership))?;
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let task = wire(from_wire::task_ref(call.task))?;
+pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
+    disk_guard::check(&api.leadership)?;
+    let asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task)?;
     let params = from_wire::params(call.params);
-    wire(validate::params(&params).and_then(|()| refuse_in_params(&params)))?;
+    validate::params(&params).and_then(|()| refuse_in_params(&params))?;
     run_reply(&change(api, &asked, Command::Trigger { task, params }).await?)
 }
 
-pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, Status> {
-    wire(disk_guard::check(&api.leadership))?;
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let run = wire(from_wire::run_id(call.run))?;
+pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, ApiError> {
+    disk_guard::check(&api.leadership)?;
+    let asked = Asked::read(caller, &mut call)?;
+    let run = from_wire::run_id(call.run)?;
     run_reply(&change(api, &asked, Command::Retry { run }).await?)
 }
 
-pub(super) async fn resolve(api: &ApiContext, caller: &Caller, mut call: ResolveRequest) -> Result<RunReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let run = wire(from_wire::run_id(call.run))?;
-    let resolution = wire(from_wire::resolution(call.resolution))?;
+pub(super) async fn resolve(api: &ApiContext, caller: &Caller, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let run = from_wire::run_id(call.run)?;
+    let resolution = from_wire::resolution(call.resolution)?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
     run_reply(&change(api, &asked, Command::Resolve { run, resolution }).await?)
 }
@@ -113,14 +111,15 @@ pub(super) async fn reset_clock(
     api: &ApiContext,
     caller: &Caller,
     mut call: ResetClockRequest,
-) -> Result<ResetClockReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
+) -> Result<ResetClockReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
     let Some(to) = api.leadership.term().and_then(|term| term.state_ahead_of(api)) else {
-        return Err(status::rejected(&Reject::wrong_state(
+        return Err(Reject::wrong_state(
             "the time of the state",
             "not known to be ahead of the clocks of a majority",
             "nothing to reset; `schedcli check` shows which clocks differ",
-        )));
+        )
+        .into());
     };
     tracing::warn!(%to, "state's time set back by an operator");
     change(api, &asked, Command::ResetClock { to }).await?;
@@ -129,36 +128,39 @@ pub(super) async fn reset_clock(
     })
 }
 
-pub(super) async fn cancel(api: &ApiContext, caller: &Caller, mut call: CancelRequest) -> Result<RunReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let run = wire(from_wire::run_id(call.run))?;
+pub(super) async fn cancel(api: &ApiContext, caller: &Caller, mut call: CancelRequest) -> Result<RunReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let run = from_wire::run_id(call.run)?;
     run_reply(&change(api, &asked, Command::Cancel { run }).await?)
 }
 
-pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequest) -> Result<TaskReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let task = wire(from_wire::task_ref(call.task))?;
-    let until = wire(call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose())?;
-    wire(validate::text("note", &call.note))?;
+pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequest) -> Result<TaskReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let until = call
+        .until_unix_ms
+        .map(|ms| from_wire::instant("until", ms))
+        .transpose()?;
+    validate::text("note", &call.note)?;
     let note = call.note;
     let reply = change(api, &asked, Command::Pause { task, until, note }).await?;
-    after_pause(api, task_reply(&reply)?).await
+    Ok(after_pause(api, task_reply(&reply)?).await?)
 }
 
 pub(super) async fn shutdown(
     api: &ApiContext,
     caller: &Caller,
     mut call: ShutdownRequest,
-) -> Result<ShutdownReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    wire(validate::text("message", &call.message))?;
+) -> Result<ShutdownReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    validate::text("message", &call.message)?;
     change(api, &asked, Command::Shutdown { message: call.message })
         .await
         .map(|_| ShutdownReply {})
 }
 
-pub(super) async fn start(api: &ApiContext, caller: &Caller, mut call: StartRequest) -> Result<StartReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
+pub(super) async fn start(api: &ApiContext, caller: &Caller, mut call: StartRequest) -> Result<StartReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
     change(api, &asked, Command::Start).await.map(|_| StartReply {})
 }
 
@@ -166,10 +168,10 @@ pub(super) async fn drain_worker(
     api: &ApiContext,
     caller: &Caller,
     mut call: DrainWorkerRequest,
-) -> Result<DrainWorkerReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    wire(validate::name("worker", &call.worker))?;
-    wire(validate::text("note", &call.note))?;
+) -> Result<DrainWorkerReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    validate::name("worker", &call.worker)?;
+    validate::text("note", &call.note)?;
     let (worker, note) = (call.worker, call.note);
     change(api, &asked, Command::DrainWorker { worker, note })
         .await
@@ -180,9 +182,9 @@ pub(super) async fn undrain_worker(
     api: &ApiContext,
     caller: &Caller,
     mut call: UndrainWorkerRequest,
-) -> Result<UndrainWorkerReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    wire(validate::name("worker", &call.worker))?;
+) -> Result<UndrainWorkerReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    validate::name("worker", &call.worker)?;
     change(api, &asked, Command::UndrainWorker { worker: call.worker })
         .await
         .map(|_| UndrainWorkerReply {})
@@ -194,14 +196,14 @@ pub(super) async fn clear_spool(
     api: &ApiContext,
     caller: &Caller,
     mut call: ClearSpoolRequest,
-) -> Result<ClearSpoolReply, Status> {
-    let mut asked = wire(Asked::read(caller, &mut call))?;
+) -> Result<ClearSpoolReply, ApiError> {
+    let mut asked = Asked::read(caller, &mut call)?;
     let upto = state::meta(&api.replica.view()).or_stop().spool_tail;
     let mut removed = 0;
     loop {
         let reply = propose(api, &asked, Command::ClearSpool { upto }).await;
         asked.key = None;
-        match reply.map_err(|e| status::refuse(&e))? {
+        match reply? {
             Reply::Count { count, more } => {
                 removed += count;
                 if !more {
@@ -223,7 +225,7 @@ pub(super) struct Seen {
 }
 
 /// Returns a task as the caller may see it.
-pub(super) fn look(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Result<Seen, Status> {
+pub(super) fn look(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Result<Seen, ApiError> {
     let view = &api.replica.view();
     let id = reads::resolve(view, &caller.access, task)?;
     let (task, status) = task_and_status(view, id)?;
@@ -244,29 +246,29 @@ pub(super) async fn computed<T>(
     (caller, asked): (&Caller, &Asked),
     task: TaskRef,
     (call, pinned): (Call, bool),
-    on_wire: fn(&Reply) -> Result<T, Status>,
+    on_wire: fn(&Reply) -> Result<T, ApiError>,
     compute: impl Fn(&SystemZones, Seen, Timestamp) -> Result<Command, Reject> + Clone + Send + 'static,
-) -> Result<T, Status> {
+) -> Result<T, ApiError> {
     for _ in 0..CONFLICTS_MAX {
         if let Some(reply) = remembered(&api.replica.view(), asked, call)? {
             return on_wire(&reply);
         }
         let seen = look(api, caller, &task)?;
-        let now = wire(api.leader_time().await)?;
+        let now = api.leader_time().await?;
         let (compute, zones) = (compute.clone(), api.zones.clone());
         let work = move || compute(&zones, seen, now);
-        let command = wire(api.auth.effort.run(caller.principal, work).await?)?;
+        let command = api.auth.effort.run(caller.principal, work).await??;
         match propose(api, asked, command).await {
             Err(ProposeError::Reject(Reject::Conflict { .. })) if !pinned => {}
-            result => return on_wire(&result.map_err(|e| status::refuse(&e))?),
+            result => return on_wire(&result?),
         }
     }
-    Err(status::overloaded("the task changes too often", 100))
+    Err(status::overloaded("the task changes too often", 100).into())
 }
 
-pub(super) async fn move_task(api: &ApiContext, caller: &Caller, mut call: MoveRequest) -> Result<TaskReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let task = wire(from_wire::task_ref(call.task))?;
+pub(super) async fn move_task(api: &ApiContext, caller: &Caller, mut call: MoveRequest) -> Result<TaskReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task)?;
     let start = call
         .start
         .ok_or_else(|| status::invalid("start", "is absent; expected an instant or a delay"))?;
@@ -292,7 +294,7 @@ pub(super) async fn move_task(api: &ApiContext, caller: &Caller, mut call: MoveR
         },
     )
     .await?;
-    after_pause(api, reply).await
+    Ok(after_pause(api, reply).await?)
 }
 
 /// Returns the command that moves a task's start.
@@ -354,9 +356,9 @@ fn moved(
     })
 }
 
-pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRequest) -> Result<TaskReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let task = wire(from_wire::task_ref(call.task))?;
+pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task)?;
     computed(
         api,
         (caller, &asked),
@@ -393,12 +395,12 @@ pub(super) async fn backfill(
     api: &ApiContext,
     caller: &Caller,
     mut call: BackfillRequest,
-) -> Result<BackfillReply, Status> {
-    wire(disk_guard::check(&api.leadership))?;
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let task = wire(from_wire::task_ref(call.task))?;
-    let from = wire(from_wire::instant("from", call.from_unix_ms))?;
-    let to = wire(from_wire::instant("to", call.to_unix_ms))?;
+) -> Result<BackfillReply, ApiError> {
+    disk_guard::check(&api.leadership)?;
+    let asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let from = from_wire::instant("from", call.from_unix_ms)?;
+    let to = from_wire::instant("to", call.to_unix_ms)?;
     let at_once = call.at_once;
     let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(other_call);
     computed(

@@ -1,15 +1,16 @@
 //! Updates of task definitions, deletion of history, and cluster settings.
 
 use super::asked::Asked;
-use super::changes::{Seen, computed, other_call, propose, task_reply, wire};
+use super::changes::{Seen, computed, other_call, propose, task_reply};
 use super::submit::seed;
 use super::{ApiContext, reads};
 use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::rules::check_task;
 use crate::shared::{OrStop, offload};
+use crate::state;
+use crate::status::ApiError;
 use crate::zones::SystemZones;
-use crate::{state, status};
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
@@ -27,17 +28,16 @@ use sched_proto::v1::{
     self, ConfigReply, DeleteHistoryReply, DeleteHistoryRequest, GetConfigRequest, RunState, SetConfigRequest,
     TaskReply, UpdateRequest,
 };
-use tonic::Status;
 
 /// Index entries of ended runs read per round.
 const READ_MAX: usize = 4096;
 
-pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRequest) -> Result<TaskReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let task = wire(from_wire::task_ref(call.task.clone()))?;
+pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task.clone())?;
     if call.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
-        return Err(status::invalid("generation", problem));
+        return Err(Reject::invalid("generation", problem).into());
     }
     let basis = Basis::read(api, caller, call.spec.as_ref())?;
     let by = asked.clone();
@@ -50,7 +50,7 @@ pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRe
         move |zones, seen, now| basis.updated(zones, seen, &call, &by, now),
     )
     .await?;
-    reads::after_pause(api, reply).await
+    Ok(reads::after_pause(api, reply).await?)
 }
 
 /// What the leader needs to know to settle a new definition.
@@ -64,12 +64,12 @@ pub(super) struct Basis {
 }
 
 impl Basis {
-    pub(super) fn read(api: &ApiContext, caller: &Caller, spec: Option<&v1::TaskSpec>) -> Result<Self, Status> {
+    pub(super) fn read(api: &ApiContext, caller: &Caller, spec: Option<&v1::TaskSpec>) -> Result<Self, ApiError> {
         let view = api.replica.view();
         // The name is a placeholder; only the namespace is used.
         let namespace = spec.map(|spec| spec.namespace.clone()).unwrap_or_default();
-        let (namespace, _) = wire(from_wire::calendar_name(namespace, "any".to_owned()))?;
-        wire(caller.access.allows(Call::Update, Some(&namespace)))?;
+        let (namespace, _) = from_wire::calendar_name(namespace, "any".to_owned())?;
+        caller.access.allows(Call::Update, Some(&namespace))?;
         let bounds = spec.and_then(|spec| spec.bounds.as_ref());
         let names = bounds.map_or(&[][..], |bounds| &bounds.calendars);
         let names = &names[..names.len().min(TASK_CALENDARS_MAX)];
@@ -149,14 +149,13 @@ pub(super) async fn delete_history(
     api: &ApiContext,
     caller: &Caller,
     mut call: DeleteHistoryRequest,
-) -> Result<DeleteHistoryReply, Status> {
-    let mut asked = wire(Asked::read(caller, &mut call))?;
-    let task = wire(from_wire::task_ref(call.task))?;
-    let before = wire(
-        call.before_unix_ms
-            .map(|ms| from_wire::instant("before", ms))
-            .transpose(),
-    )?;
+) -> Result<DeleteHistoryReply, ApiError> {
+    let mut asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let before = call
+        .before_unix_ms
+        .map(|ms| from_wire::instant("before", ms))
+        .transpose()?;
     let outcomes = outcomes(call.state)?;
     let before = before.unwrap_or(Timestamp::MAX);
     // Delete ledger lines only together with runs of all outcomes: lines about missed and skipped occurrences have no outcome.
@@ -184,7 +183,7 @@ pub(super) async fn delete_history(
             };
             let done = propose(api, &asked, command).await;
             asked.key = None;
-            match done.map_err(|e| status::refuse(&e))? {
+            match done? {
                 Reply::History { runs, lines } => {
                     reply.runs += runs;
                     reply.ledger_lines += lines;
@@ -199,15 +198,16 @@ pub(super) async fn delete_history(
     }
 }
 
-fn outcomes(state: i32) -> Result<Vec<TaskOutcome>, Status> {
+fn outcomes(state: i32) -> Result<Vec<TaskOutcome>, ApiError> {
     match RunState::try_from(state) {
         Ok(RunState::Unspecified) => Ok(vec![TaskOutcome::Finished, TaskOutcome::Failed]),
         Ok(RunState::Finished) => Ok(vec![TaskOutcome::Finished]),
         Ok(RunState::Failed) => Ok(vec![TaskOutcome::Failed]),
-        _ => Err(status::invalid(
+        _ => Err(Reject::invalid(
             "state",
             format!("{state} is not an end state; expected FINISHED, or FAILED, which includes TERMINATED"),
-        )),
+        )
+        .into()),
     }
 }
 
@@ -254,7 +254,11 @@ impl Scan {
     }
 }
 
-pub(super) async fn get_config(api: &ApiContext, caller: &Caller, _: GetConfigRequest) -> Result<ConfigReply, Status> {
+pub(super) async fn get_config(
+    api: &ApiContext,
+    caller: &Caller,
+    _: GetConfigRequest,
+) -> Result<ConfigReply, ApiError> {
     reads::barrier(api).await?;
     let view = api.replica.view();
     let access = caller.on(&view, Call::GetConfig)?;
@@ -276,15 +280,15 @@ pub(super) async fn set_config(
     api: &ApiContext,
     caller: &Caller,
     mut call: SetConfigRequest,
-) -> Result<ConfigReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let (set, unset) = wire(from_wire::config_change(&call.set, &call.unset))?;
+) -> Result<ConfigReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
     let command = Command::Configure {
         set: Box::new(set),
         unset,
     };
     let done = propose(api, &asked, command).await;
-    let reply = to_wire::config_reply(&done.map_err(|e| status::refuse(&e))?).ok_or_else(other_call)?;
+    let reply = to_wire::config_reply(&done?).ok_or_else(other_call)?;
     for param in &call.set {
         let value = if param.key == ALARMS { HIDDEN } else { &param.value };
         tracing::info!(setting = param.key, value, "setting changed");

@@ -2,13 +2,14 @@
 
 use super::ApiContext;
 use super::asked::Asked;
-use super::changes::{change, wire};
+use super::changes::change;
 use super::overview::forwarded;
 use super::service::{Answer, admit_long};
 use crate::auth::{Caller, split, until_revoked};
 use crate::backup::{self, Pieces};
 use crate::leader::upgrade::supported;
 use crate::shared::OrStop;
+use crate::status::ApiError;
 use crate::{state, status};
 use futures::StreamExt;
 use sched_core::Reject;
@@ -21,7 +22,7 @@ use sched_proto::v1::{BackupRequest, UpgradeReply, UpgradeRequest};
 use sched_raft::ProposeError;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 /// The maintenance service, called after leader forwarding.
 pub(super) struct MaintenanceApi {
@@ -68,10 +69,10 @@ impl Maintenance for MaintenanceApi {
 }
 
 /// Raises the feature level to the highest one that all members support. Does nothing if the cluster uses it already.
-async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) -> Result<UpgradeReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
+async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) -> Result<UpgradeReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
     let Some(term) = api.leadership.term() else {
-        return Err(status::refuse(&ProposeError::NotLeader { leader: None }));
+        return Err(ProposeError::NotLeader { leader: None }.into());
     };
     let current = state::meta(&api.replica.view()).or_stop().level;
     let already = UpgradeReply {

@@ -6,7 +6,7 @@
 use crate::recorder::{Recorder, Start};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _, ready};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_client::worker::WorkerClock;
 use sched_client::worker::driver::{Host, drive, no_output};
 use sched_client::worker::link::{Connection, Dial, Link};

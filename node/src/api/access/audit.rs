@@ -1,23 +1,22 @@
 //! Reads the audit log.
 
 use crate::api::ApiContext;
-use crate::api::changes::wire;
 use crate::api::lists::page_size;
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::shared::OrStop;
+use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::access::{AuditLine, first_since};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::tables::{AuditHead, AuditLog, Key, Table, View, decode_record};
-use sched_core::{Fault, Timestamp};
+use sched_core::{Fault, Reject, Timestamp};
 use sched_proto::convert::access::audit_line_to_wire;
 use sched_proto::convert::from_wire;
 use sched_proto::v1::{AuditPart, AuditReply, AuditRequest};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
 /// Longest wait for new lines.
 const WAIT_MS_MAX: u32 = 60_000;
@@ -37,10 +36,10 @@ struct Query {
     limit: usize,
 }
 
-pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) -> Result<AuditReply, Status> {
+pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) -> Result<AuditReply, ApiError> {
     if call.wait_ms > WAIT_MS_MAX {
         let problem = format!("{}; expected at most {WAIT_MS_MAX}", call.wait_ms);
-        return Err(status::invalid("wait_ms", problem));
+        return Err(Reject::invalid("wait_ms", problem).into());
     }
     let until = Instant::now() + Duration::from_millis(call.wait_ms.into());
     let query = query(&call)?;
@@ -62,32 +61,29 @@ pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) 
         }
         tokio::select! {
             () = sleep(LOOK_AGAIN) => {}
-            () = api.stopping.cancelled() => return Err(status::stopping()),
+            () = api.stopping.cancelled() => return Err(status::stopping().into()),
         }
     }
 }
 
-fn query(call: &AuditRequest) -> Result<Query, Status> {
+fn query(call: &AuditRequest) -> Result<Query, ApiError> {
     let logs = match AuditPart::try_from(call.part) {
         Ok(AuditPart::Unspecified) => AuditLog::ALL.to_vec(),
         Ok(AuditPart::Cluster) => vec![AuditLog::Cluster],
         Ok(AuditPart::Tasks) => vec![AuditLog::Tasks],
         Err(_) => {
-            return Err(status::invalid(
-                "part",
-                format!("{} is not a part of the audit log", call.part),
-            ));
+            return Err(Reject::invalid("part", format!("{} is not a part of the audit log", call.part)).into());
         }
     };
     if logs.len() > 1 && call.from > 0 {
         let problem = "needs a part: each has its own numbers; use the time instead";
-        return Err(status::invalid("from", problem));
+        return Err(Reject::invalid("from", problem).into());
     }
     let since = call.since_unix_ms.map(|ms| from_wire::instant("since", ms));
     Ok(Query {
         logs,
         from: call.from,
-        since: wire(since.transpose())?,
+        since: since.transpose()?,
         limit: page_size(call.limit)?,
     })
 }

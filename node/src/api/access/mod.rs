@@ -7,7 +7,6 @@ mod secrets;
 mod tokens;
 mod trust;
 
-use super::changes;
 use super::service::{Answer, admit_long, serve};
 use crate::api::ApiContext;
 use crate::auth::split;
@@ -61,10 +60,10 @@ serve! {
         // Users with a token could otherwise write what they want into the audit log.
         if !matches!(caller.principal, Principal::Key { .. }) {
             let problem = "only nodes report, which have the cluster key".to_owned();
-            return changes::wire(Err(Reject::Denied { problem }));
+            return Err(status::rejected(&Reject::Denied { problem }));
         }
         let recorded = reporter::record(&self.api, &call).await;
-        recorded.map_err(|e| status::refuse(&e))?;
+        recorded.map_err(|error| status::refuse(&error))?;
         Ok(Response::new(ReportReply {}))
     }
 }

@@ -2,10 +2,11 @@
 
 use crate::api::ApiContext;
 use crate::api::asked::Asked;
-use crate::api::changes::{change, wire};
+use crate::api::changes::change;
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::shared::OrStop;
+use crate::status::ApiError;
 use sched_core::access::Namespace;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -17,15 +18,14 @@ use sched_proto::v1::{
     DeleteNamespaceReply, DeleteNamespaceRequest, ListNamespacesReply, ListNamespacesRequest, SetNamespaceReply,
     SetNamespaceRequest,
 };
-use tonic::Status;
 
 pub(super) async fn set(
     api: &ApiContext,
     caller: &Caller,
     mut call: SetNamespaceRequest,
-) -> Result<SetNamespaceReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let rules = wire(rules_from_wire(call.rules.unwrap_or_default()))?;
+) -> Result<SetNamespaceReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let rules = rules_from_wire(call.rules.unwrap_or_default())?;
     let set = AccessChange::SetNamespace {
         namespace: call.name.clone(),
         rules: Box::new(rules),
@@ -44,8 +44,8 @@ pub(super) async fn delete(
     api: &ApiContext,
     caller: &Caller,
     mut call: DeleteNamespaceRequest,
-) -> Result<DeleteNamespaceReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
+) -> Result<DeleteNamespaceReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
     let delete = AccessChange::DeleteNamespace { namespace: call.name };
     change(api, &asked, Command::Access(Box::new(delete))).await?;
     Ok(DeleteNamespaceReply {})
@@ -55,7 +55,7 @@ pub(super) async fn list(
     api: &ApiContext,
     caller: &Caller,
     _: ListNamespacesRequest,
-) -> Result<ListNamespacesReply, Status> {
+) -> Result<ListNamespacesReply, ApiError> {
     barrier(api).await?;
     let view = api.replica.view();
     caller.on(&view, Call::ListNamespaces)?;

@@ -2,11 +2,12 @@
 
 use crate::api::ApiContext;
 use crate::api::asked::Asked;
-use crate::api::changes::{change, propose, remembered, wire};
+use crate::api::changes::{change, propose, remembered};
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::secrets::{Place, key_of, newest_key, seal};
 use crate::shared::{OrStop, offload};
+use crate::status::ApiError;
 use crate::{state, status};
 use bytes::Bytes;
 use sched_core::access::{Access, AllowList, Secret};
@@ -24,7 +25,6 @@ use sched_proto::v1::{
 };
 use sched_raft::ProposeError;
 use sched_trust::ClusterKey;
-use tonic::Status;
 
 /// Attempts to set a secret while others change it.
 const CONFLICTS_MAX: usize = 5;
@@ -45,18 +45,18 @@ pub(super) async fn set(
     api: &ApiContext,
     caller: &Caller,
     mut call: SetSecretRequest,
-) -> Result<SetSecretReply, Status> {
+) -> Result<SetSecretReply, ApiError> {
     // The hash of a request is stored, and would help to guess the value.
     let value = std::mem::take(&mut call.value);
-    let mut asked = wire(Asked::read(caller, &mut call))?;
+    let mut asked = Asked::read(caller, &mut call)?;
     let new = NewSecret {
         namespace: namespace_of(call.namespace),
         name: call.name,
         value,
-        hosts: wire(allow_list_from_wire("hosts", call.hosts))?,
+        hosts: allow_list_from_wire("hosts", call.hosts)?,
     };
-    wire(caller.access.allows(Call::SetSecret, Some(&new.namespace)))?;
-    wire(new.check())?;
+    caller.access.allows(Call::SetSecret, Some(&new.namespace))?;
+    new.check()?;
     asked.content = new.content(&api.keys.cluster(), asked.content);
     for _ in 0..CONFLICTS_MAX {
         let (version, command) = {
@@ -65,7 +65,7 @@ pub(super) async fn set(
             if remembered(&view, &asked, Call::SetSecret)?.is_some() {
                 return Ok(SetSecretReply { version });
             }
-            let (epoch, key) = wire(newest_key(&api.keys, &state::trust(&view).or_stop()))?;
+            let (epoch, key) = newest_key(&api.keys, &state::trust(&view).or_stop())?;
             let sealed = new.sealed((epoch, &*key), version + 1);
             let command = sealed.ok_or_else(|| status::internal("a secret could not be encrypted"))?;
             (version + 1, command)
@@ -73,12 +73,12 @@ pub(super) async fn set(
         match propose(api, &asked, command).await {
             Err(ProposeError::Reject(Reject::Changed { .. })) => {}
             result => {
-                result.map_err(|e| status::refuse(&e))?;
+                result?;
                 return Ok(SetSecretReply { version });
             }
         }
     }
-    Err(status::overloaded("the secret changes too often", 100))
+    Err(status::overloaded("the secret changes too often", 100).into())
 }
 
 /// Returns the version of a secret; 0 if it does not exist.
@@ -134,8 +134,8 @@ pub(super) async fn delete(
     api: &ApiContext,
     caller: &Caller,
     mut call: DeleteSecretRequest,
-) -> Result<DeleteSecretReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
+) -> Result<DeleteSecretReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
     let delete = AccessChange::DeleteSecret {
         namespace: namespace_of(call.namespace),
         name: call.name,
@@ -148,13 +148,13 @@ pub(super) async fn list(
     api: &ApiContext,
     caller: &Caller,
     call: ListSecretsRequest,
-) -> Result<ListSecretsReply, Status> {
+) -> Result<ListSecretsReply, ApiError> {
     barrier(api).await?;
     let view = api.replica.view();
     let access = caller.on(&view, Call::ListSecrets)?;
     let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
-        wire(access.allows(Call::ListSecrets, Some(namespace)))?;
+        access.allows(Call::ListSecrets, Some(namespace))?;
     }
     let trust = state::trust(&view).or_stop();
     let keys = api.keys.clone();

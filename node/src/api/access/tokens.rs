@@ -2,11 +2,12 @@
 
 use crate::api::ApiContext;
 use crate::api::asked::Asked;
-use crate::api::changes::{change, other_call, wire};
+use crate::api::changes::{change, other_call};
 use crate::api::lists::page_size;
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::shared::OrStop;
+use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::access::{AccessToken, Principal};
 use sched_core::call::Call;
@@ -19,10 +20,9 @@ use sched_proto::v1::{
     CreateTokenReply, CreateTokenRequest, ListTokensReply, ListTokensRequest, LoginReply, LoginRequest, LogoutReply,
     LogoutRequest, RevokeTokenReply, RevokeTokenRequest,
 };
-use tonic::Status;
 
 /// Proposes a change and returns the id of the token that it created.
-async fn created(api: &ApiContext, asked: &Asked, access: AccessChange) -> Result<u64, Status> {
+async fn created(api: &ApiContext, asked: &Asked, access: AccessChange) -> Result<u64, ApiError> {
     match change(api, asked, Command::Access(Box::new(access))).await? {
         Reply::AccessToken { id } => Ok(id),
         _ => Err(other_call()),
@@ -33,9 +33,9 @@ pub(super) async fn create(
     api: &ApiContext,
     caller: &Caller,
     mut call: CreateTokenRequest,
-) -> Result<CreateTokenReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let token = wire(new_token_from_wire(call))?;
+) -> Result<CreateTokenReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let token = new_token_from_wire(call)?;
     let id = created(api, &asked, AccessChange::CreateToken(token)).await?;
     Ok(CreateTokenReply { id })
 }
@@ -44,16 +44,16 @@ pub(super) async fn revoke(
     api: &ApiContext,
     caller: &Caller,
     mut call: RevokeTokenRequest,
-) -> Result<RevokeTokenReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
+) -> Result<RevokeTokenReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
     let revoke = AccessChange::RevokeToken { id: call.id };
     change(api, &asked, Command::Access(Box::new(revoke))).await?;
     Ok(RevokeTokenReply {})
 }
 
-pub(super) async fn login(api: &ApiContext, caller: &Caller, mut call: LoginRequest) -> Result<LoginReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
-    let hash = wire(secret_hash_from_wire(&call.secret_sha256))?;
+pub(super) async fn login(api: &ApiContext, caller: &Caller, mut call: LoginRequest) -> Result<LoginReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let hash = secret_hash_from_wire(&call.secret_sha256)?;
     let id = created(
         api,
         &asked,
@@ -71,14 +71,18 @@ pub(super) async fn login(api: &ApiContext, caller: &Caller, mut call: LoginRequ
 }
 
 /// Revokes the caller's own token. Holders of the cluster key have none.
-pub(super) async fn logout(api: &ApiContext, caller: &Caller, mut call: LogoutRequest) -> Result<LogoutReply, Status> {
-    let asked = wire(Asked::read(caller, &mut call))?;
+pub(super) async fn logout(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: LogoutRequest,
+) -> Result<LogoutReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
     let Principal::Token(id) = caller.principal else {
-        return wire(Err(Reject::wrong_state(
+        return Ok(Err(Reject::wrong_state(
             "the caller",
             "a holder of the cluster key",
             "only a token that the cluster has issued can be ended",
-        )));
+        ))?);
     };
     let revoke = AccessChange::RevokeToken { id };
     change(api, &asked, Command::Access(Box::new(revoke))).await?;
@@ -89,7 +93,7 @@ pub(super) async fn list(
     api: &ApiContext,
     caller: &Caller,
     call: ListTokensRequest,
-) -> Result<ListTokensReply, Status> {
+) -> Result<ListTokensReply, ApiError> {
     let limit = page_size(call.limit)?;
     barrier(api).await?;
     let view = api.replica.view();

@@ -12,11 +12,12 @@
 
 use crate::api::ApiContext;
 use crate::api::asked::Asked;
-use crate::api::changes::{change, remembered, wire};
+use crate::api::changes::{change, remembered};
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::leader::seal_again;
 use crate::shared::{OrStop, offload};
+use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::access::{Secret, Trust};
 use sched_core::call::Call;
@@ -30,7 +31,6 @@ use sched_trust::{ClusterKey, Fingerprint};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
 /// How long a call waits until a majority has stored the new key. The client calls again.
 const STORED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,16 +39,16 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Secrets read at once. Each has up to 32 KiB.
 const PAGE: usize = 100;
 
-pub(super) async fn get(api: &ApiContext, caller: &Caller, _: GetTrustRequest) -> Result<TrustReply, Status> {
+pub(super) async fn get(api: &ApiContext, caller: &Caller, _: GetTrustRequest) -> Result<TrustReply, ApiError> {
     barrier(api).await?;
     caller.on(&api.replica.view(), Call::GetTrust)?;
     current(api).await
 }
 
-async fn current(api: &ApiContext) -> Result<TrustReply, Status> {
+async fn current(api: &ApiContext) -> Result<TrustReply, ApiError> {
     let members = api.replica.members().into_iter().map(|member| member.node);
     let (view, members) = (api.replica.view(), members.collect::<Vec<NodeId>>());
-    offload(move || reply(&view, &members).or_stop()).await
+    Ok(offload(move || reply(&view, &members).or_stop()).await?)
 }
 
 fn reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, Fault> {
@@ -86,8 +86,8 @@ pub(super) async fn rotate(
     api: &Arc<ApiContext>,
     caller: &Caller,
     mut call: RotateKeyRequest,
-) -> Result<TrustReply, Status> {
-    let mut asked = wire(Asked::read(caller, &mut call))?;
+) -> Result<TrustReply, ApiError> {
+    let mut asked = Asked::read(caller, &mut call)?;
     if remembered(&api.replica.view(), &asked, Call::RotateKey)?.is_none() {
         let fingerprint = match begun(api) {
             Some(fingerprint) => fingerprint,
@@ -98,7 +98,7 @@ pub(super) async fn rotate(
     }
     if call.now {
         stored_by_majority(api).await?;
-        seal_again(api).await.map_err(|e| status::refuse(&e))?;
+        seal_again(api).await?;
         asked.key = None;
         add(api, &asked, api.keys.fingerprint(), true).await?;
         tracing::warn!(by = caller.access.name, "the older cluster keys were invalidated");
@@ -107,7 +107,7 @@ pub(super) async fn rotate(
     current(api).await
 }
 
-async fn add(api: &ApiContext, asked: &Asked, fingerprint: Fingerprint, alone: bool) -> Result<(), Status> {
+async fn add(api: &ApiContext, asked: &Asked, fingerprint: Fingerprint, alone: bool) -> Result<(), ApiError> {
     let add = AccessChange::AddKey {
         fingerprint: fingerprint.0,
         alone,
@@ -124,11 +124,11 @@ fn begun(api: &ApiContext) -> Option<Fingerprint> {
 }
 
 /// Makes and stores a new cluster key, and returns its fingerprint. `alone` says that the old key does not sign it.
-async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, Status> {
+async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiError> {
     let trust = state::trust(&api.replica.view()).or_stop();
     let keys = api.keys.clone();
     let (stored, members) = stored(api);
-    wire(check(&trust, keys.fingerprint(), stored > members / 2))?;
+    check(&trust, keys.fingerprint(), stored > members / 2)?;
     let stored = offload(move || {
         let old = keys.cluster();
         let new = if alone { ClusterKey::generate() } else { old.successor() };
@@ -137,13 +137,13 @@ async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, Stat
         keys.add(trust.epoch() + 1, new).map_err(|e| e.to_string())?;
         Ok::<Fingerprint, String>(fingerprint)
     });
-    stored.await?.map_err(|problem| {
+    Ok(stored.await?.map_err(|problem| {
         status::rejected(&Reject::wrong_state(
             "the cluster key",
             format!("still the old one: {problem}"),
             "see the leader's log, or invalidate the older keys: schedcli trust rotate --now",
         ))
-    })
+    })?)
 }
 
 /// Checks that a key can be added. The leader's own must be the newest one, unless that one may be lost, because no majority has stored it.
@@ -174,7 +174,7 @@ fn stored(api: &ApiContext) -> (usize, usize) {
 }
 
 /// Waits until a majority of the members has stored the newest key.
-async fn stored_by_majority(api: &ApiContext) -> Result<(), Status> {
+async fn stored_by_majority(api: &ApiContext) -> Result<(), ApiError> {
     let until = Instant::now() + STORED_TIMEOUT;
     loop {
         let (stored, members) = stored(api);
@@ -185,7 +185,7 @@ async fn stored_by_majority(api: &ApiContext) -> Result<(), Status> {
             let text = format!(
                 "{stored} of {members} members have stored the new cluster key; the older ones stay valid until a majority has it"
             );
-            return Err(status::overloaded(&text, 1000));
+            return Err(status::overloaded(&text, 1000).into());
         }
         sleep(LOOK_AGAIN).await;
     }
