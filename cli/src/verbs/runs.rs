@@ -68,11 +68,7 @@ pub(super) async fn backfill(cluster: &Cluster, args: &Backfill) -> Result<(), C
     let scope = cluster.scope(args.zone.tz.as_deref())?;
     let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
     let reply = cluster.client.call(request).await?;
-    let handle = |run: v1::RunId| RunHandle {
-        task: run.task,
-        run: Some(run_id(run)),
-    };
-    let handles: Vec<RunHandle> = reply.runs.into_iter().map(handle).collect();
+    let handles: Vec<RunHandle> = reply.runs.into_iter().map(RunHandle::from).collect();
     show(cluster, &handles, false)
 }
 

@@ -23,6 +23,15 @@ impl From<v1::RunReply> for RunHandle {
     }
 }
 
+impl From<v1::RunId> for RunHandle {
+    fn from(run: v1::RunId) -> Self {
+        Self {
+            run: Some(run_id(run)),
+            task: run.task,
+        }
+    }
+}
+
 /// A run.
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
 pub struct RunView {

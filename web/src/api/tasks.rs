@@ -14,7 +14,7 @@ use sched_core::task::TaskSpec;
 use sched_core::{Reject, TaskId, Timestamp};
 use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListTasks, Move, Pause, Time};
 use sched_document::view::{
-    Applied, Deleted, Handle, OccurrenceView, RunHandle, TaskDetails, TaskView, occurrences, run_id, spec_of,
+    Applied, Deleted, Handle, OccurrenceView, RunHandle, TaskDetails, TaskView, occurrences, spec_of,
 };
 use sched_document::{Context, Document, Explained, Task};
 use sched_proto::convert::to_wire;
@@ -313,11 +313,7 @@ async fn run(input: &Input, trigger: Trigger) -> Answer {
 async fn backfill(input: &Input, request: Backfill) -> Answer {
     let request = request.to_message(input.part("task"), &input.scope())?;
     let reply = input.call(request).await?;
-    let handle = |run: v1::RunId| RunHandle {
-        task: run.task,
-        run: Some(run_id(run)),
-    };
-    page(input, reply.runs.into_iter().map(handle), "")
+    page(input, reply.runs.into_iter().map(RunHandle::from), "")
 }
 
 async fn explain(input: &Input) -> Answer {
