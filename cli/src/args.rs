@@ -12,7 +12,7 @@ pub(crate) use definitions::{Config, ConfigWhat, DeleteHistory, Update};
 pub(crate) use import::{CarrierWord, Import, SystemWord};
 pub(crate) use lists::{Export, List, TaskStateWord};
 pub(crate) use members::{Backup, ClusterVerb, Replace};
-pub(crate) use runs::{Backfill, Explain, Ledger, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
+pub(crate) use runs::{Backfill, Cancel, Explain, Ledger, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
 
 use crate::flags::{RecurrenceFlags, TASK, TaskFlags, kinds, pair, whole};
 use clap::builder::PossibleValuesParser;
@@ -131,8 +131,7 @@ pub(crate) enum Verb {
     /// Set the outcome of LOST runs, which their workers have not reported
     Resolve(Resolve),
     /// Cancel runs that have not ended
-    #[command(after_help = "Example:\n  schedcli cancel 42:4 43:1")]
-    Cancel(Runs),
+    Cancel(Cancel),
     /// Start nothing more of tasks, also no further tries
     Pause(Pause),
     /// Resume paused tasks

@@ -167,6 +167,7 @@ calls! {
     /// Ends the caller's own token.
     Logout          => Viewer,    Namespace, Changes, Leader,  Short,  "log out";
     Apply           => Submitter, Namespace, Changes, Leader,  Short,  "submit or change tasks";
+    CancelAll       => Submitter, Namespace, Changes, Leader,  Short,  "cancel runs";
 }
 
 impl Call {

@@ -422,6 +422,11 @@ pub enum Command {
         /// Session that gets the run.
         session: SessionId,
     },
+    /// Cancels all runs of a task that have not ended.
+    CancelAll {
+        /// Task.
+        task: TaskRef,
+    },
 }
 
 impl Command {
@@ -434,6 +439,7 @@ impl Command {
             Command::Trigger { .. } => Call::Trigger,
             Command::Retry { .. } => Call::Retry,
             Command::Cancel { .. } => Call::Cancel,
+            Command::CancelAll { .. } => Call::CancelAll,
             Command::Pause { .. } => Call::Pause,
             Command::Resume { .. } => Call::Resume,
             Command::ClearSpool { .. } => Call::ClearSpool,
@@ -484,6 +490,7 @@ impl Command {
             | Command::Trigger { task, .. }
             | Command::Pause { task, .. }
             | Command::Resume { task, .. }
+            | Command::CancelAll { task }
             | Command::Backfill { task, .. }
             | Command::DeleteHistory { task, .. } => Some(task),
             _ => None,
@@ -552,7 +559,7 @@ pub enum Reply {
         /// What the worker must do with each attempt it holds.
         dispositions: Vec<(RunId, Token, Disposition)>,
     },
-    /// Result of `Backfill`: the created runs, including deferred ones.
+    /// Runs that `Backfill` has created, or `CancelAll` has cancelled.
     Runs(Vec<RunId>),
     /// Result of `Configure`: all settings.
     Config(Box<Config>),

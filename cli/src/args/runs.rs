@@ -67,6 +67,16 @@ pub(crate) struct Runs {
 }
 
 #[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  schedcli cancel 42:4 43:1\n  schedcli cancel --all report")]
+pub(crate) struct Cancel {
+    #[command(flatten)]
+    pub(crate) runs: Runs,
+    /// Cancel all runs of these tasks that have not ended, not only the newest; the tasks stay scheduled
+    #[arg(long)]
+    pub(crate) all: bool,
+}
+
+#[derive(Args, Debug)]
 #[command(
     after_help = "A run that was started at most once and whose worker vanished is LOST: its outcome is unknown. If the worker\n\
                   comes back and reports it, that is noted as a stale report. A run whose worker is silent can be resolved\n\

@@ -1,7 +1,7 @@
 //! Verbs on runs.
 
 use super::{Cluster, Named, ask, core_id, each, is_somebody_there, pages, warnings};
-use crate::args::{Backfill, DeleteHistory, Format, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
+use crate::args::{Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
 use crate::error::{CliError, NOT_FOUND, REFUSED};
 use crate::flags::request_usage;
 use crate::output::{self, TerminalFilter};
@@ -53,7 +53,10 @@ pub(super) async fn resolve(cluster: &Cluster, args: &Resolve) -> Result<(), Cli
     on_each(cluster, &args.runs, &[v1::RunState::Lost], resolve).await
 }
 
-pub(super) async fn cancel(cluster: &Cluster, args: &Runs) -> Result<(), CliError> {
+pub(super) async fn cancel(cluster: &Cluster, args: &Cancel) -> Result<(), CliError> {
+    if args.all {
+        return cancel_all(cluster, &args.runs.runs).await;
+    }
     let client = &cluster.client;
     let alive = [
         v1::RunState::Running,
@@ -61,7 +64,33 @@ pub(super) async fn cancel(cluster: &Cluster, args: &Runs) -> Result<(), CliErro
         v1::RunState::Pending,
         v1::RunState::Lost,
     ];
-    on_each(cluster, args, &alive, |run| async move { client.cancel(run).await }).await
+    on_each(
+        cluster,
+        &args.runs,
+        &alive,
+        |run| async move { client.cancel(run).await },
+    )
+    .await
+}
+
+async fn cancel_all(cluster: &Cluster, tasks: &[String]) -> Result<(), CliError> {
+    if let Some(run) = tasks.iter().find(|word| word.parse::<RunId>().is_ok()) {
+        return Err(CliError::Usage(format!(
+            "--all: {run} is a run; expected the id or name of a task"
+        )));
+    }
+    let cancel = |task| {
+        let task = Some(to_wire::task_ref(&task));
+        cluster.client.call(v1::CancelAllRequest { request: None, task })
+    };
+    let (replies, outcome) = each(cluster.tasks(tasks), cancel).await;
+    let runs = replies.into_iter().flat_map(|reply| reply.runs);
+    let handles: Vec<RunHandle> = runs.map(RunHandle::from).collect();
+    match handles.is_empty() && outcome.is_ok() {
+        true => output::data(cluster.global.output, &handles, |_| String::new())?,
+        false => show(cluster, &handles, false)?,
+    }
+    outcome
 }
 
 pub(super) async fn backfill(cluster: &Cluster, args: &Backfill) -> Result<(), CliError> {

@@ -1,8 +1,8 @@
-//! `Cancel`: ends a run that has not ended yet.
+//! `Cancel` and `CancelAll`: end runs that have not ended yet.
 
 use super::ctx::{Ctx, Stop, wrong_run};
 use crate::command::Reply;
-use crate::ids::RunId;
+use crate::ids::{RunId, TaskRef};
 use crate::run::RunState;
 use crate::tables::View;
 
@@ -19,4 +19,23 @@ pub(super) fn cancel<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, 
         run: Some(id),
         task: id.task,
     })
+}
+
+pub(super) fn cancel_all<V: View>(ctx: &mut Ctx<'_, V>, task: &TaskRef) -> Result<Reply, Stop> {
+    let id = ctx.resolve(task)?;
+    let old = ctx.status(id)?;
+    // Deferred runs come first: the end of a live one would start them.
+    let numbers = old.deferred.iter().chain(&old.live).chain(&old.lost);
+    let mut runs: Vec<RunId> = numbers.map(|number| RunId::new(id, *number)).collect();
+    let mut status = old.clone();
+    for run in &runs {
+        let run = ctx.run(*run)?;
+        if !run.state.is_terminal() {
+            ctx.stop_run(&mut status, &run, RunState::Terminated, "cancelled")?;
+        }
+    }
+    ctx.set_status(id, Some(&old), Some(&status))?;
+    runs.sort_unstable();
+    runs.dedup();
+    Ok(Reply::Runs(runs))
 }

@@ -130,6 +130,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
         Command::Trigger { task, params } => trigger::trigger(ctx, item, task, params),
         Command::Retry { run } => retry::retry(ctx, *run),
         Command::Cancel { run } => cancel::cancel(ctx, *run),
+        Command::CancelAll { task } => cancel::cancel_all(ctx, task),
         Command::Pause { task, until, note } => pause::pause(ctx, task, *until, note),
         Command::Resume {
             task,

@@ -82,6 +82,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         },
         Call::Retry => Command::Retry { run },
         Call::Cancel => Command::Cancel { run },
+        Call::CancelAll => Command::CancelAll { task },
         Call::Resolve => Command::Resolve {
             run,
             resolution: Resolution::Failed,

@@ -336,7 +336,12 @@ impl World {
                     .pick(&[Resolution::Failed, Resolution::Finished, Resolution::Retry])
                     .expect("not empty"),
             },
-            12 => Command::Cancel { run: self.run_id() },
+            12 => match self.run_id() {
+                run if run.number % 3 == 0 => Command::CancelAll {
+                    task: TaskRef::Id(run.task),
+                },
+                run => Command::Cancel { run },
+            },
             13 => {
                 let until = self.rng.one_in(2).then(|| self.time_ahead());
                 Command::Pause {

@@ -246,6 +246,7 @@ impl Machine {
             },
             "retry" => Command::Retry { run: run_id(word(0)) },
             "cancel" => Command::Cancel { run: run_id(word(0)) },
+            "cancel-all" => Command::CancelAll { task: nth_task() },
             "pause" => Command::Pause {
                 task: nth_task(),
                 until: line.options.get("until").map(|t| ms(t)),

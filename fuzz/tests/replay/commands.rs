@@ -147,6 +147,7 @@ pub(crate) fn each() -> Vec<Command> {
         },
         Command::Retry { run: run(1) },
         Command::Cancel { run: run(2) },
+        Command::CancelAll { task: a.clone() },
         Command::Pause {
             task: a.clone(),
             until: Some(t(NOW * 9)),

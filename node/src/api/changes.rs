@@ -22,10 +22,11 @@ use sched_core::{Reject, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::hidden::refuse_in_params;
 use sched_proto::v1::{
-    BackfillReply, BackfillRequest, CancelRequest, ClearSpoolReply, ClearSpoolRequest, DequeueRequest,
-    DrainWorkerReply, DrainWorkerRequest, MoveRequest, PauseRequest, ResetClockReply, ResetClockRequest,
-    ResolveRequest, ResumeRequest, RetryRequest, RunReply, ShutdownReply, ShutdownRequest, StartReply, StartRequest,
-    TaskReply, TriggerRequest, UndrainWorkerReply, UndrainWorkerRequest, move_request,
+    BackfillReply, BackfillRequest, CancelAllReply, CancelAllRequest, CancelRequest, ClearSpoolReply,
+    ClearSpoolRequest, DequeueRequest, DrainWorkerReply, DrainWorkerRequest, MoveRequest, PauseRequest,
+    ResetClockReply, ResetClockRequest, ResolveRequest, ResumeRequest, RetryRequest, RunReply, ShutdownReply,
+    ShutdownRequest, StartReply, StartRequest, TaskReply, TriggerRequest, UndrainWorkerReply, UndrainWorkerRequest,
+    move_request,
 };
 use sched_raft::ProposeError;
 
@@ -132,6 +133,20 @@ pub(super) async fn cancel(api: &ApiContext, caller: &Caller, mut call: CancelRe
     let asked = Asked::read(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
     run_reply(&change(api, &asked, Command::Cancel { run }).await?)
+}
+
+pub(super) async fn cancel_all(
+    api: &ApiContext,
+    caller: &Caller,
+    mut call: CancelAllRequest,
+) -> Result<CancelAllReply, ApiError> {
+    let asked = Asked::read(caller, &mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let Reply::Runs(runs) = change(api, &asked, Command::CancelAll { task }).await? else {
+        return Err(other_call());
+    };
+    let runs = runs.into_iter().map(to_wire::run_id).collect();
+    Ok(CancelAllReply { runs })
 }
 
 pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequest) -> Result<TaskReply, ApiError> {

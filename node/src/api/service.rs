@@ -72,6 +72,7 @@ serve! {
         resolve(ResolveRequest) -> RunReply = changes::resolve;
         reset_clock(ResetClockRequest) -> ResetClockReply = changes::reset_clock;
         cancel(CancelRequest) -> RunReply = changes::cancel;
+        cancel_all(CancelAllRequest) -> CancelAllReply = changes::cancel_all;
         pause(PauseRequest) -> TaskReply = changes::pause;
         resume(ResumeRequest) -> TaskReply = changes::resume;
         backfill(BackfillRequest) -> BackfillReply = changes::backfill;

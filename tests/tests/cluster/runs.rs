@@ -5,6 +5,7 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use sched_tests::cli::{self, NOT_FOUND, REFUSED};
 use sched_tests::{Plan, Recorder, eventually, scenario, share};
+use serde_json::json;
 use std::process::Stdio;
 use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -117,6 +118,37 @@ fn running_run_can_be_cancelled_and_killed() {
             })
             .await?;
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
+    scenario(Plan::nodes(3), LIMIT, async |cluster| {
+        let recorder = Recorder::at(cluster.file("starts"))?;
+        let argv = recorder.argv_then("a", "exec sleep 600");
+        let mut flags = vec!["--manual", "--name", "a", "--overlap", "queue-all", "--"];
+        flags.extend(argv.iter().map(String::as_str));
+        let id = cluster.enqueue(&flags).await?;
+        for _ in 0..3 {
+            cluster.cli(&["run", "a"]).await?.done()?;
+        }
+        recorder.hear("a", 1, SOON).await?;
+        let cancelled = cluster.json(&["cancel", "--all", "a"]).await?;
+        let expected = [1, 2, 3].map(|number| json!({ "run": format!("{id}:{number}"), "task": id }));
+        ensure!(cancelled == json!(expected), "{cancelled}");
+        eventually("all are terminated, and only the first was started", SOON, async || {
+            let runs = cluster.json(&["runs", "a", "--state", "terminated"]).await?;
+            let attempts: Vec<_> = rows(&runs)?.iter().map(|run| &run["attempts"]).collect();
+            ensure!(attempts == [0, 0, 1], "{runs}");
+            Ok(())
+        })
+        .await?;
+        ensure!(cluster.json(&["cancel", "--all", "a"]).await? == json!([]));
+        cluster.cli(&["run", "a"]).await?.done()?;
+        let follower = &cluster.nodes[cluster.follower().await?];
+        let reply = follower.http(("POST", "/v1/tasks/a/cancel"), &[], "").await?.json()?;
+        ensure!(reply["runs"][0]["run"] == format!("{id}:4"), "{reply}");
         Ok(())
     });
 }

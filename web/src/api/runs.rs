@@ -34,6 +34,10 @@ pub(super) fn routes() -> Vec<Route> {
         route!(GET "/runs/{run}/explain" [Explain] explain => String, "Explains the state of a run").pages("lines"),
         route!(POST "/runs/{run}/retry" [Retry] retry => RunHandle, "Gives a failed run new attempts"),
         route!(POST "/runs/{run}/cancel" [Cancel] cancel => RunHandle, "Cancels a run that has not ended"),
+        route!(POST "/tasks/{task}/cancel" [CancelAll] cancel_of_task => RunHandle,
+            "Cancels all runs of a task that have not ended; the task stays scheduled")
+        .namespace(Namespace::OfNames)
+        .pages("runs"),
         route!(POST "/runs/{run}/resolve" [Resolve] resolve(body: Resolve) => RunHandle,
             "Sets the outcome of a LOST run"),
         route!(POST "/runs/retry" [ListRuns, Retry] retry_all(query: ListRuns, query: Page) => Matching,
@@ -87,6 +91,12 @@ async fn cancel(input: &Input) -> Answer {
     Ok(json(&RunHandle::from(
         input.call(v1::CancelRequest { request: None, run }).await?,
     )))
+}
+
+async fn cancel_of_task(input: &Input) -> Answer {
+    let task = input.scope().task(input.part("task"));
+    let reply = input.call(v1::CancelAllRequest { request: None, task }).await?;
+    page(input, reply.runs.into_iter().map(RunHandle::from), "")
 }
 
 async fn resolve(input: &Input, request: Resolve) -> Answer {
