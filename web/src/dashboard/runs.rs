@@ -122,6 +122,7 @@ pub(super) fn request(fields: &Fields, clock: &Clock) -> Result<v1::ListRunsRequ
         labels: search.labels,
         worker: search.worker,
         namespace: search.namespace,
+        ..Default::default()
     })
 }
 
