@@ -193,6 +193,7 @@ const ANYTHING: &[(&str, &str, &str)] = &[
     ),
     ("list", "name", "any text is a prefix"),
     ("list", "cursor", "the cluster's own"),
+    ("runs", "queue", "any text may be a queue without runs"),
     ("runs", "cursor", "the cluster's own"),
     ("show spool", "cursor", "the cluster's own"),
     ("token list", "cursor", "the cluster's own"),

@@ -27,6 +27,9 @@ pub struct ListRuns {
     /// Only runs of tasks with this label; may be repeated
     #[arg(long, value_name = "K=V")]
     label: Vec<Label>,
+    /// Only runs for the workers of this queue
+    #[arg(long, value_name = "Q")]
+    queue: Option<String>,
 }
 
 /// A run's state. The aliases are words that people try.
@@ -59,6 +62,7 @@ impl ListRuns {
             since_unix_ms: Past::optional(&self.since, "since", scope)?,
             until_unix_ms: Past::optional(&self.until, "until", scope)?,
             labels: Label::map(&self.label),
+            queue: self.queue.clone(),
             ..Default::default()
         })
     }

@@ -156,6 +156,7 @@ struct RunFilter {
     tasks: Filter,
     /// Worker of the newest attempt; empty for any.
     worker: String,
+    queue: Option<String>,
 }
 
 impl RunFilter {
@@ -163,6 +164,7 @@ impl RunFilter {
         let worker = || run.attempts.last().map(|attempt| attempt.worker.as_str());
         (self.worker.is_empty() || worker() == Some(self.worker.as_str()))
             && (self.states.is_empty() || self.states.contains(&to_wire::run_state(run.state)))
+            && (self.queue.is_none() || self.queue == run.queue)
             && !self.is_before(run.scheduled_at)
             && self.until.is_none_or(|until| run.scheduled_at < until)
     }
@@ -269,6 +271,7 @@ pub(super) async fn runs(api: &ApiContext, caller: &Caller, call: ListRunsReques
         until: instant("until", call.until_unix_ms)?,
         tasks: Filter::new(call.namespace, call.labels, "")?,
         worker: call.worker,
+        queue: call.queue,
     };
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor());

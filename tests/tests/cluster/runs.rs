@@ -154,6 +154,30 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
 }
 
 #[test]
+fn runs_are_filtered_by_queue_label_and_time() {
+    scenario(Plan::nodes(1), LIMIT, async |cluster| {
+        let images = cluster.enqueue(&["--queue", "images", "--label", "team=a"]).await?;
+        cluster.enqueue(&["--queue", "mails"]).await?;
+        cluster.enqueue(&["--sample", "ok"]).await?;
+        let count = async |filter: &[&str]| {
+            Ok::<_, anyhow::Error>(rows(&cluster.json(&[&["runs"], filter].concat()).await?)?.len())
+        };
+        eventually("each task has a run", SOON, async || {
+            ensure!(count(&["--since", "1h"]).await? == 3);
+            Ok(())
+        })
+        .await?;
+        ensure!(count(&["--until", "1h"]).await? == 0 && count(&["--queue", "other"]).await? == 0);
+        let listed = cluster.json(&["runs", "--queue", "images"]).await?;
+        ensure!(rows(&listed)?.len() == 1 && listed[0]["task"] == images, "{listed}");
+        ensure!(cluster.json(&["runs", "--label", "team=a"]).await? == listed);
+        let reply = cluster.nodes[0].http(("GET", "/v1/runs?queue=images"), &[], "").await?;
+        ensure!(reply.json()?["runs"] == listed);
+        Ok(())
+    });
+}
+
+#[test]
 fn output_is_followed_through_any_node() {
     scenario(Plan::nodes(3), LIMIT, async |cluster| {
         let recorder = Recorder::at(cluster.file("starts"))?;
