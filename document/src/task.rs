@@ -12,7 +12,7 @@ use sched_core::{Reject, Timestamp, validate};
 use sched_proto::action::{Action, HttpAction, KubernetesAction, MailAction, SampleAction, WorkerAction};
 use sched_proto::convert::from_wire::next_whole_second;
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::{hidden, v1};
+use sched_proto::{redact, v1};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
@@ -100,7 +100,7 @@ impl Document {
             ..TaskSpec::new(self.schedule(context)?, self.action(context)?.encoded()?)
         };
         validate::task_spec(&spec, &Policy::default())?;
-        hidden::refuse(&Action::decode(&spec.action.bytes)?, &spec.policy)?;
+        redact::refuse(&Action::decode(&spec.action.bytes)?, &spec.policy)?;
         Ok(Task {
             spec,
             late_ok: self.has(name::LATE_OK),

@@ -5,7 +5,7 @@ use sched_core::task::{POLICIES, Policy};
 use sched_core::{Reject, Timestamp};
 use sched_proto::action::{Action, ProcessLimits};
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::hidden::hide;
+use sched_proto::redact::hide;
 use std::path::Path;
 
 struct Bundled;

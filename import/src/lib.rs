@@ -18,7 +18,7 @@ mod fields;
 mod kubernetes;
 mod plan;
 mod quartz;
-mod units;
+mod systemd;
 
 pub use crontab::crontab;
 pub use dialects::Dialect;
@@ -27,7 +27,7 @@ pub use expression::{Context, Expression, Problem};
 pub use kubernetes::{Carrier, kubernetes};
 pub use plan::{File, Job, LABEL};
 pub use quartz::quartz;
-pub use units::systemd;
+pub use systemd::systemd;
 
 /// Reads one expression as another system reads it.
 ///

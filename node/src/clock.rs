@@ -93,7 +93,7 @@ impl Clock {
         self.offset_ns.store(FOLLOW, Ordering::Relaxed);
     }
 
-    /// Ends [`follow`](Self::follow) during a term. Leader time continues from the current wall clock.
+    /// Ends [`calendar_sync`](Self::follow) during a term. Leader time continues from the current wall clock.
     pub fn lead(&self) {
         let offset = self.offset_from((self.wall)());
         let _ = self

@@ -4,7 +4,7 @@ use crate::clock::{self, Clock};
 use crate::config::Config;
 use crate::consensus::Consensus;
 use crate::embedded::Embedded;
-use crate::enter::Entrance;
+use crate::enroll::Entrance;
 use crate::key_upkeep::upkeep;
 use crate::keys::{KeyError, Keys};
 use crate::open_files::Sockets;

@@ -8,7 +8,7 @@ use sched_core::Reject;
 use sched_core::access::NamespaceRules;
 use sched_core::task::{NotifyTo, Policy, TaskSpec};
 use sched_proto::action::{Action, activity};
-use sched_proto::hidden;
+use sched_proto::redact;
 
 /// Checks a task before it is accepted.
 ///
@@ -16,7 +16,7 @@ use sched_proto::hidden;
 /// Names the rule, and what it allows; or a value that a viewer's copy of the task does not have.
 pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Reject> {
     let action = Action::decode(&spec.action.bytes)?;
-    hidden::refuse(&action, &spec.policy)?;
+    redact::refuse(&action, &spec.policy)?;
     activity(&action, |activity| rules.check(activity))?;
     // The recipients of the cluster's default are not the caller's choice.
     let stated = spec.policy.get("notify").and(Some(&policy.notify));

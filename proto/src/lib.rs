@@ -3,10 +3,10 @@
 
 pub mod action;
 pub mod convert;
-pub mod hidden;
 pub mod limits;
 pub mod metadata;
 pub mod pattern;
+pub mod redact;
 pub mod rpc;
 mod secret;
 

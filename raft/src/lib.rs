@@ -53,10 +53,9 @@
 mod bootstrap;
 mod core;
 mod election;
-mod enter;
+mod enroll;
 mod error;
 mod fault;
-mod found;
 mod join;
 mod log;
 mod machine;
@@ -66,6 +65,7 @@ mod proposer;
 mod reads;
 mod record;
 mod replica;
+mod restore;
 mod role;
 mod shared;
 #[cfg(test)]
@@ -76,13 +76,13 @@ mod types;
 mod views;
 mod watch;
 
-pub use enter::{EnterError, KeyHolder, enter};
+pub use enroll::{EnterError, KeyHolder, enter};
 pub use error::{Fatal, ProposeError, RaftError};
-pub use found::found_cluster;
 pub use options::{
     Apply, Clock, ELECTION_TIMEOUT_MS_DEFAULT, FATAL_EXIT_CODE, FatalHook, HEARTBEAT_MS_DEFAULT, Options,
 };
 pub use proposer::{FairQueue, Origin, Ticket};
 pub use replica::Replica;
+pub use restore::found_cluster;
 pub use role::{Bootstrap, Leader, Member, Metrics, Role};
 pub use transport::{Channel, Identity, Network, Remote, Tcp};

@@ -1,6 +1,6 @@
 //! Replica options and their checks.
 
-use crate::enter::KeyHolder;
+use crate::enroll::KeyHolder;
 use crate::error::{Fatal, RaftError};
 use crate::transport::Network;
 use sched_core::apply::{Position, apply_entry};

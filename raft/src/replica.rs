@@ -8,7 +8,7 @@ use crate::log::Log;
 use crate::machine::Machine;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::net::client::Factory;
-use crate::net::entrance::{Entrance, TOKEN_BYTES_MAX};
+use crate::net::enroll::{Entrance, TOKEN_BYTES_MAX};
 use crate::net::peers::Peers;
 use crate::net::refusals::{LogOnce, Returned, STRANGER_LOG_INTERVAL};
 use crate::net::senders::Guard;

@@ -2,9 +2,9 @@
 
 use super::WorkerClock;
 use super::config::OwnerRules;
+use super::detached::{Outside, Started};
 use super::executors::{Executors, Outcome};
 use super::output::{Mask, OutputStore, OutputWriter};
-use super::outside::{Outside, Started};
 use super::stop::{Cause, StopSignal, Stopper, Urgency};
 use super::traces::{KeyValue, Span, SpanKind, Tracer};
 use super::wire::Job;

@@ -24,7 +24,7 @@ use rulesets::Rulesets;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_supervisor::birth::Credentials;
+use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::{Confinement as Kept, Rules, Ruleset, Spec, View, try_out};
 use sched_trust::paths;
 use std::ffi::OsString;

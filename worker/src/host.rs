@@ -2,10 +2,10 @@
 
 use crate::WorkerStatus;
 use crate::attempt::{Runner, log};
+use crate::detached::Record as Outsider;
 use crate::executors::Waits;
 use crate::journal::Journal;
 use crate::output::{OutputStore, ReadError};
-use crate::outside::Record as Outsider;
 use crate::stop::Stopper;
 use crate::supervisor::{Lease, Supervision};
 use crate::wire::{job_from_wire, run_id_from_wire};

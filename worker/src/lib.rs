@@ -26,12 +26,12 @@ mod attempt;
 pub mod config;
 pub mod confinement;
 pub mod daemon;
+mod detached;
 pub mod executors;
 mod host;
 pub mod journal;
 mod orphans;
 pub mod output;
-mod outside;
 pub mod signals;
 pub mod standalone;
 pub mod supervisor;
@@ -48,6 +48,7 @@ mod tests;
 
 use attempt::Runner;
 use confinement::{Confinement, Folders, TaskOptions};
+use detached::Outside;
 use executors::{
     CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor, MailOptions,
     NodeTasks, SampleExecutor, Surroundings,
@@ -56,7 +57,6 @@ use host::Machine;
 use journal::{Journal, JournalError, JournalOptions};
 use orphans::Orphans;
 use output::{OutputLimits, OutputStore};
-use outside::Outside;
 use sched_client::worker::driver::drive;
 use sched_client::worker::link::{Dial, Grpc};
 use sched_core::limits::WORKER_SLOTS_MAX;
@@ -278,7 +278,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dial>, journal: JournalOptions) -
 
 /// Finds the attempts that went on while the worker was restarted, and tells the engine of them. Also returns those that are over, of which
 /// something may be left.
-fn find_outside(outside: &Outside, recovered: &mut Recovered) -> (Vec<outside::Record>, Vec<Token>) {
+fn find_outside(outside: &Outside, recovered: &mut Recovered) -> (Vec<detached::Record>, Vec<Token>) {
     let (mut followed, mut forgotten) = (Vec::new(), Vec::new());
     for token in outside.tokens() {
         let is_it = |record: &Record| match record {

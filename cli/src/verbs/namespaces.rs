@@ -9,8 +9,8 @@ use crate::output;
 use crate::view::access as view;
 use sched_client::v1;
 use sched_core::access::NamespaceRules;
+use sched_core::egress::Reach;
 use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::reach::Reach;
 use sched_document::view::NamespaceView;
 use sched_proto::convert::access::rules_to_wire;
 

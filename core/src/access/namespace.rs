@@ -4,9 +4,9 @@
 
 use super::{AllowList, denied, image};
 use crate::codec::Kind;
+use crate::egress::Reach;
 use crate::error::{Fault, Reject};
 use crate::ids::DEFAULT_NAMESPACE;
-use crate::reach::Reach;
 use crate::tables::{Key, View, read_record};
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,8 @@
 //! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
 //! of the tables that is thrown away, so it refuses what the real call refuses.
 
-use super::asked::Asked;
 use super::changes::{CONFLICTS_MAX, Seen, look, other_call, stored_reply};
+use super::idempotency::Asked;
 use super::{ApiContext, definitions, reads, submit};
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;

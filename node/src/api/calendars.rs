@@ -2,14 +2,14 @@
 //!
 //! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong address.
 
-use super::asked::Asked;
 use super::changes::{change, other_call, remembered};
+use super::idempotency::Asked;
 use super::reads::barrier;
-use super::{ApiContext, hidden};
+use super::{ApiContext, redact};
 use crate::auth::Caller;
+use crate::calendar_fetch::{self, Reading};
 use crate::leader::disk_guard;
 use crate::shared::OrStop;
-use crate::sources::{self, Reading};
 use crate::status;
 use crate::status::ApiError;
 use sched_core::access::{Access, NamespaceRules};
@@ -106,7 +106,7 @@ async fn follow(
     let Ok(_place) = READINGS.try_acquire() else {
         return Err(status::overloaded("the leader is reading other calendars", 500).into());
     };
-    let reading = sources::read(&api.zones, &rules, (calendar.description, source), now).await;
+    let reading = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now).await;
     Ok(reading.map_err(|problem| status::invalid("url", problem))?)
 }
 
@@ -120,7 +120,7 @@ fn source_of(
     let source = calendar.source.as_deref()?;
     let key = Key::SourceStatus(namespace, name);
     let status: Option<SourceStatus> = read_record(view, &key, Kind::SourceStatus).or_stop();
-    Some(hidden::source(
+    Some(redact::source(
         access,
         to_wire::calendar_source(source, status.as_ref()),
     ))

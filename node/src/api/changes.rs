@@ -1,7 +1,7 @@
 //! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
 
 use super::ApiContext;
-use super::asked::Asked;
+use super::idempotency::Asked;
 use super::reads::{self, after_pause, task_and_status};
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
@@ -20,7 +20,7 @@ use sched_core::tables::{Key, View, read_record};
 use sched_core::task::{NextRun, Task, TaskStatus, compile_schedule};
 use sched_core::{Reject, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::hidden::refuse_in_params;
+use sched_proto::redact::refuse_in_params;
 use sched_proto::v1::{
     BackfillReply, BackfillRequest, CancelAllReply, CancelAllRequest, CancelRequest, ClearSpoolReply,
     ClearSpoolRequest, DequeueRequest, DrainWorkerReply, DrainWorkerRequest, MoveRequest, PauseRequest,

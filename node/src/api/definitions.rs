@@ -1,7 +1,7 @@
 //! Updates of task definitions, deletion of history, and cluster settings.
 
-use super::asked::Asked;
 use super::changes::{Seen, computed, other_call, propose, task_reply};
+use super::idempotency::Asked;
 use super::submit::seed;
 use super::{ApiContext, reads};
 use crate::auth::Caller;
@@ -23,7 +23,7 @@ use sched_core::tables::{Key, Table, View, decode_u64};
 use sched_core::task::{Policy, TaskOutcome, TaskSpec, compile_schedule};
 use sched_core::{Fault, Reject, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::hidden::HIDDEN;
+use sched_proto::redact::HIDDEN;
 use sched_proto::v1::{
     self, ConfigReply, DeleteHistoryReply, DeleteHistoryRequest, GetConfigRequest, RunState, SetConfigRequest,
     TaskReply, UpdateRequest,

@@ -2,7 +2,7 @@
 
 use super::reads::{barrier, progress, resolve};
 use super::task_lists::Filter;
-use super::{ApiContext, hidden};
+use super::{ApiContext, redact};
 use crate::auth::Caller;
 use crate::clock::Clock;
 use crate::shared::{OrStop, offload};
@@ -288,7 +288,7 @@ pub(super) async fn runs(api: &ApiContext, caller: &Caller, call: ListRunsReques
             progress: progress(term.as_deref(), run),
             ..super::reads::with_contact(&sessions, run, task)
         };
-        access.sees(&run.namespace).then(|| hidden::run(&access, shown))
+        access.sees(&run.namespace).then(|| redact::run(&access, shown))
     };
     match task {
         Some(id) => {

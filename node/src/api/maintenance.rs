@@ -1,8 +1,8 @@
 //! The gRPC service for backups and upgrades.
 
 use super::ApiContext;
-use super::asked::Asked;
 use super::changes::change;
+use super::idempotency::Asked;
 use super::overview::forwarded;
 use super::service::{Answer, admit_long};
 use crate::auth::{Caller, split, until_revoked};

@@ -2,7 +2,6 @@
 
 mod access;
 mod apply;
-mod asked;
 mod calendars;
 mod changes;
 mod check;
@@ -10,7 +9,7 @@ mod definitions;
 mod forwarding;
 mod groups;
 mod grpc;
-mod hidden;
+mod idempotency;
 mod lists;
 mod logs;
 mod maintenance;
@@ -19,6 +18,7 @@ mod minutes;
 mod overview;
 mod problems;
 mod reads;
+mod redact;
 mod service;
 mod submit;
 mod task_lists;

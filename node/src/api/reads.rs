@@ -2,7 +2,7 @@
 //!
 //! The caller's rights are read from the same tables as the answer. Tasks and runs of other namespaces look like ones that do not exist.
 
-use super::{ApiContext, hidden};
+use super::{ApiContext, redact};
 use crate::auth::origin::is_unconfirmed;
 use crate::auth::{Caller, revoked};
 use crate::calendars::Compiled;
@@ -74,7 +74,7 @@ pub(super) fn on_wire(
     id: TaskId,
     (task, status): (&Task, &TaskStatus),
 ) -> Result<v1::Task, Fault> {
-    let mut shown = hidden::task(access, to_wire::task(id, task, status));
+    let mut shown = redact::task(access, to_wire::task(id, task, status));
     if status.state == TaskState::Running {
         shown.waiting = true;
         for number in &status.live {
@@ -96,7 +96,7 @@ pub(super) fn run_on_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
     let task = state::task(view, run.id.task).or_stop();
     let status = state::status(view, run.id.task).or_stop();
     let task = task.map(|task| OfTask::from(&task.spec)).unwrap_or_default();
-    hidden::run(access, with_contact(view, run, &task.with_usual(status.as_ref())))
+    redact::run(access, with_contact(view, run, &task.with_usual(status.as_ref())))
 }
 
 /// Returns a run in wire form. If its worker is silent, its reason says since when.
@@ -321,7 +321,7 @@ fn look(view: &impl View, caller: &Caller, subject: Subject) -> Result<WaitReply
             Ok(WaitReply {
                 ended: status.state.is_ended(),
                 task: Some(on_wire(view, &access, id, (&task, &status)).or_stop()),
-                run: run.map(|run| hidden::run(&access, to_wire::run(&run, &OfTask::from(&task.spec)))),
+                run: run.map(|run| redact::run(&access, to_wire::run(&run, &OfTask::from(&task.spec)))),
             })
         }
     }

@@ -1,7 +1,7 @@
 //! Submission of tasks: one, several, or a stream.
 
 use super::ApiContext;
-use super::asked::Asked;
+use super::idempotency::Asked;
 use crate::auth::{Caller, origin};
 use crate::calendars::Compiled;
 use crate::leader::disk_guard;

@@ -3,7 +3,7 @@
 
 use super::lists::{Page, SearchLimit, bad_cursor, instant, page_size};
 use super::reads::{barrier, look_ahead, on_wire, with_ahead};
-use super::{ApiContext, hidden};
+use super::{ApiContext, redact};
 use crate::auth::Caller;
 use crate::calendars::Compiled;
 use crate::shared::{OrStop, offload};
@@ -528,7 +528,7 @@ fn last_failure(
     for number in numbers {
         if let Some(run) = state::run(view, RunId::new(id, number))?.filter(failed) {
             let of_task = OfTask::from(&task.spec).with_usual(Some(status));
-            return Ok(Some(hidden::run(access, to_wire::run(&run, &of_task))));
+            return Ok(Some(redact::run(access, to_wire::run(&run, &of_task))));
         }
     }
     Ok(None)

@@ -7,7 +7,7 @@ use sched_core::access::{
     Rights, Role, Secret,
 };
 use sched_core::call::Call;
-use sched_core::reach::Reach;
+use sched_core::egress::Reach;
 use sched_core::tables::AuditLog;
 use sched_core::{Reject, Timestamp, limits};
 

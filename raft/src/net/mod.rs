@@ -3,7 +3,7 @@
 mod acked;
 pub(crate) mod append;
 pub(crate) mod client;
-pub(crate) mod entrance;
+pub(crate) mod enroll;
 pub(crate) mod peers;
 pub(crate) mod refusals;
 pub(crate) mod senders;

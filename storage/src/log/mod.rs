@@ -10,8 +10,8 @@
 mod disk;
 mod inventory;
 mod reader;
+mod sync_marker;
 mod tail;
-mod witness;
 mod writer;
 
 use crate::dir::GroupContext;
@@ -28,9 +28,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
+use sync_marker::Witness;
 use tail::Tail;
 use tokio::sync::oneshot;
-use witness::Witness;
 use writer::{Change, Write, Writer};
 
 /// Subfolder of the log's database in the group's folder.

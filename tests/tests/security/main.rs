@@ -8,7 +8,7 @@ mod browsers;
 mod calls;
 mod clocks;
 mod commands;
-mod entrance;
+mod enroll;
 mod keys;
 mod listeners;
 mod peers;

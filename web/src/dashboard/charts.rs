@@ -1,6 +1,6 @@
 //! Charts, drawn as SVG with one path for each kind of mark. Shapes differ as well as colours, so they can be read in greyscale.
 
-use super::words::{Clock, count, escape, number};
+use super::format::{Clock, count, escape, number};
 use sched_proto::v1::{self, Mark};
 use std::fmt::Write as _;
 

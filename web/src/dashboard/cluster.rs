@@ -1,8 +1,8 @@
 //! The cluster page: problems, nodes, workers and settings.
 
+use super::format::{Clock, count, escape, length, number};
 use super::now::status;
 use super::visit::{Content, Visit};
-use super::words::{Clock, count, escape, length, number};
 use crate::backend::Transport;
 use crate::problem::Problem;
 use askama::Template;

@@ -1,10 +1,10 @@
 //! The task editor: the document of `schedcli enqueue -f`, with errors, the next starts, and other starts at the same time.
 
+use super::format::number;
 use super::items::{id_ref, task_name};
 use super::session::FormKey;
 use super::task::{definition, task_ref};
 use super::visit::{Content, Visit, read_form};
-use super::words::number;
 use super::{Ui, failed, refused};
 use crate::backend::{Transport, compute};
 use crate::occurrences::explain_schedule;

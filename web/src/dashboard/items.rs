@@ -1,8 +1,8 @@
 //! Tasks and runs as rows of tables.
 
 use super::charts::strip;
+use super::format::{escape, length};
 use super::visit::Visit;
-use super::words::{escape, length};
 use sched_core::call::Call;
 use sched_core::schedule::explain;
 use sched_core::task::catch_panic;

@@ -4,19 +4,20 @@
 //! tables up to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a
 //! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`renders`]).
 //!
-//! Everything that changes something is a form, which is carried out once however often it arrives ([`act`], [`session`]). A stream
+//! Everything that changes something is a form, which is carried out once however often it arrives ([`actions`], [`session`]). A stream
 //! notifies browsers of changes, and the script loads the page again ([`live`]).
 //!
-//! Templates only place texts. A field that a template marks as `safe` was made by [`words`], [`charts`] or [`text`], which escape
+//! Templates only place texts. A field that a template marks as `safe` was made by [`format`], [`charts`] or [`text`], which escape
 //! untrusted text.
 
-mod act;
+mod actions;
 mod assets;
 mod charts;
 mod cluster;
 mod edit;
 mod fields;
 mod find;
+mod format;
 mod items;
 mod live;
 mod missed;
@@ -32,7 +33,6 @@ mod tasks;
 mod text;
 mod timeline;
 mod visit;
-mod words;
 
 use crate::backend::Backend;
 use crate::problem::Problem;
@@ -78,8 +78,8 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .route("/ui/icon.svg", get(assets::get))
         .route("/ui/events", get(live::events))
         .route("/ui/find", get(find::find))
-        .route("/ui/act", get(|| async { redirect("now") }).post(act::act))
-        .route("/ui/zone", post(act::set_zone))
+        .route("/ui/act", get(|| async { redirect("now") }).post(actions::act))
+        .route("/ui/zone", post(actions::set_zone))
         .route("/ui/runs/{run}/output", get(output::output))
         .route("/ui/tasks/new", get(edit::show).post(edit::save))
         .route("/ui/tasks/{task}/edit", get(edit::show).post(edit::save))

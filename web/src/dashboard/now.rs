@@ -1,10 +1,10 @@
 //! The first page: what needs attention, and what the last and the next day look like.
 
 use super::charts::{Range, minutes, strip};
+use super::format::{Clock, count, escape, length, number};
 use super::items::{failures_in_a_row, name_of, ran_ms, run_link, task_name};
 use super::missed::{Missed, missed};
 use super::visit::{Content, Visit};
-use super::words::{Clock, count, escape, length, number};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;

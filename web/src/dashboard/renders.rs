@@ -3,8 +3,8 @@
 //! If a page cannot be rendered because of overload, rendering is not tried again for each viewer. All viewers get the last good page, with
 //! its age.
 
+use super::format::length;
 use super::visit::Content;
-use super::words::length;
 use crate::problem::Problem;
 use parking_lot::Mutex;
 use sched_proto::v1::FailureKind;

@@ -1,11 +1,11 @@
 //! One run: why it failed, the end of its output, and how it differs from the last one that finished.
 
+use super::format::{count, escape, length, link};
 use super::items::{id_ref, kind_of, late, name_of, ran_ms};
 use super::now::progress;
 use super::output::{WINDOW_BYTES, Window, run_of, window};
 use super::task::explain;
 use super::visit::{Content, Visit};
-use super::words::{count, escape, length, link};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;

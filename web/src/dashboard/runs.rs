@@ -1,11 +1,11 @@
 //! Runs, grouped by what happened to them. So a task that runs every minute does not hide one that runs every night.
 
 use super::fields::Fields;
+use super::format::{Clock, count, link, number};
 use super::items::{RunRow, kind_of};
 use super::search::Search;
 use super::tasks::{Choice, choices};
 use super::visit::{Content, Visit};
-use super::words::{Clock, count, link, number};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;

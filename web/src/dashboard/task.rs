@@ -1,9 +1,9 @@
 //! One task: its state and the reason, its history, its next occurrences, and its definition.
 
 use super::charts::{Occurrence, occurrences};
+use super::format::{Clock, escape, length};
 use super::items::{RunRow, id_ref, namespace_of, ran_ms, run_link, schedule_of, state_of, task_name};
 use super::visit::{Content, Visit};
-use super::words::{Clock, escape, length};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::Timestamp;

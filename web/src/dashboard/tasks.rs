@@ -1,10 +1,10 @@
 //! The list of tasks.
 
 use super::fields::Fields;
+use super::format::{count, link, number};
 use super::items::TaskRow;
 use super::search::Search;
 use super::visit::{Content, Visit};
-use super::words::{count, link, number};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;

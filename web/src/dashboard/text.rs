@@ -1,6 +1,6 @@
 //! The output of runs as HTML: each line with its place, which is a link, and the terminal's colours as classes. All else is plain text.
 
-use super::words::escape;
+use super::format::escape;
 use sched_core::text::is_harmless;
 use std::fmt::Write as _;
 

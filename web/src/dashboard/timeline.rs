@@ -1,11 +1,11 @@
 //! Past and future runs in a range of time: all tasks on one scale.
 
 use super::charts::{Range, minutes, row};
+use super::format::{Clock, count, length, link};
 use super::items::name_of;
 use super::runs::instant_of;
 use super::search::Search;
 use super::visit::{Content, Visit};
-use super::words::{Clock, count, length, link};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;

@@ -2,8 +2,8 @@
 
 use super::assets::{self, HTML, respond};
 use super::fields::Fields;
+use super::format::{Clock, escape, length};
 use super::session::{self, FormKey, with_cookie};
-use super::words::{Clock, escape, length};
 use super::{Ui, redirect};
 use crate::backend::{Backend, Transport};
 use crate::problem::Problem;

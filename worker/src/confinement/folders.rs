@@ -2,7 +2,7 @@
 
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::text::hex;
-use sched_supervisor::birth::Credentials;
+use sched_supervisor::pre_exec::Credentials;
 use sha2::{Digest, Sha256};
 use std::fs::{self, DirBuilder};
 use std::io;

@@ -4,8 +4,8 @@ use super::process::Grouped;
 use super::{Executor, Outcome, not_started, secrets};
 use crate::WorkerClock;
 use crate::confinement::{Confinement, Place};
+use crate::detached::{Outside, Record, Started};
 use crate::output::OutputWriter;
-use crate::outside::{Outside, Record, Started};
 use crate::stop::{StopSignal, Urgency};
 use crate::supervisor::{Birth, End, Ended, Next, Supervised, Supervision, cause, order};
 use crate::wire::Job;
@@ -15,7 +15,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_proto::action::{Action, CommandAction, ProcessLimits};
-use sched_supervisor::{AttemptFile, Order, View, birth};
+use sched_supervisor::{AttemptFile, Order, View, pre_exec};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fs::File;
@@ -292,8 +292,8 @@ impl CommandExecutor {
     }
 }
 
-fn birth_limits(limits: ProcessLimits) -> birth::Limits {
-    birth::Limits {
+fn birth_limits(limits: ProcessLimits) -> pre_exec::Limits {
+    pre_exec::Limits {
         cpu_s: limits.cpu_s,
         memory_bytes: limits.memory_bytes,
         files: limits.files,
@@ -344,8 +344,8 @@ fn grouped(birth: Birth) -> io::Result<Grouped> {
     command.args(args).env_clear().envs(birth.env);
     let input = birth.stdin.map_or_else(Stdio::null, Stdio::from);
     command.stdin(input).stdout(birth.output).stderr(errors);
-    let birth = birth::Birth::new(&birth.dirs, birth.user.as_ref(), birth.umask, birth.limits)?;
-    birth::at_birth(command.as_std_mut(), birth);
+    let birth = pre_exec::Birth::new(&birth.dirs, birth.user.as_ref(), birth.umask, birth.limits)?;
+    pre_exec::at_birth(command.as_std_mut(), birth);
     Grouped::spawn(&mut command)
 }
 

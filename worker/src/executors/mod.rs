@@ -2,7 +2,7 @@
 
 mod command;
 mod container;
-mod guard;
+mod egress;
 mod http;
 mod kubernetes;
 mod mail;
@@ -16,7 +16,7 @@ mod written;
 pub use command::{CommandExecutor, Surroundings};
 pub use container::ContainerExecutor;
 pub(crate) use container::usual_sockets;
-pub use guard::guarded_client;
+pub use egress::guarded_client;
 pub use http::HttpExecutor;
 pub use kubernetes::KubernetesExecutor;
 pub(crate) use kubernetes::Waits;

@@ -2,8 +2,8 @@
 
 use nix::unistd::{self, Gid, Uid, getgrouplist};
 use parking_lot::{Mutex, MutexGuard};
-use sched_supervisor::birth::Credentials;
 use sched_supervisor::boot;
+use sched_supervisor::pre_exec::Credentials;
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! The journal's file: made, read, added to, written anew.
 
-use super::book::Book;
 use super::record::{BLOCK_BYTES, Block, Head, extend, read, size};
+use super::state::Book;
 use super::{JournalError, Sync};
 use sched_core::session::JournalPosition;
 use sched_engine::{Journal, Mark, Record};

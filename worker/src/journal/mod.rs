@@ -10,13 +10,13 @@
 //!
 //! The first error of a write or a sync is the last: nothing is written any more, and the worker takes no more work.
 
-mod book;
 mod file;
 mod record;
+mod state;
 mod writer;
 
-pub use book::Book;
 pub use record::extend;
+pub use state::Book;
 
 use file::JournalFile;
 use sched_core::Timestamp;

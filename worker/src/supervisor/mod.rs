@@ -11,7 +11,7 @@ pub use program::program;
 pub use sched_supervisor::Lease;
 pub(super) use supervised::{End, Ended, Supervised};
 
-use crate::outside::name;
+use crate::detached::name;
 use crate::stop::{Cause, StopSignal, Urgency};
 use crate::wire::Job;
 use cgroup::Cgroups;
@@ -22,8 +22,8 @@ use rustix::process::{Signal, kill_process};
 use sched_core::Token;
 use sched_core::task::Delivery;
 use sched_proto::action::Action;
-use sched_supervisor::birth::{Credentials, Limits};
 use sched_supervisor::container::ContainerSpec;
+use sched_supervisor::pre_exec::{Credentials, Limits};
 use sched_supervisor::{
     AttemptFile, Confinement, Files, ForkServer, Leaf, Order, PROGRAM, Ruleset, SUPERVISOR_ARG, Spec, View, Why,
     request,

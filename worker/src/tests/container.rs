@@ -182,7 +182,7 @@ async fn a_container_is_found_again_after_a_restart() {
 async fn an_adopted_container_waits_for_its_engine_and_is_never_called_not_started() {
     let folder = tempfile::tempdir().unwrap();
     let bench = Bench::with_engine(&folder.path().join("missing.sock"));
-    let (started, stopper) = (crate::outside::Started::now(&bench.runner.clock), Stopper::new());
+    let (started, stopper) = (crate::detached::Started::now(&bench.runner.clock), Stopper::new());
     bench.runner.outside.note(&attempt(), "c1", started).unwrap();
     stopper.raise(crate::stop::Urgency::Terminate, crate::stop::Cause::Cancelled);
     let result = bench.runner.run_since(started, &attempt(), &stopper).await.unwrap();

@@ -489,8 +489,8 @@ async fn a_worker_whose_journal_is_refused_ends_what_runs_and_joins_as_a_new_one
 /// hit; what is left of it follows as it is.
 #[test]
 fn fuzz_journal() {
-    use super::book::Book;
     use super::record::{Block, Head};
+    use super::state::Book;
 
     let body = |block: &Block| {
         let bytes = block.encode();

@@ -3,13 +3,13 @@
 use crate::attempt::Runner;
 use crate::config::{EngineChoice, OwnerRules};
 use crate::confinement::{Confinement, TaskOptions};
+use crate::detached::Outside;
 use crate::executors::{
     CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor, MailOptions,
     SampleExecutor, Surroundings,
 };
 use crate::journal::JournalOptions;
 use crate::output::{OutputLimits, OutputStore};
-use crate::outside::Outside;
 use crate::stop::Stopper;
 use crate::traces::Tracer;
 use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};

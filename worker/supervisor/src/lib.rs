@@ -28,16 +28,17 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
 mod attempt;
-pub mod birth;
+mod cgroup;
 mod clock;
 pub mod container;
 mod fork;
 mod landlock;
-mod leaf;
 mod lease;
 mod mask;
 mod order;
 mod output;
+pub mod pre_exec;
+mod probe;
 mod procs;
 mod request;
 mod run;
@@ -46,21 +47,20 @@ mod spawn;
 mod spec;
 mod supervisor;
 mod tree;
-mod trial;
 mod view;
 
 pub use attempt::{AttemptFile, End};
+pub use cgroup::{Leaf, Version};
 pub use clock::boot;
 pub use landlock::Ruleset;
-pub use leaf::{Leaf, Version};
 pub use lease::Lease;
 pub use mask::Mask;
 pub use order::{Order, Why};
+pub use probe::{TRIED, try_out};
 pub use procs::{Stat, processes};
 pub use request::{Files, request};
 pub use server::{ForkServer, main};
 pub use spec::{Confinement, Rules, Spec};
-pub use trial::{TRIED, try_out};
 pub use view::View;
 
 /// Time between two looks at an attempt file, by a supervisor without its worker and by the worker that has adopted it.

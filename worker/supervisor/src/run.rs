@@ -7,10 +7,10 @@
 //! When the worker's socket closes, the run continues, and the supervisor takes its orders from the [attempt file](crate::AttemptFile).
 
 use crate::attempt::{AttemptFile, End};
-use crate::birth::Birth;
 use crate::landlock::Ruleset;
 use crate::order::{Order, Why};
 use crate::output::Output;
+use crate::pre_exec::Birth;
 use crate::request::Files;
 use crate::spawn::spawn;
 use crate::spec::Spec;
@@ -116,7 +116,7 @@ fn start(
     if poll(&mut [PollFd::new(worker, PollFlags::RDHUP)], Some(&Timespec::default()))? > 0 {
         return Err(Errno::PIPE.into());
     }
-    let cgroup = match tree.leaf().map(crate::leaf::Leaf::create) {
+    let cgroup = match tree.leaf().map(crate::cgroup::Leaf::create) {
         Some(Ok(file)) => Some(file),
         Some(Err(e)) => {
             send(worker, &format!("warning no cgroup: {e}"));

@@ -8,7 +8,7 @@
     reason = "a process that shares memory has no safe wrapper: see each block for what makes it safe"
 )]
 
-use crate::birth::Birth;
+use crate::pre_exec::Birth;
 use crate::spec::Spec;
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, WaitOptions, waitpid};

@@ -1,8 +1,8 @@
 //! The description of a process and its supervision, which the worker writes to the supervisor's socket.
 
 use crate::Lease;
-use crate::birth::{Credentials, Limits};
-use crate::leaf::{Leaf, Version};
+use crate::cgroup::{Leaf, Version};
+use crate::pre_exec::{Credentials, Limits};
 use crate::view::View;
 use data_encoding::BASE64;
 use rustix::io::Errno;

@@ -1,6 +1,6 @@
 //! The process tree of a run: all descendants of its supervisor, and all processes in its cgroup.
 
-use crate::leaf::Leaf;
+use crate::cgroup::Leaf;
 use crate::procs::{Stat, processes};
 use rustix::process::{Pid, Signal, getpid};
 use std::collections::{BTreeMap, BTreeSet};

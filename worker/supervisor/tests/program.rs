@@ -4,7 +4,7 @@
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
-use sched_supervisor::birth::Credentials;
+use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::{
     AttemptFile, Confinement, End, Files, ForkServer, LOOK_AGAIN, Lease, Order, Rules, Ruleset, SUPERVISOR_ARG, Spec,
     View, Why, boot, request, try_out,

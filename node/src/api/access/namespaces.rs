@@ -1,8 +1,8 @@
 //! Rules of namespaces.
 
 use crate::api::ApiContext;
-use crate::api::asked::Asked;
 use crate::api::changes::change;
+use crate::api::idempotency::Asked;
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::shared::OrStop;

@@ -1,8 +1,8 @@
 //! Secrets. Their values are encrypted before they are proposed, and no call returns them.
 
 use crate::api::ApiContext;
-use crate::api::asked::Asked;
 use crate::api::changes::{change, propose, remembered};
+use crate::api::idempotency::Asked;
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::secrets::{Place, key_of, newest_key, seal};

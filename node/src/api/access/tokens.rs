@@ -1,8 +1,8 @@
 //! Access tokens. The caller makes the secret of a token and sends only its hash.
 
 use crate::api::ApiContext;
-use crate::api::asked::Asked;
 use crate::api::changes::{change, other_call};
+use crate::api::idempotency::Asked;
 use crate::api::lists::page_size;
 use crate::api::reads::barrier;
 use crate::auth::Caller;

@@ -11,8 +11,8 @@
 //! invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the leader.
 
 use crate::api::ApiContext;
-use crate::api::asked::Asked;
 use crate::api::changes::{change, remembered};
+use crate::api::idempotency::Asked;
 use crate::api::reads::barrier;
 use crate::auth::Caller;
 use crate::leader::seal_again;

@@ -1,6 +1,6 @@
 //! The supervisor of a container, which ends it if the worker cannot.
 
-use crate::outside::{Outside, Record};
+use crate::detached::{Outside, Record};
 use crate::supervisor::{Lease, Supervision};
 use crate::wire::Job;
 use sched_core::task::Delivery;

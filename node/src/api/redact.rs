@@ -1,7 +1,7 @@
 //! Hides from viewers the secret values of tasks, runs and calendars.
 
 use sched_core::access::Access;
-use sched_proto::hidden::{hide, hide_text};
+use sched_proto::redact::{hide, hide_text};
 use sched_proto::v1;
 
 /// Returns a task as the caller may see it.
@@ -38,7 +38,7 @@ mod tests {
     use sched_proto::action::{
         Action, CommandAction, ContainerAction, Header, HttpAction, KubernetesAction, SampleAction, WorkerAction,
     };
-    use sched_proto::hidden::HIDDEN;
+    use sched_proto::redact::HIDDEN;
 
     #[test]
     fn viewers_see_no_values() {

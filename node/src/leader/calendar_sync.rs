@@ -8,7 +8,7 @@
 
 use super::{Term, propose_one};
 use crate::shared::{OrStop, Shared};
-use crate::{sources, state};
+use crate::{calendar_fetch, state};
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec};
 use sched_core::codec::Kind;
@@ -42,7 +42,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             let due = next(&shared.replica.view()).or_stop();
             let Some(due) = due else { break };
             let (source, description) = (due.source.clone(), due.calendar.spec.description.clone());
-            let found = sources::read(&shared.zones, &due.rules, (description, source), due.now).await;
+            let found = calendar_fetch::read(&shared.zones, &due.rules, (description, source), due.now).await;
             if let Ok(reading) = &found
                 && !reading.warnings.is_empty()
             {

@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, redirect};
-use sched_core::reach::Reach;
+use sched_core::egress::Reach;
 use sched_core::text::chain;
 use std::error::Error;
 use std::net::SocketAddr;
@@ -105,5 +105,5 @@ fn allowed(reach: &Reach, found: impl Iterator<Item = SocketAddr>) -> Result<Vec
 }
 
 #[cfg(test)]
-#[path = "../tests/guard.rs"]
+#[path = "../tests/egress.rs"]
 mod tests;

@@ -2,7 +2,7 @@
 
 use super::service::not_leader;
 use crate::core::Core;
-use crate::enter::KeyHolder;
+use crate::enroll::KeyHolder;
 use crate::transport::Remote;
 use sched_proto::peer::enter_reply::Outcome;
 use sched_proto::peer::{self, ClusterKeys, EnterReply, EnterRequest};

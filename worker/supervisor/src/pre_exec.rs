@@ -3,8 +3,8 @@
 
 use crate::fork;
 use crate::landlock::Ruleset;
+use crate::probe::TRIED;
 use crate::spec::Confinement;
-use crate::trial::TRIED;
 use rustix::fs::Mode;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, chdir, getpid, getppid, getrlimit, set_parent_process_death_signal, setrlimit,

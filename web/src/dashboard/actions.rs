@@ -5,13 +5,13 @@
 //! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
 
 use super::fields::Fields;
+use super::format::{count, number};
 use super::items::{id_ref, task_name};
 use super::output::run_of;
 use super::runs::{self, hash_of, instant_of};
 use super::session::{FormKey, with_cookie};
 use super::task::task_ref;
 use super::visit::{Content, Visit, ZONE, read_form};
-use super::words::{count, number};
 use super::{Ui, failed, redirect, tasks};
 use crate::problem::Problem;
 use askama::Template;

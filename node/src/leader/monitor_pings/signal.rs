@@ -3,8 +3,8 @@
 use crate::state;
 use reqwest::Url;
 use sched_core::access::NamespaceRules;
+use sched_core::egress::Reach;
 use sched_core::ids::RunId;
-use sched_core::reach::Reach;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
 use sched_core::trace::TraceContext;
