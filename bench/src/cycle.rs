@@ -6,7 +6,7 @@ use sched_proto::v1;
 use sched_proto::v1::action::Kind;
 use sched_proto::v1::schedule::Form;
 use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_tests::figures::PAYLOAD;
+use sched_tests::figures::PAYLOAD_BYTES;
 use sched_tests::keys::Link;
 use sched_tests::load::{Meter, Report};
 use sched_tests::stats::Samples;
@@ -72,8 +72,8 @@ fn row(what: &str, report: Report, mut figures: Vec<Figure>) -> Row {
 
 /// Measures the full cycle of `sample` tasks on a new cluster, with `under_way` tasks at a time.
 pub(super) async fn of_samples(settings: &Settings, under_way: u64) -> Result<Report> {
-    let plan = Plan::nodes(3).with("--slots").with(SLOTS);
-    on_new_cluster(settings, plan, || tasks::sample(0, PAYLOAD), under_way).await
+    let plan = Plan::nodes(3).with_arg("--slots").with_arg(SLOTS);
+    on_new_cluster(settings, plan, || tasks::sample(0, PAYLOAD_BYTES), under_way).await
 }
 
 async fn on_new_cluster(settings: &Settings, plan: Plan, make: Make, under_way: u64) -> Result<Report> {
@@ -180,7 +180,10 @@ impl Feed {
         let (more, received) = mpsc::channel(4096);
         let requests = ReceiverStream::new(received).map(move |()| v1::SubmitStreamRequest {
             seq: 0,
-            item: Some(tasks::submit(tasks::task(Form::Now(v1::NowSchedule {}), make()))),
+            item: Some(tasks::submit_request(tasks::task(
+                Form::Now(v1::NowSchedule {}),
+                make(),
+            ))),
         });
         let answers = tokio::spawn(async move {
             let mut replies = api.submit_stream(requests).await?.into_inner();

@@ -2,8 +2,8 @@
 
 use super::{Figure, Row, Settings};
 use anyhow::Result;
-use sched_tests::figures::{PAYLOAD, WRITERS};
-use sched_tests::load::{Arrival, Enqueue, Report, Way};
+use sched_tests::figures::{PAYLOAD_BYTES, WRITERS};
+use sched_tests::load::{Arrival, Enqueue, Report, SubmitMode};
 use sched_tests::{Cluster, Plan};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +14,7 @@ const CONNECTIONS: usize = 8;
 const UNDER_WAY: usize = 8 * 128;
 
 /// Runs a closed load on the leader of a new cluster and returns the median of the rounds.
-pub(super) async fn closed(settings: &Settings, callers: usize, way: Way) -> Result<Report> {
+pub(super) async fn closed(settings: &Settings, callers: usize, way: SubmitMode) -> Result<Report> {
     let cluster = Cluster::new(Plan::nodes(3)).await?;
     let mut rounds = Vec::new();
     for _ in 0..settings.rounds.max(1) {
@@ -27,14 +27,19 @@ pub(super) async fn closed(settings: &Settings, callers: usize, way: Way) -> Res
 }
 
 /// Runs a closed load on the leader.
-pub(super) async fn at_leader(cluster: &Cluster, callers: usize, way: Way, duration: Duration) -> Result<Report> {
+pub(super) async fn at_leader(
+    cluster: &Cluster,
+    callers: usize,
+    way: SubmitMode,
+    duration: Duration,
+) -> Result<Report> {
     let leader = cluster.leader().await?;
     let load = Enqueue {
         endpoints: vec![cluster.nodes[leader].client.clone()],
         token: cluster.keys.admin().clone(),
         callers,
         connections: CONNECTIONS.min(callers),
-        payload: PAYLOAD,
+        payload: PAYLOAD_BYTES,
         way,
         arrival: Arrival::Closed,
         warm_up: Duration::from_secs(2),
@@ -47,7 +52,7 @@ pub(super) async fn at_leader(cluster: &Cluster, callers: usize, way: Way, durat
 
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    let alone = closed(settings, 1, Way::Unary).await?;
+    let alone = closed(settings, 1, SubmitMode::Unary).await?;
     let figures = vec![
         Figure::new("p50", alone.latency.p50_ms, " ms"),
         Figure::new("p99", alone.latency.p99_ms, " ms"),
@@ -59,10 +64,14 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
         figures,
     ));
     let table = [
-        (WRITERS, Way::Unary, "256 callers, a call each, 256 B"),
-        (8, Way::Stream(WRITERS / 8), "8 streams, 256 under way, 256 B"),
-        (8, Way::Batch(UNDER_WAY / 8), "8 callers, batches of 128, 256 B"),
-        (8, Way::Stream(UNDER_WAY / 8), "8 streams, 1,024 under way, 256 B"),
+        (WRITERS, SubmitMode::Unary, "256 callers, a call each, 256 B"),
+        (8, SubmitMode::Stream(WRITERS / 8), "8 streams, 256 under way, 256 B"),
+        (8, SubmitMode::Batch(UNDER_WAY / 8), "8 callers, batches of 128, 256 B"),
+        (
+            8,
+            SubmitMode::Stream(UNDER_WAY / 8),
+            "8 streams, 1,024 under way, 256 B",
+        ),
     ];
     for (callers, way, setting) in table {
         let report = closed(settings, callers, way).await?;

@@ -15,19 +15,19 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const LEASE_OVER: Duration = Duration::from_secs(12);
 
 pub(super) async fn rows() -> Result<Vec<Row>> {
-    let mut cluster = Cluster::new(Plan::nodes(3).with("--slots").with("0")).await?;
+    let mut cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg("0")).await?;
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
     let mut fleet = Fleet::start(&cluster, WORKERS, 1);
-    fleet.all_connected(TIMEOUT).await?;
+    fleet.wait_until_connected(TIMEOUT).await?;
     sleep(LEASE_OVER).await;
-    fleet.all_connected(TIMEOUT).await?;
-    fleet.take();
+    fleet.wait_until_connected(TIMEOUT).await?;
+    fleet.take_stats();
     let (old, killed) = (cluster.leader().await?, Instant::now());
     cluster.kill9(old).await?;
     let new = eventually("another leader", TIMEOUT, async || cluster.leader().await).await?;
-    fleet.all_connected(TIMEOUT).await?;
+    fleet.wait_until_connected(TIMEOUT).await?;
     let seconds = killed.elapsed().as_secs_f64();
     sleep(LEASE_OVER).await;
     let leader = &cluster.nodes[new];
@@ -36,7 +36,7 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
         Figure::new("expired", leader.metric("sched_sessions_expired_total").await?, "").at_most(0.0),
         Figure::new(
             "longest time without contact",
-            fleet.seen().oldest_contact.as_secs_f64(),
+            fleet.stats().oldest_contact.as_secs_f64(),
             " s",
         ),
         Figure::new("RSS of the leader", procfs::resident_mib(leader.pid()?)?, " MiB"),

@@ -32,7 +32,7 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
         sleep_until(tokio::time::Instant::now() + CALM).await;
         gaps.record(load.longest_since(killed));
         cluster.start(leader)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
     }
     let (acknowledged, failed) = load.end().await?;
     let summary = gaps.summary();
@@ -74,7 +74,8 @@ impl Acknowledged {
                     sleep_until(next).await;
                     next += step;
                     let due = tasks::now_ms() + 3_600_000;
-                    let Ok(submission) = tasks::submission(tasks::task(tasks::at(due), tasks::sample(0, 0))) else {
+                    let Ok(submission) = tasks::submission(tasks::task(tasks::schedule_at(due), tasks::sample(0, 0)))
+                    else {
                         failed += 1;
                         continue;
                     };

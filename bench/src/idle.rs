@@ -50,7 +50,7 @@ pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<Idle> {
         command.args(["--initial-cluster", &peers.join(",")]);
         command.arg("--data-dir").arg(cluster.file(&name));
         // The nodes share a home folder, in which the first one creates the cluster key.
-        keys::settle(&mut command, &cluster.file("home-idle"));
+        keys::isolate_environment(&mut command, &cluster.file("home-idle"));
         command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -72,9 +72,9 @@ pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<Idle> {
     })
     .await?;
     sleep_until(Instant::now() + CALM).await;
-    let (begin, before) = (Instant::now(), procfs::cpu_seconds_of(&pids));
+    let (begin, before) = (Instant::now(), procfs::total_cpu_seconds(&pids));
     sleep_until(begin + duration).await;
-    let used = procfs::cpu_seconds_of(&pids) - before;
+    let used = procfs::total_cpu_seconds(&pids) - before;
     let resident = pids.iter().map(|pid| procfs::resident_mib(*pid));
     let resident = resident.collect::<Result<Vec<_>>>()?;
     Ok(Idle {

@@ -2,8 +2,8 @@
 
 use super::{Figure, Row, Settings};
 use anyhow::{Context, Result};
-use sched_tests::figures::{PAYLOAD, WRITERS};
-use sched_tests::load::{Arrival, Enqueue, Way};
+use sched_tests::figures::{PAYLOAD_BYTES, WRITERS};
+use sched_tests::load::{Arrival, Enqueue, SubmitMode};
 use sched_tests::{Cluster, Plan};
 use serde_json::Value;
 use std::process::Stdio;
@@ -18,13 +18,13 @@ const TIMES: [usize; 2] = [10, 20];
 /// Lowest throughput under overload, as a fraction of the peak.
 const GOODPUT_MIN: f64 = 0.8;
 /// Heavy clients that run beside a client with one caller.
-const FLOODS: [(&str, usize, Way); 3] = [
-    ("1 caller beside a client with 256", WRITERS, Way::Unary),
-    ("1 caller beside a client with 2,560", 10 * WRITERS, Way::Unary),
+const FLOODS: [(&str, usize, SubmitMode); 3] = [
+    ("1 caller beside a client with 256", WRITERS, SubmitMode::Unary),
+    ("1 caller beside a client with 2,560", 10 * WRITERS, SubmitMode::Unary),
     (
         "1 caller beside a client with 8 streams of 1,024 under way",
         8,
-        Way::Stream(1024),
+        SubmitMode::Stream(1024),
     ),
 ];
 
@@ -68,8 +68,8 @@ async fn load(cluster: &Cluster, callers: usize, duration: Duration) -> Result<E
         token: cluster.keys.admin().clone(),
         callers,
         connections: callers.div_ceil(PER_CONNECTION),
-        payload: PAYLOAD,
-        way: Way::Unary,
+        payload: PAYLOAD_BYTES,
+        way: SubmitMode::Unary,
         arrival: Arrival::Closed,
         warm_up: Duration::from_secs(2),
         duration,
@@ -79,7 +79,7 @@ async fn load(cluster: &Cluster, callers: usize, duration: Duration) -> Result<E
 }
 
 /// Measures one caller alone, then beside a heavy client.
-async fn fairness(settings: &Settings, setting: &str, callers: usize, way: Way) -> Result<Row> {
+async fn fairness(settings: &Settings, setting: &str, callers: usize, way: SubmitMode) -> Result<Row> {
     let cluster = Cluster::new(Plan::nodes(3)).await?;
     let mut one = load(&cluster, 1, settings.duration).await?;
     let alone = one.run("alone").await?;
@@ -115,11 +115,11 @@ struct Flooded {
 
 impl Flood {
     /// Loads the leader while the light client warms up and is measured, and one second longer.
-    async fn start(cluster: &Cluster, callers: usize, way: Way, duration: Duration) -> Result<Self> {
+    async fn start(cluster: &Cluster, callers: usize, way: SubmitMode, duration: Duration) -> Result<Self> {
         let (mode, window) = match way {
-            Way::Unary => ("unary", 1),
-            Way::Batch(size) => ("batch", size),
-            Way::Stream(window) => ("stream", window),
+            SubmitMode::Unary => ("unary", 1),
+            SubmitMode::Batch(size) => ("batch", size),
+            SubmitMode::Stream(window) => ("stream", window),
         };
         let leader = &cluster.nodes[cluster.leader().await?].client;
         // Cargo builds it beside this program; SCHED_TEST_BINARIES may name another folder for the nodes.
@@ -131,7 +131,7 @@ impl Flood {
             .args(["--endpoint", leader])
             .args(["--callers", &callers.to_string()])
             .args(["--connections", &callers.div_ceil(PER_CONNECTION).to_string()])
-            .args(["--payload", &PAYLOAD.to_string()])
+            .args(["--payload", &PAYLOAD_BYTES.to_string()])
             .args(["--window", &window.to_string()])
             .args(["--seconds", &(duration.as_secs() + 1).to_string()])
             .env("SCHED_TOKEN", cluster.keys.admin().to_text().as_str())

@@ -108,8 +108,8 @@ async fn prepare(cluster: &Cluster, failing: usize) -> Result<()> {
         name: Some("heartbeat".to_owned()),
         ..tasks::task(every_second, tasks::sample(0, 0))
     };
-    api.submit(tasks::submit(heartbeat)).await?;
-    figures::submit_all(cluster, failing, tasks::failing).await?;
+    api.submit(tasks::submit_request(heartbeat)).await?;
+    figures::submit_all(cluster, failing, tasks::failing_task).await?;
     eventually("all of them have failed", TIMEOUT, async || {
         let status = api.clone().status(v1::StatusRequest {}).await?.into_inner();
         ensure!(status.failed >= failing as u64, "{} of {failing}", status.failed);
@@ -121,18 +121,18 @@ async fn prepare(cluster: &Cluster, failing: usize) -> Result<()> {
 /// Returns the processor time of all nodes for the viewers of a page, in percent of a core.
 async fn viewers(cluster: &Cluster, node: usize, duration: Duration) -> Result<f64> {
     let pids = cluster.pids();
-    let quiet = procfs::cpu_seconds_of(&pids);
+    let quiet = procfs::total_cpu_seconds(&pids);
     tokio::time::sleep_until(Instant::now() + duration).await;
-    let quiet = procfs::cpu_seconds_of(&pids) - quiet;
+    let quiet = procfs::total_cpu_seconds(&pids) - quiet;
     let mut watching = JoinSet::new();
     for _ in 0..VIEWERS {
         watching.spawn(Browser::open(cluster, node).await?.watch(Instant::now() + 2 * duration));
     }
     // Skip the first loads.
     tokio::time::sleep_until(Instant::now() + duration / 2).await;
-    let (begin, busy) = (Instant::now(), procfs::cpu_seconds_of(&pids));
+    let (begin, busy) = (Instant::now(), procfs::total_cpu_seconds(&pids));
     tokio::time::sleep_until(begin + duration).await;
-    let busy = procfs::cpu_seconds_of(&pids) - busy;
+    let busy = procfs::total_cpu_seconds(&pids) - busy;
     let mut loads = 0;
     while let Some(loaded) = watching.join_next().await {
         loads += loaded.context("a viewer panicked")??;

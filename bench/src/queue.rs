@@ -4,7 +4,7 @@ use super::long::LongQueue;
 use super::{Figure, Row, Settings};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
-use sched_tests::figures::{self, BESIDE, PAYLOAD, beside};
+use sched_tests::figures::{self, BACKGROUND_ENQUEUES_PER_SECOND, PAYLOAD_BYTES, background_load};
 use sched_tests::{Cluster, eventually, procfs};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -28,8 +28,8 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
         disk_bytes(&cluster.nodes[0].data.join("groups/0/state"))?,
         disk_bytes(&cluster.nodes[0].data)? - filled.empty,
     );
-    let each = tables / count as f64 - PAYLOAD as f64;
-    let setting = format!("{count} queued tasks, {PAYLOAD} B each");
+    let each = tables / count as f64 - PAYLOAD_BYTES as f64;
+    let setting = format!("{count} queued tasks, {PAYLOAD_BYTES} B each");
     let mut rows = vec![
         Row::plain(
             "memory and disk of a node",
@@ -46,7 +46,7 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
     ];
     rows.push(install(cluster, &setting).await?);
     rows.push(backup(cluster, &setting).await?);
-    let restart = figures::restarted(cluster, count, filled.last).await?;
+    let restart = figures::measure_restarts(cluster, count, filled.last).await?;
     rows.push(Row::plain(
         "restart until it serves",
         &setting,
@@ -61,12 +61,12 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
 
 /// Adds a fourth node and measures enqueues while it installs a snapshot.
 async fn install(cluster: &mut Cluster, setting: &str) -> Result<Row> {
-    let quiet = beside(cluster, Duration::from_secs(5), CancellationToken::new()).await?;
+    let quiet = background_load(cluster, Duration::from_secs(5), CancellationToken::new()).await?;
     let quiet = quiet.run("before a snapshot").await?;
     let new = cluster.add(&[])?;
     let stop = CancellationToken::new();
     let load = tokio::spawn({
-        let load = beside(cluster, INSTALL_LIMIT, stop.clone()).await?;
+        let load = background_load(cluster, INSTALL_LIMIT, stop.clone()).await?;
         async move { load.run("beside a snapshot").await }
     });
     let begin = Instant::now();
@@ -101,7 +101,7 @@ async fn install(cluster: &mut Cluster, setting: &str) -> Result<Row> {
     ];
     Ok(
         Row::of("snapshot to a new node", setting, report, figures).beside(format!(
-            "enqueues at {BESIDE:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during"
+            "enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during"
         )),
     )
 }
@@ -116,7 +116,7 @@ async fn backup(cluster: &Cluster, setting: &str) -> Result<Row> {
         Figure::new("p99 of enqueues during backups", during / before.max(0.001), "× before").at_most(1.5),
     ];
     Ok(Row::plain("backup and restore", setting, figures).beside(format!(
-        "{:.0} MiB; enqueues at {BESIDE:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during",
+        "{:.0} MiB; enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during",
         done.bytes as f64 / MIB
     )))
 }

@@ -39,7 +39,7 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
         let status = cluster.sigterm(node).await?;
         ensure!(status.success(), "{} stopped with {status}", cluster.nodes[node].name);
         cluster.start(node)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
     }
     let seconds = begin.elapsed().as_secs_f64();
     ensure!(

@@ -17,7 +17,7 @@ pub(crate) use runs::{Backfill, Cancel, Explain, Ledger, ListRuns, Logs, Resolve
 use crate::flags::{RecurrenceFlags, TASK, TaskFlags, kinds, pair, whole};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use sched_document::{ACTIONS, SCHEDULES, name, request};
+use sched_document::{ACTION_FIELDS, SCHEDULE_FIELDS, name, request};
 use std::path::PathBuf;
 
 /// Enqueues, watches and manages tasks of a scheduler cluster
@@ -217,9 +217,9 @@ pub(crate) enum Verb {
 
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("when").args(SCHEDULES)),
+    group(clap::ArgGroup::new("when").args(SCHEDULE_FIELDS)),
     group(clap::ArgGroup::new("kind").args(kinds()).arg("file")),
-    group(clap::ArgGroup::new("what").args(ACTIONS).arg("file").required(true).multiple(true)),
+    group(clap::ArgGroup::new("what").args(ACTION_FIELDS).arg("file").required(true).multiple(true)),
     after_help = "Without a schedule the task runs at once. With a name it can be enqueued only once.\n\n\
         Examples:\n  \
         schedcli enqueue --in 1s --sample ok\n  \

@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches};
 use sched_core::Reject;
 use sched_core::limits::PAYLOAD_BYTES_MAX;
 use sched_document::request::Label;
-use sched_document::{ACTIONS, Document, Field, Form, fields, name};
+use sched_document::{ACTION_FIELDS, Document, Field, ValueKind, fields, name};
 use std::path::Path;
 
 /// Reads `K=V`.
@@ -40,7 +40,7 @@ fn called(name: &str) -> Option<String> {
     }
     let field = sched_document::field(name)?;
     Some(match field.form {
-        Form::Command => "CMD".to_owned(),
+        ValueKind::Command => "CMD".to_owned(),
         _ => format!("--{}", flag_of(name)),
     })
 }
@@ -89,7 +89,7 @@ const IMAGE: &str = name::ACTION_IMAGE;
 
 /// Returns the fields for kinds of actions that exclude each other: all but the command, which a container can have.
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
-    ACTIONS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
+    ACTION_FIELDS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
 }
 
 fn arg(field: &'static Field) -> Arg {
@@ -97,19 +97,19 @@ fn arg(field: &'static Field) -> Arg {
         .help(in_flags(&field.help))
         .help_heading(heading(field))
         .value_name(field.value);
-    if field.form == Form::Command {
+    if field.form == ValueKind::Command {
         return arg
             .last(true)
             .num_args(1..)
             .conflicts_with_all(kinds().filter(|kind| *kind != IMAGE));
     }
     let arg = arg.long(flag_of(&field.name));
-    if field.form == Form::Flag {
+    if field.form == ValueKind::Flag {
         return arg.action(ArgAction::SetTrue).value_name(None);
     }
     let arg = arg.allow_negative_numbers(true);
     match &field.form {
-        Form::Word(words) => arg.value_parser(PossibleValuesParser::new(
+        ValueKind::Word(words) => arg.value_parser(PossibleValuesParser::new(
             words
                 .iter()
                 .map(|(word, meaning)| PossibleValue::new(word).help(*meaning)),
@@ -124,7 +124,7 @@ fn read(matches: &ArgMatches, wanted: impl Fn(&Field) -> bool) -> Document {
     for field in fields().iter().filter(|field| wanted(field)) {
         let id = field.name.as_str();
         let items = match field.form {
-            Form::Flag => matches.get_flag(id).then(|| "true".to_owned()).into_iter().collect(),
+            ValueKind::Flag => matches.get_flag(id).then(|| "true".to_owned()).into_iter().collect(),
             _ => matches.get_many::<String>(id).into_iter().flatten().cloned().collect(),
         };
         document.set(field, items);
@@ -224,7 +224,7 @@ pub(crate) fn with_files(document: &Document, folder: &Path) -> Result<Document,
     };
     let mut document = document.clone();
     for field in fields() {
-        if matches!(field.form, Form::Content | Form::Json) {
+        if matches!(field.form, ValueKind::Content | ValueKind::Json) {
             if let Some(file) = document.text(&field.name).and_then(|text| text.strip_prefix('@')) {
                 let bytes = read(field, file)?;
                 document.set_bytes(field, bytes);

@@ -20,7 +20,7 @@ use clap::{CommandFactory as _, Parser as _};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    if let Some(written) = sched_manual::write_if_asked(args::Cli::command) {
+    if let Some(written) = sched_manual::write_if_requested(args::Cli::command) {
         return written.map_or_else(
             |error| {
                 output::print_message(&format!("schedcli: {error}"));

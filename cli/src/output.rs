@@ -104,7 +104,7 @@ pub(crate) fn visible(text: &str) -> String {
     for c in text.chars() {
         match c {
             '\n' | '\t' => shown.push(c),
-            c if sched_core::text::is_harmless(c) => shown.push(c),
+            c if sched_core::text::is_safe_to_display(c) => shown.push(c),
             c => shown.extend(c.escape_default()),
         }
     }

@@ -1,6 +1,6 @@
 //! Tables for people: columns as wide as their content, control characters made visible.
 
-use sched_core::text::{is_harmless, shortened_to};
+use sched_core::text::{is_safe_to_display, shortened_to};
 use std::fmt::Write as _;
 use unicode_width::UnicodeWidthStr as _;
 
@@ -62,7 +62,7 @@ impl Table {
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        if is_harmless(c) {
+        if is_safe_to_display(c) {
             shown.push(c);
         } else {
             // Writing into a String cannot fail.

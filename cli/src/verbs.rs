@@ -34,10 +34,10 @@ use crate::output;
 use crate::view::time;
 use jiff::tz::TimeZone;
 use sched_client::zones::SystemZones;
-use sched_client::{Client, ClientError, Options, Page, Submission, traced, v1};
+use sched_client::{Client, ClientError, Options, Page, Submission, v1, with_trace};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::schedule::{Calendars, Zones as _, parse_duration};
-use sched_core::text::nearest;
+use sched_core::text::closest_match;
 use sched_core::trace::TraceContext;
 use sched_core::{Timestamp, validate};
 use sched_document::request::Scope;
@@ -45,7 +45,7 @@ use sched_document::view::State;
 use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
 use sched_proto::rpc::PagedRpc;
-use sched_trust::{Credentials, Untrusted, is_loopback};
+use sched_trust::{Credentials, UntrustedServerError, is_loopback};
 use std::ffi::OsString;
 use std::future::Future;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -92,7 +92,7 @@ pub(crate) fn carry_out(args: Cli) -> Result<(), CliError> {
             match verb {
                 Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
                 verb => match trace() {
-                    Some(trace) => runtime.block_on(traced(trace, with_cluster(global, verb))),
+                    Some(trace) => runtime.block_on(with_trace(trace, with_cluster(global, verb))),
                     None => runtime.block_on(with_cluster(global, verb)),
                 },
             }
@@ -153,7 +153,7 @@ async fn with_cluster(global: Global, verb: Verb) -> Result<(), CliError> {
         matches!(
             error,
             ClientError::Untrusted {
-                reason: Untrusted::Cluster { .. },
+                reason: UntrustedServerError::Cluster { .. },
                 ..
             }
         )
@@ -166,7 +166,7 @@ async fn with_cluster(global: Global, verb: Verb) -> Result<(), CliError> {
         Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
             Err(CliError::Advised(error, ELSEWHERE))
         }
-        Err(CliError::Client(error)) if is_other_cluster(&error) && cluster.credentials.is_key() => {
+        Err(CliError::Client(error)) if is_other_cluster(&error) && cluster.credentials.is_cluster_key() => {
             Err(CliError::Advised(error, NOT_LOGGED_IN))
         }
         done => done,
@@ -194,7 +194,7 @@ async fn similar(cluster: &Cluster, error: ClientError) -> CliError {
             .filter(|known| known != name)
             .collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        if let Some(meant) = nearest(name, &names) {
+        if let Some(meant) = closest_match(name, &names) {
             failure.message = format!("{}; did you mean {meant:?}?", failure.message);
         }
     }
@@ -281,7 +281,7 @@ enum Named {
 impl Cluster {
     /// Reads a task: digits are an id, everything else is a name.
     fn task(&self, word: &str) -> TaskRef {
-        TaskRef::read(word, self.global.namespace())
+        TaskRef::parse(word, self.global.namespace())
     }
 
     /// Returns what the names and times of a request refer to.
@@ -364,7 +364,7 @@ fn zone(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> {
 
 /// Reads the instant of a flag, in the zone of `--tz`.
 fn instant(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
-    let read = sched_document::instant(text, zone(tz)?.as_ref());
+    let read = sched_document::parse_instant(text, zone(tz)?.as_ref());
     read.map_err(|problem| CliError::Usage(in_flags(&format!("{flag}: {problem}"))))
 }
 

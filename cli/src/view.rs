@@ -2,7 +2,7 @@
 
 use crate::table::{Table, printable};
 use sched_core::task::POLICIES;
-use sched_core::text::without_passwords;
+use sched_core::text::mask_passwords;
 use sched_document::view::{Applied, Handle, Instant, TaskDetails, TaskView};
 use sched_document::{Document, fields, name};
 use std::fmt::{Display, Write as _};
@@ -234,9 +234,9 @@ fn stated(details: &TaskDetails) -> String {
     let mut policies = given(document, |name| name.starts_with("policy."));
     for (name, value) in &details.policy_defaults {
         let policy = POLICIES.iter().find(|policy| policy.name == name.as_str());
-        let built_in = policy.and_then(|policy| policy.built_in()).unwrap_or_default();
+        let built_in = policy.and_then(|policy| policy.built_in_default()).unwrap_or_default();
         if !value.is_empty() && *value != built_in {
-            let value = format!("{} (setting of the cluster)", without_passwords(value));
+            let value = format!("{} (setting of the cluster)", mask_passwords(value));
             policies.push((name.replace('_', " "), value));
         }
     }
@@ -272,7 +272,7 @@ fn without_secret(field: &str, item: &str) -> String {
             return format!("{}***", &item[..=end]);
         }
     }
-    without_passwords(item)
+    mask_passwords(item)
 }
 
 fn section(title: &str, pairs: Vec<(String, String)>) -> String {

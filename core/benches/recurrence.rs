@@ -8,7 +8,7 @@
 )]
 
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, Next, Recurrence, Schedule, Zones};
+use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, Zones};
 use std::hint::black_box;
 use std::time::Instant;
 
@@ -119,8 +119,8 @@ fn main() {
             let mut at = from;
             median_ns(|| {
                 at = match black_box(&recurrence).next_after(at) {
-                    Next::At(next) => next,
-                    Next::Exhausted | Next::GaveUp { .. } => from,
+                    NextOccurrence::At(next) => next,
+                    NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => from,
                 };
             })
         });

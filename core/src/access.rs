@@ -24,13 +24,13 @@ mod token;
 mod trust;
 
 pub use allow_list::AllowList;
-pub use audit::{AuditLine, AuditOutcome, first_since, follow};
-pub use namespace::{Activity, KINDS, Namespace, NamespaceRules};
-pub use refusals::{Refusal, Refusals};
+pub use audit::{AuditLine, AuditOutcome, first_line_since, verify_hash_chain};
+pub use namespace::{ActionSummary, KINDS, Namespace, NamespaceRules};
+pub use refusals::{Refusal, RefusalCounter};
 pub use rights::{Rights, Role};
 pub use secret::{SealedValue, Secret};
-pub use token::{AccessToken, Exchange, NewToken};
-pub use trust::Trust;
+pub use token::{AccessToken, ExchangeTerms, NewToken};
+pub use trust::ClusterKeyRecord;
 
 use crate::calendar::CalendarSource;
 use crate::call::Call;
@@ -118,7 +118,7 @@ impl Access {
         match principal {
             Principal::Leader => Ok(Ok(Self::of_leader())),
             Principal::Key { epoch } => {
-                let trust: Trust = read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default();
+                let trust: ClusterKeyRecord = read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default();
                 Ok(if trust.accepts(epoch) {
                     Ok(Self::unlimited(principal, ADMIN))
                 } else {
@@ -159,7 +159,7 @@ impl Access {
         Self {
             principal,
             name: name.to_owned(),
-            rights: Rights::of(Role::Admin),
+            rights: Rights::from_role(Role::Admin),
             is_exchange_only: false,
         }
     }
@@ -169,7 +169,7 @@ impl Access {
     ///
     /// # Errors
     /// The error names the missing right.
-    pub fn allows(&self, call: Call, namespace: Option<&str>) -> Result<(), Reject> {
+    pub fn check_call(&self, call: Call, namespace: Option<&str>) -> Result<(), Reject> {
         let name = &self.name;
         let Some(needed) = call.permission() else {
             return match self.principal {
@@ -222,7 +222,7 @@ impl Access {
 
     /// Checks that the principal has access to a namespace that it names.
     pub(crate) fn enters(&self, namespace: &str) -> Result<(), Reject> {
-        if self.sees(namespace) {
+        if self.can_access_namespace(namespace) {
             return Ok(());
         }
         let (name, namespaces) = (&self.name, &self.rights.namespaces);
@@ -236,8 +236,8 @@ impl Access {
     ///
     /// # Errors
     /// The source is a file, and the principal is not an admin.
-    pub fn allows_source(&self, source: &CalendarSource) -> Result<(), Reject> {
-        if source.file().is_some() && self.allows(Call::Backup, None).is_err() {
+    pub fn check_calendar_source(&self, source: &CalendarSource) -> Result<(), Reject> {
+        if source.file_path().is_some() && self.check_call(Call::Backup, None).is_err() {
             let problem = "only admins can let a calendar follow a file of the nodes; use its web address";
             return Err(denied(problem));
         }
@@ -245,7 +245,7 @@ impl Access {
     }
 
     /// Whether the principal has access to a namespace. Records of other namespaces must look like records that do not exist.
-    pub fn sees(&self, namespace: &str) -> bool {
+    pub fn can_access_namespace(&self, namespace: &str) -> bool {
         self.rights.namespaces.allows(namespace)
     }
 

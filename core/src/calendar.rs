@@ -12,7 +12,7 @@ use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// A calendar whose last closed time is no further ahead than this has probably been forgotten.
-pub const CALENDAR_ENDS_MS: i64 = 30 * 86_400_000;
+pub const CALENDAR_END_WARNING_MS: i64 = 30 * 86_400_000;
 /// Interval between two readings of a source.
 pub const SOURCE_PERIOD_MS: i64 = 86_400_000;
 /// Delay after the first failed attempt to read a source. Each further delay is three times as long, up to [`SOURCE_RETRY_MS_MAX`].
@@ -58,7 +58,7 @@ pub struct CalendarSource {
 
 impl CalendarSource {
     /// Returns the part of a `file:` address after the scheme. Such a source is a file of the nodes.
-    pub fn file(&self) -> Option<&str> {
+    pub fn file_path(&self) -> Option<&str> {
         self.url.strip_prefix("file://")
     }
 }
@@ -126,7 +126,7 @@ impl CalendarSpec {
     }
 
     /// Returns the number of days and intervals.
-    pub fn entries(&self) -> usize {
+    pub fn entry_count(&self) -> usize {
         self.days.len() + self.intervals.len()
     }
 }
@@ -214,7 +214,7 @@ mod tests {
         let spec = CalendarSpec::new(String::new(), "UTC".into(), vec![3, 1, 3], parts);
         assert_eq!(spec.days, [1, 3]);
         assert_eq!(spec.intervals, [interval(0, 20), interval(30, 40)]);
-        assert_eq!(spec.entries(), 4);
+        assert_eq!(spec.entry_count(), 4);
     }
 
     #[test]
@@ -262,11 +262,11 @@ mod tests {
             (39, Some(interval(30, 40))),
             (40, None),
         ] {
-            assert_eq!(closed.covering(t(at)), expected, "{at}");
+            assert_eq!(closed.closed_interval_at(t(at)), expected, "{at}");
         }
-        assert_eq!(closed.next_beginning(t(9)), Some(t(10)));
-        assert_eq!(closed.next_beginning(t(10)), Some(t(30)));
-        assert_eq!(closed.next_beginning(t(30)), None);
+        assert_eq!(closed.next_closed_start(t(9)), Some(t(10)));
+        assert_eq!(closed.next_closed_start(t(10)), Some(t(30)));
+        assert_eq!(closed.next_closed_start(t(30)), None);
     }
 
     /// (zone, day, first instant, first instant of the next day): days that are not 24 hours long, or do not start at midnight.

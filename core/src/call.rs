@@ -172,7 +172,7 @@ calls! {
 
 impl Call {
     /// Returns the call with a name of the `.proto` files.
-    pub fn of(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let found = Call::ALL.iter().find(|call| call.name() == name);
         found.copied().filter(|call| *call != Call::Internal)
     }

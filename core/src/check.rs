@@ -10,7 +10,7 @@ use crate::codec::Kind;
 use crate::command::SpoolOp;
 use crate::error::Fault;
 use crate::ids::{RunId, TaskId};
-use crate::minute::Minute;
+use crate::minute::MinuteTotals;
 use crate::run::{Run, RunState};
 use crate::session::Session;
 use crate::tables::{
@@ -64,7 +64,7 @@ impl Checker {
     ///
     /// # Errors
     /// When the tables cannot be read or a record cannot be decoded.
-    pub fn take(&mut self, before: &impl View, change: &Change) -> Result<(), Fault> {
+    pub fn apply_change(&mut self, before: &impl View, change: &Change) -> Result<(), Fault> {
         match change {
             Change::Put { table, key, value } => self.0.put(*table, key, value),
             Change::Delete { table, key } => self.0.delete(*table, key),
@@ -220,7 +220,7 @@ fn counters_count_records(state: &State, findings: &mut Vec<String>) {
             meta.slots,
             state.sessions.values().map(|session| u64::from(session.slots)).sum(),
         ),
-        ("spooled", meta.spooled(), state.spool.len() as u64),
+        ("spooled", meta.spool_len(), state.spool.len() as u64),
     ];
     for (name, counted, actual) in counts {
         if counted != actual {
@@ -492,7 +492,7 @@ fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
             }
         }
     }
-    let (from, to) = Key::calendar_uses_all();
+    let (from, to) = Key::all_calendar_uses_range();
     let listed: BTreeSet<_> = state.index(Table::Calendars).range(from..to).cloned().collect();
     if listed != uses {
         findings.push("the index of calendar users differs from the tasks".to_owned());
@@ -511,7 +511,7 @@ fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
 
 /// Calendars with a source have a source status, and others have none.
 fn sources_have_a_status(state: &State, findings: &mut Vec<String>) {
-    let (from, to) = Key::source_statuses();
+    let (from, to) = Key::source_statuses_range();
     if !state.index(Table::Calendars).range(from..to).eq(&state.sources) {
         findings.push("the records of readings differ from the calendars with a source".to_owned());
     }
@@ -581,7 +581,7 @@ impl State {
             Table::Sessions if decode_session(key).is_some() => {
                 at.insert(&mut self.sessions, decode_session, Kind::Session, value)?;
             }
-            Table::Groups if is_within(key, Key::groups()) => {
+            Table::Groups if is_within(key, Key::groups_range()) => {
                 let room = decode_record(table, key, Kind::GroupCapacity, value)?;
                 self.groups.insert(key.to_vec(), room);
             }
@@ -598,14 +598,14 @@ impl State {
                 } else if is_within(key, Key::calendar_counts()) {
                     let count = decode_record(table, key, Kind::CalendarCount, value)?;
                     self.calendar_counts.insert(key.to_vec(), count);
-                } else if is_within(key, Key::source_statuses()) {
+                } else if is_within(key, Key::source_statuses_range()) {
                     let _: SourceStatus = decode_record(table, key, Kind::SourceStatus, value)?;
                 }
             }
             Table::Access => self.access.put(&at, value)?,
             Table::Meta if key == Key::Meta.encode() => self.meta = decode_record(table, key, Kind::Meta, value)?,
             Table::Meta if decode_minute(key).is_some() => {
-                let _: Minute = decode_record(table, key, Kind::Minute, value)?;
+                let _: MinuteTotals = decode_record(table, key, Kind::Minute, value)?;
             }
             _ => {}
         }

@@ -28,7 +28,7 @@ pub enum Kind {
     SpoolOp = 5,
     /// [`crate::session::Session`].
     Session = 6,
-    /// [`crate::command::Remembered`], under a request key.
+    /// [`crate::command::StoredReply`], under a request key.
     Reply = 7,
     /// [`crate::tables::Meta`].
     Meta = 8,

@@ -18,7 +18,7 @@ use crate::call::Call;
 use crate::codec::EncodedItem;
 use crate::config::Config;
 use crate::error::Reject;
-use crate::ids::{NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef, Token};
+use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::notice::Alarm;
 use crate::run::RunResult;
 use crate::schedule::Schedule;
@@ -184,7 +184,7 @@ pub enum Command {
         /// Run.
         run: RunId,
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Session that holds the attempt.
         session: SessionId,
         /// End of the worker's journal, including the record of this start.
@@ -195,7 +195,7 @@ pub enum Command {
         /// Run.
         run: RunId,
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Reporting session: the one that was assigned the attempt, or a later one with the same journal.
         session: SessionId,
         /// End of the worker's journal, including the record of this result.
@@ -208,7 +208,7 @@ pub enum Command {
         /// Run.
         run: RunId,
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Refusing session.
         session: SessionId,
         /// Reason for the refusal.
@@ -227,7 +227,7 @@ pub enum Command {
         /// Labels for placement.
         labels: BTreeMap<String, String>,
         /// Attempts that the worker holds.
-        held: Vec<(RunId, Token)>,
+        held: Vec<(RunId, AttemptToken)>,
         /// Queues that the worker serves. A worker without queues takes all runs that have none.
         queues: BTreeSet<String>,
         /// End of the worker's journal; absent if it keeps none on disk.
@@ -240,7 +240,7 @@ pub enum Command {
         /// Session of the worker.
         session: SessionId,
         /// Newest `SessionOpen` that the leader saw; rejected if there is a newer one.
-        bound: Token,
+        bound: AttemptToken,
         /// Time since the last contact in milliseconds, by the monotonic clocks of leaders that had a quorum.
         silent_ms: u64,
     },
@@ -249,7 +249,7 @@ pub enum Command {
         /// Session to close.
         session: SessionId,
         /// The opening that the worker has left; rejected if there is a newer one.
-        bound: Token,
+        bound: AttemptToken,
         /// Runs that continue under their leases.
         kept: BTreeSet<RunId>,
     },
@@ -348,7 +348,7 @@ pub enum Command {
         /// Run.
         run: RunId,
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Reporting session: the one that was assigned the attempt, or a later one with the same journal.
         session: SessionId,
         /// End of the worker's journal, including the record of the refusal.
@@ -544,7 +544,7 @@ pub enum Reply {
         closed: u64,
     },
     /// Result of `Assign`: the token of each item, or `None` if it was rejected.
-    Assigned(Vec<Option<Token>>),
+    Assigned(Vec<Option<AttemptToken>>),
     /// Result of `Complete`, `Nack`, `NotStarted`.
     Completed {
         /// Whether the token was current. If not, the report is flagged as stale.
@@ -555,9 +555,9 @@ pub enum Reply {
         /// Session id.
         id: SessionId,
         /// Log position of this opening.
-        bound: Token,
+        bound: AttemptToken,
         /// What the worker must do with each attempt it holds.
-        dispositions: Vec<(RunId, Token, Disposition)>,
+        dispositions: Vec<(RunId, AttemptToken, Disposition)>,
     },
     /// Runs that `Backfill` has created, or `CancelAll` has cancelled.
     Runs(Vec<RunId>),
@@ -584,7 +584,7 @@ pub enum Reply {
 
 /// A reply stored under a request key.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct StoredReply {
     /// Call that was answered.
     pub call: Call,
     /// [`Item::content`] of the answered request.
@@ -593,12 +593,12 @@ pub struct Remembered {
     pub reply: Reply,
 }
 
-impl Remembered {
+impl StoredReply {
     /// Returns the reply if it belongs to the given call with the given content.
     ///
     /// # Errors
     /// When the key was used for another request, whose reply would be misleading.
-    pub fn for_request(self, call: Call, content: u64) -> Result<Reply, Reject> {
+    pub fn into_matching_reply(self, call: Call, content: u64) -> Result<Reply, Reject> {
         let used_for = match (self.call == call, self.content == content) {
             (true, true) => return Ok(self.reply),
             (true, false) => "the same call with other content",

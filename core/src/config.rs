@@ -6,8 +6,8 @@ use crate::codec::Kind;
 use crate::error::{Fault, Reject};
 use crate::limits;
 use crate::tables::{Key, View, read_record};
-use crate::task::{NotifyTo, POLICIES, Policy, PolicyField, PolicySpec};
-use crate::text::{nearest, shortened};
+use crate::task::{NotifyTarget, POLICIES, Policy, PolicyField, PolicySpec};
+use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
 
 /// Settings that were changed. The others have their built-in values.
@@ -17,7 +17,7 @@ pub struct Config {
     /// Total number of ended tasks to keep; the oldest are deleted first.
     keep_ended_tasks: Option<u64>,
     /// Receivers of alarms.
-    alarms: Option<Vec<NotifyTo>>,
+    alarms: Option<Vec<NotifyTarget>>,
     /// Number of callers' request keys that each namespace may have.
     request_keys_max: Option<u64>,
 }
@@ -28,8 +28,8 @@ const REQUEST_KEYS_MAX: &str = "request_keys_max";
 pub const ALARMS: &str = "alarms";
 
 /// Returns the keys of all settings: the names of the policies that have a default, and a few others.
-pub fn settings() -> impl Iterator<Item = &'static str> {
-    let policies = POLICIES.iter().filter(|policy| policy.built_in().is_some());
+pub fn setting_keys() -> impl Iterator<Item = &'static str> {
+    let policies = POLICIES.iter().filter(|policy| policy.built_in_default().is_some());
     policies
         .map(|policy| policy.name)
         .chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, ALARMS])
@@ -39,13 +39,17 @@ pub fn settings() -> impl Iterator<Item = &'static str> {
 ///
 /// # Errors
 /// Names the known keys, and the one that was probably meant.
-pub fn known(key: &str) -> Result<(), Reject> {
-    let known: Vec<&str> = settings().collect();
+pub fn check_setting_key(key: &str) -> Result<(), Reject> {
+    let known: Vec<&str> = setting_keys().collect();
     if known.contains(&key) {
         return Ok(());
     }
-    let meant = nearest(key, &known).map(|meant| format!("; did you mean {meant:?}?"));
-    let (key, meant, known) = (shortened(key), meant.as_deref().unwrap_or("."), known.join(", "));
+    let meant = closest_match(key, &known).map(|meant| format!("; did you mean {meant:?}?"));
+    let (key, meant, known) = (
+        truncate_for_message(key),
+        meant.as_deref().unwrap_or("."),
+        known.join(", "),
+    );
     Err(Reject::invalid(
         "config",
         format!("{key:?} is not a setting{meant} Known are: {known}"),
@@ -66,7 +70,7 @@ impl Config {
     /// # Errors
     /// Names the key, the text, and what is accepted. Nothing is changed.
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), Reject> {
-        known(key)?;
+        check_setting_key(key)?;
         let invalid = |problem| Reject::invalid(format!("config.{key}"), problem);
         if key == ALARMS {
             self.alarms = Some(receivers(text).map_err(invalid)?);
@@ -121,11 +125,11 @@ impl Config {
     /// Returns the value of a setting as text.
     pub fn value(&self, key: &str) -> String {
         if key == ALARMS {
-            let receivers = self.alarm_receivers().iter().map(NotifyTo::to_string);
+            let receivers = self.alarm_receivers().iter().map(NotifyTarget::to_string);
             return receivers.collect::<Vec<_>>().join(",");
         }
-        match PolicyField::of(key) {
-            Ok(field) => field.texts(&self.policy_defaults()).concat(),
+        match PolicyField::from_name(key) {
+            Ok(field) => field.format_values(&self.policy_defaults()).concat(),
             Err(_) if key == REQUEST_KEYS_MAX => self.request_keys_max().to_string(),
             Err(_) => self.ended_tasks_max().to_string(),
         }
@@ -149,15 +153,15 @@ impl Config {
     }
 
     /// Returns the receivers of alarms.
-    pub fn alarm_receivers(&self) -> &[NotifyTo] {
+    pub fn alarm_receivers(&self) -> &[NotifyTarget] {
         self.alarms.as_deref().unwrap_or_default()
     }
 }
 
 /// Reads the receivers of alarms, separated by commas.
-fn receivers(text: &str) -> Result<Vec<NotifyTo>, String> {
+fn receivers(text: &str) -> Result<Vec<NotifyTarget>, String> {
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    let receivers = parts.map(str::parse).collect::<Result<Vec<NotifyTo>, String>>()?;
+    let receivers = parts.map(str::parse).collect::<Result<Vec<NotifyTarget>, String>>()?;
     if receivers.is_empty() || receivers.len() > limits::ALARM_RECEIVERS_MAX {
         let most = limits::ALARM_RECEIVERS_MAX;
         return Err(format!(
@@ -184,15 +188,15 @@ mod tests {
             ("notify", None),
             ("", None),
         ] {
-            let problem = known(key).unwrap_err().to_string();
+            let problem = check_setting_key(key).unwrap_err().to_string();
             assert!(problem.contains("retry_delay, retry_factor"), "{problem}");
             match meant {
                 Some(meant) => assert!(problem.contains(&format!("did you mean {meant:?}?")), "{problem}"),
                 None => assert!(!problem.contains("did you mean"), "{problem}"),
             }
         }
-        for key in settings() {
-            assert_eq!(known(key), Ok(()));
+        for key in setting_keys() {
+            assert_eq!(check_setting_key(key), Ok(()));
         }
     }
 

@@ -174,7 +174,7 @@ fn deciding(address: IpAddr) -> u128 {
     }
 }
 
-/// The base of a [`Reach`].
+/// The base of a [`EgressRule`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 enum Base {
     /// Only the listed ranges.
@@ -188,7 +188,7 @@ enum Base {
 /// The addresses that the http tasks and webhooks of a namespace may reach. Written `public`, `private`, or as a list such as
 /// `public, 10.1.0.0/16`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Reach {
+pub struct EgressRule {
     base: Base,
     networks: BTreeSet<Network>,
 }
@@ -199,10 +199,10 @@ pub struct Reach {
 pub struct OutOfReach {
     address: IpAddr,
     kind: &'static str,
-    reach: Reach,
+    reach: EgressRule,
 }
 
-impl Reach {
+impl EgressRule {
     /// Public addresses.
     pub const PUBLIC: Self = Self::only(Base::Public);
     /// Public and private addresses, and loopback.
@@ -265,7 +265,7 @@ impl Reach {
     }
 }
 
-impl fmt::Display for Reach {
+impl fmt::Display for EgressRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let base = match self.base {
             Base::Listed => None,
@@ -281,7 +281,7 @@ impl fmt::Display for Reach {
     }
 }
 
-impl FromStr for Reach {
+impl FromStr for EgressRule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

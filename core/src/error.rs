@@ -1,6 +1,6 @@
 //! Errors: rejects are answers, faults stop the node.
 
-use crate::ids::{RunId, SessionId, TaskId, TaskRef, Token};
+use crate::ids::{AttemptToken, RunId, SessionId, TaskId, TaskRef};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -71,7 +71,7 @@ pub enum Reject {
         /// Run.
         run: RunId,
         /// Token that the caller named.
-        token: Token,
+        token: AttemptToken,
     },
     /// The session does not exist or is closing.
     #[error("session {session} is not live; open a new one")]
@@ -95,7 +95,7 @@ pub enum Reject {
         /// Run.
         run: RunId,
         /// Token that the caller named.
-        token: Token,
+        token: AttemptToken,
         /// Name of the calling worker.
         worker: String,
     },

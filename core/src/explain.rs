@@ -1,15 +1,15 @@
 //! Explains in sentences why a task or run is in its state, what comes next, and what could prevent it. Reads only the state tables.
 
-use crate::calendar::CALENDAR_ENDS_MS;
+use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::codec::Kind;
 use crate::error::Fault;
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::plan::{next_after_pause, next_run};
-use crate::run::{AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunState};
-use crate::schedule::{Occurrences, roughly};
-use crate::session::{Drained, KIND_QUEUE, Session, serves};
+use crate::run::{AttemptEnd, LedgerFact, LedgerLine, Run, RunOrigin, RunState};
+use crate::schedule::{Occurrences, format_approx_duration};
+use crate::session::{DrainedWorker, KIND_QUEUE_PREFIX, Session, serves_queue};
 use crate::tables::{GroupCapacity, Key, Meta, Table, View, decode_record, decode_session, decode_u64, read_record};
-use crate::task::{NextRun, Overlap, ScheduleKind, Task, TaskOutcome, TaskState, TaskStatus};
+use crate::task::{NextRun, Overlap, RunOutcome, ScheduleKind, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Maximum number of runs and ledger lines to describe.
@@ -25,7 +25,7 @@ const OUTPUT_CHARS_MAX: usize = 200;
 
 /// Facts about the next occurrence that depend on time zone data, so that the caller looks them up.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Ahead {
+pub struct NextRunOutlook {
     /// Next run time of a paused task.
     pub after_pause: Option<NextRun>,
     /// Calendar that closes the next occurrence, and the end of the closed time.
@@ -36,9 +36,9 @@ pub struct Ahead {
     pub over: Vec<(String, Timestamp)>,
 }
 
-impl Ahead {
+impl NextRunOutlook {
     /// Looks up the facts for a task.
-    pub fn of(status: &TaskStatus, occurrences: &mut Occurrences<'_>) -> Self {
+    pub fn compute(status: &TaskStatus, occurrences: &mut Occurrences<'_>) -> Self {
         let next = next_after_pause(status, occurrences);
         let after_pause = status.pause.is_some().then_some(next);
         let NextRun::At(next) = next else {
@@ -47,10 +47,10 @@ impl Ahead {
                 ..Self::default()
             };
         };
-        let soon = next.plus_millis(CALENDAR_ENDS_MS);
+        let soon = next.plus_millis(CALENDAR_END_WARNING_MS);
         let over = occurrences.calendars().ends().filter(|(_, end)| *end < soon);
         let over = over.map(|(name, end)| (name.to_owned(), end)).collect();
-        let Some((name, stretch)) = occurrences.calendars().covering(next) else {
+        let Some((name, stretch)) = occurrences.calendars().closed_interval_at(next) else {
             return Self {
                 after_pause,
                 over,
@@ -70,7 +70,7 @@ impl Ahead {
 ///
 /// # Errors
 /// When the tables cannot be read.
-pub fn task(view: &impl View, id: TaskId, ahead: &Ahead) -> Result<Option<Vec<String>>, Fault> {
+pub fn task(view: &impl View, id: TaskId, ahead: &NextRunOutlook) -> Result<Option<Vec<String>>, Fault> {
     let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
     let status: Option<TaskStatus> = read_record(view, &Key::Status(id), Kind::TaskStatus)?;
     let Some((task, status)) = task.zip(status) else {
@@ -128,7 +128,7 @@ fn blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> R
     if status.state == TaskState::Spooled {
         lines.push(format!(
             "It is in the spool, which holds {} operations.",
-            meta.spooled()
+            meta.spool_len()
         ));
     }
     if let Some(pause) = &status.pause {
@@ -170,7 +170,7 @@ fn blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> R
 }
 
 /// Adds the next due time, and what could change it.
-fn next_occurrence(status: &TaskStatus, ahead: &Ahead, lines: &mut Vec<String>) {
+fn next_occurrence(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String>) {
     if status.state.is_ended() {
         return;
     }
@@ -219,7 +219,7 @@ fn next_occurrence(status: &TaskStatus, ahead: &Ahead, lines: &mut Vec<String>) 
 }
 
 /// Adds the effect of the task's calendars on its next occurrence.
-fn calendars(status: &TaskStatus, ahead: &Ahead, lines: &mut Vec<String>) {
+fn calendars(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String>) {
     let (names, recurs) = (&status.bounds.calendars, status.kind == ScheduleKind::Periodic);
     if names.is_empty() {
         return;
@@ -252,7 +252,7 @@ fn calendars(status: &TaskStatus, ahead: &Ahead, lines: &mut Vec<String>) {
 
 /// Adds the newest ledger lines.
 fn history(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), Fault> {
-    let (from, to) = Key::ledger_of(id, 0);
+    let (from, to) = Key::ledger_range(id, 0);
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_MAX)? {
         let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
         lines.push(match line.fact {
@@ -316,7 +316,7 @@ fn history(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mut Vec<St
 /// Returns the newest run that has ended or was lost, unless it finished, or is among the live ones.
 fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Option<RunId>, Fault> {
     let newest = |outcome| -> Result<Option<u64>, Fault> {
-        let (from, to) = Key::ended_of_task(id, outcome);
+        let (from, to) = Key::task_ended_runs_range(id, outcome);
         let last = view.scan_back(Table::Ended, &from, &to, 1)?.pop();
         Ok(last.and_then(|(key, _)| decode_u64(key.get(10..)?)))
     };
@@ -325,8 +325,8 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
         .last()
         .copied()
         .filter(|number| !status.live.contains(number));
-    let failed = newest(TaskOutcome::Failed)?.max(lost);
-    let is_last = failed > newest(TaskOutcome::Finished)?;
+    let failed = newest(RunOutcome::Failed)?.max(lost);
+    let is_last = failed > newest(RunOutcome::Finished)?;
     Ok(failed.filter(|_| is_last).map(|number| RunId { task: id, number }))
 }
 
@@ -339,10 +339,10 @@ pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
         return Ok(None);
     };
     let origin = match run.occurrence {
-        Occurrence::Scheduled => "due at",
-        Occurrence::Manual(_) => "requested at",
-        Occurrence::Backfill(_) => "a backfill for",
-        Occurrence::CatchUp => "a catch-up run due at",
+        RunOrigin::Scheduled => "due at",
+        RunOrigin::Manual(_) => "requested at",
+        RunOrigin::Backfill(_) => "a backfill for",
+        RunOrigin::CatchUp => "a catch-up run due at",
     };
     let state = run.state.as_str();
     let mut lines = vec![format!("Run {id}, {origin} {}, is {state}.", run.scheduled_at)];
@@ -376,7 +376,7 @@ pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
                     lines.push("The worker had no free slot and prefetched it, so it may still wait there.".to_owned());
                 }
                 let session = read_record::<Session>(view, &Key::Session(session), Kind::Session)?;
-                if let Some(no_contact) = session.and_then(|session| session.no_contact()) {
+                if let Some(no_contact) = session.and_then(|session| session.no_contact_message()) {
                     let lease = crate::schedule::format_duration(attempt.lease_ms);
                     let then = if attempt.at_most_once {
                         "is LOST"
@@ -421,7 +421,7 @@ fn ended(run: &Run, lines: &mut Vec<String>) {
     if let (Some(late), Some(attempt)) = (late, run.attempts.last()) {
         lines.push(format!(
             "It was first assigned {} after it was due. Its last worker was {}.",
-            roughly(u64::try_from(late).unwrap_or(0)),
+            format_approx_duration(u64::try_from(late).unwrap_or(0)),
             attempt.worker
         ));
     } else {
@@ -455,13 +455,13 @@ fn failure(run: &Run, lines: &mut Vec<String>) {
 }
 
 fn why_ready(view: &impl View, run: &Run) -> Result<String, Fault> {
-    let (sessions, wanted) = (sessions(view)?, demands(run));
+    let (sessions, wanted) = (sessions(view)?, describe_worker_requirements(run));
     if sessions.is_empty() {
         return Ok(format!("{wanted}: no worker is connected"));
     }
     let queue = run.queue.as_deref();
     let may = |session: &Session| {
-        serves(&session.queues, queue)
+        serves_queue(&session.queues, queue)
             && run.policy.placement.allows(&session.labels)
             && session.namespaces.allows(&run.namespace)
     };
@@ -483,11 +483,11 @@ fn why_ready(view: &impl View, run: &Run) -> Result<String, Fault> {
     let (mut all, mut free, mut drained) = (0, 0, Vec::new());
     for (id, session) in fit {
         all += 1;
-        if read_record::<Drained>(view, &Key::Drained(&session.worker), Kind::Drained)?.is_some() {
+        if read_record::<DrainedWorker>(view, &Key::Drained(&session.worker), Kind::Drained)?.is_some() {
             drained.push(session.worker.as_str());
             continue;
         }
-        let (from, to) = Key::running_of(*id);
+        let (from, to) = Key::session_runs_range(*id);
         let slots = usize::try_from(session.slots).unwrap_or(usize::MAX);
         free += u32::from(!session.closing && view.scan(Table::Running, &from, &to, slots)?.len() < slots);
     }
@@ -514,9 +514,9 @@ fn join_names(names: &[&str]) -> String {
 }
 
 /// Returns a run's requirements for a worker, to follow the words "a worker": ` of queue images with gpu=yes`. Empty if any worker will do.
-pub fn demands(run: &Run) -> String {
+pub fn describe_worker_requirements(run: &Run) -> String {
     let mut text = match run.queue.as_deref() {
-        Some(queue) => match queue.strip_prefix(KIND_QUEUE) {
+        Some(queue) => match queue.strip_prefix(KIND_QUEUE_PREFIX) {
             Some(kind) => format!(" that runs {kind} actions"),
             None => format!(" of queue {queue}"),
         },
@@ -531,7 +531,7 @@ pub fn demands(run: &Run) -> String {
 }
 
 fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fault> {
-    let (from, to) = Key::sessions();
+    let (from, to) = Key::sessions_range();
     let mut found = Vec::new();
     for (key, value) in view.scan(Table::Sessions, &from, &to, WORKERS_MAX)? {
         if let Some(id) = decode_session(&key) {

@@ -31,7 +31,7 @@ pub(crate) fn mix(bits: u64) -> u64 {
 }
 
 /// Returns the FNV-1a hash of some bytes.
-pub fn stable(bytes: &[u8]) -> u64 {
+pub fn stable_hash(bytes: &[u8]) -> u64 {
     let mut hash = Fnv::default();
     hash.add(bytes);
     hash.finish()

@@ -34,7 +34,7 @@ pub enum TaskRef {
 
 impl TaskRef {
     /// Reads a task as people write it: digits are an id, everything else is a name.
-    pub fn read(word: &str, namespace: &str) -> Self {
+    pub fn parse(word: &str, namespace: &str) -> Self {
         match word.parse() {
             Ok(id) => TaskRef::Id(TaskId(id)),
             Err(_) => TaskRef::Name {
@@ -99,14 +99,14 @@ impl FromStr for RunId {
 ///
 /// One log entry holds many commands, so the index alone is not unique.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
-pub struct Token {
+pub struct AttemptToken {
     /// The index of the log entry.
     pub index: u64,
     /// The position within the entry, from 0.
     pub position: u32,
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for AttemptToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.index, self.position)
     }
@@ -114,7 +114,7 @@ impl fmt::Display for Token {
 
 /// A worker's session: the log position of its `SessionOpen`. It survives reconnects and changes of leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
-pub struct SessionId(pub Token);
+pub struct SessionId(pub AttemptToken);
 
 impl fmt::Display for SessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -8,7 +8,7 @@ pub const LONG_MS: u64 = 5 * 60 * 1000;
 pub const MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Returns the silence after which the leader ends a lease: 1 % more for clocks that differ in rate, and a margin.
-pub const fn counted_ms(lease_ms: u64) -> u64 {
+pub const fn with_margin_ms(lease_ms: u64) -> u64 {
     lease_ms.saturating_add(lease_ms / 100).saturating_add(900)
 }
 
@@ -30,12 +30,12 @@ mod tests {
 
     #[test]
     fn the_default_lease_of_a_recurring_task_ends_within_its_period() {
-        assert_eq!(counted_ms(SESSION_MS), 11_000);
+        assert_eq!(with_margin_ms(SESSION_MS), 11_000);
         assert_eq!(default_ms(None), LONG_MS);
         assert_eq!(default_ms(Some(1000)), SESSION_MS);
         assert_eq!(default_ms(Some(u64::MAX)), LONG_MS);
         for period in (12..4000).map(|seconds| seconds * 1000) {
-            assert!(counted_ms(default_ms(Some(period))) < period, "{period}");
+            assert!(with_margin_ms(default_ms(Some(period))) < period, "{period}");
         }
     }
 }

@@ -34,5 +34,5 @@ pub mod validate;
 
 pub use command::{Command, Effect, Entry, Item, Outcome, Reply};
 pub use error::{Fault, Reject};
-pub use ids::{NodeId, RequestKey, RunId, SessionId, TaskId, Token};
+pub use ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId};
 pub use time::Timestamp;

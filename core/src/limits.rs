@@ -58,11 +58,11 @@ pub const CYCLE_SEARCH_MAX: usize = 1000;
 /// LOST runs of one task: beyond this, the oldest counts as failed.
 pub const LOST_RUNS_MAX: usize = 1000;
 /// Openings listed in one `SessionOpen`: the unanswered ones and the current one.
-pub const OPENINGS_MAX: usize = 64;
+pub const SESSION_OPENINGS_MAX: usize = 64;
 /// Lost workers after which a run fails as `worker_lost`, so that one bad task cannot take down worker after worker.
 pub const LOSSES_MAX: u32 = 5;
 /// Age up to which an occurrence that came due without a leader is late, not missed.
-pub const LATE_NOT_MISSED_MS: i64 = 15_000;
+pub const MISSED_THRESHOLD_MS: i64 = 15_000;
 /// Longest wait within a burst that does not count as lateness. Beyond it the cluster is overloaded, and the missed-run policies reduce the load.
 pub const BURST_WAIT_MS_MAX: i64 = 15 * 60 * 1000;
 /// Attempts stored in full in a run's record; older ones are only counted.
@@ -96,11 +96,11 @@ pub const MAIL_ADDRESS_BYTES_MAX: usize = 254;
 /// Longest mail subject in bytes: the longest line of a mail.
 pub const MAIL_SUBJECT_BYTES_MAX: usize = 998;
 /// Longest regular expression for a response body, in bytes.
-pub const EXPECT_BYTES_MAX: usize = 1024;
+pub const EXPECT_REGEX_BYTES_MAX: usize = 1024;
 /// Response headers that one HTTP action can require.
 pub const EXPECT_HEADERS_MAX: usize = 16;
 /// Longest user name in bytes: the limit of the operating systems.
-pub const USER_BYTES_MAX: usize = 32;
+pub const USER_NAME_BYTES_MAX: usize = 32;
 /// Smallest memory limit of a process, in bytes of address space: with less, not even a shell loads.
 pub const PROCESS_MEMORY_BYTES_MIN: u64 = 1024 * 1024;
 /// Smallest open-file limit of a process: stdin, stdout, stderr, and one to load the program.

@@ -10,26 +10,26 @@ use serde::{Deserialize, Serialize};
 /// Length of a minute.
 pub const MINUTE_MS: i64 = 60_000;
 /// How long records are kept: a week, for comparison with the same day of the week before.
-pub const KEPT_MS: i64 = 7 * 86_400_000;
+pub const RETENTION_MS: i64 = 7 * 86_400_000;
 /// Upper bounds of the lateness buckets, in milliseconds. One more bucket has no bound.
-pub const LATENESS_MS: [u64; 14] = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 15_000, 60_000];
+pub const LATENESS_BOUNDS_MS: [u64; 14] = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 15_000, 60_000];
 /// Number of lateness buckets.
-pub const LATENESS_BUCKETS: usize = LATENESS_MS.len() + 1;
+pub const LATENESS_BUCKETS: usize = LATENESS_BOUNDS_MS.len() + 1;
 
 /// Returns the bucket for a lateness.
 pub fn lateness_bucket(late_ms: u64) -> usize {
-    LATENESS_MS.partition_point(|bound| *bound < late_ms)
+    LATENESS_BOUNDS_MS.partition_point(|bound| *bound < late_ms)
 }
 
 /// Returns the beginning of the minute in which an instant lies.
-pub fn minute_of(at: Timestamp) -> Timestamp {
+pub fn start_of_minute(at: Timestamp) -> Timestamp {
     let ms = at.as_millis();
     Timestamp::from_millis(ms.saturating_sub(ms.rem_euclid(MINUTE_MS)))
 }
 
 /// Totals of one minute.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Minute {
+pub struct MinuteTotals {
     /// Runs that were assigned to a worker for the first time, by how late they were.
     pub started: [u32; LATENESS_BUCKETS],
     /// Runs that finished.
@@ -44,7 +44,7 @@ pub struct Minute {
     pub skipped: u64,
 }
 
-impl Minute {
+impl MinuteTotals {
     /// Counts the first assignment of a run.
     pub(crate) fn run_started(&mut self, late_ms: i64) {
         let bucket = lateness_bucket(u64::try_from(late_ms).unwrap_or(0));
@@ -70,7 +70,7 @@ mod tests {
     fn minutes_begin_at_full_minutes_also_before_1970() {
         for (at, begins) in [(0, 0), (59_999, 0), (60_000, 60_000), (-1, -60_000), (-60_000, -60_000)] {
             assert_eq!(
-                minute_of(Timestamp::from_millis(at)),
+                start_of_minute(Timestamp::from_millis(at)),
                 Timestamp::from_millis(begins),
                 "{at}"
             );
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn a_start_is_counted_in_the_bucket_of_its_lateness() {
-        let mut minute = Minute::default();
+        let mut minute = MinuteTotals::default();
         for late in [-5, 0, 1, 2, 60_000, 60_001, i64::MAX] {
             minute.run_started(late);
         }

@@ -5,7 +5,7 @@
 
 use crate::ids::{RunId, TaskId};
 use crate::run::RunState;
-use crate::task::{NotifyOn, NotifyTo};
+use crate::task::{NotifyEvent, NotifyTarget};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Notice {
     /// Receiver.
-    pub to: NotifyTo,
+    pub to: NotifyTarget,
     /// Namespace whose rules say where it may be sent; empty for alarms of the cluster.
     pub namespace: String,
     /// When it was caused.
@@ -28,7 +28,7 @@ pub enum Event {
     /// A run ended or was lost.
     Run {
         /// Event that the receiver asked for.
-        on: NotifyOn,
+        on: NotifyEvent,
         /// Run.
         run: RunId,
         /// State at that time.

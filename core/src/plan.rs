@@ -2,14 +2,16 @@
 
 mod demands;
 
-pub use demands::Demands;
+pub use demands::WorkerRequirements;
 
 use crate::command::{ClosedRange, FireItem, MissedRange};
 use crate::error::Reject;
 use crate::ids::TaskId;
-use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, FIRE_RUNS_MAX, LATE_NOT_MISSED_MS};
-use crate::schedule::{Calendars, Interval, Next, Occurrences, Recurrence, Schedule, format_duration, roughly};
-use crate::task::{Missed, NextRun, Policy, ScheduleKind, TaskStatus};
+use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, FIRE_RUNS_MAX, MISSED_THRESHOLD_MS};
+use crate::schedule::{
+    Calendars, Interval, NextOccurrence, Occurrences, Recurrence, Schedule, format_approx_duration, format_duration,
+};
+use crate::task::{MissedRunPolicy, NextRun, Policy, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 
 /// Maximum shift of an occurrence after a data change: a year, if all days in between are closed.
@@ -35,13 +37,15 @@ pub fn first_run(
     if let Some(at) = schedule.instant() {
         return first_run_at(at, occurrences.calendars(), policy, late_ok, now);
     }
-    if let Some(problem) = occurrences.why_fixed(now) {
+    if let Some(problem) = occurrences.reason_cannot_move(now) {
         return Err(Reject::invalid("schedule.on_closed", problem));
     }
     match occurrences.first_from(now) {
-        Next::At(at) => Ok(NextRun::At(at)),
-        Next::Exhausted if matches!(schedule, Schedule::Manual | Schedule::After { .. }) => Ok(NextRun::Never),
-        Next::Exhausted => Err(Reject::invalid(
+        NextOccurrence::At(at) => Ok(NextRun::At(at)),
+        NextOccurrence::Exhausted if matches!(schedule, Schedule::Manual | Schedule::After { .. }) => {
+            Ok(NextRun::Never)
+        }
+        NextOccurrence::Exhausted => Err(Reject::invalid(
             "schedule",
             format!("{schedule} has no occurrence after {now}, within the task's bounds"),
         )),
@@ -62,17 +66,17 @@ fn first_run_at(
     let first = match late_ms {
         ..=0 => at,
         _ if late_ok => now,
-        _ if covered && policy.missed != Missed::Skip => at,
+        _ if covered && policy.missed != MissedRunPolicy::Skip => at,
         _ => {
             return Err(invalid(format!(
                 "{at} is {} in the past, more than the grace period of {}; \
                  give a later time or a longer grace period, or allow a late start (--late-ok)",
-                roughly(late_ms.unsigned_abs()),
+                format_approx_duration(late_ms.unsigned_abs()),
                 format_duration(policy.late_ms_max())
             )));
         }
     };
-    match calendars.covering(first) {
+    match calendars.closed_interval_at(first) {
         None => Ok(NextRun::At(first)),
         Some((name, closed)) => Err(invalid(format!(
             "{first} is closed by calendar {name:?} until {}; give a time when it is open, or remove the calendar",
@@ -82,11 +86,11 @@ fn first_run_at(
 }
 
 /// Converts a search result to the next run time in the task's record.
-pub fn next_run(next: Next, now: Timestamp) -> NextRun {
+pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
     match next {
-        Next::At(at) => NextRun::At(at),
-        Next::Exhausted => NextRun::Never,
-        Next::GaveUp { searched_until } => NextRun::GaveUp {
+        NextOccurrence::At(at) => NextRun::At(at),
+        NextOccurrence::Exhausted => NextRun::Never,
+        NextOccurrence::GaveUp { searched_until } => NextRun::GaveUp {
             retry_at: now.plus_millis(SEARCH_AGAIN_MS),
             searched_until,
         },
@@ -95,7 +99,7 @@ pub fn next_run(next: Next, now: Timestamp) -> NextRun {
 
 /// Computes the run time of a task that leaves the spool or a pause. A one-shot task keeps its time, even if it is past, so that the
 /// missed-run policy applies. A periodic task continues from now.
-pub fn run_time_anew(schedule: &Schedule, recurrence: &Recurrence, now: Timestamp) -> NextRun {
+pub fn run_time_on_resume(schedule: &Schedule, recurrence: &Recurrence, now: Timestamp) -> NextRun {
     match schedule.instant() {
         Some(at) => NextRun::At(at),
         None => next_run(recurrence.first_from(now), now),
@@ -104,15 +108,15 @@ pub fn run_time_anew(schedule: &Schedule, recurrence: &Recurrence, now: Timestam
 
 /// Recomputes the next run time of a task after time zones or calendars have changed. Returns the occurrence nearest to the old one, so
 /// that no occurrence is repeated or lost, or `None` if it is unchanged.
-pub fn next_anew(status: &TaskStatus, occurrences: &Occurrences<'_>) -> Option<NextRun> {
+pub fn recompute_next_run(status: &TaskStatus, occurrences: &Occurrences<'_>) -> Option<NextRun> {
     let (NextRun::At(old), ScheduleKind::Periodic) = (status.next, status.kind) else {
         return None;
     };
     let decided = status.last_scheduled.unwrap_or(Timestamp::MIN);
     let after = match occurrences.next_after(old.plus_millis(-1).max(decided)) {
-        Next::At(at) => Some(at),
-        Next::Exhausted => None,
-        Next::GaveUp { .. } => return None,
+        NextOccurrence::At(at) => Some(at),
+        NextOccurrence::Exhausted => None,
+        NextOccurrence::GaveUp { .. } => return None,
     };
     if after == Some(old) {
         return None;
@@ -128,13 +132,13 @@ pub fn next_anew(status: &TaskStatus, occurrences: &Occurrences<'_>) -> Option<N
 /// if it stays.
 pub fn next_after_reset(status: &TaskStatus, occurrences: &Occurrences<'_>, now: Timestamp) -> Option<NextRun> {
     match (status.next, occurrences.next_after(now)) {
-        (NextRun::At(old), Next::At(first)) if first < old => Some(NextRun::At(first)),
+        (NextRun::At(old), NextOccurrence::At(first)) if first < old => Some(NextRun::At(first)),
         _ => None,
     }
 }
 
 /// Returns the occurrences that a pause suppressed, from the task's cursor to now. One-shot tasks have none: they run after the pause.
-pub fn paused_range(status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<MissedRange> {
+pub fn missed_during_pause(status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<MissedRange> {
     let (NextRun::At(first), ScheduleKind::Periodic, Some(pause)) = (status.next, status.kind, &status.pause) else {
         return None;
     };
@@ -163,7 +167,7 @@ pub fn next_after_pause(status: &TaskStatus, due: &mut Occurrences<'_>) -> NextR
     match (status.kind, status.next) {
         (ScheduleKind::OneShot, NextRun::At(at)) => NextRun::At(at.max(until)),
         (ScheduleKind::Periodic, NextRun::At(at)) if at < until => {
-            let missed = paused_range(status, due, until).map_or(0, |range| range.count);
+            let missed = missed_during_pause(status, due, until).map_or(0, |range| range.count);
             let passed = status.occurrences.saturating_add(missed);
             match status.bounds.count {
                 Some(count) if passed >= count => NextRun::Never,
@@ -201,7 +205,7 @@ pub fn plan_backfill(
     let mut next = occurrences.next_open(from.plus_millis(-1));
     loop {
         match next {
-            Next::At(at) if at <= to => {
+            NextOccurrence::At(at) if at <= to => {
                 if times.len() == BACKFILL_MAX {
                     let problem = format!(
                         "more than {BACKFILL_MAX} occurrences lie between {from} and {to}; give a shorter range"
@@ -211,7 +215,7 @@ pub fn plan_backfill(
                 times.push(at);
                 next = occurrences.next_open(at);
             }
-            Next::GaveUp { searched_until } if searched_until < to => {
+            NextOccurrence::GaveUp { searched_until } if searched_until < to => {
                 let problem = format!("the search reached its limit at {searched_until}; give a shorter range");
                 return Err(invalid("from", problem));
             }
@@ -239,12 +243,12 @@ fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timest
     let mut last = cursor;
     for _ in 1..left {
         match due.next_known(last, now) {
-            Next::At(at) if at <= now => last = at,
+            NextOccurrence::At(at) if at <= now => last = at,
             // Fewer occurrences are due than the count allows.
             _ => return,
         }
     }
-    due.end(last);
+    due.set_end(last);
 }
 
 fn at_least(all: bool) -> &'static str {
@@ -266,22 +270,22 @@ fn empty_item(id: TaskId, status: &TaskStatus, calendars: &Calendars, cursor: Ti
 
 /// Decides which due occurrences of a task run, which are missed, and where its cursor moves. Returns `None` if none is due.
 ///
-/// Occurrences younger than [`LATE_NOT_MISSED_MS`] run. Older ones follow the task's missed-run policy, which ignores occurrences closed by
+/// Occurrences younger than [`MISSED_THRESHOLD_MS`] run. Older ones follow the task's missed-run policy, which ignores occurrences closed by
 /// a calendar. If more are due than fit into one `Fire`, the new cursor is itself due: call again. One `Fire` does not cross the start or
 /// end of a closed time, so that each of its ranges has no gaps.
 pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<FireItem> {
     let cursor = due_cursor(status, now)?;
     if status.kind != ScheduleKind::Periodic {
-        return plan_fire_alone(id, status, due.calendars(), NextRun::Never, now);
+        return plan_fire_single(id, status, due.calendars(), NextRun::Never, now);
     }
     limit_to_count(status, due, cursor, now);
-    let item = match due.calendars().covering(cursor) {
+    let item = match due.calendars().closed_interval_at(cursor) {
         Some((name, stretch)) => closed_range(id, status, due, (name, stretch), now),
         None => open_range(id, status, due, cursor, now),
     };
     if due.met_bound() {
-        let gave_up = Next::GaveUp { searched_until: cursor };
-        return plan_fire_alone(id, status, due.calendars(), next_run(gave_up, now), now);
+        let gave_up = NextOccurrence::GaveUp { searched_until: cursor };
+        return plan_fire_single(id, status, due.calendars(), next_run(gave_up, now), now);
     }
     item
 }
@@ -302,7 +306,7 @@ pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestam
     if is_too_late {
         return now;
     }
-    cursor.plus_millis(LATE_NOT_MISSED_MS - 1).max(firing_since).min(now)
+    cursor.plus_millis(MISSED_THRESHOLD_MS - 1).max(firing_since).min(now)
 }
 
 /// Returns the task's cursor if it is due.
@@ -315,7 +319,7 @@ fn due_cursor(status: &TaskStatus, now: Timestamp) -> Option<Timestamp> {
 
 /// Decides only the occurrence at the cursor, for tasks that have no others or whose others cannot be found now. Later due occurrences are
 /// decided once `next` is due.
-pub fn plan_fire_alone(
+pub fn plan_fire_single(
     id: TaskId,
     status: &TaskStatus,
     calendars: &Calendars,
@@ -324,7 +328,7 @@ pub fn plan_fire_alone(
 ) -> Option<FireItem> {
     let cursor = due_cursor(status, now)?;
     let mut item = empty_item(id, status, calendars, cursor, next);
-    let closed = calendars.covering(cursor).map(|(name, _)| name.to_owned());
+    let closed = calendars.closed_interval_at(cursor).map(|(name, _)| name.to_owned());
     let missed = match closed {
         Some(calendar) if status.kind == ScheduleKind::Periodic => {
             item.closed = Some(ClosedRange {
@@ -362,11 +366,11 @@ fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Opti
     }
     let policy = &status.policy;
     let late_ms = now.millis_since(at);
-    if late_ms < LATE_NOT_MISSED_MS {
+    if late_ms < MISSED_THRESHOLD_MS {
         return None;
     }
-    let late = roughly(late_ms.unsigned_abs());
-    if policy.missed == Missed::Skip {
+    let late = format_approx_duration(late_ms.unsigned_abs());
+    if policy.missed == MissedRunPolicy::Skip {
         return Some(format!("{late} late, and the missed-run policy is skip"));
     }
     let in_grace = u64::try_from(late_ms).is_ok_and(|late| late <= policy.late_ms_max());
@@ -392,7 +396,9 @@ fn closed_range(
     let (mut last, mut count) = (cursor, 1);
     let next = loop {
         match due.next_after(last) {
-            Next::At(at) if at <= now && at < stretch.to && count < CLOSED_COUNT_MAX => (last, count) = (at, count + 1),
+            NextOccurrence::At(at) if at <= now && at < stretch.to && count < CLOSED_COUNT_MAX => {
+                (last, count) = (at, count + 1)
+            }
             next => break next,
         }
     };
@@ -417,17 +423,17 @@ fn open_range(
     let after_now = now.plus_millis(1);
     let end = due
         .calendars()
-        .next_beginning(cursor)
+        .next_closed_start(cursor)
         .map_or(after_now, |at| at.min(after_now));
-    let fresh_from = now.plus_millis(1 - LATE_NOT_MISSED_MS);
+    let fresh_from = now.plus_millis(1 - MISSED_THRESHOLD_MS);
     let old = old_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
     let mut runs = old.runs;
     let mut last = old.last;
     let mut next = match last {
         Some(last) => due.next_after(last),
-        None => Next::At(cursor),
+        None => NextOccurrence::At(cursor),
     };
-    while let Next::At(at) = next {
+    while let NextOccurrence::At(at) = next {
         if at >= end || runs.len() >= FIRE_RUNS_MAX {
             break;
         }
@@ -513,16 +519,16 @@ fn select_late_runs(
     let grace = i64::try_from(policy.late_ms_max()).unwrap_or(i64::MAX);
     let in_grace_from = now.plus_millis(-grace).max(cursor);
     let (want, reason) = match policy.missed {
-        Missed::Skip => (0, "the missed-run policy is skip"),
-        Missed::Latest => {
+        MissedRunPolicy::Skip => (0, "the missed-run policy is skip"),
+        MissedRunPolicy::Latest => {
             let newest = due.latest_open_in(cursor, fresh_from).unwrap_or(cursor);
-            let fresh = matches!(due.next_open(newest), Next::At(at) if at <= now);
+            let fresh = matches!(due.next_open(newest), NextOccurrence::At(at) if at <= now);
             (
                 u32::from(!fresh),
                 "the missed-run policy is latest, and a later one was due",
             )
         }
-        Missed::All { max } => (max.min(CATCH_UP_MAX), "more were due than the missed-run policy runs"),
+        MissedRunPolicy::All { max } => (max.min(CATCH_UP_MAX), "more were due than the missed-run policy runs"),
     };
     let mut runs: Vec<Timestamp> = Vec::new();
     let mut to = fresh_from;

@@ -1,7 +1,7 @@
 //! Runs: single occurrences of tasks, with their states, attempts and results.
 
 use crate::hash::Fnv;
-use crate::ids::{DEFAULT_NAMESPACE, RequestKey, RunId, SessionId, Token};
+use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId};
 use crate::limits;
 use crate::task::{Delivery, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// Origin of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Occurrence {
+pub enum RunOrigin {
     /// The schedule.
     Scheduled,
     /// A manual trigger, at most once per request.
@@ -21,15 +21,15 @@ pub enum Occurrence {
     CatchUp,
 }
 
-impl Occurrence {
+impl RunOrigin {
     /// Whether such runs of a task start one after the other, even if the overlap policy allows overlaps.
     pub fn takes_turns(&self) -> bool {
-        matches!(self, Occurrence::Backfill(_) | Occurrence::CatchUp)
+        matches!(self, RunOrigin::Backfill(_) | RunOrigin::CatchUp)
     }
 
     /// Whether the schedule created the run, in time or late.
     pub fn is_scheduled(&self) -> bool {
-        matches!(self, Occurrence::Scheduled | Occurrence::CatchUp)
+        matches!(self, RunOrigin::Scheduled | RunOrigin::CatchUp)
     }
 }
 
@@ -48,21 +48,21 @@ pub enum RunState {
     /// Assigned to a session, but not yet granted to start ([`crate::lease::needs_grant`]).
     Assigned {
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Session of the worker.
         session: SessionId,
     },
     /// Started, as far as the cluster knows.
     Running {
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Session of the worker.
         session: SessionId,
     },
     /// Outcome unknown: the worker was lost after it started an at-most-once attempt.
     Lost {
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
     },
     /// Succeeded.
     Finished,
@@ -106,7 +106,7 @@ impl RunState {
     }
 
     /// Returns the current attempt and the session that holds it.
-    pub fn holder(self) -> Option<(Token, SessionId)> {
+    pub fn holder(self) -> Option<(AttemptToken, SessionId)> {
         match self {
             RunState::Assigned { token, session } | RunState::Running { token, session } => Some((token, session)),
             _ => None,
@@ -118,7 +118,7 @@ impl RunState {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
     /// Token that identifies the attempt and fences late reports.
-    pub token: Token,
+    pub token: AttemptToken,
     /// Worker name.
     pub worker: String,
     /// Leader time of the assignment.
@@ -199,9 +199,9 @@ impl RunResult {
 
     /// Truncates fields to their limits: the reason and the result at the end, the output at the beginning.
     #[must_use]
-    pub fn bounded(mut self) -> Self {
+    pub fn truncate_to_limits(mut self) -> Self {
         if let Verdict::Failure { reason } | Verdict::Snooze { reason, .. } = &mut self.verdict {
-            reason.truncate(cut(reason).len());
+            reason.truncate(truncate_reason(reason).len());
         }
         let over = self.output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX);
         self.output_tail.drain(..over);
@@ -211,7 +211,7 @@ impl RunResult {
 }
 
 /// Truncates a reason to the length that a record holds.
-pub fn cut(reason: &str) -> &str {
+pub fn truncate_reason(reason: &str) -> &str {
     let end = (0..=limits::TEXT_BYTES_MAX.min(reason.len()))
         .rev()
         .find(|end| reason.is_char_boundary(*end));
@@ -264,7 +264,7 @@ pub struct Run {
     /// Generation of the task that created the run.
     pub generation: u64,
     /// Origin of the run.
-    pub occurrence: Occurrence,
+    pub occurrence: RunOrigin,
     /// Due time.
     pub scheduled_at: Timestamp,
     /// Policies, copied from the task.
@@ -323,7 +323,7 @@ pub struct Run {
 
 impl Run {
     /// Whether the run waits for a delay that began after `now`, because the cluster's time was set back since.
-    pub fn is_delayed_from_after(&self, now: Timestamp) -> bool {
+    pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
         let last = self.attempts.last();
         matches!(self.state, RunState::Delayed { .. }) && last.is_some_and(|attempt| attempt.assigned_at > now)
     }
@@ -437,7 +437,7 @@ pub enum LedgerFact {
         /// Run.
         run: RunId,
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Name of the reporting worker.
         worker: String,
         /// Reported verdict, see [`Verdict::as_str`].

@@ -1,7 +1,7 @@
 //! Worker sessions in the replicated state.
 
 use crate::access::{AllowList, Principal};
-use crate::ids::{NodeId, RunId, Token};
+use crate::ids::{AttemptToken, NodeId, RunId};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ pub struct Session {
     /// Leader time at which the session was opened.
     pub opened_at: Timestamp,
     /// Log position of the newest `SessionOpen`. Commands that end an earlier opening are rejected.
-    pub bound: Token,
+    pub bound: AttemptToken,
     /// Whether the session is closing or expiring. It gets no new runs.
     pub closing: bool,
     /// Set once the session's lease has expired. The session stays for the attempts that have longer leases.
@@ -63,7 +63,7 @@ pub struct Silence {
 
 impl Session {
     /// Returns the text that the runs of a silent worker show.
-    pub fn no_contact(&self) -> Option<String> {
+    pub fn no_contact_message(&self) -> Option<String> {
         let since = self.silence?.since;
         Some(format!("no contact with worker {} since {since}", self.worker))
     }
@@ -73,13 +73,13 @@ impl Session {
 /// can submit tasks to it.
 pub const NODE_QUEUE: &str = "sched.node";
 /// Prefix of the queues for kinds of actions that not all workers can run, such as `@container`.
-pub const KIND_QUEUE: &str = "@";
+pub const KIND_QUEUE_PREFIX: &str = "@";
 /// Queue of workers that take runs without a queue, although they serve others.
 pub const ANY_QUEUE: &str = "@any";
 
 /// Whether a worker with these queues takes runs of the given queue, or runs without one for `None`. A worker with queues takes only their
 /// runs, unless [`ANY_QUEUE`] is one of them; one without takes only runs without a queue. [`NODE_QUEUE`] changes nothing about that.
-pub fn serves(queues: &BTreeSet<String>, queue: Option<&str>) -> bool {
+pub fn serves_queue(queues: &BTreeSet<String>, queue: Option<&str>) -> bool {
     match queue {
         Some(queue) => queues.contains(queue),
         None => queues.contains(ANY_QUEUE) || queues.iter().all(|queue| queue == NODE_QUEUE),
@@ -88,7 +88,7 @@ pub fn serves(queues: &BTreeSet<String>, queue: Option<&str>) -> bool {
 
 /// A drained worker: it gets no new runs. The record survives the worker's sessions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Drained {
+pub struct DrainedWorker {
     /// Worker name.
     pub worker: String,
     /// Leader time of the drain.

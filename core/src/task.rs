@@ -9,16 +9,16 @@ mod recent;
 mod status;
 mod value;
 
-pub use action::{EncodedAction, Site};
+pub use action::{EncodedAction, ExecutionSite};
 pub use compile::{catch_panic, compile_schedule};
-pub use notify::{Notify, NotifyOn, NotifyTo};
+pub use notify::{Notify, NotifyEvent, NotifyTarget};
 pub use placement::{Group, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicyForm, PolicySpec, RunPolicy};
-pub use recent::{Mark, Recent, Strip};
-pub use status::{Oldest, Pause, TaskOutcome};
+pub use recent::{OccurrenceOutcome, Recent, Strip};
+pub use status::{Oldest, Pause, RunOutcome};
 
 use crate::ids::TaskId;
-use crate::schedule::{Bounds, Ending, Schedule};
+use crate::schedule::{Bounds, RequiredOutcome, Schedule};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,7 @@ pub struct Task {
 
 /// Handling of occurrences that came due while no leader could start them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Missed {
+pub enum MissedRunPolicy {
     /// None of them runs.
     Skip,
     /// The latest runs.
@@ -254,7 +254,7 @@ pub enum ScheduleKind {
 
 impl ScheduleKind {
     /// Returns the kind of a schedule.
-    pub fn of(schedule: &Schedule) -> Self {
+    pub fn from_schedule(schedule: &Schedule) -> Self {
         match schedule {
             Schedule::After { each: true, .. } => ScheduleKind::Chained,
             Schedule::Now
@@ -304,7 +304,7 @@ pub struct TaskStatus {
     /// Tasks that must end before this one is due.
     pub waits_for: Vec<TaskId>,
     /// How they must end.
-    pub waits_on: Ending,
+    pub waits_on: RequiredOutcome,
     /// Why it fails without a run when it is due: a task that it waited for ended in the wrong way.
     pub fail_reason: Option<String>,
     /// Number of parents' runs that it still has to follow, besides the one that it is due for.

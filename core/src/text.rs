@@ -39,7 +39,7 @@ pub fn is_http_url(text: &str) -> bool {
 
 /// Whether a character is safe to display. Bidirectional controls reorder the text around them, line and paragraph separators break lines,
 /// and zero-width characters hide.
-pub fn is_harmless(c: char) -> bool {
+pub fn is_safe_to_display(c: char) -> bool {
     !(c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'))
 }
@@ -48,7 +48,7 @@ pub fn is_harmless(c: char) -> bool {
 pub const MASK: &str = "***";
 
 /// Masks the passwords of the web addresses in a text: `https://ann:***@example.org`.
-pub fn without_passwords(text: &str) -> String {
+pub fn mask_passwords(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find("://") {
@@ -70,7 +70,7 @@ pub fn without_passwords(text: &str) -> String {
 }
 
 /// Converts a file in UTF-16 to UTF-8, and removes a byte order mark; editors and shells on Windows write both. Other encodings stay.
-pub fn without_mark(bytes: &[u8]) -> Cow<'_, [u8]> {
+pub fn decode_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
     let wide = |unit: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
         let text: String = char::decode_utf16(units)
@@ -87,7 +87,7 @@ pub fn without_mark(bytes: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Returns the beginning of a text, short enough for an error message.
-pub fn shortened(text: &str) -> String {
+pub fn truncate_for_message(text: &str) -> String {
     shortened_to(text, 80)
 }
 
@@ -105,7 +105,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Writes an error with its causes, without repeating text that the outer error already contains.
-pub fn chain(error: &dyn Error) -> String {
+pub fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -119,7 +119,7 @@ pub fn chain(error: &dyn Error) -> String {
 }
 
 /// Returns the word that is probably meant: at most two letters differ, or a third of the letters of a long word.
-pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
+pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     // Words longer than any known one are not compared: the cost is the product of the lengths.
     if word.len() > 2 * limits::NAME_BYTES_MAX {
         return None;
@@ -184,7 +184,7 @@ mod tests {
             ("http://ann@x.org:80/", "http://ann@x.org:80/"),
             ("a: b@c", "a: b@c"),
         ] {
-            assert_eq!(without_passwords(text), shown);
+            assert_eq!(mask_passwords(text), shown);
         }
     }
 

@@ -5,9 +5,9 @@
 use crate::calendar::{CalendarSource, CalendarSpec, DAYS};
 use crate::error::Reject;
 use crate::limits;
-use crate::schedule::{Bounds, Interval, OnClosed, Schedule, format_duration};
+use crate::schedule::{Bounds, ClosedTimePolicy, Interval, Schedule, format_duration};
 use crate::task::{Policy, ScheduleKind, TaskSpec};
-use crate::text::{is_http_url, shortened};
+use crate::text::{is_http_url, truncate_for_message};
 use crate::time::Timestamp;
 
 /// Checks a task as a client asks for it, and settles its policies. The schedule's own grammar is checked when it is compiled, and the action
@@ -63,7 +63,7 @@ pub fn task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Reject> {
         name("schedule.tz", zone)?;
     }
     bounds(&spec.bounds, &spec.schedule)?;
-    spec.settle(defaults)
+    spec.resolve_policy(defaults)
 }
 
 /// Returns the digits of a text that parsers of ids take for a number. They accept a plus sign.
@@ -73,7 +73,7 @@ fn digits(text: &str) -> Option<&str> {
 }
 
 fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Reject> {
-    let kind = ScheduleKind::of(schedule);
+    let kind = ScheduleKind::from_schedule(schedule);
     let has_its_own_times = !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
     let Bounds {
         not_before,
@@ -110,7 +110,7 @@ fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Reject> {
             "goes with a schedule that has times of its own: at, in, every, cron or rrule",
         ));
     }
-    if *on_closed != OnClosed::Skip && (calendars.is_empty() || kind != ScheduleKind::Periodic) {
+    if *on_closed != ClosedTimePolicy::Skip && (calendars.is_empty() || kind != ScheduleKind::Periodic) {
         return Err(Reject::invalid(
             "schedule.on_closed",
             format!(
@@ -175,7 +175,7 @@ fn named_calendars(calendars: &[String]) -> Result<(), Reject> {
 pub fn calendar(calendar: &CalendarSpec) -> Result<(), Reject> {
     text("description", &calendar.description)?;
     name("zone", &calendar.zone)?;
-    let (given, most) = (calendar.entries(), limits::CALENDAR_ENTRIES_MAX);
+    let (given, most) = (calendar.entry_count(), limits::CALENDAR_ENTRIES_MAX);
     if given > most {
         return Err(Reject::invalid(
             "entries",
@@ -212,12 +212,12 @@ pub fn calendar(calendar: &CalendarSpec) -> Result<(), Reject> {
 pub fn calendar_source(source: &CalendarSource) -> Result<(), Reject> {
     let (url, most) = (&source.url, limits::NOTIFY_URL_BYTES_MAX);
     let is_file = source
-        .file()
+        .file_path()
         .is_some_and(|path| path.len() > 1 && path.starts_with('/'));
     if url.len() > most || url.chars().any(char::is_control) || !(is_http_url(url) || is_file) {
         let problem = format!(
             "{:?} is not the address of a calendar; expected https://, http:// or file:///, and at most {most} bytes",
-            shortened(url)
+            truncate_for_message(url)
         );
         return Err(Reject::invalid("url", problem));
     }

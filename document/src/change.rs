@@ -1,7 +1,7 @@
 //! A task with some fields changed, and all else as it was.
 
 use crate::document::{self, Document};
-use crate::field::{ACTIONS, Field, Form, SCHEDULES, field, fields, name};
+use crate::field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, name};
 use crate::task::{Context, Task};
 use sched_core::Reject;
 use sched_core::task::TaskSpec;
@@ -14,14 +14,19 @@ use serde_json::{Map, Value};
 ///
 /// # Errors
 /// Names the field and what would be accepted.
-pub fn changed(stored: &TaskSpec, given: &Document, unset: &[String], context: &Context<'_>) -> Result<Task, Reject> {
+pub fn apply_changes(
+    stored: &TaskSpec,
+    given: &Document,
+    unset: &[String],
+    context: &Context<'_>,
+) -> Result<Task, Reject> {
     let beside = |name: &str| ["late_ok", "request_id"].contains(&name);
     let is_given = |field: &&Field| given.has(&field.name) && !beside(&field.name);
     if unset.is_empty() && !fields().iter().any(|field| is_given(&field)) {
         let problem = "names nothing to change; expected for example `policy.tries` 3";
         return Err(Reject::invalid("update", problem));
     }
-    let mut merged = Document::of(stored);
+    let mut merged = Document::from_spec(stored);
     make_way(&mut merged, given);
     merged.make_way_for(given);
     merged.merge(given);
@@ -40,9 +45,9 @@ pub fn changed(stored: &TaskSpec, given: &Document, unset: &[String], context: &
 ///
 /// # Errors
 /// Names the field and what would be accepted.
-pub fn patched(stored: &TaskSpec, patch: &Value, context: &Context<'_>) -> Result<Task, Reject> {
+pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>) -> Result<Task, Reject> {
     let given = read(&given_by(patch, "")?)?;
-    let before = Document::of(stored);
+    let before = Document::from_spec(stored);
     let mut merged = before.clone();
     make_way(&mut merged, &given);
     merged.make_way_for(&given);
@@ -75,7 +80,7 @@ fn given_by(patch: &Value, place: &str) -> Result<Value, Reject> {
         };
         if value.is_null() {
             check_place(&place)?;
-        } else if field(&place).is_some_and(|field| field.form == Form::Json) {
+        } else if field(&place).is_some_and(|field| field.form == ValueKind::Json) {
             // Within it, nothing is a field.
             given.insert(key.clone(), value.clone());
         } else {
@@ -92,7 +97,7 @@ fn check_place(place: &str) -> Result<(), Reject> {
     let is_within = |outer: &str| place.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'));
     let is_known = |field: &Field| {
         let is_part = field.name.strip_prefix(place).is_some_and(|rest| rest.starts_with('.'));
-        field.name == place || is_part || (field.form == Form::Map && is_within(&field.name))
+        field.name == place || is_part || (field.form == ValueKind::Map && is_within(&field.name))
     };
     if MORE.contains(&place) || is_within(MORE[0]) || fields().iter().any(is_known) {
         return Ok(());
@@ -130,7 +135,7 @@ fn read_anew(
     changes: impl Fn(&str) -> bool,
     context: &Context<'_>,
 ) -> Result<Task, Reject> {
-    let mut task = merged.task(context)?;
+    let mut task = merged.to_task(context)?;
     task.spec.namespace.clone_from(&stored.namespace);
     if !changes("schedule") {
         task.spec.schedule.clone_from(&stored.schedule);
@@ -146,10 +151,10 @@ fn read_anew(
 
 /// Removes the fields that do not fit a new form of the schedule, and all fields of an action of another kind.
 fn make_way(merged: &mut Document, given: &Document) {
-    if let Some(form) = SCHEDULES.into_iter().find(|form| given.has(form)) {
+    if let Some(form) = SCHEDULE_FIELDS.into_iter().find(|form| given.has(form)) {
         merged.retain(|field| !field.name.starts_with("schedule.") || field.name == form || field.with.contains(&form));
     }
-    if let Some(kind) = ACTIONS.into_iter().find(|kind| given.has(kind))
+    if let Some(kind) = ACTION_FIELDS.into_iter().find(|kind| given.has(kind))
         && !merged.has(kind)
         // A container without a command of its own can get one.
         && !(kind == name::ACTION_COMMAND && merged.has(name::ACTION_IMAGE))

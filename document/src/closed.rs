@@ -1,7 +1,7 @@
 //! Days and intervals of calendars as people write them.
 
-use crate::instant;
-use crate::view::day_of;
+use crate::parse_instant;
+use crate::view::parse_epoch_day;
 use jiff::tz::TimeZone;
 use sched_core::schedule::{Interval, Zones, day_bounds};
 use std::ops::RangeInclusive;
@@ -13,10 +13,10 @@ const RANGE_DAYS_MAX: i32 = 10_000;
 ///
 /// # Errors
 /// Describes the problem, with an example.
-pub fn closed_days(text: &str) -> Result<RangeInclusive<i32>, String> {
+pub fn parse_day_range(text: &str) -> Result<RangeInclusive<i32>, String> {
     let problem = |what: &str| format!("{text:?} {what}");
     let (first, last) = text.split_once("..").unwrap_or((text, text));
-    let (Some(first), Some(last)) = (day_of(first.trim()), day_of(last.trim())) else {
+    let (Some(first), Some(last)) = (parse_epoch_day(first.trim()), parse_epoch_day(last.trim())) else {
         return Err(problem(
             "is not a day; expected for example 2027-01-01, or 2027-12-24..2027-12-26",
         ));
@@ -38,11 +38,12 @@ pub fn closed_days(text: &str) -> Result<RangeInclusive<i32>, String> {
 ///
 /// # Errors
 /// Describes the problem, with an example.
-pub fn closed_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
+pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
     let problem =
         |what: &str| format!("{text:?} {what}; expected for example 2027-03-01T18:00:00Z/2027-03-02T06:00:00Z");
     let (from, to) = text.split_once('/').ok_or_else(|| problem("is not FROM/TO"))?;
-    let instant = |text: &str| instant(text, Some(zone)).map_err(|what| problem(&format!("does not read: {what}")));
+    let instant =
+        |text: &str| parse_instant(text, Some(zone)).map_err(|what| problem(&format!("does not read: {what}")));
     let (from, to) = (instant(from)?, instant(to)?);
     if from >= to {
         return Err(problem("ends before it begins"));
@@ -54,17 +55,17 @@ pub fn closed_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> 
 ///
 /// # Errors
 /// When a text is neither, or the zone is unknown.
-pub fn open_times(texts: &[String], zone: &str, zones: &dyn Zones) -> Result<Vec<Interval>, String> {
+pub fn parse_open_times(texts: &[String], zone: &str, zones: &dyn Zones) -> Result<Vec<Interval>, String> {
     let local = zones
         .zone(zone)
         .ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
     let mut open = Vec::new();
     for text in texts {
         if text.contains('/') {
-            open.push(closed_interval(text, &local)?);
+            open.push(parse_interval(text, &local)?);
             continue;
         }
-        let days: Vec<i32> = closed_days(text)?.collect();
+        let days: Vec<i32> = parse_day_range(text)?.collect();
         let bounds = day_bounds(&days, zone, zones).map_err(|error| error.to_string())?;
         open.extend(bounds.into_iter().map(|(from, to)| Interval { from, to }));
     }

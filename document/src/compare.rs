@@ -49,7 +49,7 @@ fn is_same_bounds(wanted: &Bounds, stored: &Bounds) -> bool {
 /// Whether a stored schedule is the requested one, as it was resolved when it was accepted.
 fn is_same_schedule(wanted: &TaskSpec, starts_when_accepted: bool, stored: &Schedule, accepted_at: Timestamp) -> bool {
     match (&wanted.schedule, stored) {
-        (Schedule::In { .. }, Schedule::At(at)) => match wanted.schedule.clone().resolved(accepted_at) {
+        (Schedule::In { .. }, Schedule::At(at)) => match wanted.schedule.clone().resolve_delay(accepted_at) {
             Schedule::At(expected) => at.millis_since(expected).abs() <= RESOLVED_WITHIN_MS,
             _ => false,
         },

@@ -1,9 +1,9 @@
 //! A task document in memory, and its place in JSON and YAML.
 
-use crate::field::{Field, Form, field, fields, name};
+use crate::field::{Field, ValueKind, field, fields, name};
 use crate::secret::{self, Given};
 use sched_core::Reject;
-use sched_core::text::nearest;
+use sched_core::text::closest_match;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{SerializeMap as _, Serializer};
 use serde::{Deserialize, Serialize};
@@ -54,9 +54,9 @@ impl Document {
     }
 
     /// Returns a field whose content neither YAML nor JSON can hold, if there is one.
-    pub fn binary(&self) -> Option<&'static str> {
+    pub fn find_binary_field(&self) -> Option<&'static str> {
         let is_held = |name: &str, bytes: &[u8]| {
-            let is_json = field(name).is_some_and(|field| field.form == Form::Json);
+            let is_json = field(name).is_some_and(|field| field.form == ValueKind::Json);
             is_json && serde_json::from_slice::<serde_json::Value>(bytes).is_ok()
         };
         let found = self.bytes.iter().find(|(name, bytes)| !is_held(name, bytes));
@@ -84,7 +84,7 @@ impl Document {
     pub fn set_bytes(&mut self, field: &'static Field, bytes: Vec<u8>) {
         self.texts.remove(field.name.as_str());
         match String::from_utf8(bytes) {
-            Ok(text) if field.form == Form::Content => drop(self.texts.insert(&field.name, vec![text])),
+            Ok(text) if field.form == ValueKind::Content => drop(self.texts.insert(&field.name, vec![text])),
             Ok(text) => drop(self.bytes.insert(&field.name, text.into_bytes())),
             Err(error) => drop(self.bytes.insert(&field.name, error.into_bytes())),
         }
@@ -94,7 +94,7 @@ impl Document {
     pub(crate) fn merge(&mut self, over: &Document) {
         for (name, items) in &over.texts {
             let mut all = Vec::new();
-            if field(name).is_some_and(|field| field.form == Form::Map) {
+            if field(name).is_some_and(|field| field.form == ValueKind::Map) {
                 let key = |item: &String| item.split('=').next().unwrap_or_default().to_owned();
                 let is_kept = |item: &&String| !items.iter().any(|new| key(new) == key(item));
                 all.extend(self.list(name).iter().filter(is_kept).cloned());
@@ -151,8 +151,10 @@ impl Document {
         for (name, bytes) in &original.bytes {
             let Some(field) = field(name) else { continue };
             let shown = match serde_json::from_slice::<serde_json::Value>(bytes) {
-                Ok(value) if field.form == Form::Json => value.to_string(),
-                _ if field.form == Form::Json => serde_json::Value::from(String::from_utf8_lossy(bytes)).to_string(),
+                Ok(value) if field.form == ValueKind::Json => value.to_string(),
+                _ if field.form == ValueKind::Json => {
+                    serde_json::Value::from(String::from_utf8_lossy(bytes)).to_string()
+                }
                 _ => String::from_utf8_lossy(bytes).into_owned(),
             };
             if self.text(name) == Some(shown.as_str()) {
@@ -175,7 +177,7 @@ impl Document {
             self.set(field, Vec::new());
             return Ok(());
         }
-        let map = fields().iter().filter(|field| field.form == Form::Map);
+        let map = fields().iter().filter(|field| field.form == ValueKind::Map);
         let mut found = map.filter_map(|field| Some((field, name.strip_prefix(&field.name)?.strip_prefix('.')?)));
         let Some((field, key)) = found.next() else {
             return Err(Reject::invalid(
@@ -268,17 +270,19 @@ impl Serialize for Written<'_> {
         if let Some(bytes) = self.document.bytes(name) {
             // As well as JSON can say it.
             return match serde_json::from_slice::<serde_json::Value>(bytes) {
-                Ok(value) if self.field.form == Form::Json => value.serialize(serializer),
+                Ok(value) if self.field.form == ValueKind::Json => value.serialize(serializer),
                 _ => serializer.serialize_str(&String::from_utf8_lossy(bytes)),
             };
         }
         match self.field.form {
-            Form::Text | Form::Content | Form::Word(_) => serializer.serialize_str(text),
-            Form::Json | Form::Number => number(&text.to_owned()).serialize(serializer),
-            Form::Flag => serializer.serialize_bool(true),
-            Form::Texts | Form::Command => items.serialize(serializer),
-            Form::Numbers => serializer.collect_seq(items.iter().map(number)),
-            Form::Map => serializer.collect_map(items.iter().map(|item| item.split_once('=').unwrap_or((item, "")))),
+            ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => serializer.serialize_str(text),
+            ValueKind::Json | ValueKind::Number => number(&text.to_owned()).serialize(serializer),
+            ValueKind::Flag => serializer.serialize_bool(true),
+            ValueKind::Texts | ValueKind::Command => items.serialize(serializer),
+            ValueKind::Numbers => serializer.collect_seq(items.iter().map(number)),
+            ValueKind::Map => {
+                serializer.collect_map(items.iter().map(|item| item.split_once('=').unwrap_or((item, ""))))
+            }
         }
     }
 }
@@ -481,7 +485,7 @@ pub(crate) fn unknown(prefix: &str, key: &str) -> String {
     let elsewhere = ELSEWHERE
         .iter()
         .find(|(theirs, ours)| *theirs == key && known.contains(ours));
-    match elsewhere.map(|(_, ours)| *ours).or_else(|| nearest(key, &known)) {
+    match elsewhere.map(|(_, ours)| *ours).or_else(|| closest_match(key, &known)) {
         Some(meant) => format!("unknown field `{key}`; did you mean `{meant}`?"),
         None => format!("unknown field `{key}`, expected one of `{}`", known.join("`, `")),
     }
@@ -489,7 +493,7 @@ pub(crate) fn unknown(prefix: &str, key: &str) -> String {
 
 /// Reads the value of a field with this form.
 struct Value<'a> {
-    form: &'a Form,
+    form: &'a ValueKind,
     /// Whether the value is an item of a list. An item can be neither a list nor null.
     in_list: bool,
 }
@@ -500,8 +504,8 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<String>, D::Error> {
         match self.form {
             // A text that looks like a number is still a text.
-            Form::Text | Form::Content | Form::Word(_) => deserializer.deserialize_option(self),
-            Form::Json => Ok(vec![serde_json::Value::deserialize(deserializer)?.to_string()]),
+            ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => deserializer.deserialize_option(self),
+            ValueKind::Json => Ok(vec![serde_json::Value::deserialize(deserializer)?.to_string()]),
             _ => deserializer.deserialize_any(self),
         }
     }
@@ -512,22 +516,24 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.form {
-            Form::Texts if self.in_list => "a text",
-            Form::Numbers if self.in_list => "a number",
-            Form::Text | Form::Content | Form::Word(_) => "a text",
-            Form::Number => "a number, for example 10",
-            Form::Numbers => "a number or a list of numbers, for example [0, 3]",
-            Form::Flag => "true or false",
-            Form::Command => "a list of words such as [find, /tmp, -delete]; for a shell line [/bin/sh, -c, \"…\"]",
-            Form::Map => "a mapping of texts to texts",
+            ValueKind::Texts if self.in_list => "a text",
+            ValueKind::Numbers if self.in_list => "a number",
+            ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => "a text",
+            ValueKind::Number => "a number, for example 10",
+            ValueKind::Numbers => "a number or a list of numbers, for example [0, 3]",
+            ValueKind::Flag => "true or false",
+            ValueKind::Command => {
+                "a list of words such as [find, /tmp, -delete]; for a shell line [/bin/sh, -c, \"…\"]"
+            }
+            ValueKind::Map => "a mapping of texts to texts",
             _ => "a text or a list of texts",
         })
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<String>, E> {
         match self.form {
-            Form::Text | Form::Content | Form::Texts => Ok(vec![text.to_owned()]),
-            Form::Word(_) => self.form.check(text).map(|()| vec![text.to_owned()]).map_err(E::custom),
+            ValueKind::Text | ValueKind::Content | ValueKind::Texts => Ok(vec![text.to_owned()]),
+            ValueKind::Word(_) => self.form.check(text).map(|()| vec![text.to_owned()]).map_err(E::custom),
             _ => Err(E::invalid_type(de::Unexpected::Str(text), &self)),
         }
     }
@@ -535,28 +541,28 @@ impl<'de> Visitor<'de> for Value<'_> {
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<Vec<String>, E> {
         match self.form {
             // In a list of texts it is the id of a task.
-            Form::Number | Form::Numbers | Form::Texts => Ok(vec![number.to_string()]),
+            ValueKind::Number | ValueKind::Numbers | ValueKind::Texts => Ok(vec![number.to_string()]),
             _ => Err(E::invalid_type(de::Unexpected::Unsigned(number), &self)),
         }
     }
 
     fn visit_i64<E: de::Error>(self, number: i64) -> Result<Vec<String>, E> {
         match self.form {
-            Form::Number | Form::Numbers => Ok(vec![number.to_string()]),
+            ValueKind::Number | ValueKind::Numbers => Ok(vec![number.to_string()]),
             _ => Err(E::invalid_type(de::Unexpected::Signed(number), &self)),
         }
     }
 
     fn visit_f64<E: de::Error>(self, number: f64) -> Result<Vec<String>, E> {
         match self.form {
-            Form::Number => Ok(vec![number.to_string()]),
+            ValueKind::Number => Ok(vec![number.to_string()]),
             _ => Err(E::invalid_type(de::Unexpected::Float(number), &self)),
         }
     }
 
     fn visit_bool<E: de::Error>(self, flag: bool) -> Result<Vec<String>, E> {
         match self.form {
-            Form::Flag => Ok(flag.then(|| flag.to_string()).into_iter().collect()),
+            ValueKind::Flag => Ok(flag.then(|| flag.to_string()).into_iter().collect()),
             _ => Err(E::invalid_type(de::Unexpected::Bool(flag), &self)),
         }
     }
@@ -579,12 +585,12 @@ impl<'de> Visitor<'de> for Value<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<String>, A::Error> {
         let mut items = Vec::new();
         match self.form {
-            Form::Command => {
+            ValueKind::Command => {
                 while let Some(word) = list.next_element_seed(Word)? {
                     items.push(word);
                 }
             }
-            Form::Texts | Form::Numbers if !self.in_list => {
+            ValueKind::Texts | ValueKind::Numbers if !self.in_list => {
                 let (form, in_list) = (self.form, true);
                 while let Some(item) = list.next_element_seed(Value { form, in_list })? {
                     items.extend(item);
@@ -597,7 +603,7 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     /// A key that comes twice is an error, not a surprise.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Vec<String>, A::Error> {
-        if *self.form != Form::Map {
+        if *self.form != ValueKind::Map {
             return Err(de::Error::invalid_type(de::Unexpected::Map, &self));
         }
         let mut pairs: BTreeMap<String, String> = BTreeMap::new();

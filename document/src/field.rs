@@ -3,7 +3,7 @@
 use crate::slot::Slot;
 use sched_core::schedule::{DstPolicy, Fold, Gap};
 use sched_core::task::{POLICIES, PolicyForm};
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use sched_proto::action::Action;
 use std::sync::LazyLock;
 
@@ -15,7 +15,7 @@ pub struct Field {
     /// Placeholder for the value in help texts.
     pub value: &'static str,
     /// How the value is written.
-    pub form: Form,
+    pub form: ValueKind,
     /// The field needs one of these fields; empty if it needs none. `now` stands for a task without a schedule.
     pub with: &'static [&'static str],
     /// Help text, with other fields in backticks.
@@ -26,7 +26,7 @@ pub struct Field {
 
 /// How the value of a field is written.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Form {
+pub enum ValueKind {
     /// A text.
     Text,
     /// A text, or the bytes of a file.
@@ -49,18 +49,25 @@ pub enum Form {
     Map,
 }
 
-impl Form {
+impl ValueKind {
     /// Whether a field can have several values.
     pub fn is_list(&self) -> bool {
-        matches!(self, Form::Texts | Form::Numbers | Form::Command | Form::Map)
+        matches!(
+            self,
+            ValueKind::Texts | ValueKind::Numbers | ValueKind::Command | ValueKind::Map
+        )
     }
 
     /// Refuses a word that the form does not allow.
     pub(crate) fn check(&self, text: &str) -> Result<(), String> {
         match self {
-            Form::Word(words) if !words.iter().any(|(word, _)| *word == text) => {
+            ValueKind::Word(words) if !words.iter().any(|(word, _)| *word == text) => {
                 let words: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-                Err(format!("{:?} is not one of {}", shortened(text), words.join(", ")))
+                Err(format!(
+                    "{:?} is not one of {}",
+                    truncate_for_message(text),
+                    words.join(", ")
+                ))
             }
             _ => Ok(()),
         }
@@ -71,7 +78,7 @@ impl Form {
 pub(crate) const NOW: &str = "now";
 
 /// Fields that select the form of a schedule.
-pub const SCHEDULES: [&str; 8] = [
+pub const SCHEDULE_FIELDS: [&str; 8] = [
     name::SCHEDULE_AT,
     name::SCHEDULE_IN,
     name::SCHEDULE_EVERY,
@@ -83,7 +90,7 @@ pub const SCHEDULES: [&str; 8] = [
 ];
 
 /// Fields that select the kind of an action. Only `action.command` can be combined with another one: an image.
-pub const ACTIONS: [&str; 7] = [
+pub const ACTION_FIELDS: [&str; 7] = [
     name::ACTION_IMAGE,
     name::ACTION_COMMAND,
     name::ACTION_HTTP,
@@ -119,7 +126,7 @@ macro_rules! rows {
             vec![$(Field {
                 name: $name.to_owned(),
                 value: $value,
-                form: Form::$form $(($words.to_vec()))?,
+                form: ValueKind::$form $(($words.to_vec()))?,
                 with: [&[] as &[&str] $(, $with)?].last().copied().unwrap_or_default(),
                 help: $help.to_owned(),
                 slot: |action| match action {
@@ -294,15 +301,15 @@ static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
         name: format!("policy.{}", policy.name),
         value: policy.value,
         form: match policy.form() {
-            PolicyForm::Text => Form::Text,
-            PolicyForm::Number => Form::Number,
-            PolicyForm::Word(words) => Form::Word(words),
-            PolicyForm::List => Form::Texts,
-            PolicyForm::Map => Form::Map,
+            PolicyForm::Text => ValueKind::Text,
+            PolicyForm::Number => ValueKind::Number,
+            PolicyForm::Word(words) => ValueKind::Word(words),
+            PolicyForm::List => ValueKind::Texts,
+            PolicyForm::Map => ValueKind::Map,
         },
         with: &[],
         slot: |_| None,
-        help: match policy.built_in() {
+        help: match policy.built_in_default() {
             Some(default) => format!("{} [default: {default}]", policy.help),
             None => policy.help.to_owned(),
         },

@@ -3,7 +3,7 @@
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 
 /// Reads RFC 3339 with an offset, or a date with or without a time in a zone.
 ///
@@ -11,7 +11,7 @@ use sched_core::text::shortened;
 ///
 /// # Errors
 /// Describes the problem, with an example.
-pub fn instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, String> {
+pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, String> {
     let trimmed = text.trim();
     let at = match trimmed.parse::<jiff::Timestamp>() {
         Ok(at) => at.as_millisecond(),
@@ -36,7 +36,7 @@ pub fn instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, String>
 fn not_an_instant(text: &str) -> String {
     format!(
         "invalid time {:?}; expected RFC 3339 such as 2027-03-01T09:00:00Z, or a local 2027-03-01T09:00 with a zone",
-        shortened(text)
+        truncate_for_message(text)
     )
 }
 
@@ -69,7 +69,7 @@ mod tests {
             ("2027-10-31T02:30", "2027-10-31T00:30:00.000Z"),
         ] {
             assert_eq!(
-                instant(text, Some(&zurich)).expect(text).to_string(),
+                parse_instant(text, Some(&zurich)).expect(text).to_string(),
                 expected,
                 "{text}"
             );
@@ -86,10 +86,10 @@ mod tests {
             "12:00",
             "1700000000",
         ] {
-            let problem = instant(text, None).expect_err(text);
+            let problem = parse_instant(text, None).expect_err(text);
             assert!(problem.contains("2027-03-01T09:00:00Z"), "{problem}");
         }
-        let problem = instant("2027-03-01T09:00", None).expect_err("no zone");
+        let problem = parse_instant("2027-03-01T09:00", None).expect_err("no zone");
         assert!(
             problem.starts_with("2027-03-01T09:00 has no time zone; add `schedule.tz` "),
             "{problem}"

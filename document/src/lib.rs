@@ -23,16 +23,16 @@ pub mod view;
 mod write;
 pub mod yaml;
 
-pub use change::{changed, patched};
-pub use closed::{closed_days, closed_interval, open_times};
+pub use change::{apply_changes, apply_merge_patch};
+pub use closed::{parse_day_range, parse_interval, parse_open_times};
 pub use compare::differences;
 pub use document::Document;
-pub use field::{ACTIONS, Field, Form, SCHEDULES, field, fields, name};
-pub use instant::instant;
+pub use field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, name};
+pub use instant::parse_instant;
 pub use next::{ClockChange, Explained, next_occurrences};
 pub use read::{Unreadable, parse, parse_field, read, read_remote};
 pub use schema::file_schema;
-pub use slot::size;
+pub use slot::parse_size;
 pub use task::{Context, Task};
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use crate::view::Instant;
 use sched_core::Timestamp;
-use sched_core::schedule::{Clock, Next, Occurrences, Recurrence, Schedule};
+use sched_core::schedule::{ClockBehavior, NextOccurrence, Occurrences, Recurrence, Schedule};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -52,10 +52,10 @@ impl Explained {
         let changes = recurrence.clock_changes(after, until, zone).into_iter();
         Self {
             meaning,
-            clock: match recurrence.clock(after, until) {
-                Clock::Untouched => "untouched",
-                Clock::Wall => "wall",
-                Clock::Absolute => "absolute",
+            clock: match recurrence.clock_behavior(after, until) {
+                ClockBehavior::Untouched => "untouched",
+                ClockBehavior::Wall => "wall",
+                ClockBehavior::Absolute => "absolute",
             },
             times,
             clock_changes: changes
@@ -76,12 +76,12 @@ pub fn next_occurrences(open: &Occurrences<'_>, after: Timestamp, most: u32) -> 
     let mut times = Vec::new();
     for _ in 0..most {
         match open.next_open(after) {
-            Next::At(at) => {
+            NextOccurrence::At(at) => {
                 times.push(Instant(at));
                 after = at;
             }
-            Next::Exhausted => break,
-            Next::GaveUp { searched_until } => return (times, Some(searched_until)),
+            NextOccurrence::Exhausted => break,
+            NextOccurrence::GaveUp { searched_until } => return (times, Some(searched_until)),
         }
     }
     (times, None)

@@ -6,10 +6,10 @@
 //! A document that arrives over the network is JSON. Its errors name the field apart from the text.
 
 use crate::document::{Document, Reading, TASKS};
-use crate::field::{Form, field};
+use crate::field::{ValueKind, field};
 use crate::yaml::{self, Aliases};
 use sched_core::Reject;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use sched_proto::v1;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
@@ -152,8 +152,8 @@ impl Document {
             ));
         }
         for (name, bytes) in &message.contents {
-            let field = field(name).filter(|field| matches!(field.form, Form::Content | Form::Json));
-            let invalid = || Reject::invalid(shortened(name), "cannot be bytes; expected a text");
+            let field = field(name).filter(|field| matches!(field.form, ValueKind::Content | ValueKind::Json));
+            let invalid = || Reject::invalid(truncate_for_message(name), "cannot be bytes; expected a text");
             document.set_bytes(field.ok_or_else(invalid)?, bytes.to_vec());
         }
         Ok(document)

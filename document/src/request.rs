@@ -29,7 +29,7 @@ pub struct Scope<'a> {
 impl Scope<'_> {
     /// Reads a task: digits are an id, everything else is a name.
     pub fn task(&self, word: &str) -> Option<v1::TaskRef> {
-        Some(to_wire::task_ref(&TaskRef::read(
+        Some(to_wire::task_ref(&TaskRef::parse(
             word,
             self.namespace.unwrap_or("default"),
         )))

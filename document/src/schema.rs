@@ -1,7 +1,7 @@
 //! The JSON schema of a task document, from the table of fields.
 
 use crate::document::{Document, TASKS};
-use crate::field::{Field, Form, fields};
+use crate::field::{Field, ValueKind, fields};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
@@ -74,24 +74,24 @@ fn part(prefix: &str) -> Map<String, Value> {
 }
 
 /// Returns the schema of a field's value. `null` stands for an absent field.
-fn value(form: &Form) -> Value {
+fn value(form: &ValueKind) -> Value {
     match form {
-        Form::Text | Form::Content => json!({ "type": ["string", "null"] }),
-        Form::Json => json!({}),
-        Form::Number => json!({ "type": ["number", "null"] }),
-        Form::Flag => json!({ "type": ["boolean", "null"] }),
-        Form::Word(words) => {
+        ValueKind::Text | ValueKind::Content => json!({ "type": ["string", "null"] }),
+        ValueKind::Json => json!({}),
+        ValueKind::Number => json!({ "type": ["number", "null"] }),
+        ValueKind::Flag => json!({ "type": ["boolean", "null"] }),
+        ValueKind::Word(words) => {
             let mut words: Vec<Value> = words.iter().map(|(word, _)| (*word).into()).collect();
             words.push(Value::Null);
             json!({ "enum": words })
         }
-        Form::Texts => json!({
+        ValueKind::Texts => json!({
             "type": ["string", "integer", "array", "null"],
             "items": { "type": ["string", "integer"] },
         }),
-        Form::Numbers => json!({ "type": ["integer", "array", "null"], "items": { "type": "integer" } }),
-        Form::Command => json!({ "type": ["array", "null"], "items": { "type": "string" } }),
-        Form::Map => json!({ "type": ["object", "null"], "additionalProperties": { "type": "string" } }),
+        ValueKind::Numbers => json!({ "type": ["integer", "array", "null"], "items": { "type": "integer" } }),
+        ValueKind::Command => json!({ "type": ["array", "null"], "items": { "type": "string" } }),
+        ValueKind::Map => json!({ "type": ["object", "null"], "additionalProperties": { "type": "string" } }),
     }
 }
 

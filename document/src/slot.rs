@@ -6,7 +6,7 @@ use crate::secret;
 use bytes::Bytes;
 use sched_core::Reject;
 use sched_core::schedule::parse_duration;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use sched_proto::action::{Header, PullPolicy, SecretRef, Volume};
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ impl Slot<'_> {
             Slot::Statuses(value) => *value = document.numbers(name)?,
             Slot::Duration(value) => *value = document.duration(name)?,
             Slot::Seconds(value) => *value = document.read(name, whole_seconds)?,
-            Slot::Size(value) => *value = document.read(name, size)?,
+            Slot::Size(value) => *value = document.read(name, parse_size)?,
             Slot::Cpus(value) => *value = document.read(name, millicpus)?,
             Slot::Secret(value) => *value = text.map(|text| secret::read(name, text)).transpose()?,
             Slot::Secrets(value) => {
@@ -148,7 +148,7 @@ fn whole_seconds(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// The text is not a size.
-pub fn size(text: &str) -> Result<u64, String> {
+pub fn parse_size(text: &str) -> Result<u64, String> {
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let shift = match unit {
         "" => Some(0),
@@ -180,7 +180,7 @@ fn volume(text: &str) -> Result<Volume, String> {
         [source, target] | [source, target, "rw"] => (source, target, false),
         [source, target, "ro"] => (source, target, true),
         _ => {
-            let text = shortened(text);
+            let text = truncate_for_message(text);
             return Err(format!(
                 "{text:?} is not a volume; expected for example /srv/backup:/backup, or /etc/app:/etc/app:ro"
             ));

@@ -1,16 +1,18 @@
 //! From a document to a task: every field read, every contradiction named by its field.
 
 use crate::document::Document;
-use crate::field::{ACTIONS, Field, NOW, SCHEDULES, fields, name};
-use crate::instant::instant;
+use crate::field::{ACTION_FIELDS, Field, NOW, SCHEDULE_FIELDS, fields, name};
+use crate::instant::parse_instant;
 use crate::yaml::{self, Aliases};
 use jiff::tz::TimeZone;
 use sched_core::ids::TaskRef;
-use sched_core::schedule::{Bounds, DstPolicy, Ending, Jitter, OnClosed, Recurrence, Schedule, Zones, parse_duration};
+use sched_core::schedule::{
+    Bounds, ClosedTimePolicy, DstPolicy, Jitter, Recurrence, RequiredOutcome, Schedule, Zones, parse_duration,
+};
 use sched_core::task::{Policy, PolicySpec, TaskSpec};
 use sched_core::{Reject, Timestamp, validate};
 use sched_proto::action::{Action, HttpAction, KubernetesAction, MailAction, SampleAction, WorkerAction};
-use sched_proto::convert::from_wire::next_whole_second;
+use sched_proto::convert::from_wire::ceil_to_second;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::{redact, v1};
 use std::collections::BTreeMap;
@@ -72,7 +74,7 @@ impl Task {
 
     /// Returns the definition as a call takes it.
     pub fn to_message(&self) -> v1::TaskSpec {
-        to_wire::submitted(&self.spec, self.starts_when_accepted)
+        to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)
     }
 }
 
@@ -81,7 +83,7 @@ impl Document {
     ///
     /// # Errors
     /// Names the field and what would be accepted.
-    pub fn task(&self, context: &Context<'_>) -> Result<Task, Reject> {
+    pub fn to_task(&self, context: &Context<'_>) -> Result<Task, Reject> {
         self.check()?;
         let text = |name: &str| self.text(name).unwrap_or_default().to_owned();
         let spec = TaskSpec {
@@ -97,10 +99,10 @@ impl Document {
                 .text(name::SCHEDULE_TZ)
                 .filter(|_| self.has(name::SCHEDULE_AT) || self.has(name::SCHEDULE_EVERY))
                 .map(str::to_owned),
-            ..TaskSpec::new(self.schedule(context)?, self.action(context)?.encoded()?)
+            ..TaskSpec::new(self.schedule(context)?, self.action(context)?.check_and_encode()?)
         };
         validate::task_spec(&spec, &Policy::default())?;
-        redact::refuse(&Action::decode(&spec.action.bytes)?, &spec.policy)?;
+        redact::check_not_redacted(&Action::decode(&spec.action.bytes)?, &spec.policy)?;
         Ok(Task {
             spec,
             late_ok: self.has(name::LATE_OK),
@@ -114,7 +116,9 @@ impl Document {
         let policies = fields()
             .iter()
             .filter_map(|field| Some((field, field.name.strip_prefix("policy.")?)));
-        PolicySpec::read(policies.flat_map(|(field, name)| self.list(&field.name).iter().map(move |text| (name, text))))
+        PolicySpec::parse(
+            policies.flat_map(|(field, name)| self.list(&field.name).iter().map(move |text| (name, text))),
+        )
     }
 
     /// Refuses input that would be silently ignored: unknown words, a second schedule or action, and fields that have no meaning beside the
@@ -124,7 +128,7 @@ impl Document {
             let checked = self.text(&field.name).map_or(Ok(()), |text| field.form.check(text));
             checked.map_err(|problem| Reject::invalid(&field.name, problem))?;
         }
-        for leaders in [&SCHEDULES[..], &ACTIONS] {
+        for leaders in [&SCHEDULE_FIELDS[..], &ACTION_FIELDS] {
             let is_part = |name: &str| name == name::ACTION_COMMAND && self.has(name::ACTION_IMAGE);
             let mut given = leaders.iter().filter(|name| self.has(name) && !is_part(name));
             if let (Some(first), Some(second)) = (given.next(), given.next()) {
@@ -134,13 +138,14 @@ impl Document {
             }
         }
         let has = |name: &&&str| match **name {
-            NOW => !SCHEDULES.iter().any(|form| self.has(form)),
+            NOW => !SCHEDULE_FIELDS.iter().any(|form| self.has(form)),
             // It belongs to the container.
             name::ACTION_COMMAND => self.has(name::ACTION_COMMAND) && !self.has(name::ACTION_IMAGE),
             name => self.has(name),
         };
         // A mail without recipients still counts as a mail.
-        let is_mail = |with: &[&str]| with == [name::ACTION_MAIL_TO] && !ACTIONS.iter().any(|kind| self.has(kind));
+        let is_mail =
+            |with: &[&str]| with == [name::ACTION_MAIL_TO] && !ACTION_FIELDS.iter().any(|kind| self.has(kind));
         let stray = |field: &&Field| {
             let with = field.with;
             self.has(&field.name) && !with.is_empty() && !with.iter().any(|name| has(&name)) && !is_mail(with)
@@ -202,7 +207,7 @@ impl Document {
 
     fn instants(&self, name: &str, context: &Context<'_>) -> Result<Vec<Timestamp>, Reject> {
         let zone = self.zone(context)?;
-        let read = |text: &String| instant(text, zone.as_ref()).map_err(|problem| Reject::invalid(name, problem));
+        let read = |text: &String| parse_instant(text, zone.as_ref()).map_err(|problem| Reject::invalid(name, problem));
         self.list(name).iter().map(read).collect()
     }
 
@@ -212,7 +217,7 @@ impl Document {
 
     /// Reads the schedule and compiles it, so that one without occurrences is found here.
     pub fn schedule(&self, context: &Context<'_>) -> Result<Schedule, Reject> {
-        let form = SCHEDULES.into_iter().find(|form| self.has(form));
+        let form = SCHEDULE_FIELDS.into_iter().find(|form| self.has(form));
         let text = |name: &str| self.text(name).unwrap_or_default().to_owned();
         let zone = || self.text(name::SCHEDULE_TZ).unwrap_or("UTC").to_owned();
         let dst = self
@@ -243,7 +248,7 @@ impl Document {
                 rules: self.list(name::SCHEDULE_RRULE).to_vec(),
                 dtstart: self
                     .instant(name::SCHEDULE_DTSTART, context)?
-                    .unwrap_or_else(|| next_whole_second(context.now)),
+                    .unwrap_or_else(|| ceil_to_second(context.now)),
                 rdates: self.instants(name::SCHEDULE_RDATE, context)?,
                 exdates: self.instants(name::SCHEDULE_EXDATE, context)?,
                 zone: zone(),
@@ -254,9 +259,9 @@ impl Document {
                 each: after == name::SCHEDULE_AFTER_EACH,
                 parents: self.parents(after, context)?,
                 on: match self.text(name::SCHEDULE_ON) {
-                    Some("failure") => Ending::Failure,
-                    Some("any") => Ending::Any,
-                    _ => Ending::Success,
+                    Some("failure") => RequiredOutcome::Failure,
+                    Some("any") => RequiredOutcome::Any,
+                    _ => RequiredOutcome::Success,
                 },
             },
             _ => Schedule::Now,
@@ -279,7 +284,7 @@ impl Document {
                 let problem = "names no task; expected ids or names separated by commas, for example 42,nightly";
                 Err(Reject::invalid(field, problem))
             }
-            text => Ok(TaskRef::read(
+            text => Ok(TaskRef::parse(
                 text,
                 self.text(name::NAMESPACE).unwrap_or(context.namespace),
             )),
@@ -304,15 +309,15 @@ impl Document {
             jitter: self.duration(name::SCHEDULE_JITTER)?.map(|ms| Jitter { ms, seed: 0 }),
             calendars: self.list(name::SCHEDULE_CALENDARS).to_vec(),
             on_closed: match self.text(name::SCHEDULE_ON_CLOSED) {
-                Some("before") => OnClosed::Before,
-                Some("after") => OnClosed::After,
-                _ => OnClosed::Skip,
+                Some("before") => ClosedTimePolicy::Before,
+                Some("after") => ClosedTimePolicy::After,
+                _ => ClosedTimePolicy::Skip,
             },
         })
     }
 
     pub(crate) fn action(&self, context: &Context<'_>) -> Result<Action, Reject> {
-        let mut action = match ACTIONS.into_iter().find(|kind| self.has(kind)) {
+        let mut action = match ACTION_FIELDS.into_iter().find(|kind| self.has(kind)) {
             Some(name::ACTION_IMAGE) => Action::Container(Default::default()),
             Some(name::ACTION_KUBERNETES) => Action::Kubernetes(KubernetesAction {
                 job: self.job_template()?.into(),

@@ -5,7 +5,7 @@ use sched_core::task::{POLICIES, Policy};
 use sched_core::{Reject, Timestamp};
 use sched_proto::action::{Action, ProcessLimits};
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::redact::hide;
+use sched_proto::redact::redact;
 use std::path::Path;
 
 struct Bundled;
@@ -29,7 +29,7 @@ fn one(text: &str) -> Task {
     let documents = read("x.yaml", text).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(documents.len(), 1);
     documents[0]
-        .task(&context())
+        .to_task(&context())
         .unwrap_or_else(|reject| panic!("{text}: {reject}"))
 }
 
@@ -123,7 +123,7 @@ fn every_field_of_a_document_reaches_the_task() {
         files: Some(100),
     };
     assert_eq!(command.limits, Some(limits));
-    let settled = spec.settle(&Policy::default()).expect("valid");
+    let settled = spec.resolve_policy(&Policy::default()).expect("valid");
     assert_eq!(
         (settled.tries.max, settled.notify.len(), settled.run.priority),
         (3, 2, -7)
@@ -142,11 +142,11 @@ fn each_policy_is_read_from_a_document_and_written_as_it_was() {
         let documents = read("x.json", &json).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(documents, [document], "{json}");
         let task = documents[0]
-            .task(&context())
+            .to_task(&context())
             .unwrap_or_else(|reject| panic!("{reject}"));
         let stated: Vec<_> = task.spec.policy.pairs().collect();
         assert_eq!(stated, [(policy.name, policy.example)]);
-        assert_eq!(Document::of(&task.spec), documents[0], "{json}");
+        assert_eq!(Document::from_spec(&task.spec), documents[0], "{json}");
     }
 }
 
@@ -180,11 +180,11 @@ fn a_task_written_as_a_document_is_read_as_the_same_task() {
     ] {
         let text = text.replace("{command: ls}", "{command: [ls]}");
         let spec = one(&text).spec;
-        let written = yaml::to_string(&Document::of(&spec)).expect("writes");
+        let written = yaml::to_string(&Document::from_spec(&spec)).expect("writes");
         assert_eq!(one(&written).spec, spec, "{written}");
-        let written = serde_json::to_string(&Document::of(&spec)).expect("writes");
+        let written = serde_json::to_string(&Document::from_spec(&spec)).expect("writes");
         let read = read("x.json", &written).expect("reads");
-        assert_eq!(read[0].task(&context()).expect("a task").spec, spec, "{written}");
+        assert_eq!(read[0].to_task(&context()).expect("a task").spec, spec, "{written}");
     }
 }
 
@@ -212,11 +212,11 @@ fn a_copy_that_a_viewer_has_read_is_refused() {
         ),
     ] {
         let mut shown = to_wire::task_spec(&one(text).spec);
-        hide(&mut shown);
+        redact(&mut shown);
         let shown = from_wire::task_spec(shown, context().now).expect("a viewer can read it");
-        let written = yaml::to_string(&Document::of(&shown)).expect("writes");
+        let written = yaml::to_string(&Document::from_spec(&shown)).expect("writes");
         let copy = read("x.yaml", &written).expect("reads");
-        let reject = copy[0].task(&context()).expect_err(&written);
+        let reject = copy[0].to_task(&context()).expect_err(&written);
         assert!(
             matches!(&reject, Reject::Invalid { field: named, problem } if named == field && problem.contains("is hidden")),
             "{written}: {reject}"
@@ -472,7 +472,7 @@ fn what_a_task_says_wrong_is_named_by_its_field() {
         (big.as_str(), "action", "65536"),
     ] {
         let documents = read("x.yaml", text).unwrap_or_else(|error| panic!("{text}: {error}"));
-        let reject = documents[0].task(&context()).expect_err(text);
+        let reject = documents[0].to_task(&context()).expect_err(text);
         assert!(
             matches!(&reject, Reject::Invalid { field: named, problem } if named.starts_with(field) && problem.contains(part)),
             "{text}: {reject}"
@@ -523,7 +523,7 @@ fn damaged_files_are_refused_or_read_but_never_panic() {
         }
         for document in read("x.yaml", &text).unwrap_or_default() {
             // Either way is fine.
-            let _ = document.task(&context());
+            let _ = document.to_task(&context());
         }
     }
 }
@@ -606,7 +606,7 @@ fn fuzz_document() {
                 let built = documents
                     .iter()
                     .take(20)
-                    .map(|document| match document.task(&context()) {
+                    .map(|document| match document.to_task(&context()) {
                         Ok(_) => "task".to_owned(),
                         Err(reject) => reject.to_string(),
                     });
@@ -671,7 +671,7 @@ fn secrets_stand_where_their_values_would() {
     assert!(!command.env.contains_key("PGPASSWORD"));
 
     // An update replaces the text by the secret, and back.
-    let json = serde_json::to_value(Document::of(&nested)).expect("writes");
+    let json = serde_json::to_value(Document::from_spec(&nested)).expect("writes");
     assert_eq!(
         json["action"]["env"],
         serde_json::json!({"PGPASSWORD": {"secret": "db"}, "PGUSER": "ann"})
@@ -682,7 +682,7 @@ fn secrets_stand_where_their_values_would() {
     ] {
         let mut given = Document::default();
         given.set(field(name).expect("a field"), vec![item.to_owned()]);
-        let task = changed(&nested, &given, &[], &context()).expect("a task");
+        let task = apply_changes(&nested, &given, &[], &context()).expect("a task");
         let Ok(Action::Command(command)) = Action::decode(&task.spec.action.bytes) else {
             panic!("{:?}", task.spec.action);
         };
@@ -698,7 +698,7 @@ fn a_container_can_get_a_command_and_a_command_can_become_a_container() {
             field(name).expect("a field"),
             items.iter().map(ToString::to_string).collect(),
         );
-        let task = changed(&one(text).spec, &given, &[], &context()).expect("a task");
+        let task = apply_changes(&one(text).spec, &given, &[], &context()).expect("a task");
         Action::decode(&task.spec.action.bytes).expect("an action")
     };
     let Action::Container(container) = change("action: {image: alpine, env: {A: b}}", "action.command", &["ls"]) else {
@@ -714,7 +714,7 @@ fn the_manifest_of_a_job_is_its_template() {
     let text = b"apiVersion: batch/v1\nkind: Job\nspec: {template: {spec: {containers: [{name: a, image: alpine}]}}}\n";
     let mut document = Document::default();
     document.set_bytes(field("action.kubernetes").expect("a field"), text.to_vec());
-    let spec = document.task(&context()).expect("a task").spec;
+    let spec = document.to_task(&context()).expect("a task").spec;
     let nested = "action: {kubernetes: {spec: {template: {spec: {containers: [{image: alpine, name: a}]}}}}}";
     assert_eq!(spec.action, one(nested).spec.action);
 }
@@ -787,7 +787,7 @@ fn without_a_folder_a_relative_one_is_refused_and_no_file_is_read() {
         folder: Path::new(""),
         ..context()
     };
-    let task = |json: &str| parse(json.as_bytes()).expect(json)[0].task(&context);
+    let task = |json: &str| parse(json.as_bytes()).expect(json)[0].to_task(&context);
     let reject = task(r#"{"action":{"command":["ls"],"dir":"reports"}}"#).expect_err("a relative folder");
     assert!(reject.to_string().starts_with("action.dir: "), "{reject}");
     let task = task(r#"{"action":{"command":["cat"],"stdin":"@/etc/passwd"}}"#).expect("a task");
@@ -834,7 +834,8 @@ policy: {tries: 3, time_limit: 1m}
         ),
     ] {
         let patch: serde_json::Value = serde_json::from_str(patch).expect("JSON");
-        let task = patched(&one(stored).spec, &patch, &context()).unwrap_or_else(|reject| panic!("{patch}: {reject}"));
+        let task = apply_merge_patch(&one(stored).spec, &patch, &context())
+            .unwrap_or_else(|reject| panic!("{patch}: {reject}"));
         assert_eq!(task.spec, one(&expected).spec, "{patch}");
     }
     for (patch, field) in [
@@ -845,7 +846,7 @@ policy: {tries: 3, time_limit: 1m}
         ("7", "task"),
     ] {
         let json: serde_json::Value = serde_json::from_str(patch).expect("JSON");
-        let reject = patched(&one(stored).spec, &json, &context()).expect_err(patch);
+        let reject = apply_merge_patch(&one(stored).spec, &json, &context()).expect_err(patch);
         assert!(
             matches!(&reject, Reject::Invalid { field: named, .. } if named == field),
             "{patch}: {reject}"
@@ -859,9 +860,9 @@ fn a_merge_patch_keeps_bytes_that_are_no_text() {
     let mut document = Document::default();
     document.set(field("action.command").expect("a field"), vec!["cat".to_owned()]);
     document.set_bytes(field("action.stdin").expect("a field"), vec![0xff, 0, 7]);
-    let stored = document.task(&context()).expect("a task").spec;
+    let stored = document.to_task(&context()).expect("a task").spec;
     let patch = serde_json::json!({ "action": { "env": { "A": "b" } } });
-    let task = patched(&stored, &patch, &context()).expect("a task");
+    let task = apply_merge_patch(&stored, &patch, &context()).expect("a task");
     let Ok(Action::Command(command)) = Action::decode(&task.spec.action.bytes) else {
         panic!("{:?}", task.spec.action);
     };

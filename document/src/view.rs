@@ -17,13 +17,13 @@ mod upcoming;
 mod workers;
 
 pub use access::{AuditLineView, ClusterKeyView, NamespaceView, SecretView, TokenView, TrustView};
-pub use calendar::{CalendarHandle, CalendarSummary, CalendarView, IntervalView, SourceView, date_of, day_of};
+pub use calendar::{CalendarHandle, CalendarSummary, CalendarView, IntervalView, SourceView, date_of, parse_epoch_day};
 pub use change::{Applied, Cleared, ClockView, Deleted, NewToken, SchedulerState, SecretHandle, Switched};
 pub use cluster::{CheckView, FindingView, LatenessView, NodeView, SettingView, SpoolView, StatusView};
 pub use event::{EventView, GoneView, MissedView};
 pub use ledger::{LedgerView, OccurrenceView, occurrences};
 pub use run::{AttemptView, ProgressView, RunDetails, RunHandle, RunView};
-pub use task::{Handle, PauseView, TaskDetails, TaskView, spec_of};
+pub use task::{Handle, PauseView, TaskDetails, TaskView, decode_task_spec};
 pub use upcoming::{GroupView, MinuteView, UpcomingView};
 pub use workers::WorkerView;
 
@@ -51,12 +51,12 @@ impl Serialize for Instant {
     }
 }
 
-pub fn instant(unix_ms: i64) -> Instant {
+pub fn format_instant(unix_ms: i64) -> Instant {
     Instant(Timestamp::from_millis(unix_ms))
 }
 
 fn instant_or_none(unix_ms: Option<i64>) -> Option<Instant> {
-    unix_ms.map(instant)
+    unix_ms.map(format_instant)
 }
 
 /// Returns the word of an enumeration value: `TASK_STATE_QUEUED` is `QUEUED`.
@@ -105,13 +105,13 @@ states! {
 /// Returns the next run time, if there is one.
 fn next_run(next: Option<v1::NextRun>) -> Option<Instant> {
     match next.and_then(|next| next.next) {
-        Some(v1::next_run::Next::AtUnixMs(at)) => Some(instant(at)),
+        Some(v1::next_run::Next::AtUnixMs(at)) => Some(format_instant(at)),
         _ => None,
     }
 }
 
 /// Writes the name of a run.
-pub fn run_id(run: v1::RunId) -> String {
+pub fn format_run_id(run: v1::RunId) -> String {
     format!("{}:{}", run.task, run.number)
 }
 

@@ -1,17 +1,17 @@
 //! Writes a task as a document, which gives the same task when it is read again.
 
 use crate::document::Document;
-use crate::field::{Form, field, fields, name};
+use crate::field::{ValueKind, field, fields, name};
 use sched_core::Timestamp;
 use sched_core::ids::TaskRef;
-use sched_core::schedule::{Bounds, DstPolicy, Ending, OnClosed, Schedule, format_duration};
+use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, RequiredOutcome, Schedule, format_duration};
 use sched_core::task::TaskSpec;
 use sched_proto::action::Action;
 use std::collections::BTreeMap;
 
 impl Document {
     /// Writes a task. An action that only a newer release knows is left out.
-    pub fn of(task: &TaskSpec) -> Self {
+    pub fn from_spec(task: &TaskSpec) -> Self {
         let mut document = Self::default();
         if task.namespace != "default" {
             document.write(name::NAMESPACE, [&task.namespace]);
@@ -62,7 +62,7 @@ impl Document {
             let json = serde_json::from_slice::<serde_json::Value>(bytes).map(|value| value.to_string());
             match json {
                 // JSON in its one form is written as JSON.
-                Ok(text) if field.form == Form::Json && text.as_bytes() == bytes => self.set(field, vec![text]),
+                Ok(text) if field.form == ValueKind::Json && text.as_bytes() == bytes => self.set(field, vec![text]),
                 _ => self.set_bytes(field, bytes.to_vec()),
             }
         }
@@ -114,7 +114,10 @@ impl Document {
                     name::SCHEDULE_AFTER
                 };
                 self.write(form, parents.iter().map(name));
-                self.write(name::SCHEDULE_ON, Some(on.as_str()).filter(|_| *on != Ending::Success));
+                self.write(
+                    name::SCHEDULE_ON,
+                    Some(on.as_str()).filter(|_| *on != RequiredOutcome::Success),
+                );
             }
             Schedule::Before { event, before_ms } => {
                 self.write(name::SCHEDULE_AT, [event]);
@@ -133,7 +136,7 @@ impl Document {
         let on_closed = bounds.on_closed;
         self.write(
             name::SCHEDULE_ON_CLOSED,
-            Some(on_closed.as_str()).filter(|_| on_closed != OnClosed::Skip),
+            Some(on_closed.as_str()).filter(|_| on_closed != ClosedTimePolicy::Skip),
         );
     }
 

@@ -1,7 +1,7 @@
 //! Reads YAML 1.2, and writes YAML in which every text is quoted: run `1:2` would be the number 62 to a reader of YAML 1.1, and `NO` would be false.
 
 use indexmap::IndexMap;
-use sched_core::text::is_harmless;
+use sched_core::text::is_safe_to_display;
 use serde::Deserialize;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Deserializer, Error as _};
@@ -148,7 +148,7 @@ fn quoted(text: &str) -> String {
             '\\' => shown.push_str("\\\\"),
             '\n' => shown.push_str("\\n"),
             '\t' => shown.push_str("\\t"),
-            c if is_harmless(c) => shown.push(c),
+            c if is_safe_to_display(c) => shown.push(c),
             // The rest fits four digits. Writing into a String cannot fail.
             c => {
                 let _ = write!(shown, "\\u{:04x}", u32::from(c));

@@ -23,7 +23,7 @@ use jiff::{SignedDuration, Span, Unit};
 use line::{Form, Line, Problem};
 use sched_core::Timestamp;
 use sched_core::schedule::{Interval, Zones};
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -39,7 +39,7 @@ pub const STEPS_MAX: u64 = 50_000_000;
 /// How far recurring events are usually expanded: two years. Files rarely know more about holidays that move.
 pub const HORIZON_MS: i64 = 2 * 366 * DAY_MS;
 /// How long closed times are usually kept after they are over: a year, for backfills.
-pub const PAST_MS: i64 = 366 * DAY_MS;
+pub const RETENTION_MS: i64 = 366 * DAY_MS;
 /// Steps charged for comparing an event with one that replaces a time of it.
 const INSTANCE_STEPS: u64 = 20;
 /// Assumed maximum length of an event that cannot be read: a year.
@@ -74,7 +74,7 @@ pub struct Events {
     /// Number of events that count, including those that were left out.
     pub count: usize,
     /// Entries that could not be read, in the order of the file.
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<SkippedEntry>,
     /// Whole days: the first one, and the day after the last.
     days: Vec<(i32, i32)>,
     intervals: Vec<Interval>,
@@ -84,7 +84,7 @@ pub struct Events {
 
 /// Something that was not read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LeftOut {
+pub struct SkippedEntry {
     /// Line in the file, from 1.
     pub line: usize,
     /// Summary of the event, shortened if it is long.
@@ -93,7 +93,7 @@ pub struct LeftOut {
     pub reason: String,
 }
 
-impl fmt::Display for LeftOut {
+impl fmt::Display for SkippedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "line {}", self.line)?;
         if !self.summary.is_empty() {
@@ -284,7 +284,7 @@ impl Reader<'_> {
         let times = if repeats {
             // A time that begins before `from` can end after it.
             let reach = length.end_of(series.first, &series).millis_since(series.first) + DAY_MS;
-            let read = |line: &Line, text: &str| self.instant(line, text, &series);
+            let read = |line: &Line, text: &str| self.parse_instant(line, text, &series);
             let range = (self.events.from.plus_millis(-reach), self.events.until);
             self.work.times(&series, (&event.rules, &event.dates), &read, range)?
         } else {
@@ -315,7 +315,7 @@ impl Reader<'_> {
     }
 
     fn leave_out(&mut self, event: &Event, problem: Problem) {
-        self.events.left_out.push(LeftOut {
+        self.events.left_out.push(SkippedEntry {
             line: problem.line,
             summary: event.summary.clone(),
             reason: problem.what,
@@ -361,7 +361,7 @@ impl Reader<'_> {
         match self.names.find(name)? {
             Some(zone) => Ok(Some(zone.rules)),
             None => {
-                let name = shortened(name);
+                let name = truncate_for_message(name);
                 let what = "which the file does not define; expected an IANA or Windows name such as Europe/Zurich";
                 Err(line.problem(format!("names time zone {name:?}, {what}")).into())
             }
@@ -369,7 +369,7 @@ impl Reader<'_> {
     }
 
     /// Reads a moment that belongs to a series. Times without a zone are by the clock of the series.
-    fn instant(&self, line: &Line, text: &str, series: &Series) -> Result<Timestamp, Failure> {
+    fn parse_instant(&self, line: &Line, text: &str, series: &Series) -> Result<Timestamp, Failure> {
         let moment = line.moment(text)?;
         let clock = match moment.form {
             Form::Local if !series.is_day => self.clock_of(line)?,
@@ -388,7 +388,7 @@ impl Reader<'_> {
         }
         let (line, length) = match (&event.end, &event.duration) {
             (Some(line), _) => {
-                let end = self.instant(line, &line.value, series)?;
+                let end = self.parse_instant(line, &line.value, series)?;
                 let local = |at: Timestamp| series.clock.to_datetime(jiff_instant(at));
                 (line, Length::To(end, local(end).duration_since(local(series.first))))
             }
@@ -449,7 +449,7 @@ impl Reader<'_> {
         if moment.form == Form::Day && !series.is_day {
             return Ok(Exception::Day(moment.local.date()));
         }
-        self.instant(line, text, series).map(Exception::At)
+        self.parse_instant(line, text, series).map(Exception::At)
     }
 }
 
@@ -502,7 +502,7 @@ fn span(line: &Line) -> Result<Span, Problem> {
         .ok()
         .filter(|span| text.starts_with('P') && !span.is_negative() && span.get_years() == 0 && span.get_months() == 0);
     span.ok_or_else(|| {
-        let text = shortened(text);
+        let text = truncate_for_message(text);
         line.problem(format!(
             "{text:?} is not a duration; expected for example P1D or PT2H30M"
         ))

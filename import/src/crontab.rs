@@ -12,7 +12,7 @@ const NAME_WORDS_MAX: usize = 3;
 const NAME_WORD_CHARS_MAX: usize = 24;
 
 /// Reads crontabs as the cron of `dialect` reads them.
-pub fn crontab(files: &[File], dialect: Dialect, context: &Context<'_>) -> Vec<Job> {
+pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) -> Vec<Job> {
     let jobs = files
         .iter()
         .flat_map(|file| Crontab::new(file, dialect, context).jobs());
@@ -161,7 +161,7 @@ impl<'a> Crontab<'a> {
             draft.differences.push(what.to_owned());
         }
         let action = self.action(&command, stdin, user);
-        let expression = crate::expression(self.dialect, &text, self.context);
+        let expression = crate::translate_expression(self.dialect, &text, self.context);
         draft.finish("crontab", expression, action, self.context)
     }
 

@@ -9,7 +9,7 @@ mod ruby_and_php;
 pub(crate) mod systemd;
 mod unix;
 
-use crate::expression::{Context, Problem, Translated};
+use crate::expression::{Context, Translated, TranslationError};
 
 /// Expands the `@` words that a system knows.
 fn expanded(text: &str, words: &[&str]) -> String {
@@ -42,7 +42,7 @@ const WORDS: [&str; 7] = [
 ];
 
 /// Returns the fields of an expression, if there are as many as the system wants.
-fn split<const N: usize>(text: &str) -> Result<[&str; N], Problem> {
+fn split<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {
     let fields: Vec<&str> = text.split_ascii_whitespace().collect();
     let found = fields.len();
     fields.try_into().map_err(|_| {
@@ -50,7 +50,7 @@ fn split<const N: usize>(text: &str) -> Result<[&str; N], Problem> {
             Some(_) => format!("{text:?} is not a word that it knows"),
             None => format!("{found} fields; expected {N}"),
         };
-        Problem::Refused(what)
+        TranslationError::Refused(what)
     })
 }
 
@@ -122,7 +122,7 @@ impl Dialect {
     }
 
     /// Reads an expression as this system reads it.
-    pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translated, Problem> {
+    pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
         let text = text.trim();
         match self {
             Dialect::Debian | Dialect::Cronie => unix::vixie(text, self == Dialect::Debian),

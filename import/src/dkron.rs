@@ -1,10 +1,10 @@
 //! Jobs of Dkron, as its API prints them: `GET /v1/jobs`.
 
 use crate::Dialect;
-use crate::expression::{Context, Expression, Problem, other};
+use crate::expression::{Context, Expression, TranslationError, other};
 use crate::plan::{Draft, File, Job, with_unique_names};
 use sched_core::ids::TaskRef;
-use sched_core::schedule::{Ending, Schedule};
+use sched_core::schedule::{RequiredOutcome, Schedule};
 use sched_proto::action::{Action, CommandAction, Header, HttpAction};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ struct Record {
 /// # Errors
 ///
 /// When a file holds something else.
-pub fn dkron(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
+pub fn import_dkron(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
         let records = serde_json::from_str(&file.text);
@@ -117,7 +117,7 @@ fn job(file: &File, record: &Record, context: &Context<'_>) -> Job {
     };
     let expression = match record.parent_job.as_deref().filter(|parent| !parent.is_empty()) {
         Some(parent) => after(parent, &context_there),
-        None => crate::expression(Dialect::Dkron, &record.schedule, &context_there),
+        None => crate::translate_expression(Dialect::Dkron, &record.schedule, &context_there),
     };
     match action(record, &mut draft) {
         Ok(action) => draft.finish("dkron", expression, action, context),
@@ -126,13 +126,13 @@ fn job(file: &File, record: &Record, context: &Context<'_>) -> Job {
 }
 
 /// Returns the schedule of a job that runs after each success of another one.
-fn after(parent: &str, context: &Context<'_>) -> Result<Expression, Problem> {
+fn after(parent: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
     let schedule = Schedule::After {
         parents: vec![TaskRef::Name {
             namespace: "default".to_owned(),
             name: parent.to_owned(),
         }],
-        on: Ending::Success,
+        on: RequiredOutcome::Success,
         each: true,
     };
     Expression::new(vec![other(schedule)], context)

@@ -9,7 +9,7 @@ use sched_core::schedule::{Fold, Gap, Recurrence, Schedule, ScheduleError, Zones
 
 /// Why a schedule of another system has no counterpart here.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Problem {
+pub enum TranslationError {
     /// The other system refuses it.
     #[error("{0}")]
     Refused(String),
@@ -148,11 +148,11 @@ pub struct Expression {
 
 impl Expression {
     /// Compiles schedules that are read as one: a run of any of them counts.
-    pub(crate) fn new(parts: Vec<Translated>, context: &Context<'_>) -> Result<Self, Problem> {
+    pub(crate) fn new(parts: Vec<Translated>, context: &Context<'_>) -> Result<Self, TranslationError> {
         let name = |part: &Translated| part.zone.clone().unwrap_or_else(|| context.zone.to_owned());
         let zone = parts.first().map_or_else(|| context.zone.to_owned(), name);
         if parts.iter().any(|part| name(part) != zone) {
-            return Err(Problem::Unsupported(
+            return Err(TranslationError::Unsupported(
                 "its schedules are in different time zones".to_owned(),
             ));
         }
@@ -173,11 +173,12 @@ impl Expression {
             (None, Some(clock)) => cron(&written, &zone, clock),
             _ => {
                 let what = "its schedules are of different kinds, which a task cannot have together";
-                return Err(Problem::Unsupported(what.to_owned()));
+                return Err(TranslationError::Unsupported(what.to_owned()));
             }
         };
         let here = compiled(&schedule, context.zones)?;
-        let words = explain(&schedule, "", context.zones).map_err(|error| Problem::Unsupported(error.to_string()))?;
+        let words =
+            explain(&schedule, "", context.zones).map_err(|error| TranslationError::Unsupported(error.to_string()))?;
         let time_zone = context.zones.zone(&zone);
         let there = parts.into_iter().map(|part| {
             let runs = match &part.form {
@@ -201,12 +202,12 @@ impl Expression {
     }
 
     /// Returns the first runs after an instant here.
-    pub fn here(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
+    pub fn next_runs_after_import(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
         runs(after, most, |after| self.here.next_after(after).at())
     }
 
     /// Returns the first runs after an instant there.
-    pub fn there(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
+    pub fn next_runs_in_source(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
         runs(after, most, |after| {
             self.there.iter().filter_map(|there| there.next_after(after)).min()
         })
@@ -232,7 +233,10 @@ impl Expression {
         let starts = changes.map(|change| clock::timestamp(change.at - 1));
         let mut told: Vec<String> = Vec::new();
         for start in std::iter::once(now).chain(starts) {
-            let (here, there) = (self.here(start, RUNS_COMPARED), self.there(start, RUNS_COMPARED));
+            let (here, there) = (
+                self.next_runs_after_import(start, RUNS_COMPARED),
+                self.next_runs_in_source(start, RUNS_COMPARED),
+            );
             // Beyond the last run of the shorter list, nothing is known.
             let end = match (here.last(), there.last()) {
                 (Some(here), Some(there)) => *here.min(there),
@@ -281,10 +285,10 @@ fn cron(written: &[Written], zone: &str, clock: (Gap, Fold)) -> Schedule {
     }
 }
 
-fn compiled(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence, Problem> {
+fn compiled(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence, TranslationError> {
     Recurrence::compile(schedule, "", zones).map_err(|error| match error {
-        ScheduleError::Impossible { .. } => Problem::Never,
-        error => Problem::Unsupported(error.to_string()),
+        ScheduleError::Impossible { .. } => TranslationError::Never,
+        error => TranslationError::Unsupported(error.to_string()),
     })
 }
 

@@ -1,6 +1,6 @@
 //! The fields of a cron expression: read as another system reads them, written as this one does.
 
-use crate::expression::Problem;
+use crate::expression::TranslationError;
 use sched_core::schedule::{DstPolicy, Fold, Gap};
 
 /// A field of an expression, with the numbers that it can contain.
@@ -100,12 +100,12 @@ const HERE: Forms = Forms {
 };
 
 impl Unit {
-    pub(crate) fn refused(&self, text: &str) -> Problem {
-        Problem::Refused(format!("{} {text:?} is not valid there", self.name))
+    pub(crate) fn refused(&self, text: &str) -> TranslationError {
+        TranslationError::Refused(format!("{} {text:?} is not valid there", self.name))
     }
 
     /// Reads a number or a name.
-    pub(crate) fn number(&self, text: &str) -> Result<u8, Problem> {
+    pub(crate) fn number(&self, text: &str) -> Result<u8, TranslationError> {
         let lower = text.to_ascii_lowercase();
         if let Some(at) = self.names.iter().position(|name| *name == lower) {
             // At most twelve names.
@@ -125,7 +125,7 @@ impl Unit {
     }
 
     /// Reads one item of a list: a wildcard, a number or a range, each with or without a step.
-    pub(crate) fn item(&self, text: &str, forms: Forms) -> Result<u64, Problem> {
+    pub(crate) fn item(&self, text: &str, forms: Forms) -> Result<u64, TranslationError> {
         let (range, step) = match text.split_once('/') {
             Some((range, step)) => (range, Some(self.step(step, text)?)),
             None => (text, None),
@@ -158,20 +158,20 @@ impl Unit {
     }
 
     /// Reads a step; a large one leaves only the first number.
-    pub(crate) fn step(&self, step: &str, item: &str) -> Result<u8, Problem> {
+    pub(crate) fn step(&self, step: &str, item: &str) -> Result<u8, TranslationError> {
         let number = step.parse::<u32>().ok().filter(|step| *step > 0);
         let number = number.ok_or_else(|| self.refused(item))?;
         Ok(u8::try_from(number).unwrap_or(u8::MAX))
     }
 
     /// Reads a list.
-    pub(crate) fn list(&self, text: &str, forms: Forms) -> Result<u64, Problem> {
+    pub(crate) fn list(&self, text: &str, forms: Forms) -> Result<u64, TranslationError> {
         text.split(',')
             .try_fold(0, |bits, item| Ok(bits | self.item(item, forms)?))
     }
 
     /// Returns a field that contains the numbers of a list.
-    pub(crate) fn field(&self, text: &str, forms: Forms) -> Result<Field, Problem> {
+    pub(crate) fn field(&self, text: &str, forms: Forms) -> Result<Field, TranslationError> {
         Ok(self.of(text, self.list(text, forms)?))
     }
 
@@ -318,13 +318,13 @@ impl Fields {
     /// # Errors
     ///
     /// When a field contains nothing, so that the expression never matches.
-    pub(crate) fn write(&self) -> Result<Written, Problem> {
+    pub(crate) fn write(&self) -> Result<Written, TranslationError> {
         let (day, weekday) = self.day_fields();
         let never = [&self.seconds, &self.minutes, &self.hours, &self.months]
             .into_iter()
             .any(Field::is_empty);
         if never || day.is_empty() || weekday.is_empty() {
-            return Err(Problem::Never);
+            return Err(TranslationError::Never);
         }
         let hour = self.hours.write(&HOUR);
         let mut fields = vec![

@@ -20,7 +20,7 @@ const RETRY_DELAY: (&str, &str) = ("10s", "6m");
 
 /// The kind of action that a CronJob becomes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Carrier {
+pub enum CronJobAction {
     /// A task that runs its Jobs, in a cluster of Kubernetes.
     Job,
     /// A task that runs its container on the machine of a worker.
@@ -79,7 +79,7 @@ fn flag<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
 /// # Errors
 ///
 /// When a file is neither YAML nor JSON.
-pub fn kubernetes(files: &[File], carrier: Carrier, context: &Context<'_>) -> Result<Vec<Job>, String> {
+pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
         let options = serde_saphyr::options! {
@@ -99,7 +99,7 @@ pub fn kubernetes(files: &[File], carrier: Carrier, context: &Context<'_>) -> Re
     Ok(with_unique_names(jobs, |job| &job.source, context))
 }
 
-fn job(file: &File, object: &Object, carrier: Carrier, context: &Context<'_>) -> Job {
+fn job(file: &File, object: &Object, carrier: CronJobAction, context: &Context<'_>) -> Job {
     let (metadata, default) = (&object.metadata, Spec::default());
     let spec = object.spec.as_ref().unwrap_or(&default);
     let namespace = metadata.namespace.clone().unwrap_or_else(|| "default".to_owned());
@@ -146,20 +146,20 @@ fn job(file: &File, object: &Object, carrier: Carrier, context: &Context<'_>) ->
         now: anchor.unwrap_or(context.now),
         ..*context
     };
-    let expression = crate::expression(
+    let expression = crate::translate_expression(
         Dialect::Kubernetes,
         schedule(&spec.schedule, &mut draft),
         &context_there,
     );
     tries(&spec.job_template["spec"], &mut draft);
     let what = match carrier {
-        Carrier::Job => "needs a worker that runs Jobs (--kubernetes)",
-        Carrier::Container => "needs a worker that runs containers (--containers)",
+        CronJobAction::Job => "needs a worker that runs Jobs (--kubernetes)",
+        CronJobAction::Container => "needs a worker that runs containers (--containers)",
     };
     draft
         .differences
         .push(format!("{what}; delete the CronJob when its task is here, or both run"));
-    if carrier == Carrier::Job
+    if carrier == CronJobAction::Job
         && spec.job_template["spec"]["ttlSecondsAfterFinished"]
             .as_u64()
             .is_none_or(|kept| kept < 600)
@@ -168,8 +168,8 @@ fn job(file: &File, object: &Object, carrier: Carrier, context: &Context<'_>) ->
         draft.differences.push(what.to_owned());
     }
     let action = match carrier {
-        Carrier::Job => Ok(of_template(&spec.job_template, metadata.namespace.as_deref())),
-        Carrier::Container => container::action(&spec.job_template, &mut draft),
+        CronJobAction::Job => Ok(of_template(&spec.job_template, metadata.namespace.as_deref())),
+        CronJobAction::Container => container::action(&spec.job_template, &mut draft),
     };
     match action {
         Ok(action) => draft.finish("kubernetes", expression, action, context),

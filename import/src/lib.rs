@@ -20,20 +20,24 @@ mod plan;
 mod quartz;
 mod systemd;
 
-pub use crontab::crontab;
+pub use crontab::import_crontabs;
 pub use dialects::Dialect;
-pub use dkron::dkron;
-pub use expression::{Context, Expression, Problem};
-pub use kubernetes::{Carrier, kubernetes};
-pub use plan::{File, Job, LABEL};
-pub use quartz::quartz;
-pub use systemd::systemd;
+pub use dkron::import_dkron;
+pub use expression::{Context, Expression, TranslationError};
+pub use kubernetes::{CronJobAction, import_kubernetes};
+pub use plan::{File, IMPORT_LABEL, Job};
+pub use quartz::import_quartz;
+pub use systemd::import_systemd;
 
 /// Reads one expression as another system reads it.
 ///
 /// # Errors
 ///
 /// When that system refuses it or never runs it, or when it has no counterpart here.
-pub fn expression(dialect: Dialect, text: &str, context: &Context<'_>) -> Result<Expression, Problem> {
+pub fn translate_expression(
+    dialect: Dialect,
+    text: &str,
+    context: &Context<'_>,
+) -> Result<Expression, TranslationError> {
     Expression::new(vec![dialect.read(text, context)?], context)
 }

@@ -1,6 +1,6 @@
 //! The jobs of an import: their tasks, and the differences.
 
-use crate::expression::{Context, Expression, Problem, runs};
+use crate::expression::{Context, Expression, TranslationError, runs};
 use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Jitter, Recurrence, Schedule, explain};
 use sched_core::task::{PolicySpec, TaskSpec};
@@ -8,7 +8,7 @@ use sched_proto::action::Action;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The label of imported tasks. Its value is the system that they come from.
-pub const LABEL: &str = "imported";
+pub const IMPORT_LABEL: &str = "imported";
 /// Next runs that a plan shows.
 const RUNS_SHOWN: usize = 3;
 
@@ -133,7 +133,7 @@ impl Draft {
     pub(crate) fn finish(
         mut self,
         system: &str,
-        expression: Result<Expression, Problem>,
+        expression: Result<Expression, TranslationError>,
         mut action: Action,
         context: &Context<'_>,
     ) -> Job {
@@ -146,16 +146,16 @@ impl Draft {
         }
         let expression = match expression {
             Ok(expression) => expression,
-            Err(problem @ Problem::Refused(_)) => return self.invalid(problem.to_string()),
+            Err(problem @ TranslationError::Refused(_)) => return self.invalid(problem.to_string()),
             Err(problem) => return self.without_task(problem.to_string()),
         };
-        let action = match action.encoded() {
+        let action = match action.check_and_encode() {
             Ok(action) => action,
             Err(problem) => return self.without_task(problem.to_string()),
         };
         let (there, here) = (
-            expression.there(context.now, RUNS_SHOWN),
-            expression.here(context.now, RUNS_SHOWN),
+            expression.next_runs_in_source(context.now, RUNS_SHOWN),
+            expression.next_runs_after_import(context.now, RUNS_SHOWN),
         );
         let has_times = !matches!(expression.schedule, Schedule::Manual | Schedule::After { .. });
         if here.is_empty() && has_times {
@@ -171,7 +171,7 @@ impl Draft {
         let task = TaskSpec {
             namespace: self.namespace(),
             name: Some(self.name.clone()),
-            labels: BTreeMap::from([(LABEL.to_owned(), system.to_owned())]),
+            labels: BTreeMap::from([(IMPORT_LABEL.to_owned(), system.to_owned())]),
             owner: self.owner,
             description: self.description,
             schedule: expression.schedule,
@@ -198,7 +198,7 @@ impl Draft {
 
 /// Returns a short hash of a text, for the end of a name.
 pub(crate) fn mark(text: &str) -> String {
-    let hash = sched_core::hash::stable(text.as_bytes());
+    let hash = sched_core::hash::stable_hash(text.as_bytes());
     format!("{:06x}", (hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff)
 }
 

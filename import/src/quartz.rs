@@ -1,7 +1,7 @@
 //! Jobs and triggers of Quartz, in the files that its `XMLSchedulingDataProcessorPlugin` reads.
 
 use crate::Dialect;
-use crate::expression::{Context, Expression, Problem, Translated, other};
+use crate::expression::{Context, Expression, Translated, TranslationError, other};
 use crate::plan::{Draft, File, Job, with_unique_names};
 use roxmltree::Node;
 use sched_core::Timestamp;
@@ -16,7 +16,7 @@ const GRACE: &str = "3650d";
 /// # Errors
 ///
 /// When a file is not XML of this format.
-pub fn quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
+pub fn import_quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
         let document = roxmltree::Document::parse(&file.text).map_err(|error| format!("{}: {error}", file.path))?;
@@ -113,8 +113,8 @@ fn job(file: &File, node: Node<'_, '_>, triggers: &[Node<'_, '_>], context: &Con
     draft.finish("quartz", expression, action, context)
 }
 
-fn schedule(trigger: Node<'_, '_>, draft: &mut Draft, context: &Context<'_>) -> Result<Translated, Problem> {
-    let time = |name: &str| text(trigger, name).map(|at| instant(at, context)).transpose();
+fn schedule(trigger: Node<'_, '_>, draft: &mut Draft, context: &Context<'_>) -> Result<Translated, TranslationError> {
+    let time = |name: &str| text(trigger, name).map(|at| parse_instant(at, context)).transpose();
     let (start, end) = (time("start-time")?, time("end-time")?);
     draft.bounds.until = end.or(draft.bounds.until);
     if trigger.tag_name().name() == "cron" {
@@ -136,7 +136,7 @@ fn schedule(trigger: Node<'_, '_>, draft: &mut Draft, context: &Context<'_>) -> 
         Some("MINUTE") => 60_000,
         Some("HOUR") => 3_600_000,
         Some(unit) => {
-            return Err(Problem::Unsupported(format!(
+            return Err(TranslationError::Unsupported(format!(
                 "an interval in units of {unit} has no counterpart here"
             )));
         }
@@ -154,8 +154,8 @@ fn schedule(trigger: Node<'_, '_>, draft: &mut Draft, context: &Context<'_>) -> 
 }
 
 /// Reads a time with an offset, or a local one.
-fn instant(text: &str, context: &Context<'_>) -> Result<Timestamp, Problem> {
-    let refused = || Problem::Refused(format!("{text:?} is not a time"));
+fn parse_instant(text: &str, context: &Context<'_>) -> Result<Timestamp, TranslationError> {
+    let refused = || TranslationError::Refused(format!("{text:?} is not a time"));
     if let Ok(at) = text.parse() {
         return Ok(at);
     }

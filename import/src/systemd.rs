@@ -1,7 +1,7 @@
 //! Timers of systemd, and the services that they start.
 
 use crate::dialects::systemd;
-use crate::expression::{Context, Expression, Problem, other};
+use crate::expression::{Context, Expression, TranslationError, other};
 use crate::plan::{Draft, File, Job, with_unique_names};
 use sched_core::schedule::{Schedule, format_duration};
 use sched_proto::action::{Action, CommandAction};
@@ -12,7 +12,7 @@ const GRACE: &str = "3650d";
 
 /// Reads the timers among unit files. Drop-ins (`NAME.timer.d/*.conf`) change the unit that their folder names. Links in folders such as
 /// `timers.target.wants` name the timers that are enabled; without such folders, all are.
-pub fn systemd(files: &[File], context: &Context<'_>) -> Vec<Job> {
+pub fn import_systemd(files: &[File], context: &Context<'_>) -> Vec<Job> {
     let is_link = |file: &&File| file.folder().ends_with(".wants") || file.folder().ends_with(".requires");
     let (links, files): (Vec<&File>, Vec<&File>) = files.iter().partition(is_link);
     let enabled: BTreeSet<&str> = links.iter().map(|link| link.name()).collect();
@@ -243,12 +243,13 @@ fn description(name: &str, unit: &Unit<'_>) -> String {
 }
 
 /// Reads a timer without a calendar: only repeated starts have a counterpart.
-fn interval(timer: &Unit<'_>, draft: &mut Draft, context: &Context<'_>) -> Result<Expression, Problem> {
+fn interval(timer: &Unit<'_>, draft: &mut Draft, context: &Context<'_>) -> Result<Expression, TranslationError> {
     for (name, from) in [("OnUnitActiveSec", "start"), ("OnUnitInactiveSec", "end")] {
         let Some(text) = timer.last("Timer", name) else {
             continue;
         };
-        let every_ms = span(text).ok_or_else(|| Problem::Refused(format!("{name}={text} is not valid there")))?;
+        let every_ms =
+            span(text).ok_or_else(|| TranslationError::Refused(format!("{name}={text} is not valid there")))?;
         draft.schedule = format!("{name}={text}");
         draft.differences.push(format!(
             "starts {} after its last {from} there; here at fixed times with the same distance",
@@ -261,7 +262,7 @@ fn interval(timer: &Unit<'_>, draft: &mut Draft, context: &Context<'_>) -> Resul
         return Expression::new(vec![other(schedule)], context);
     }
     let what = "starts only after the machine or the timer has started; a cluster does not start";
-    Err(Problem::Unsupported(what.to_owned()))
+    Err(TranslationError::Unsupported(what.to_owned()))
 }
 
 /// Reads a time span, such as `1h 30min`, `1.5h` or `90`, in milliseconds.

@@ -52,13 +52,13 @@ fn closed_with(events: &Events, effect: Effect, open: &[Interval]) -> Vec<String
 
 fn intervals(events: &Events, effect: Effect, open: &[Interval]) -> Vec<Interval> {
     let zones = Bundled::new();
-    let spec = events.calendar(effect, open, &zones).expect("a calendar");
+    let spec = events.to_calendar(effect, open, &zones).expect("a calendar");
     sched_core::validate::calendar(&spec).expect("accepted by the cluster");
     let closed = ClosedTimes::compile(&spec, &zones).expect("a known zone");
     let mut found = Vec::new();
     let mut after = Timestamp::MIN;
-    while let Some(from) = closed.next_beginning(after) {
-        found.extend(closed.covering(from));
+    while let Some(from) = closed.next_closed_start(after) {
+        found.extend(closed.closed_interval_at(from));
         after = from;
     }
     found
@@ -214,7 +214,7 @@ fn whole_days_are_stored_as_days() {
     ] {
         let events = read(&event(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         let spec = events
-            .calendar(Effect::Close, &[], &Bundled::new())
+            .to_calendar(Effect::Close, &[], &Bundled::new())
             .unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         assert_eq!(spec.days.len(), expected, "{lines}");
     }
@@ -457,7 +457,7 @@ fn hostile_files_are_refused_within_limits() {
     })
     .expect("reads");
     let problem = events
-        .calendar(Effect::Close, &[], &Bundled::new())
+        .to_calendar(Effect::Close, &[], &Bundled::new())
         .expect_err("too much");
     assert!(problem.contains("at most 2000"), "{problem}");
 }

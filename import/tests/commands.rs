@@ -1,6 +1,6 @@
 //! Imported commands get the arguments that they got in their own system.
 
-use sched_import::{Context, File, Job, dkron, systemd};
+use sched_import::{Context, File, Job, import_dkron, import_systemd};
 use sched_proto::action::Action;
 use std::process::Command;
 
@@ -41,7 +41,7 @@ fn of_service(lines: &str) -> Option<String> {
         file("a.timer", "[Timer]\nOnCalendar=daily\n"),
         file("a.service", &service),
     ];
-    output(&import(|context| systemd(&files, context)))
+    output(&import(|context| import_systemd(&files, context)))
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn quotes_in_a_command_of_dkron_count() {
         let job = serde_json::json!({
             "name": "a", "schedule": "@manually", "executor": "shell", "executor_config": {"command": command}
         });
-        let jobs = import(|context| dkron(&[file("jobs.json", &job.to_string())], context).expect("readable"));
+        let jobs = import(|context| import_dkron(&[file("jobs.json", &job.to_string())], context).expect("readable"));
         assert_eq!(output(&jobs).as_deref(), expected, "{command}");
     }
 }

@@ -4,7 +4,7 @@
 
 use flate2::read::GzDecoder;
 use sched_core::Timestamp;
-use sched_import::{Context, Dialect, Problem, expression};
+use sched_import::{Context, Dialect, TranslationError, translate_expression};
 use serde::Deserialize;
 use std::io::Read as _;
 use std::path::Path;
@@ -73,11 +73,11 @@ impl Row {
             zone: &self.zone,
             now: after,
         };
-        let read = expression(self.dialect(), &text, &context);
+        let read = translate_expression(self.dialect(), &text, &context);
         let expected: Vec<Timestamp> = self.next.iter().map(|at| t(at)).collect();
         let read = match read {
-            Err(Problem::Refused(_)) if !self.accepted => return Ok(()),
-            Err(Problem::Never) if self.accepted && expected.is_empty() => return Ok(()),
+            Err(TranslationError::Refused(_)) if !self.accepted => return Ok(()),
+            Err(TranslationError::Never) if self.accepted && expected.is_empty() => return Ok(()),
             Err(problem) => return Err(format!("{problem:?}")),
             Ok(_) if !self.accepted => return Err("is refused there".to_owned()),
             Ok(read) => read,
@@ -87,7 +87,10 @@ impl Row {
             runs.retain(|at| *at <= until);
             runs
         };
-        let (here, there) = (within(read.here(after, 6)), within(read.there(after, 6)));
+        let (here, there) = (
+            within(read.next_runs_after_import(after, 6)),
+            within(read.next_runs_in_source(after, 6)),
+        );
         if there != expected {
             return Err(format!("{} there {there:?}, expected {expected:?}", read.schedule));
         }

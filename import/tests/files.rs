@@ -2,7 +2,10 @@
 
 use sched_core::task::{Policy, TaskSpec};
 use sched_core::{Timestamp, validate};
-use sched_import::{Carrier, Context, Dialect, File, Job, crontab, dkron, kubernetes, quartz, systemd};
+use sched_import::{
+    Context, CronJobAction, Dialect, File, Job, import_crontabs, import_dkron, import_kubernetes, import_quartz,
+    import_systemd,
+};
 use sched_proto::action::Action;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -106,14 +109,17 @@ fn context(zones: &zones::Bundled) -> Context<'_> {
 #[test]
 fn crontabs_become_tasks() {
     let zones = zones::Bundled::new();
-    check("debian", &crontab(&files("debian"), Dialect::Debian, &context(&zones)));
+    check(
+        "debian",
+        &import_crontabs(&files("debian"), Dialect::Debian, &context(&zones)),
+    );
     check(
         "busybox",
-        &crontab(&files("busybox"), Dialect::Busybox, &context(&zones)),
+        &import_crontabs(&files("busybox"), Dialect::Busybox, &context(&zones)),
     );
     let mut files = files("cronie");
     files[0].path = "/var/spool/cron/ann".to_owned();
-    check("cronie", &crontab(&files, Dialect::Cronie, &context(&zones)));
+    check("cronie", &import_crontabs(&files, Dialect::Cronie, &context(&zones)));
 }
 
 #[test]
@@ -125,7 +131,7 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
             text: lines.join("\n"),
             owner: None,
         };
-        let jobs = crontab(&[file], Dialect::Debian, &context(&zones));
+        let jobs = import_crontabs(&[file], Dialect::Debian, &context(&zones));
         jobs.into_iter().map(|job| job.name).collect()
     };
     let lines = [
@@ -148,17 +154,20 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
 #[test]
 fn timers_become_tasks() {
     let zones = zones::Bundled::new();
-    check("systemd", &systemd(&files("systemd"), &context(&zones)));
+    check("systemd", &import_systemd(&files("systemd"), &context(&zones)));
 }
 
 #[test]
 fn jobs_of_other_schedulers_become_tasks() {
     let zones = zones::Bundled::new();
     let context = context(&zones);
-    for (name, carrier) in [("kubernetes", Carrier::Job), ("containers", Carrier::Container)] {
-        let jobs = kubernetes(&files("kubernetes"), carrier, &context);
+    for (name, carrier) in [
+        ("kubernetes", CronJobAction::Job),
+        ("containers", CronJobAction::Container),
+    ] {
+        let jobs = import_kubernetes(&files("kubernetes"), carrier, &context);
         check(name, &jobs.expect("readable"));
     }
-    check("dkron", &dkron(&files("dkron"), &context).expect("readable"));
-    check("quartz", &quartz(&files("quartz"), &context).expect("readable"));
+    check("dkron", &import_dkron(&files("dkron"), &context).expect("readable"));
+    check("quartz", &import_quartz(&files("quartz"), &context).expect("readable"));
 }

@@ -1,7 +1,10 @@
 //! No input makes the import panic or run for long.
 
 use sched_import::calendar::{self, Effect, Options};
-use sched_import::{Carrier, Context, Dialect, File, Job, crontab, dkron, expression, kubernetes, quartz, systemd};
+use sched_import::{
+    Context, CronJobAction, Dialect, File, Job, import_crontabs, import_dkron, import_kubernetes, import_quartz,
+    import_systemd, translate_expression,
+};
 
 mod zones;
 
@@ -45,10 +48,10 @@ fn fuzz_expression() {
         let (system, text) = text.split_once(' ').unwrap_or(("debian", &text));
         let dialect: Dialect = system.parse().unwrap_or(Dialect::Debian);
         let context = context(&zones);
-        match expression(dialect, text, &context) {
+        match translate_expression(dialect, text, &context) {
             Ok(read) => {
-                read.there(context.now, 3);
-                read.here(context.now, 3);
+                read.next_runs_in_source(context.now, 3);
+                read.next_runs_after_import(context.now, 3);
                 format!("{} differences", read.differences(context.now).len())
             }
             Err(problem) => problem.to_string(),
@@ -92,13 +95,15 @@ fn fuzz_jobs() {
                 .join("; ")
         };
         match path.rsplit('.').next() {
-            Some("timer" | "service") => said(systemd(&files, &context)),
-            Some("yaml") => kubernetes(&files, Carrier::Job, &context).map_or_else(|error| error, said),
-            Some("yml") => kubernetes(&files, Carrier::Container, &context).map_or_else(|error| error, said),
-            Some("json") => dkron(&files, &context).map_or_else(|error| error, said),
-            Some("xml") => quartz(&files, &context).map_or_else(|error| error, said),
-            Some("cronie") => said(crontab(&files, Dialect::Cronie, &context)),
-            _ => said(crontab(&files, Dialect::Debian, &context)),
+            Some("timer" | "service") => said(import_systemd(&files, &context)),
+            Some("yaml") => import_kubernetes(&files, CronJobAction::Job, &context).map_or_else(|error| error, said),
+            Some("yml") => {
+                import_kubernetes(&files, CronJobAction::Container, &context).map_or_else(|error| error, said)
+            }
+            Some("json") => import_dkron(&files, &context).map_or_else(|error| error, said),
+            Some("xml") => import_quartz(&files, &context).map_or_else(|error| error, said),
+            Some("cronie") => said(import_crontabs(&files, Dialect::Cronie, &context)),
+            _ => said(import_crontabs(&files, Dialect::Debian, &context)),
         }
     });
 }
@@ -139,7 +144,7 @@ fn fuzz_calendar() {
             Ok(events) => events,
             Err(problem) => return problem,
         };
-        let said = |effect| match events.calendar(effect, &[], &zones) {
+        let said = |effect| match events.to_calendar(effect, &[], &zones) {
             Ok(closed) => {
                 sched_core::validate::calendar(&closed).expect("accepted by the cluster");
                 format!("{} days", closed.days.len().min(1))

@@ -23,8 +23,8 @@ use sched_proto::convert;
 use sched_proto::v1::maintenance_client::MaintenanceClient;
 use sched_proto::v1::{BackupChunk, BackupEnd, BackupRequest, FailureKind};
 use sched_raft::Member;
-use sched_storage::{Manifest, Pace, SnapshotReader};
-use sched_trust::Locked;
+use sched_storage::{Manifest, RateLimiter, SnapshotReader};
+use sched_trust::EncryptedValue;
 use serde::{Deserialize, Serialize};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ pub(crate) enum StoredKeys {
     /// Unencrypted.
     Plain(Vec<u8>),
     /// Encrypted with a passphrase.
-    Locked(Locked),
+    Locked(EncryptedValue),
 }
 
 impl std::fmt::Debug for StoredKeys {
@@ -84,7 +84,7 @@ pub(crate) type Pieces = Pin<Box<dyn Stream<Item = Result<BackupChunk, Status>> 
 
 fn failed(problem: impl std::fmt::Display) -> Status {
     let text = format!("the backup was not made: {problem}");
-    convert::status(&convert::failure(FailureKind::Internal, text))
+    convert::status_from_failure(&convert::failure(FailureKind::Internal, text))
 }
 
 /// Returns a backup. A leader lets another node make it, unless the call was already forwarded.
@@ -173,7 +173,7 @@ impl Copied {
     }
 
     fn pieces(self) -> impl Stream<Item = Result<BackupChunk, Status>> + Send {
-        let start = (self, Pace::new(BYTES_PER_SECOND), Place::Head, 0);
+        let start = (self, RateLimiter::new(BYTES_PER_SECOND), Place::Head, 0);
         stream::try_unfold(start, |(copy, mut pace, place, sent)| async move {
             let (data, next) = match place {
                 Place::End => return Ok(None),
@@ -247,10 +247,10 @@ async fn keys(shared: &Shared, call: &BackupRequest) -> Result<StoredKeys, Statu
         if passphrase.is_empty() {
             return Ok(StoredKeys::Plain(texts));
         }
-        let locked = Locked::new(&texts, &passphrase).map_err(|e| e.to_string())?;
+        let locked = EncryptedValue::new(&texts, &passphrase).map_err(|e| e.to_string())?;
         Ok::<_, String>(StoredKeys::Locked(locked))
     });
     stored
         .await?
-        .map_err(|problem| convert::status(&convert::failure(FailureKind::Invalid, problem)))
+        .map_err(|problem| convert::status_from_failure(&convert::failure(FailureKind::Invalid, problem)))
 }

@@ -13,10 +13,10 @@ use reqwest::header::{ACCEPT, ACCEPT_ENCODING, HeaderMap, LOCATION};
 use sched_core::Timestamp;
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::text::chain;
-use sched_document::open_times;
-use sched_import::calendar::{self, Effect, FILE_BYTES_MAX, HORIZON_MS, Options, PAST_MS};
-use sched_worker::executors::guarded_client;
+use sched_core::text::format_error_chain;
+use sched_document::parse_open_times;
+use sched_import::calendar::{self, Effect, FILE_BYTES_MAX, HORIZON_MS, Options, RETENTION_MS};
+use sched_worker::executors::egress_client;
 use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +60,7 @@ pub(crate) async fn read(
 
 async fn fetch(rules: &NamespaceRules, source: &CalendarSource) -> Result<Vec<u8>, String> {
     let url = Url::parse(&source.url).map_err(|error| format!("the address is invalid: {error}"))?;
-    if source.file().is_none() {
+    if source.file_path().is_none() {
         return download(rules, url).await;
     }
     let bytes = offload(move || open(&url)).await;
@@ -91,8 +91,8 @@ async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, Strin
         let host = url.host_str().unwrap_or_default().to_owned();
         rules.check_host(&host).map_err(|refusal| refusal.to_string())?;
         // It dials only addresses that the rules allow, whatever the name resolves to.
-        let client = guarded_client(&rules.reach())?;
-        let failed = |error: reqwest::Error| format!("{host}: {}", chain(&error.without_url()));
+        let client = egress_client(&rules.egress_rule())?;
+        let failed = |error: reqwest::Error| format!("{host}: {}", format_error_chain(&error.without_url()));
         let request = client
             .get(url.clone())
             .header(ACCEPT, "text/calendar, */*;q=0.5")
@@ -133,7 +133,7 @@ fn interpret(
     zones: &SystemZones,
     now: Timestamp,
 ) -> Result<Reading, String> {
-    let (from, until) = (window_edge(now, -PAST_MS), window_edge(now, HORIZON_MS));
+    let (from, until) = (window_edge(now, -RETENTION_MS), window_edge(now, HORIZON_MS));
     let options = Options {
         zones,
         zone: Some(source.zone.as_str()).filter(|zone| !zone.is_empty()),
@@ -147,9 +147,9 @@ fn interpret(
     if let Some(first) = events.left_out.first().filter(|_| source.strict) {
         return Err(format!("the file cannot be read completely: {first}"));
     }
-    let open = open_times(&source.open, &events.zone, zones)?;
+    let open = parse_open_times(&source.open, &events.zone, zones)?;
     let effect = if source.invert { Effect::Open } else { Effect::Close };
-    let spec = events.calendar(effect, &open, zones)?;
+    let spec = events.to_calendar(effect, &open, zones)?;
     let left_out = events.left_out.iter().take(LEFT_OUT_MAX);
     let mut warnings: Vec<String> = left_out.map(|one| format!("left out: {one}")).collect();
     if events.left_out.len() > LEFT_OUT_MAX {
@@ -158,7 +158,7 @@ fn interpret(
     if events.assumes_utc {
         warnings.push("the file names no time zone, so days and local times are in UTC; tz sets another".to_owned());
     }
-    if spec.entries() == 0 {
+    if spec.entry_count() == 0 {
         warnings.push(format!("the calendar closes no time from {from} to {until}"));
     }
     let calendar = CalendarSpec {
@@ -257,7 +257,7 @@ mod tests {
         let path = folder.path().join("my holidays.ics");
         std::fs::write(&path, WEEKLY).unwrap();
         let rules = NamespaceRules {
-            actions: AllowList::of(["sample"]),
+            actions: AllowList::from_names(["sample"]),
             ..NamespaceRules::default()
         };
         let read = async |url: String| fetch(&rules, &source(&url)).await;

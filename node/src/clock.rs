@@ -4,7 +4,7 @@
 //! term has no effect, and suspended time counts. Outside a term, and without another voter to compare with, leader time is the wall clock.
 
 use sched_core::Timestamp;
-pub use sched_supervisor::boot;
+pub use sched_supervisor::time_since_boot;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ pub struct Clock {
 impl Default for Clock {
     /// Returns a clock that follows this machine's wall clock.
     fn default() -> Self {
-        Self::new(boot, wall)
+        Self::new(time_since_boot, wall)
     }
 }
 
@@ -62,7 +62,7 @@ impl Clock {
 
     /// Returns the time stamp for a log entry: leader time while a majority's clocks confirm it. Otherwise the state's time stands still,
     /// so that a leader with a wrong clock cannot move it.
-    pub fn stamp(&self) -> Timestamp {
+    pub fn entry_timestamp(&self) -> Timestamp {
         if *self.confirmed.borrow() {
             self.now()
         } else {

@@ -4,7 +4,7 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::{Registry, Unit};
-use sched_core::minute::{LATENESS_BUCKETS, LATENESS_MS, lateness_bucket};
+use sched_core::minute::{LATENESS_BOUNDS_MS, LATENESS_BUCKETS, lateness_bucket};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -40,7 +40,7 @@ impl Lateness {
 
     /// Returns the upper bound and the number of runs of each bucket. The last bucket has no bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
-        let bounds = LATENESS_MS.iter().copied().map(Some).chain([None]);
+        let bounds = LATENESS_BOUNDS_MS.iter().copied().map(Some).chain([None]);
         bounds.zip(self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)))
     }
 

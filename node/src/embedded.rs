@@ -37,7 +37,7 @@ impl Embedded {
             node: Some(shared.replica.node()),
             dir: data.worker_dir(),
             nodes,
-            clock: WorkerClock::new(clock::boot, clock::wall),
+            clock: WorkerClock::new(clock::time_since_boot, clock::wall),
             output: OutputLimits::default(),
             grace: GRACE_DEFAULT,
             supervisor: Some(supervisor),

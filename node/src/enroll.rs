@@ -36,7 +36,7 @@ impl Entrance {
 
 #[tonic::async_trait]
 impl KeyHolder for Entrance {
-    async fn accept(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
+    async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
         let shared = self.shared.get().and_then(Weak::upgrade);
         let shared = shared.ok_or_else(|| Status::unavailable("the node is starting or stopping"))?;
         let access = authenticate(&shared, token)?;

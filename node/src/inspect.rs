@@ -44,7 +44,7 @@ pub fn inspect(path: &Path) -> Result<Report, StorageError> {
             "runs         {live}, {} finished, {} failed",
             meta.finished, meta.failed
         );
-        let _ = writeln!(text, "spool        {} operations", meta.spooled());
+        let _ = writeln!(text, "spool        {} operations", meta.spool_len());
     }
     for finding in &findings {
         let _ = writeln!(text, "broken       {finding}");

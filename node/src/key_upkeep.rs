@@ -3,11 +3,11 @@
 use crate::clock;
 use crate::keys::Keys;
 use crate::shared::{OrStop, Shared, offload};
-use sched_core::access::Trust;
+use sched_core::access::ClusterKeyRecord;
 use sched_core::codec::Kind;
 use sched_core::tables::{Key, View, read_record};
-use sched_raft::enter;
-use sched_trust::{ClusterKey, KeyHash, Plain, Trusted, WebCertificate};
+use sched_raft::enroll;
+use sched_trust::{ClusterKey, KeyHash, PlaintextHandler, TrustAnchor, WebCertificate};
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const WEB_INTERVAL: Duration = Duration::from_secs(10);
 const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps the keys up to date, until it is aborted. `plain` shows the cluster's certificate.
-pub(crate) async fn upkeep(shared: Arc<Shared>, web: Arc<WebCertificate>, plain: Plain) {
+pub(crate) async fn upkeep(shared: Arc<Shared>, web: Arc<WebCertificate>, plain: PlaintextHandler) {
     let mut changes = shared.watchers.access_changes();
     let (mut web_from, mut fetch_from) = (Instant::now(), Instant::now());
     let (mut web_problem, mut key_problem, mut members) = (Problem::default(), Problem::default(), Vec::new());
@@ -83,7 +83,7 @@ async fn follow(shared: &Arc<Shared>) -> Result<io::Result<bool>, tonic::Status>
     offload(move || owner.keys.follow(&valid)).await
 }
 
-fn trust(view: &impl View) -> Trust {
+fn trust(view: &impl View) -> ClusterKeyRecord {
     read_record(view, &Key::Trust, Kind::Trust)
         .or_stop()
         .unwrap_or_default()
@@ -99,7 +99,7 @@ async fn fetch(shared: &Arc<Shared>) {
         return;
     };
     let certificate = shared.keys.certificate();
-    let keys = match enter(&address, Trusted::Node(key), &certificate, "").await {
+    let keys = match enroll(&address, TrustAnchor::Node(key), &certificate, "").await {
         Ok(keys) => keys,
         Err(error) => return tracing::info!(%error, "no cluster key from the leader, retrying"),
     };

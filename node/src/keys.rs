@@ -12,9 +12,11 @@ use crate::config::Config;
 use files::Folder;
 use parking_lot::{RwLock, RwLockReadGuard};
 use sched_core::NodeId;
-use sched_core::access::Trust;
+use sched_core::access::ClusterKeyRecord;
 use sched_raft::Identity;
-use sched_trust::{ClusterKey, Fingerprint, KeyHash, NodeCertificate, NodeKey, ServerTls, Token, TrustError, Trusted};
+use sched_trust::{
+    ClusterKey, Fingerprint, KeyHash, NodeCertificate, NodeKey, ServerTls, Token, TrustAnchor, TrustError,
+};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -91,7 +93,7 @@ impl Keys {
         let own = folder.node_key()?;
         let mut keys = folder.cluster_keys()?;
         if keys.is_empty() {
-            keys = obtain::cluster_keys(config, &folder, &own.certify_itself(node.0)?, is_member).await?;
+            keys = obtain::cluster_keys(config, &folder, &own.self_signed_certificate(node.0)?, is_member).await?;
             folder.store(&keys)?;
         }
         Ok(Self::new(Some(folder), node, own, keys)?)
@@ -148,8 +150,8 @@ impl Keys {
     }
 
     /// Returns which servers are nodes of this cluster. While the cluster key is being replaced, some still have the old one.
-    pub(crate) fn trusted(&self) -> Trusted {
-        Trusted::Cluster(self.ring().trusted)
+    pub(crate) fn trusted(&self) -> TrustAnchor {
+        TrustAnchor::Cluster(self.ring().trusted)
     }
 
     /// Returns the admin token, for the servers that are [`trusted`](Self::trusted).
@@ -192,7 +194,7 @@ impl Keys {
     ///
     /// # Errors
     /// As [`add`](Self::add).
-    pub(crate) fn follow(&self, trust: &Trust) -> io::Result<bool> {
+    pub(crate) fn follow(&self, trust: &ClusterKeyRecord) -> io::Result<bool> {
         let Some(newest) = trust.keys.get(&trust.epoch()) else {
             return Ok(false);
         };
@@ -232,8 +234,8 @@ impl Keys {
 /// Returns the keys under their recorded epochs.
 ///
 /// A key without a record is either invalid, or about to be recorded. The latter has a higher epoch than all others, or this node has lost them.
-fn sorted(keys: &ByEpoch, trust: &Trust) -> ByEpoch {
-    let recorded = |key: &ClusterKey| trust.epoch_of(&key.fingerprint().0);
+fn sorted(keys: &ByEpoch, trust: &ClusterKeyRecord) -> ByEpoch {
+    let recorded = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
     let mut sorted: ByEpoch = keys
         .values()
         .filter_map(|key| Some((recorded(key)?, key.clone())))

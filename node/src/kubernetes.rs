@@ -2,7 +2,7 @@
 
 use data_encoding::BASE64;
 use reqwest::{Certificate, Client, Method, StatusCode};
-use sched_core::text::chain;
+use sched_core::text::format_error_chain;
 use sched_trust::ClusterKey;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -39,9 +39,13 @@ impl Api {
         );
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let authorities = Certificate::from_pem_bundle(read_account("ca.crt")?.as_bytes());
-        let client = Client::builder().tls_certs_only(authorities.map_err(|e| chain(&e))?);
+        let client = Client::builder().tls_certs_only(authorities.map_err(|e| format_error_chain(&e))?);
         Ok(Self {
-            client: client.no_proxy().timeout(TIMEOUT).build().map_err(|e| chain(&e))?,
+            client: client
+                .no_proxy()
+                .timeout(TIMEOUT)
+                .build()
+                .map_err(|e| format_error_chain(&e))?,
             url: format!("https://{host}:{port}"),
             namespace: read_account("namespace")?,
         })
@@ -95,9 +99,9 @@ impl Api {
         let request = self.client.request(method, format!("{}{path}", self.url));
         let request = request.bearer_auth(read_account("token")?);
         let request = request.header("content-type", "application/json").body(body);
-        let response = request.send().await.map_err(|e| chain(&e))?;
+        let response = request.send().await.map_err(|e| format_error_chain(&e))?;
         let status = response.status();
-        let bytes = response.bytes().await.map_err(|e| chain(&e))?;
+        let bytes = response.bytes().await.map_err(|e| format_error_chain(&e))?;
         let answer: Value = serde_json::from_slice(&bytes).map_err(|e| format!("{status}: {e}"))?;
         match status.is_success() || Some(status) == expected {
             true => Ok((status, answer)),

@@ -6,7 +6,7 @@
 use clap::{CommandFactory, Parser, Subcommand};
 use rustix::fs::{FileType, Mode};
 use sched_trust::ClusterKey;
-use sched_worker::daemon::{self, FAILED, USAGE, log, stop_at_once_on};
+use sched_worker::daemon::{self, EXIT_FAILED, EXIT_USAGE, exit_on_next_signal, init_logging};
 use sched_worker::signals::{HANG_UP, INTERRUPT, Signals};
 use sched_worker::{out, umask};
 use schednode::config::{self, Config, ConfigError, Settings};
@@ -114,15 +114,15 @@ struct Failure(u8, String);
 
 impl From<ConfigError> for Failure {
     fn from(e: ConfigError) -> Self {
-        Self(USAGE, e.to_string())
+        Self(EXIT_USAGE, e.to_string())
     }
 }
 
 impl From<StartError> for Failure {
     fn from(e: StartError) -> Self {
         let code = match e {
-            StartError::NoCluster { .. } | StartError::Keys(KeyError::Missing | KeyError::NoHome) => USAGE,
-            _ => FAILED,
+            StartError::NoCluster { .. } | StartError::Keys(KeyError::Missing | KeyError::NoHome) => EXIT_USAGE,
+            _ => EXIT_FAILED,
         };
         Self(code, e.to_string())
     }
@@ -130,12 +130,12 @@ impl From<StartError> for Failure {
 
 /// Writes requested output to stdout.
 fn print(text: &str) -> Result<(), Failure> {
-    daemon::print(text).map_err(|e| Failure(FAILED, format!("standard output: {e}")))
+    daemon::print(text).map_err(|e| Failure(EXIT_FAILED, format!("standard output: {e}")))
 }
 
 fn main() -> ExitCode {
     daemon::main(NAME, Cli::command, || {
-        run(daemon::arguments::<Cli>().command).map_err(|Failure(code, text)| (code, text))
+        run(daemon::parse_arguments::<Cli>().command).map_err(|Failure(code, text)| (code, text))
     })
 }
 
@@ -160,7 +160,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Key => {
-            let key = ClusterKey::generate().map_err(|e| Failure(FAILED, e.to_string()))?;
+            let key = ClusterKey::generate().map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
             keep_output_private();
             print(&key.to_pem())?;
             Ok(ExitCode::SUCCESS)
@@ -203,26 +203,26 @@ fn keep_output_private() {
 fn check(data_dir: &Path) -> Result<ExitCode, Failure> {
     if !data_dir.join("IDENTITY").exists() {
         return Err(Failure(
-            USAGE,
+            EXIT_USAGE,
             format!("{} is not a data folder: it has no IDENTITY file", data_dir.display()),
         ));
     }
-    let report = inspect::inspect(data_dir).map_err(|e| Failure(FAILED, e.to_string()))?;
+    let report = inspect::inspect(data_dir).map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
     print(&report.text)?;
     Ok(if report.sound {
         ExitCode::SUCCESS
     } else {
-        ExitCode::from(FAILED)
+        ExitCode::from(EXIT_FAILED)
     })
 }
 
 fn restored(file: &Path, data_dir: &Path, passphrase_file: Option<&Path>) -> Result<ExitCode, Failure> {
     umask::keep_files_private();
-    let read = |path: &Path| std::fs::read(path).map_err(|e| Failure(USAGE, format!("{}: {e}", path.display())));
+    let read = |path: &Path| std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())));
     let passphrase = passphrase_file.map(read).transpose()?;
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
     let restored = runtime()?.block_on(restore(file, data_dir, passphrase));
-    let restored = restored.map_err(|e| Failure(FAILED, e.to_string()))?;
+    let restored = restored.map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
     let (folder, key) = (
         data_dir.display(),
         if restored.has_key {
@@ -274,14 +274,14 @@ fn free_address(first: u16) -> String {
 }
 
 fn runtime() -> Result<Runtime, Failure> {
-    daemon::runtime().map_err(|e| Failure(FAILED, format!("the runtime could not be started: {e}")))
+    daemon::runtime().map_err(|e| Failure(EXIT_FAILED, format!("the runtime could not be started: {e}")))
 }
 
 fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Failure> {
-    log(&config.log, config.log_format);
+    init_logging(&config.log, config.log_format);
     runtime()?.block_on(async {
         let mut signals =
-            Signals::receive().map_err(|e| Failure(FAILED, format!("signals cannot be received: {e}")))?;
+            Signals::install().map_err(|e| Failure(EXIT_FAILED, format!("signals cannot be received: {e}")))?;
         umask::keep_files_private();
         open_files::raise_limit();
         tracing::info!(config = config::to_json(&config), "configuration");
@@ -291,19 +291,19 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
         let node = tokio::select! {
             started = Node::start(config, listeners) => started?,
             // A node can wait for the cluster key.
-            _ = signals.stop() => return Ok(ExitCode::SUCCESS),
+            _ = signals.wait_for_stop() => return Ok(ExitCode::SUCCESS),
         };
         greet(&node, dev);
         daemon::announce_ready();
         let mut ends_runs = false;
         let ended = tokio::select! {
-            name = signals.stop() => {
+            name = signals.wait_for_stop() => {
                 ends_runs = dev && name == INTERRUPT;
                 if name == HANG_UP {
                     // No user waits at the terminal for the node to end.
                     tokio::select! {
                         () = node.runs_ended() => {}
-                        _ = signals.stop() => {}
+                        _ = signals.wait_for_stop() => {}
                     }
                 }
                 Ok(ExitCode::SUCCESS)
@@ -312,9 +312,9 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
             reason = node.refused() => Err(Failure(REMOVED, reason)),
             () = announce(&node, dev) => Ok(ExitCode::SUCCESS),
         };
-        stop_at_once_on(NAME, signals);
+        exit_on_next_signal(NAME, signals);
         if ends_runs && let count @ 1.. = node.end_runs().await {
-            daemon::complain(
+            daemon::print_error(
                 NAME,
                 format_args!("runs that were ended: {count}; the lines above name them"),
             );
@@ -324,7 +324,7 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
         let discarded = (node.is_removed() && !config.stateful_set.is_empty()).then(|| config.data_dir.clone());
         node.stop().await;
         let Some(folder) = discarded else { return ended };
-        stateful_set::discard(&folder).map_err(|e| Failure(FAILED, format!("{}: {e}", folder.display())))?;
+        stateful_set::discard(&folder).map_err(|e| Failure(EXIT_FAILED, format!("{}: {e}", folder.display())))?;
         tracing::info!("this node was removed, and its data discarded; its pod can join as a new node");
         Ok(ExitCode::SUCCESS)
     })
@@ -388,7 +388,7 @@ fn advertised(bound: &SocketAddr, name: &str) -> String {
 
 /// Prints a message when the node is ready, then waits forever.
 async fn announce(node: &Node, dev: bool) {
-    node.ready().await;
+    node.wait_until_ready().await;
     if dev {
         let endpoint = &node.config().advertise;
         let prefix = if endpoint == "127.0.0.1:7400" {

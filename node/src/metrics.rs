@@ -50,12 +50,12 @@ fn page(shared: &Shared, term: Option<&Term>) -> Registry {
     page.counter(
         "spans_exported",
         "Spans of traces that the collector accepted",
-        shared.tracer.exported(),
+        shared.tracer.exported_count(),
     );
     page.counter(
         "spans_dropped",
         "Spans of traces that were dropped",
-        shared.tracer.dropped(),
+        shared.tracer.dropped_count(),
     );
     if let Some(term) = term {
         leader(term, &mut page);
@@ -174,7 +174,7 @@ fn cluster(shared: &Shared, page: &mut Page) {
         "Tasks that wait for their time or for a trigger",
         meta.waiting,
     );
-    page.gauge("spool_operations", "Operations in the spool", meta.spooled());
+    page.gauge("spool_operations", "Operations in the spool", meta.spool_len());
     page.flag(
         "scheduler_shut_down",
         "1 while the scheduler is shut down",

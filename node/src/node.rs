@@ -15,7 +15,7 @@ use crate::zones::SystemZones;
 use crate::{channels, disk, server};
 use futures::FutureExt;
 use sched_core::NodeId;
-use sched_raft::{Bootstrap, Options, RaftError, Replica, Tcp};
+use sched_raft::{BootstrapState, Options, RaftError, Replica, Tcp};
 use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
 use sched_trust::{Listener, TrustError, WebCertificate};
 use sched_worker::journal::JournalError;
@@ -212,7 +212,7 @@ impl Node {
         entrance.open(shared);
         let plain = server::plain(shared);
         let tls = shared.keys.tls().with_web(web.clone());
-        let listener = Listener::for_clients(sockets.handshakes_max as usize, listener, tls, plain.clone());
+        let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
         let disk = tokio::spawn(disk::watch(shared.disk.clone(), shared.config.data_dir.clone()));
         let upkeep = tokio::spawn(upkeep(shared.clone(), web, plain));
@@ -269,7 +269,7 @@ impl Node {
     }
 
     /// Waits until the node knows a leader.
-    pub async fn ready(&self) {
+    pub async fn wait_until_ready(&self) {
         // The channel stays open as long as this node lives.
         let _ = self
             .services
@@ -284,7 +284,7 @@ impl Node {
     pub async fn refused(&self) -> String {
         let mut bootstrap = self.services.api.replica.bootstrap();
         loop {
-            if let Bootstrap::Failed { reason } = &*bootstrap.borrow_and_update() {
+            if let BootstrapState::Failed { reason } = &*bootstrap.borrow_and_update() {
                 return reason.clone();
             }
             // The channel stays open as long as this node lives.
@@ -295,13 +295,13 @@ impl Node {
     /// Waits until this node was removed from the cluster and its worker's runs have ended. The node is useless then: [`stop`](Self::stop)
     /// it.
     pub async fn removed(&self) {
-        self.services.api.replica.removed().await;
+        self.services.api.replica.wait_removed().await;
         self.runs_ended().await;
     }
 
     /// Whether this node knows that it was removed from the cluster.
     pub fn is_removed(&self) -> bool {
-        self.services.api.replica.removed().now_or_never().is_some()
+        self.services.api.replica.wait_removed().now_or_never().is_some()
     }
 
     /// Waits some seconds for the removal of this node, if its StatefulSet has shrunk below it. Call it before [`stop`](Self::stop).
@@ -342,7 +342,7 @@ impl Node {
         let leading = shared.replica.roles().borrow().leading;
         let voters = shared.replica.members().iter().filter(|member| member.voter).count();
         if leading && voters > 1 {
-            match shared.replica.hand_over(HAND_OVER_TIMEOUT).await {
+            match shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                 Ok(()) => tracing::info!("leadership handed over"),
                 Err(e) => {
                     tracing::warn!(error = %e, "leadership not handed over, the other voters will elect a leader")
@@ -375,7 +375,7 @@ impl Node {
 }
 
 async fn catch_up(shared: Arc<Shared>) {
-    shared.replica.caught_up().await;
+    shared.replica.wait_caught_up().await;
     shared.has_caught_up.store(true, Ordering::Relaxed);
     if let Some(set) = shared.stateful_set.get() {
         set.keep_key(&shared.config, &shared.keys.cluster()).await;
@@ -416,7 +416,7 @@ async fn finish(what: &str, within: Duration, mut task: JoinHandle<()>) {
 }
 
 fn options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
-    let now = Arc::new(move || clock.stamp());
+    let now = Arc::new(move || clock.entry_timestamp());
     let mut options = Options::new(peers, config.peer_advertise.clone(), config.advertise.clone(), now);
     options.name.clone_from(&config.name);
     options.initial_cluster.clone_from(&config.initial_cluster);

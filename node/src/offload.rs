@@ -11,7 +11,7 @@ use tonic::Status;
 pub(crate) async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
     sched_storage::offload(work).await.map_err(|e| {
         tracing::error!(error = %e, "offloaded work panicked");
-        convert::status(&convert::failure(
+        convert::status_from_failure(&convert::failure(
             FailureKind::Internal,
             "internal error; see the node's log",
         ))

@@ -13,9 +13,9 @@ use sched_core::codec::{self, Kind};
 use sched_core::command::{Command, Entry, Item, Reply};
 use sched_core::level::LEVEL;
 use sched_core::limits::RECORD_BYTES_MAX;
-use sched_core::tables::Staged;
+use sched_core::tables::StagedView;
 use sched_core::{Fault, NodeId, Timestamp};
-use sched_storage::{Applied, DataDir, Group, LogPosition, Manifest, ManifestFile, Storage, StorageError};
+use sched_storage::{AppliedState, DataDir, Group, LogPosition, Manifest, ManifestFile, Storage, StorageError};
 use sched_trust::TrustError;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -107,7 +107,7 @@ fn unlock(keys: &StoredKeys, passphrase: Option<&[u8]>) -> Result<Vec<(u32, Stri
         (StoredKeys::None, _) => Ok(Vec::new()),
         (StoredKeys::Plain(text), _) => parse(text),
         (StoredKeys::Locked(_), None) => Err(RestoreError::Passphrase("--passphrase-file is missing")),
-        (StoredKeys::Locked(locked), Some(passphrase)) => match locked.open(passphrase) {
+        (StoredKeys::Locked(locked), Some(passphrase)) => match locked.decrypt(passphrase) {
             Some(text) => parse(&text),
             None => Err(RestoreError::Passphrase("this is not its passphrase")),
         },
@@ -129,9 +129,9 @@ async fn fill(
     end_sessions(&group, message)?;
     let key = keys::restore(path, keys)?;
     let index = first_index(wall().max(backup.head.at));
-    sched_raft::found_cluster(&data, &group, rand::random(), index, key).await?;
+    sched_raft::create_cluster_from_restore(&data, &group, rand::random(), index, key).await?;
     let meta = state::meta(&group.state.view())?;
-    data.restored()?;
+    data.finish_restore()?;
     Ok(Restored {
         node: data.identity().node,
         at: backup.head.at,
@@ -178,7 +178,7 @@ struct Tables<'a> {
 
 impl<'a> Tables<'a> {
     fn new(group: &'a Group) -> Result<Self, RestoreError> {
-        let Applied { last, membership } = group.state.applied()?;
+        let AppliedState { last, membership } = group.state.applied()?;
         let last = last.ok_or_else(|| Fault::Inconsistent("nothing was ever applied".to_owned()))?;
         Ok(Self {
             group,
@@ -199,9 +199,9 @@ impl<'a> Tables<'a> {
             now: Timestamp::MIN,
             items: vec![Item::internal(command)],
         };
-        let mut staged = Staged::new(self.group.state.view());
+        let mut staged = StagedView::new(self.group.state.view());
         let outcome = apply_entry(&mut staged, at, &entry)?.pop();
-        let applied = Applied {
+        let applied = AppliedState {
             last: Some(self.last),
             membership: self.membership.clone(),
         };

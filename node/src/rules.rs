@@ -6,8 +6,8 @@
 use reqwest::Url;
 use sched_core::Reject;
 use sched_core::access::NamespaceRules;
-use sched_core::task::{NotifyTo, Policy, TaskSpec};
-use sched_proto::action::{Action, activity};
+use sched_core::task::{NotifyTarget, Policy, TaskSpec};
+use sched_proto::action::{Action, with_activity};
 use sched_proto::redact;
 
 /// Checks a task before it is accepted.
@@ -16,8 +16,8 @@ use sched_proto::redact;
 /// Names the rule, and what it allows; or a value that a viewer's copy of the task does not have.
 pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Policy) -> Result<(), Reject> {
     let action = Action::decode(&spec.action.bytes)?;
-    redact::refuse(&action, &spec.policy)?;
-    activity(&action, |activity| rules.check(activity))?;
+    redact::check_not_redacted(&action, &spec.policy)?;
+    with_activity(&action, |activity| rules.check(activity))?;
     // The recipients of the cluster's default are not the caller's choice.
     let stated = spec.policy.get("notify").and(Some(&policy.notify));
     let mut stated = stated.into_iter().flatten();
@@ -29,10 +29,10 @@ pub(crate) fn check_task(rules: &NamespaceRules, spec: &TaskSpec, policy: &Polic
 ///
 /// # Errors
 /// Names the rule, and what it allows.
-pub(crate) fn check_recipient(rules: &NamespaceRules, to: &NotifyTo) -> Result<(), Reject> {
+pub(crate) fn check_recipient(rules: &NamespaceRules, to: &NotifyTarget) -> Result<(), Reject> {
     match to {
-        NotifyTo::Webhook { url } => check_url(rules, url),
-        NotifyTo::Mail { to } => rules.check_recipient(to),
+        NotifyTarget::Webhook { url } => check_url(rules, url),
+        NotifyTarget::Mail { to } => rules.check_recipient(to),
     }
 }
 
@@ -52,18 +52,18 @@ mod tests {
 
     fn refusal(rules: &NamespaceRules, action: Action, notify: &str) -> Option<String> {
         let spec = TaskSpec {
-            policy: PolicySpec::read([("notify", notify)]).unwrap(),
-            ..TaskSpec::new(Schedule::Now, action.encoded().unwrap())
+            policy: PolicySpec::parse([("notify", notify)]).unwrap(),
+            ..TaskSpec::new(Schedule::Now, action.check_and_encode().unwrap())
         };
-        let policy = spec.settle(&Policy::default()).unwrap();
+        let policy = spec.resolve_policy(&Policy::default()).unwrap();
         check_task(rules, &spec, &policy).err().map(|reject| reject.to_string())
     }
 
     #[test]
     fn actions_and_notifications_follow_the_rules() {
         let rules = NamespaceRules {
-            actions: AllowList::of(["sample"]),
-            mail_domains: AllowList::of(["example.org"]),
+            actions: AllowList::from_names(["sample"]),
+            mail_domains: AllowList::from_names(["example.org"]),
             ..NamespaceRules::default()
         };
         let command = Action::Command(CommandAction {

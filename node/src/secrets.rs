@@ -6,7 +6,7 @@
 use crate::keys::Keys;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use sched_core::Reject;
-use sched_core::access::{SealedValue, Trust};
+use sched_core::access::{ClusterKeyRecord, SealedValue};
 use sched_trust::ClusterKey;
 use std::sync::Arc;
 use zeroize::Zeroizing;
@@ -59,7 +59,7 @@ pub(crate) fn open(cluster: &ClusterKey, place: Place<'_>, sealed: &SealedValue)
 
 /// Returns the cluster key of an epoch, if this node has it. Its own epochs can differ for a moment from the recorded ones, which take
 /// precedence.
-pub(crate) fn key_of(keys: &Keys, trust: &Trust, epoch: u32) -> Option<Arc<ClusterKey>> {
+pub(crate) fn key_of(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Option<Arc<ClusterKey>> {
     let fingerprint = trust.keys.get(&epoch)?;
     let mut candidates = keys.cluster_of(epoch).into_iter().chain([keys.cluster()]);
     candidates.find(|key| key.fingerprint().0 == *fingerprint)
@@ -69,7 +69,7 @@ pub(crate) fn key_of(keys: &Keys, trust: &Trust, epoch: u32) -> Option<Arc<Clust
 ///
 /// # Errors
 /// This node does not have it yet.
-pub(crate) fn newest_key(keys: &Keys, trust: &Trust) -> Result<(u32, Arc<ClusterKey>), Reject> {
+pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, Arc<ClusterKey>), Reject> {
     let epoch = trust.epoch();
     key_of(keys, trust, epoch)
         .map(|key| (epoch, key))
@@ -89,7 +89,7 @@ mod tests {
         let [old, new] = [(); 2].map(|()| ClusterKey::generate().unwrap());
         let (old_is, new_is) = (old.fingerprint(), new.fingerprint());
         let keys = Keys::in_memory(old, NodeId(1)).unwrap();
-        let mut trust = Trust::default();
+        let mut trust = ClusterKeyRecord::default();
         assert!(newest_key(&keys, &trust).is_err(), "the first key is not recorded yet");
         trust.keys.extend([(4, old_is.0), (5, new_is.0)]);
         assert_eq!(key_of(&keys, &trust, 4).unwrap().fingerprint(), old_is);

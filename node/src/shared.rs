@@ -17,7 +17,7 @@ use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::text::hex;
 use sched_core::{Fault, NodeId, Reject, Timestamp};
 use sched_proto::v1;
-use sched_raft::{Bootstrap, Origin, ProposeError, Replica, Role};
+use sched_raft::{BootstrapState, Origin, ProposeError, Replica, Role};
 use sched_worker::executors::MailOptions;
 use sched_worker::traces::Tracer;
 use std::io::Write;
@@ -165,10 +165,10 @@ fn far_apart(leader: Timestamp, state: Timestamp) -> bool {
 }
 
 /// Returns the cluster id in hexadecimal, or an empty string before the cluster is bootstrapped.
-pub(crate) fn cluster_of(bootstrap: &Bootstrap) -> String {
+pub(crate) fn cluster_of(bootstrap: &BootstrapState) -> String {
     match bootstrap {
-        Bootstrap::Done { cluster } => hex(cluster),
-        Bootstrap::Waiting { .. } | Bootstrap::Failed { .. } => String::new(),
+        BootstrapState::Done { cluster } => hex(cluster),
+        BootstrapState::Waiting { .. } | BootstrapState::Failed { .. } => String::new(),
     }
 }
 

@@ -1,16 +1,16 @@
 //! Typed reads of records from a view of the tables.
 
 use sched_core::Fault;
-use sched_core::access::{AccessToken, Trust};
+use sched_core::access::{AccessToken, ClusterKeyRecord};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::SpoolOp;
 use sched_core::ids::{RunId, SessionId, TaskId, TaskRef};
 use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX};
 use sched_core::run::Run;
-use sched_core::session::{Drained, Session};
+use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{
-    Key, Meta, ReadyPlace, Table, View, decode_key_count, decode_ready, decode_record, decode_run, decode_session,
+    Key, Meta, ReadyPosition, Table, View, decode_key_count, decode_ready, decode_record, decode_run, decode_session,
     decode_source_status, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
@@ -32,7 +32,7 @@ pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessTok
 }
 
 /// Returns the record of cluster keys.
-pub(crate) fn trust(view: &impl View) -> Result<Trust, Fault> {
+pub(crate) fn trust(view: &impl View) -> Result<ClusterKeyRecord, Fault> {
     Ok(read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default())
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn resolve(view: &impl View, task: &TaskRef) -> Result<Option<TaskId>
 
 /// Returns all live sessions, one per worker.
 pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fault> {
-    let (from, to) = Key::sessions();
+    let (from, to) = Key::sessions_range();
     let mut found = Vec::new();
     for (key, value) in view.scan(Table::Sessions, &from, &to, RECORDS_MAX)? {
         let session = decode_record(Table::Sessions, &key, Kind::Session, &value)?;
@@ -82,11 +82,11 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fa
 }
 
 /// Returns the oldest ready run of each class of demands and each priority.
-pub(crate) fn first_ready(view: &impl View) -> Result<Vec<ReadyPlace>, Fault> {
+pub(crate) fn first_ready(view: &impl View) -> Result<Vec<ReadyPosition>, Fault> {
     let (mut found, mut from) = (Vec::new(), Vec::new());
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END, 1)?.pop() {
         let first = decode_ready(&key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))?;
-        from = Key::ready_after_priority(first);
+        from = Key::ready_priority_end(first);
         found.push(first);
     }
     Ok(found)
@@ -94,7 +94,7 @@ pub(crate) fn first_ready(view: &impl View) -> Result<Vec<ReadyPlace>, Fault> {
 
 /// Returns the namespaces and names of all calendars with a source, and the status of their readings.
 pub(crate) fn sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, Fault> {
-    let (from, to) = Key::source_statuses();
+    let (from, to) = Key::source_statuses_range();
     let most = usize::try_from(CALENDARS_TOTAL_MAX).unwrap_or(usize::MAX);
     let pairs = view.scan(Table::Calendars, &from, &to, most)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
@@ -108,7 +108,7 @@ pub(crate) fn sources(view: &impl View) -> Result<Vec<(String, String, SourceSta
 
 /// Returns namespaces with the numbers of their callers' request keys, by name. Reads as many namespaces as may have rules.
 pub(crate) fn request_keys(view: &impl View) -> Result<Vec<(String, u64)>, Fault> {
-    let (from, to) = Key::key_counts();
+    let (from, to) = Key::key_counts_range();
     let mut counts = Vec::new();
     for (key, value) in view.scan(Table::Requests, &from, &to, NAMESPACES_MAX as usize)? {
         let count = decode_record(Table::Requests, &key, Kind::KeyCount, &value)?;
@@ -118,8 +118,8 @@ pub(crate) fn request_keys(view: &impl View) -> Result<Vec<(String, u64)>, Fault
 }
 
 /// Returns the drained workers, at most `DRAINED_WORKERS_MAX`.
-pub(crate) fn drained(view: &impl View) -> Result<Vec<Drained>, Fault> {
-    let (from, to) = Key::drained_all();
+pub(crate) fn drained(view: &impl View) -> Result<Vec<DrainedWorker>, Fault> {
+    let (from, to) = Key::drained_workers_range();
     let pairs = view.scan(Table::Sessions, &from, &to, DRAINED_WORKERS_MAX)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Sessions, key, Kind::Drained, value);
     pairs.iter().map(decode).collect()
@@ -127,7 +127,7 @@ pub(crate) fn drained(view: &impl View) -> Result<Vec<Drained>, Fault> {
 
 /// Returns the runs that a session holds, at most one per slot.
 pub(crate) fn held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, Fault> {
-    let (from, to) = Key::running_of(session);
+    let (from, to) = Key::session_runs_range(session);
     let pairs = view.scan(Table::Running, &from, &to, RECORDS_MAX)?;
     pairs.iter().map(|(key, _)| run_in(key)).collect()
 }
@@ -152,7 +152,7 @@ mod tests {
             (1, -128, 200),
             (u64::MAX, -128, 300),
         ];
-        let places = places.map(|(class, priority, due)| ReadyPlace {
+        let places = places.map(|(class, priority, due)| ReadyPosition {
             class,
             priority,
             due: Timestamp::from_millis(due),

@@ -113,7 +113,7 @@ impl StatefulSet {
             // No answer means unknown. The first pod is the last to go, so it need not ask.
             if self.ordinal > 0 && (1..=self.ordinal).contains(&persist("the number of pods", || self.replicas()).await)
             {
-                replica.removed().await;
+                replica.wait_removed().await;
             }
         };
         if timeout(REMOVAL_TIMEOUT, removed).await.is_err() {

@@ -37,7 +37,7 @@ impl From<ApiError> for Status {
 /// Returns the failure that a client gets for a failed proposal.
 pub(crate) fn failure(e: &ProposeError) -> Failure {
     match e {
-        ProposeError::Reject(reject) => convert::reject(reject),
+        ProposeError::Reject(reject) => convert::failure_from_reject(reject),
         ProposeError::NotLeader { leader } => {
             convert::not_leader(leader.as_ref().map(|leader| leader.client_address.as_str()))
         }
@@ -53,7 +53,7 @@ pub(crate) fn failure(e: &ProposeError) -> Failure {
 
 /// Returns the status for a failed proposal.
 pub(crate) fn refuse(e: &ProposeError) -> Status {
-    convert::status(&failure(e))
+    convert::status_from_failure(&failure(e))
 }
 
 /// Returns the status for a read that no quorum confirmed.
@@ -62,7 +62,7 @@ pub(crate) fn unconfirmed(e: &ProposeError) -> Status {
         ProposeError::Stopped => refuse(e),
         _ => {
             let text = format!("no quorum confirmed that this node is up to date: {e}");
-            convert::status(&convert::failure(FailureKind::NoQuorum, text))
+            convert::status_from_failure(&convert::failure(FailureKind::NoQuorum, text))
         }
     }
 }
@@ -85,7 +85,7 @@ pub(crate) fn invalid(field: &str, problem: impl Into<String>) -> Status {
 /// Returns the status for an internal error, and logs it.
 pub(crate) fn internal(text: &str) -> Status {
     tracing::error!(text, "internal error");
-    convert::status(&convert::failure(FailureKind::Internal, text))
+    convert::status_from_failure(&convert::failure(FailureKind::Internal, text))
 }
 
 /// Returns the status for calls to a node that is stopping.

@@ -11,13 +11,13 @@ mod container;
 mod kubernetes;
 
 use crate::limits::HTTP_TIMEOUT_MS_DEFAULT;
-use crate::pattern::pattern;
+use crate::pattern::compile_pattern;
 use crate::v1;
 use prost::Message as _;
-use sched_core::access::Activity;
-use sched_core::session::KIND_QUEUE;
-use sched_core::task::{Delivery, EncodedAction, Site};
-use sched_core::text::{is_http_url, is_mail_address, shortened};
+use sched_core::access::ActionSummary;
+use sched_core::session::KIND_QUEUE_PREFIX;
+use sched_core::task::{Delivery, EncodedAction, ExecutionSite};
+use sched_core::text::{is_http_url, is_mail_address, truncate_for_message};
 use sched_core::validate::{duration, name};
 use sched_core::{Reject, limits};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +49,7 @@ impl Action {
     ///
     /// # Errors
     /// Names the field of a task document, what is wrong with it, and what is accepted.
-    pub fn encoded(mut self) -> Result<EncodedAction, Reject> {
+    pub fn check_and_encode(mut self) -> Result<EncodedAction, Reject> {
         match &mut self {
             Action::Command(action) => command(action)?,
             Action::Http(action) => http(action)?,
@@ -61,13 +61,13 @@ impl Action {
         }
         let (once, again) = (Delivery::AtMostOnce, Delivery::AtLeastOnce);
         let (queue, delivery, site) = match &self {
-            Action::Worker(action) => (Some(action.queue.clone()), again, Site::Worker),
-            Action::Mail(_) => (None, once, Site::Worker),
-            Action::Http(action) => (None, delivery_of(action), Site::Worker),
-            Action::Sample(_) => (None, again, Site::Worker),
-            Action::Command(_) => (None, once, Site::Machine),
-            Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, Site::Machine),
-            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, Site::Remote),
+            Action::Worker(action) => (Some(action.queue.clone()), again, ExecutionSite::Worker),
+            Action::Mail(_) => (None, once, ExecutionSite::Worker),
+            Action::Http(action) => (None, delivery_of(action), ExecutionSite::Worker),
+            Action::Sample(_) => (None, again, ExecutionSite::Worker),
+            Action::Command(_) => (None, once, ExecutionSite::Machine),
+            Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionSite::Machine),
+            Action::Kubernetes(_) => (Some(KUBERNETES_QUEUE.to_owned()), once, ExecutionSite::Remote),
         };
         let bytes = v1::Action { kind: Some(self) }.encode_to_vec();
         let most = limits::PAYLOAD_BYTES_MAX;
@@ -99,7 +99,7 @@ impl Action {
 }
 
 /// Returns the names of the secrets that an action contains.
-pub fn secrets(action: &Action) -> BTreeSet<&str> {
+pub fn secret_names(action: &Action) -> BTreeSet<&str> {
     match action {
         Action::Command(action) => named(&action.secret_env, action.secret_input.as_ref()),
         Action::Http(action) => named(&action.secret_headers, action.secret_input.as_ref()),
@@ -118,9 +118,9 @@ fn named<'a>(values: &'a BTreeMap<String, SecretRef>, input: Option<&'a SecretRe
 
 /// Calls `decide` with what an action does, as the rules of a namespace see it:
 /// `activity(&action, |activity| rules.check(activity))`.
-pub fn activity<T>(action: &Action, decide: impl FnOnce(Activity<'_>) -> T) -> T {
+pub fn with_activity<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
     match action {
-        Action::Command(action) => decide(Activity::Command {
+        Action::Command(action) => decide(ActionSummary::Command {
             program: action.argv.first().map_or("", String::as_str),
             user: action.user.as_deref(),
         }),
@@ -128,16 +128,18 @@ pub fn activity<T>(action: &Action, decide: impl FnOnce(Activity<'_>) -> T) -> T
             // Only the parser of the HTTP client knows which address `http://0x7f.1` means.
             let url = Url::parse(&action.url).ok();
             let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
-            decide(Activity::Http { host })
+            decide(ActionSummary::Http { host })
         }
         Action::Mail(action) => {
             let to: Vec<&str> = action.to.iter().chain(&action.cc).map(String::as_str).collect();
-            decide(Activity::Mail { to: &to })
+            decide(ActionSummary::Mail { to: &to })
         }
-        Action::Sample(_) => decide(Activity::Sample),
-        Action::Worker(_) => decide(Activity::Worker),
-        Action::Container(action) => decide(Activity::Container { image: &action.image }),
-        Action::Kubernetes(action) => kubernetes::with_images(action, |images| decide(Activity::Kubernetes { images })),
+        Action::Sample(_) => decide(ActionSummary::Sample),
+        Action::Worker(_) => decide(ActionSummary::Worker),
+        Action::Container(action) => decide(ActionSummary::Container { image: &action.image }),
+        Action::Kubernetes(action) => {
+            kubernetes::with_images(action, |images| decide(ActionSummary::Kubernetes { images }))
+        }
     }
 }
 
@@ -179,7 +181,7 @@ fn header(field: &str, name: &str, value: &str) -> Result<(), Reject> {
     if is_header_name(name) && !value.bytes().any(|b| b < 32 && b != b'\t' || b == 127) {
         return Ok(());
     }
-    let name = shortened(name);
+    let name = truncate_for_message(name);
     let problem = format!("{name:?} is not the name of a header, or its value is not text");
     Err(Reject::invalid(field, problem))
 }
@@ -215,12 +217,12 @@ fn command(action: &mut CommandAction) -> Result<(), Reject> {
         ));
     }
     let is_user = |user: &&String| {
-        (1..=limits::USER_BYTES_MAX).contains(&user.len())
+        (1..=limits::USER_NAME_BYTES_MAX).contains(&user.len())
             && !user.starts_with('-')
             && user.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
     };
     if let Some(user) = action.user.as_ref().filter(|user| !is_user(user)) {
-        let user = shortened(user);
+        let user = truncate_for_message(user);
         let problem = format!("{user:?} is not the name of a user; expected for example backup");
         return Err(Reject::invalid("action.user", problem));
     }
@@ -253,14 +255,14 @@ fn http(action: &mut HttpAction) -> Result<(), Reject> {
         action.method = "GET".to_owned();
     }
     if !METHODS.contains(&action.method.as_str()) {
-        let (method, known) = (shortened(&action.method), METHODS.join(", "));
+        let (method, known) = (truncate_for_message(&action.method), METHODS.join(", "));
         return Err(Reject::invalid(
             "action.http",
             format!("{method:?} is not one of {known}"),
         ));
     }
     if !is_http_url(&action.url) {
-        let url = shortened(&action.url);
+        let url = truncate_for_message(&action.url);
         let problem =
             format!("{url:?} is not an absolute http or https address; expected for example https://example.org/hook");
         return Err(Reject::invalid("action.http", problem));
@@ -300,7 +302,7 @@ fn http(action: &mut HttpAction) -> Result<(), Reject> {
     }
     action.expect_headers.iter().try_for_each(|header| {
         if !is_header_name(&header.name) {
-            let name = shortened(&header.name);
+            let name = truncate_for_message(&header.name);
             let problem = format!("{name:?} is not the name of a header; expected for example Content-Type");
             return Err(Reject::invalid("action.expect_header", problem));
         }
@@ -310,13 +312,13 @@ fn http(action: &mut HttpAction) -> Result<(), Reject> {
 
 /// Checks a regular expression for a response.
 fn expected(field: &str, text: &str) -> Result<(), Reject> {
-    let most = limits::EXPECT_BYTES_MAX;
+    let most = limits::EXPECT_REGEX_BYTES_MAX;
     if !(1..=most).contains(&text.len()) {
         let size = text.len();
         let problem = format!("has {size} bytes; expected a regular expression of 1 to {most}, for example ok|done");
         return Err(Reject::invalid(field, problem));
     }
-    pattern(text)
+    compile_pattern(text)
         .map(|_| ())
         .map_err(|problem| Reject::invalid(field, problem))
 }
@@ -354,7 +356,7 @@ fn mail(action: &mut MailAction) -> Result<(), Reject> {
     let addresses = addresses.chain(action.to.iter().map(|to| ("to", to)));
     for (field, address) in addresses.chain(action.cc.iter().map(|cc| ("cc", cc))) {
         if !is_mail_address(address) {
-            let address = shortened(address);
+            let address = truncate_for_message(address);
             let problem =
                 format!("{address:?} is not a mail address; expected a plain one, for example ann@example.org");
             return Err(Reject::invalid(format!("action.mail.{field}"), problem));
@@ -362,7 +364,7 @@ fn mail(action: &mut MailAction) -> Result<(), Reject> {
     }
     let (subject, most) = (&action.subject, limits::MAIL_SUBJECT_BYTES_MAX);
     if subject.trim().is_empty() || subject.len() > most || subject.chars().any(char::is_control) {
-        let subject = shortened(subject);
+        let subject = truncate_for_message(subject);
         let problem = format!(
             "{subject:?} is not a subject; expected one line of 1 to {most} bytes, for example \"Backup is due\""
         );
@@ -373,9 +375,9 @@ fn mail(action: &mut MailAction) -> Result<(), Reject> {
 
 fn worker(action: &mut WorkerAction) -> Result<(), Reject> {
     name("action.queue", &action.queue)?;
-    if action.queue.starts_with(KIND_QUEUE) {
+    if action.queue.starts_with(KIND_QUEUE_PREFIX) {
         let problem = format!(
-            "{:?} begins with {KIND_QUEUE}, like the queues that actions have; choose another name",
+            "{:?} begins with {KIND_QUEUE_PREFIX}, like the queues that actions have; choose another name",
             action.queue
         );
         return Err(Reject::invalid("action.queue", problem));
@@ -438,14 +440,15 @@ mod tests {
         let http = http(|http| drop(http.secret_headers.insert("Authorization".to_owned(), secret("api"))));
         let mail = mail(&["a@b"], &[], None, "s");
         for (action, expected) in [(command, vec!["db", "input"]), (http, vec!["api"]), (mail, vec![])] {
-            assert_eq!(secrets(&action), expected.into_iter().collect(), "{action:?}");
-            assert!(action.encoded().is_ok());
+            assert_eq!(secret_names(&action), expected.into_iter().collect(), "{action:?}");
+            assert!(action.check_and_encode().is_ok());
         }
     }
 
     #[test]
     fn rules_see_the_address_that_the_client_would_dial() {
-        let refused = |action: &Action| activity(action, |activity| NamespaceRules::default().check(activity)).is_err();
+        let refused =
+            |action: &Action| with_activity(action, |activity| NamespaceRules::default().check(activity)).is_err();
         for (url, expected) in [
             ("http://169.254.169.254/latest", true),
             ("http://user@2852039166/", true),
@@ -459,10 +462,10 @@ mod tests {
         assert!(refused(&command(|command| command.user = Some("root".to_owned()))));
         assert!(!refused(&command(|_| {})));
         let rules = NamespaceRules {
-            mail_domains: AllowList::of(["b"]),
+            mail_domains: AllowList::from_names(["b"]),
             ..NamespaceRules::default()
         };
-        let allowed = |cc| activity(&mail(&["a@b"], &[cc], None, "s"), |activity| rules.check(activity)).is_ok();
+        let allowed = |cc| with_activity(&mail(&["a@b"], &[cc], None, "s"), |activity| rules.check(activity)).is_ok();
         assert!(allowed("c@b") && !allowed("c@d"));
     }
 
@@ -529,7 +532,7 @@ mod tests {
                 "action.queue",
             ),
         ] {
-            let encoded = action.encoded();
+            let encoded = action.check_and_encode();
             assert!(
                 matches!(&encoded, Err(Reject::Invalid { field: named, .. }) if named == field),
                 "{field}: {encoded:?}"
@@ -554,7 +557,11 @@ mod tests {
             (http(|http| http.method = "POST".to_owned()), Delivery::AtMostOnce),
             (http(keyed), Delivery::AtLeastOnce),
         ] {
-            assert_eq!(action.clone().encoded().unwrap().delivery, delivery, "{action:?}");
+            assert_eq!(
+                action.clone().check_and_encode().unwrap().delivery,
+                delivery,
+                "{action:?}"
+            );
         }
     }
 
@@ -565,8 +572,8 @@ mod tests {
             http.method = "GET".to_owned();
             http.timeout_ms = Some(HTTP_TIMEOUT_MS_DEFAULT);
         });
-        let encoded = sparse.encoded().unwrap();
-        assert_eq!(full.clone().encoded().as_ref(), Ok(&encoded));
+        let encoded = sparse.check_and_encode().unwrap();
+        assert_eq!(full.clone().check_and_encode().as_ref(), Ok(&encoded));
         assert_eq!(Action::decode(&encoded.bytes), Ok(full));
         // A field with the number 15, in the action and as another kind.
         let mut newer = encoded.bytes.clone();

@@ -57,7 +57,7 @@ pub fn http_status(kind: FailureKind) -> StatusCode {
 }
 
 /// Whether the same call, under the same request key, may succeed at another node or a little later.
-pub fn is_worth_another_try(kind: FailureKind) -> bool {
+pub fn is_retryable(kind: FailureKind) -> bool {
     treatment(kind).2
 }
 
@@ -83,7 +83,7 @@ pub fn not_leader(leader: Option<&str>) -> Failure {
 }
 
 /// Maps each refusal to its form on the wire.
-pub fn reject(reject: &Reject) -> Failure {
+pub fn failure_from_reject(reject: &Reject) -> Failure {
     let kind = match reject {
         Reject::NotFound { .. } | Reject::UnknownName { .. } => FailureKind::NotFound,
         Reject::NameTaken { .. } => FailureKind::NameTaken,
@@ -116,7 +116,7 @@ pub fn reject(reject: &Reject) -> Failure {
 }
 
 /// Returns the status that carries a failure: its code, its message, and the failure itself in a trailer.
-pub fn status(failure: &Failure) -> Status {
+pub fn status_from_failure(failure: &Failure) -> Status {
     let mut status = Status::new(code(failure.kind()), failure.message.clone());
     let encoded = MetadataValue::from_bytes(&failure.encode_to_vec());
     status.metadata_mut().insert_bin(metadata::FAILURE, encoded);
@@ -128,11 +128,11 @@ pub fn status(failure: &Failure) -> Status {
 
 /// Returns the status of a refusal.
 pub fn reject_status(refusal: &Reject) -> Status {
-    status(&reject(refusal))
+    status_from_failure(&failure_from_reject(refusal))
 }
 
 /// Returns the failure that a status carries; `None` when it comes from elsewhere (a proxy, the transport, another service).
-pub fn failure_of(status: &Status) -> Option<Failure> {
+pub fn failure_from_status(status: &Status) -> Option<Failure> {
     let failure = Failure::decode(status.metadata().get_bin(metadata::FAILURE)?.to_bytes().ok()?).ok()?;
     let kind = failure.kind();
     (kind != FailureKind::Unspecified && code(kind) == status.code()).then_some(failure)

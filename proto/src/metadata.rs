@@ -15,10 +15,10 @@ pub const ORIGIN: &str = "sched-origin";
 pub const ADDRESS: &str = "sched-address";
 /// Request metadata, whatever its value: a read of runs is answered by the node that is asked. It is as fresh as any, but only the leader
 /// knows the progress of running attempts. Callers use it to compare nodes.
-pub const HERE: &str = "sched-here";
+pub const LOCAL_READ: &str = "sched-here";
 /// Request metadata, whatever its value: a read is answered from the tables of the node that is asked, as they are. The node asks no quorum
 /// whether they are up to date, so there is an answer without one, too.
-pub const UNCONFIRMED: &str = "sched-unconfirmed";
+pub const UNCONFIRMED_READ: &str = "sched-unconfirmed";
 /// Request metadata of a worker's stream, whatever its value: the worker cannot reach the leader, so a follower passes the stream on.
 pub const RELAY: &str = "sched-relay";
 /// Request metadata: the caller's trace, as W3C's Trace Context defines it.
@@ -66,8 +66,8 @@ pub fn is_forwarded(metadata: &MetadataMap) -> bool {
 }
 
 /// Asks for the answer of the node that the call goes to.
-pub fn set_here(metadata: &mut MetadataMap) {
-    metadata.insert(HERE, MetadataValue::from_static("1"));
+pub fn set_local_read(metadata: &mut MetadataMap) {
+    metadata.insert(LOCAL_READ, MetadataValue::from_static("1"));
 }
 
 #[cfg(test)]

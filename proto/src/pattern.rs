@@ -11,7 +11,7 @@ const COMPILED_BYTES_MAX: usize = 1024 * 1024;
 ///
 /// # Errors
 /// Describes the problem, and what would be accepted.
-pub fn pattern(text: &str) -> Result<Regex, String> {
+pub fn compile_pattern(text: &str) -> Result<Regex, String> {
     let compiled = RegexBuilder::new(text)
         .size_limit(COMPILED_BYTES_MAX)
         .dfa_size_limit(COMPILED_BYTES_MAX)
@@ -30,11 +30,11 @@ mod tests {
 
     #[test]
     fn expressions_match_bytes_and_are_bounded() {
-        let ok = pattern("(?i)status: *ok").expect("compiles");
+        let ok = compile_pattern("(?i)status: *ok").expect("compiles");
         assert!(ok.is_match(b"\xff Status:  OK"));
         assert!(!ok.is_match(b"status: bad"));
         for bad in ["(", "a{1000}{1000}", "[z-a]"] {
-            let problem = pattern(bad).expect_err(bad);
+            let problem = compile_pattern(bad).expect_err(bad);
             assert!(
                 problem.contains(bad) && problem.contains("ok|done") && !problem.contains('\n'),
                 "{problem}"

@@ -7,7 +7,7 @@ use crate::v1;
 use bytes::Bytes;
 use sched_core::Reject;
 use sched_core::task::PolicySpec;
-use sched_core::text::{MASK, is_http_url, without_passwords};
+use sched_core::text::{MASK, is_http_url, mask_passwords};
 
 /// Stands for a hidden value.
 pub const HIDDEN: &str = "(hidden)";
@@ -19,7 +19,7 @@ const HIDDEN_JOB: &str = r#"{"spec":{"template":{"spec":{"containers":[{"image":
 const HIDDEN_CONTAINER: &str = r#""name":"(hidden)""#;
 
 /// Hides the values of a task's environment, headers, input and payload, and the addresses of webhooks and heartbeats.
-pub fn hide(task: &mut v1::TaskSpec) {
+pub fn redact(task: &mut v1::TaskSpec) {
     task.policy.iter_mut().for_each(hide_address);
     if let Some(action) = task.action.as_mut().and_then(|action| action.kind.as_mut()) {
         hide_values(action);
@@ -42,27 +42,27 @@ fn hide_address(policy: &mut v1::Param) {
 fn hide_values(action: &mut Action) {
     match action {
         Action::Command(action) => {
-            action.env.values_mut().for_each(hide_text);
+            action.env.values_mut().for_each(redact_text);
             hide_bytes(&mut action.stdin);
         }
         Action::Http(action) => {
-            action.url = without_passwords(&action.url);
+            action.url = mask_passwords(&action.url);
             action
                 .headers
                 .iter_mut()
-                .for_each(|header| hide_text(&mut header.value));
+                .for_each(|header| redact_text(&mut header.value));
             hide_bytes(&mut action.body);
         }
         Action::Sample(action) => hide_bytes(&mut action.payload),
         Action::Worker(action) => hide_bytes(&mut action.payload),
-        Action::Container(action) => action.env.values_mut().for_each(hide_text),
+        Action::Container(action) => action.env.values_mut().for_each(redact_text),
         Action::Kubernetes(action) => action.job = Bytes::from_static(HIDDEN_JOB.as_bytes()),
         Action::Mail(_) => {}
     }
 }
 
 /// Hides a text, unless it is empty.
-pub fn hide_text(value: &mut String) {
+pub fn redact_text(value: &mut String) {
     if !value.is_empty() {
         HIDDEN.clone_into(value);
     }
@@ -78,7 +78,7 @@ fn hide_bytes(value: &mut Bytes) {
 ///
 /// # Errors
 /// Names the field of a task document, and what is hidden in it.
-pub fn refuse(action: &Action, policy: &PolicySpec) -> Result<(), Reject> {
+pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Reject> {
     if let Some((name, _)) = policy.pairs().find(|(_, text)| text.ends_with(HIDDEN_URL)) {
         return Err(hidden(&format!("policy.{name}"), "the address"));
     }
@@ -108,7 +108,7 @@ pub fn refuse(action: &Action, policy: &PolicySpec) -> Result<(), Reject> {
 ///
 /// # Errors
 /// Names the parameter.
-pub fn refuse_in_params(params: &[(String, String)]) -> Result<(), Reject> {
+pub fn check_params_not_redacted(params: &[(String, String)]) -> Result<(), Reject> {
     let pairs = params.iter().map(|(name, value)| (name, value));
     named("params", pairs).map_or(Ok(()), Err)
 }
@@ -143,8 +143,10 @@ mod tests {
 
     fn refusal(task: &v1::TaskSpec) -> Option<String> {
         let action = task.action.as_ref().and_then(|action| action.kind.as_ref()).unwrap();
-        let policy = PolicySpec::read(task.policy.iter().map(|param| (&param.key, &param.value))).unwrap();
-        refuse(action, &policy).err().map(|reject| reject.to_string())
+        let policy = PolicySpec::parse(task.policy.iter().map(|param| (&param.key, &param.value))).unwrap();
+        check_not_redacted(action, &policy)
+            .err()
+            .map(|reject| reject.to_string())
     }
 
     fn task(action: Action) -> v1::TaskSpec {
@@ -244,7 +246,7 @@ mod tests {
             ),
         ] {
             assert_eq!(refusal(&task), None, "{task:?}");
-            hide(&mut task);
+            redact(&mut task);
             let refusal = refusal(&task).unwrap();
             assert!(refusal.starts_with(expected), "{refusal}");
         }
@@ -253,16 +255,16 @@ mod tests {
     #[test]
     fn a_task_with_a_hidden_job_can_be_read() {
         let mut task = task(Action::Kubernetes(KubernetesAction { job: "key".into() }));
-        hide(&mut task);
+        redact(&mut task);
         let action = task.action.and_then(|action| action.kind).unwrap();
-        assert!(action.encoded().is_ok());
+        assert!(action.check_and_encode().is_ok());
     }
 
     #[test]
     fn hidden_parameters_are_refused() {
         let params = |value: &str| [("key".to_owned(), value.to_owned())];
-        assert!(refuse_in_params(&params("large")).is_ok());
-        let refusal = refuse_in_params(&params(HIDDEN)).unwrap_err().to_string();
+        assert!(check_params_not_redacted(&params("large")).is_ok());
+        let refusal = check_params_not_redacted(&params(HIDDEN)).unwrap_err().to_string();
         assert!(
             refusal.starts_with("params: the value of \"key\" is hidden"),
             "{refusal}"

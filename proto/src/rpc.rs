@@ -7,7 +7,7 @@ use http::uri::PathAndQuery;
 use prost::Message;
 use sched_core::Reject;
 use sched_core::call::Call;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
 use tonic::codegen::StdError;
@@ -87,7 +87,7 @@ impl PagedRpc for v1::ListTokensRequest {
 
     fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Reject> {
         let after = if cursor.is_empty() { Ok(0) } else { cursor.parse() };
-        let invalid = |_| Reject::invalid("cursor", format!("{:?} is not a number", shortened(&cursor)));
+        let invalid = |_| Reject::invalid("cursor", format!("{:?} is not a number", truncate_for_message(&cursor)));
         (self.limit, self.after) = (limit, after.map_err(invalid)?);
         Ok(())
     }

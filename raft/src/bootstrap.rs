@@ -13,7 +13,7 @@ use crate::core::Core;
 use crate::error::RaftError;
 use crate::join;
 use crate::net::wire;
-use crate::role::Bootstrap;
+use crate::role::BootstrapState;
 use crate::types::Addresses;
 use sched_core::codec::{self, Kind};
 use sched_core::text::hex;
@@ -75,7 +75,7 @@ impl Agreement {
 
 /// Loads the agreement from the data folder.
 pub(crate) fn load(core: &Core) -> Result<(), RaftError> {
-    let Some(bytes) = core.data.read_formation()? else {
+    let Some(bytes) = core.data.read_bootstrap_agreement()? else {
         return Ok(());
     };
     let agreement = Agreement::decode(&bytes).map_err(|e| RaftError::Data {
@@ -101,7 +101,7 @@ pub(crate) fn has_lost_log(core: &Core) -> bool {
 }
 
 fn save(core: &Core, agreement: Agreement) -> Result<(), RaftError> {
-    core.data.save_formation(&agreement.encode())?;
+    core.data.save_bootstrap_agreement(&agreement.encode())?;
     *core.agreed.lock() = Some(agreement);
     Ok(())
 }
@@ -116,12 +116,12 @@ pub(crate) async fn run(core: Arc<Core>) {
     match entered {
         Ok(cluster) => {
             tracing::info!(node = core.node, cluster = %hex(&cluster), "belongs to a cluster");
-            core.bootstrap.send_replace(Bootstrap::Done { cluster });
+            core.bootstrap.send_replace(BootstrapState::Done { cluster });
             join::maintain_membership(&core).await;
         }
         Err(error) => {
             tracing::error!(node = core.node, %error, "cluster bootstrap failed");
-            core.bootstrap.send_replace(Bootstrap::Failed {
+            core.bootstrap.send_replace(BootstrapState::Failed {
                 reason: error.to_string(),
             });
         }
@@ -436,7 +436,7 @@ fn report_waiting(core: &Core, round: u32, waiting: Vec<String>) {
         tracing::info!(node = core.node, waiting = %waiting.join("; "), "waiting for the initial members");
     }
     core.bootstrap.send_if_modified(|bootstrap| {
-        let now = Bootstrap::Waiting { waiting };
+        let now = BootstrapState::Waiting { waiting };
         let changed = *bootstrap != now;
         *bootstrap = now;
         changed

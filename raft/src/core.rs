@@ -12,7 +12,7 @@ use crate::net::wire::StreamAppendResult;
 use crate::options::Options;
 use crate::proposer::Queue;
 use crate::reads::Reads;
-use crate::role::{Bootstrap, Leader, Role};
+use crate::role::{BootstrapState, Leader, Role};
 use crate::shared::Board;
 use crate::types::{Addresses, Runtime, StoredMembership, TypeConfig};
 use crate::views::Views;
@@ -52,7 +52,7 @@ pub(crate) struct Core {
     pub(crate) queue: Queue,
     pub(crate) reads: Reads,
     pub(crate) roles: watch::Sender<Role>,
-    pub(crate) bootstrap: watch::Sender<Bootstrap>,
+    pub(crate) bootstrap: watch::Sender<BootstrapState>,
     /// The durable agreement of the initial members.
     pub(crate) agreed: Mutex<Option<Agreement>>,
     pub(crate) faults: FaultCell,

@@ -22,7 +22,7 @@ use openraft::network::RPCOption;
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{RaftNetworkV2, ServerState};
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::hash::stable;
+use sched_core::hash::stable_hash;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -245,7 +245,7 @@ impl Timers {
 /// Sends heartbeats while this node leads, and asks for votes when it has waited long enough.
 pub(crate) async fn run(core: Arc<Core>) {
     let timers = &core.timers;
-    let draw = |before: u64| stable(&before.to_le_bytes()) >> 8;
+    let draw = |before: u64| stable_hash(&before.to_le_bytes()) >> 8;
     let mut random = draw(core.options.seed);
     let (mut rounds, mut acked, mut next) = (FuturesUnordered::new(), None, Instant::now());
     loop {

@@ -4,7 +4,7 @@ use crate::net::{CALL_TIMEOUT, DIAL_TIMEOUT};
 use sched_proto::peer::enter_reply::Outcome;
 use sched_proto::peer::entrance_client::EntranceClient;
 use sched_proto::peer::{ClusterKeys, EnterRequest, NotLeader};
-use sched_trust::{NodeCertificate, Peer, Trusted, Untrusted};
+use sched_trust::{NodeCertificate, Peer, TrustAnchor, UntrustedServerError};
 use std::error::Error;
 use std::net::IpAddr;
 use tonic::{Code, Status};
@@ -17,7 +17,7 @@ pub trait KeyHolder: Send + Sync {
     ///
     /// # Errors
     /// The token is not valid, or this could not be decided.
-    async fn accept(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status>;
+    async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status>;
 
     /// Returns the valid cluster keys with their certificates in PEM, by epoch.
     fn keys(&self) -> Vec<(u32, String)>;
@@ -25,7 +25,7 @@ pub trait KeyHolder: Send + Sync {
 
 /// Why a node has not got the cluster key.
 #[derive(Debug, thiserror::Error)]
-pub enum EnterError {
+pub enum EnrollError {
     /// The cluster gives this node no key, or the server does not belong to it. Another attempt has the same result.
     #[error("{address}: {problem}")]
     Refused {
@@ -49,13 +49,13 @@ pub enum EnterError {
 /// The certificate proves which key this node has. A member needs no `token`.
 ///
 /// # Errors
-/// See [`EnterError`].
-pub async fn enter(
+/// See [`EnrollError`].
+pub async fn enroll(
     address: &str,
-    trusted: Trusted,
+    trusted: TrustAnchor,
     certificate: &NodeCertificate,
     token: &str,
-) -> Result<Vec<(u32, String)>, EnterError> {
+) -> Result<Vec<(u32, String)>, EnrollError> {
     let leader = match ask(address, trusted, certificate, token).await? {
         Answer::Keys(keys) => return Ok(keys),
         Answer::Leader(leader) => leader,
@@ -74,16 +74,19 @@ enum Answer {
 
 async fn ask(
     address: &str,
-    trusted: Trusted,
+    trusted: TrustAnchor,
     certificate: &NodeCertificate,
     token: &str,
-) -> Result<Answer, EnterError> {
+) -> Result<Answer, EnrollError> {
     let endpoint = sched_trust::endpoint(address, trusted, Some(certificate), DIAL_TIMEOUT);
     let endpoint = endpoint.map_err(|e| refused(address, e.to_string()))?;
-    let channel = endpoint.connect().await.map_err(|e| match Untrusted::find(&e) {
-        Some(reason) => refused(address, reason.to_string()),
-        None => unavailable(address, &root(&e)),
-    })?;
+    let channel = endpoint
+        .connect()
+        .await
+        .map_err(|e| match UntrustedServerError::find_in_error_chain(&e) {
+            Some(reason) => refused(address, reason.to_string()),
+            None => unavailable(address, &root(&e)),
+        })?;
     let request = EnterRequest {
         token: token.to_owned(),
     };
@@ -101,7 +104,7 @@ async fn ask(
 }
 
 /// Returns the error for a call that has failed. Only these codes are the cluster's decision.
-fn failed(address: &str, status: &Status) -> EnterError {
+fn failed(address: &str, status: &Status) -> EnrollError {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument | Code::FailedPrecondition => {
             refused(address, status.message().to_owned())
@@ -115,13 +118,13 @@ fn failed(address: &str, status: &Status) -> EnterError {
     }
 }
 
-fn refused(address: &str, problem: String) -> EnterError {
+fn refused(address: &str, problem: String) -> EnrollError {
     let address = address.to_owned();
-    EnterError::Refused { address, problem }
+    EnrollError::Refused { address, problem }
 }
 
-fn unavailable(address: &str, problem: &str) -> EnterError {
-    EnterError::Unavailable {
+fn unavailable(address: &str, problem: &str) -> EnrollError {
+    EnrollError::Unavailable {
         address: address.to_owned(),
         problem: problem.to_owned(),
     }
@@ -143,7 +146,7 @@ mod tests {
     #[test]
     fn the_port_for_clients_is_recognized() {
         let error = failed("node1:7400", &Status::unimplemented("unknown method"));
-        assert!(matches!(error, EnterError::Refused { .. }), "{error:?}");
+        assert!(matches!(error, EnrollError::Refused { .. }), "{error:?}");
         assert!(error.to_string().contains("--peer-listen"), "{error}");
     }
 }

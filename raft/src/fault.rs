@@ -25,7 +25,7 @@ impl FaultCell {
     }
 
     /// Records the failure if it is the first, and returns it as the [`io::Error`] that openraft expects.
-    pub(crate) fn note(&self, error: impl Display) -> io::Error {
+    pub(crate) fn record(&self, error: impl Display) -> io::Error {
         let text = error.to_string();
         let _ = self.first.set(text.clone());
         io::Error::other(text)

@@ -5,7 +5,7 @@ use crate::core::Core;
 use crate::error::RaftError;
 use crate::net::wire;
 use crate::reads;
-use crate::role::Bootstrap;
+use crate::role::BootstrapState;
 use crate::types::{Addresses, TypeConfig};
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError as CoreError};
@@ -72,7 +72,7 @@ fn report_waiting(core: &Core, round: u32, waiting: Vec<String>) {
     if round.is_multiple_of(ROUNDS_PER_LOG_LINE) {
         tracing::info!(node = core.node, waiting = %waiting.join("; "), "waiting to join the cluster");
     }
-    core.bootstrap.send_replace(Bootstrap::Waiting { waiting });
+    core.bootstrap.send_replace(BootstrapState::Waiting { waiting });
 }
 
 /// Sends join requests to the configured members, and to the leader they name, until this node is a member.
@@ -187,7 +187,7 @@ async fn admit(core: &Core, sender: &Peer, request: &JoinRequest) -> Result<Memb
     if core.refusal_log.should_log(node) {
         tracing::warn!(node, address, "a removed node was started again");
     }
-    core.returned.note(node, address);
+    core.returned.record(node, address);
     Ok(MemberStatus::Removed)
 }
 

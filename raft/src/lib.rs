@@ -76,13 +76,13 @@ mod types;
 mod views;
 mod watch;
 
-pub use enroll::{EnterError, KeyHolder, enter};
+pub use enroll::{EnrollError, KeyHolder, enroll};
 pub use error::{Fatal, ProposeError, RaftError};
 pub use options::{
     Apply, Clock, ELECTION_TIMEOUT_MS_DEFAULT, FATAL_EXIT_CODE, FatalHook, HEARTBEAT_MS_DEFAULT, Options,
 };
 pub use proposer::{FairQueue, Origin, Ticket};
 pub use replica::Replica;
-pub use restore::found_cluster;
-pub use role::{Bootstrap, Leader, Member, Metrics, Role};
-pub use transport::{Channel, Identity, Network, Remote, Tcp};
+pub use restore::create_cluster_from_restore;
+pub use role::{BootstrapState, Leader, Member, Metrics, Role};
+pub use transport::{Channel, Identity, Network, RemoteEnd, Tcp};

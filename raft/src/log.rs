@@ -63,11 +63,11 @@ impl Log {
         let records = if from + RECENT_ENTRIES < *self.end.borrow() {
             let store = self.store.clone();
             let read = offload(move || store.read(from, to, READ_BYTES_MAX)).await;
-            read.map_err(|e| self.faults.note(e))?
+            read.map_err(|e| self.faults.record(e))?
         } else {
             self.store.read(from, to, READ_BYTES_MAX)
         };
-        let records = records.map_err(|e| self.faults.note(e))?;
+        let records = records.map_err(|e| self.faults.record(e))?;
         records
             .into_iter()
             .map(|(index, record)| self.decode(index, record))
@@ -83,7 +83,8 @@ impl Log {
     }
 
     fn damaged(&self, index: u64, problem: &dyn std::fmt::Display) -> io::Error {
-        self.faults.note(self.store.damaged_entry(index, &problem.to_string()))
+        self.faults
+            .record(self.store.damaged_entry_error(index, &problem.to_string()))
     }
 
     /// Limits `range` to indexes that the log may hold, as a half-open range.
@@ -139,7 +140,7 @@ impl RaftLogReader<TypeConfig> for Log {
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         let vote = self.store.vote().map(|bytes| decode_vote(&bytes)).transpose();
-        let vote = vote.map_err(|e| self.faults.note(format!("the stored vote is damaged: {e}")))?;
+        let vote = vote.map_err(|e| self.faults.record(format!("the stored vote is damaged: {e}")))?;
         self.timers.vote_read(vote);
         Ok(vote)
     }
@@ -154,7 +155,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let purged = self.store.purged().map(|p| id_of(&p));
-        let last = self.store.last_entry().map_err(|e| self.faults.note(e))?;
+        let last = self.store.last_entry().map_err(|e| self.faults.record(e))?;
         let last = last
             .map(|(index, record)| self.decode(index, record))
             .transpose()?
@@ -172,12 +173,15 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let write = async { self.store.save_vote(encode_vote(vote)).await };
-        self.timers.voting(*vote, write).await.map_err(|e| self.faults.note(e))
+        self.timers
+            .voting(*vote, write)
+            .await
+            .map_err(|e| self.faults.record(e))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let committed = committed.map(|id| position_of(&id));
-        self.store.save_committed(committed).map_err(|e| self.faults.note(e))
+        self.store.save_committed(committed).map_err(|e| self.faults.record(e))
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -193,7 +197,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.sizes.appended(&records);
         let faults = self.faults.clone();
         let done = move |result: Result<(), sched_storage::StorageError>| {
-            callback.io_completed(result.map_err(|e| faults.note(e)));
+            callback.io_completed(result.map_err(|e| faults.record(e)));
         };
         let end = records.last().map(|(index, _)| *index);
         self.store.append(records, Box::new(done));
@@ -207,14 +211,14 @@ impl RaftLogStorage<TypeConfig> for Log {
         let last = last.map(|id| id.index());
         self.sizes.truncated(last);
         self.end.send_replace(last.unwrap_or(0));
-        self.store.truncate_after(last).await.map_err(|e| self.faults.note(e))
+        self.store.truncate_after(last).await.map_err(|e| self.faults.record(e))
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.sizes.purged(upto.index());
         // Consensus would stand still until the disk has synced. Nothing relies on that: later writes follow this one, and fail if it does.
         let written = self.store.purge(position_of(&upto)).now_or_never();
-        written.unwrap_or(Ok(())).map_err(|e| self.faults.note(e))
+        written.unwrap_or(Ok(())).map_err(|e| self.faults.record(e))
     }
 }
 

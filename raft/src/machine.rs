@@ -18,8 +18,8 @@ use openraft::{EntryPayload, OptionalSend};
 use sched_core::apply::Position;
 use sched_core::codec::{self, Kind};
 use sched_core::command::{Effect, Entry};
-use sched_core::tables::{Changes, Staged};
-use sched_storage::{Applied, ReceivedSnapshot, SnapshotReader, Snapshots, StateView, StorageError, offload};
+use sched_core::tables::{Changes, StagedView};
+use sched_storage::{AppliedState, ReceivedSnapshot, SnapshotReader, Snapshots, StateView, StorageError, offload};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -94,8 +94,8 @@ impl Machine {
 
     /// Reads the applied position and the members, at the start and after the tables were replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
-        let applied = self.views.state().applied().map_err(|e| self.faults.note(e))?;
-        self.members = members_of(&applied).map_err(|e| self.faults.note(e))?;
+        let applied = self.views.state().applied().map_err(|e| self.faults.record(e))?;
+        self.members = members_of(&applied).map_err(|e| self.faults.record(e))?;
         self.publish_removed();
         let last = applied.last.as_ref().map(id_of);
         if let Some(last) = &last {
@@ -127,7 +127,7 @@ impl Machine {
                     .await?
             }
         };
-        let done = done.map_err(|e| self.faults.note(e))?;
+        let done = done.map_err(|e| self.faults.record(e))?;
         let counters = &self.board.counters;
         counters.applied_entries.add(done.replies.len());
         counters.applied_items.add(done.items);
@@ -154,7 +154,7 @@ impl Machine {
         if batch.bytes > IN_PLACE_BYTES_MAX {
             return None;
         }
-        let view = self.views.state().view_without_waiting()?;
+        let view = self.views.state().nonblocking_view()?;
         let stage = |view| stage(view, self.apply, self.members.clone(), &batch.entries).ok();
         catch_unwind(AssertUnwindSafe(|| with_limit(view, IN_PLACE_READS_MAX, stage))).ok()??
     }
@@ -163,14 +163,14 @@ impl Machine {
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, io::Error> {
         offload(work)
             .await
-            .map_err(|e| self.faults.note(format!("a task on the tables failed: {e}")))
+            .map_err(|e| self.faults.record(format!("a task on the tables failed: {e}")))
     }
 }
 
 /// Returns a stored snapshot in openraft's form.
 fn snapshot_of(reader: Arc<dyn SnapshotReader>, faults: &FaultCell) -> Result<Snapshot, io::Error> {
     Ok(Snapshot {
-        meta: meta_of(&reader.manifest().applied).map_err(|e| faults.note(e))?,
+        meta: meta_of(&reader.manifest().applied).map_err(|e| faults.record(e))?,
         snapshot: SnapshotData::Stored(reader),
     })
 }
@@ -183,7 +183,7 @@ fn stage(
     entries: &[LogEntry],
 ) -> Result<(Changes, AppliedBatch), ApplyError> {
     let last = entries.last().ok_or(ApplyError::Empty)?.id();
-    let mut staged = Staged::new(view);
+    let mut staged = StagedView::new(view);
     let mut effects = Vec::new();
     let mut replies = Vec::with_capacity(entries.len());
     let mut items = 0;
@@ -222,7 +222,7 @@ fn stage(
 
 /// Writes the changes of a batch, with its position.
 fn write(views: &Views, (changes, done): (Changes, AppliedBatch)) -> Result<AppliedBatch, ApplyError> {
-    let applied = Applied {
+    let applied = AppliedState {
         last: Some(position_of(&done.last)),
         membership: encode_members(&done.members),
     };
@@ -246,14 +246,14 @@ enum ApplyError {
 }
 
 /// Returns openraft's metadata for the applied position of tables or a snapshot.
-pub(crate) fn meta_of(applied: &Applied) -> Result<SnapshotMeta, String> {
+pub(crate) fn meta_of(applied: &AppliedState) -> Result<SnapshotMeta, String> {
     Ok(SnapshotMeta {
         last_log_id: applied.last.as_ref().map(id_of),
         last_membership: members_of(applied)?.current,
     })
 }
 
-fn members_of(applied: &Applied) -> Result<Members, String> {
+fn members_of(applied: &AppliedState) -> Result<Members, String> {
     let members = decode_members(&applied.membership);
     members.map_err(|e| format!("the membership stored with the tables is damaged: {e}"))
 }
@@ -310,7 +310,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             };
             views.change(|| received.install())
         });
-        let info = installed.await?.map_err(|e| self.faults.note(e))?;
+        let info = installed.await?.map_err(|e| self.faults.record(e))?;
         self.reload()?;
         self.board.counters.snapshots_installed.add(1);
         tracing::info!(snapshot = %info.id, bytes = info.total_bytes, last = ?meta.last_log_id, "snapshot installed");
@@ -359,8 +359,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let snapshots = self.snapshots.clone();
         let reader = offload(move || snapshots.build())
             .await
-            .map_err(|e| self.faults.note(e))?
-            .map_err(|e| self.faults.note(e))?;
+            .map_err(|e| self.faults.record(e))?
+            .map_err(|e| self.faults.record(e))?;
         self.board.counters.snapshots_built.add(1);
         let info = reader.manifest().info();
         tracing::info!(snapshot = %info.id, bytes = info.total_bytes, last = ?info.applied.index(), "snapshot built");

@@ -6,7 +6,7 @@ use crate::transport::Network;
 use sched_core::apply::{Position, apply_entry};
 use sched_core::command::{Entry, Outcome};
 use sched_core::limits::NAME_BYTES_MAX;
-use sched_core::tables::Staged;
+use sched_core::tables::StagedView;
 use sched_core::{Fault, Timestamp};
 use sched_storage::StateView;
 use std::collections::hash_map::RandomState;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
 /// State machine: applies one log entry to the tables.
-pub type Apply = fn(&mut Staged<StateView>, Position, &Entry) -> Result<Vec<Outcome>, Fault>;
+pub type Apply = fn(&mut StagedView<StateView>, Position, &Entry) -> Result<Vec<Outcome>, Fault>;
 
 /// Callback for a fatal failure, called once.
 pub type FatalHook = Arc<dyn Fn(&Fatal) + Send + Sync>;

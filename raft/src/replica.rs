@@ -16,7 +16,7 @@ use crate::net::service::Service;
 use crate::options::Options;
 use crate::proposer::{self, Lane, Origin, Queue};
 use crate::reads::{self, Reads, Rounds};
-use crate::role::{Bootstrap, Member, Metrics, Role};
+use crate::role::{BootstrapState, Member, Metrics, Role};
 use crate::shared::Board;
 use crate::types::Runtime;
 use crate::views::Views;
@@ -132,7 +132,7 @@ impl Replica {
     }
 
     /// Waits until a leader has reached this node since its start, and its tables hold everything that was acknowledged until then.
-    pub async fn caught_up(&self) {
+    pub async fn wait_caught_up(&self) {
         reads::catch_up(&self.core).await;
     }
 
@@ -162,7 +162,7 @@ impl Replica {
     }
 
     /// Returns a watch of the bootstrap progress.
-    pub fn bootstrap(&self) -> watch::Receiver<Bootstrap> {
+    pub fn bootstrap(&self) -> watch::Receiver<BootstrapState> {
         self.core.bootstrap.subscribe()
     }
 
@@ -172,10 +172,10 @@ impl Replica {
     /// The bootstrap failed, the replica stopped, or the timeout expired.
     pub async fn wait_bootstrapped(&self, timeout: Duration) -> Result<(), RaftError> {
         let mut bootstrap = self.core.bootstrap.subscribe();
-        let ended = bootstrap.wait_for(|bootstrap| !matches!(bootstrap, Bootstrap::Waiting { .. }));
+        let ended = bootstrap.wait_for(|bootstrap| !matches!(bootstrap, BootstrapState::Waiting { .. }));
         tokio::select! {
             ended = ended => match ended.as_deref() {
-                Ok(Bootstrap::Failed { reason }) => Err(RaftError::Bootstrap(reason.clone())),
+                Ok(BootstrapState::Failed { reason }) => Err(RaftError::Bootstrap(reason.clone())),
                 Ok(_) => Ok(()),
                 Err(_) => Err(stopped()),
             },
@@ -187,7 +187,7 @@ impl Replica {
     }
 
     /// Waits until this node learns that it was removed from the cluster. The removal is final: the owner must stop the node.
-    pub async fn removed(&self) {
+    pub async fn wait_removed(&self) {
         self.core.removed.cancelled().await;
     }
 
@@ -197,7 +197,7 @@ impl Replica {
     }
 
     /// Returns the removed nodes that were started again within the last hour, with their addresses.
-    pub fn returned(&self) -> Vec<(NodeId, String)> {
+    pub fn restarted_removed_nodes(&self) -> Vec<(NodeId, String)> {
         self.core.returned.list()
     }
 
@@ -207,7 +207,7 @@ impl Replica {
     }
 
     /// Whether the members know this node's current addresses. After its addresses have changed, a node reports them to the leader.
-    pub fn is_reached_by_members(&self) -> bool {
+    pub fn is_own_address_published(&self) -> bool {
         self.core.is_membership_current()
     }
 
@@ -238,8 +238,8 @@ impl Replica {
     ///
     /// # Errors
     /// No voter took over within `timeout`.
-    pub async fn hand_over(&self, timeout: Duration) -> Result<(), RaftError> {
-        transfer::hand_over(&self.core, timeout).await
+    pub async fn transfer_leadership(&self, timeout: Duration) -> Result<(), RaftError> {
+        transfer::transfer_leadership(&self.core, timeout).await
     }
 
     /// Adds a node as a learner, or updates the address of a member.
@@ -269,7 +269,7 @@ impl Replica {
     }
 
     /// Whether a change of voters is half done, so that both the old and the new ones vote (joint consensus).
-    pub fn is_joint(&self) -> bool {
+    pub fn is_joint_consensus(&self) -> bool {
         self.core.membership().membership().get_joint_config().len() > 1
     }
 
@@ -421,8 +421,8 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
     let raft = Runtime::scope(options.seed, raft).await.map_err(|e| start_error(&e))?;
     let (reads, rounds) = Reads::new();
     let bootstrap = match identity.cluster {
-        Some(cluster) => Bootstrap::Done { cluster },
-        None => Bootstrap::Waiting { waiting: Vec::new() },
+        Some(cluster) => BootstrapState::Done { cluster },
+        None => BootstrapState::Waiting { waiting: Vec::new() },
     };
     let core = Core {
         node,

@@ -2,7 +2,7 @@
 
 use crate::record::{Members, encode_members, encode_vote, id_of};
 use crate::types::{Addresses, Membership, StoredMembership, Vote};
-use sched_storage::{Applied, Group, LogPosition, Storage, StorageError};
+use sched_storage::{AppliedState, Group, LogPosition, Storage, StorageError};
 use sched_trust::KeyHash;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ const UNKNOWN: &str = "localhost:1";
 ///
 /// # Errors
 /// The folder belongs to a cluster already, or cannot be written.
-pub async fn found_cluster(
+pub async fn create_cluster_from_restore(
     data: &dyn Storage,
     group: &Group,
     cluster: [u8; 16],
@@ -42,7 +42,7 @@ pub async fn found_cluster(
         current: StoredMembership::new(Some(id_of(&begin)), membership),
         removed: Vec::new(),
     };
-    let applied = Applied {
+    let applied = AppliedState {
         last: Some(begin),
         membership: encode_members(&members),
     };

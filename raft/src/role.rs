@@ -50,7 +50,7 @@ pub struct Member {
 
 /// Progress of the cluster bootstrap.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Bootstrap {
+pub enum BootstrapState {
     /// The node waits for other members.
     Waiting {
         /// One line per missing member: its address and the reason.

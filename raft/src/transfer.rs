@@ -11,7 +11,7 @@ use tokio::time::Instant;
 const TRY_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// See [`crate::Replica::hand_over`].
-pub(crate) async fn hand_over(core: &Core, timeout: Duration) -> Result<(), RaftError> {
+pub(crate) async fn transfer_leadership(core: &Core, timeout: Duration) -> Result<(), RaftError> {
     let deadline = Instant::now() + timeout;
     let mut roles = core.roles.subscribe();
     let mut turn = 0;

@@ -173,7 +173,7 @@ impl View for Limited {
 mod tests {
     use super::*;
     use sched_core::tables::{Change, Changes, MemTables};
-    use sched_storage::{Applied, StorageError};
+    use sched_storage::{AppliedState, StorageError};
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     /// Tables in memory that count what is read.
@@ -201,20 +201,20 @@ mod tests {
     }
 
     impl StateStore for Store {
-        fn write(&self, changes: Changes, _: &Applied) -> Result<(), StorageError> {
+        fn write(&self, changes: Changes, _: &AppliedState) -> Result<(), StorageError> {
             self.tables.lock().write(changes);
             Ok(())
         }
 
-        fn applied(&self) -> Result<Applied, StorageError> {
-            Ok(Applied::default())
+        fn applied(&self) -> Result<AppliedState, StorageError> {
+            Ok(AppliedState::default())
         }
 
         fn view(&self) -> StateView {
             Box::new(Counting(self.tables.lock().clone(), self.reads.clone()))
         }
 
-        fn view_without_waiting(&self) -> Option<StateView> {
+        fn nonblocking_view(&self) -> Option<StateView> {
             None
         }
     }
@@ -225,7 +225,7 @@ mod tests {
             key: vec![1],
             value: value.to_vec(),
         }];
-        views.change(|| views.state().write(changes, &Applied::default()).unwrap());
+        views.change(|| views.state().write(changes, &AppliedState::default()).unwrap());
     }
 
     #[test]

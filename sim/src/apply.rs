@@ -6,16 +6,16 @@ use sched_core::Fault;
 use sched_core::apply::{Position, apply_entry};
 use sched_core::codec::{Kind, encode};
 use sched_core::command::{Command, Entry, Item, Outcome};
-use sched_core::ids::{RunId, TaskId, Token};
+use sched_core::ids::{AttemptToken, RunId, TaskId};
 use sched_core::run::Run;
-use sched_core::tables::{Key, Meta, Staged, Table, View, Waiting, read_record};
+use sched_core::tables::{Key, Meta, StagedView, Table, View, WaitingEntry, read_record};
 use sched_core::task::{NextRun, TaskStatus};
 
 /// Operations of the spool that are reversed at once.
 const REVERSED_MAX: u64 = 64;
 
 /// Applies an entry as the product does, or as the current mutant does.
-pub(crate) fn apply<V: View>(staged: &mut Staged<V>, at: Position, entry: &Entry) -> Result<Vec<Outcome>, Fault> {
+pub(crate) fn apply<V: View>(staged: &mut StagedView<V>, at: Position, entry: &Entry) -> Result<Vec<Outcome>, Fault> {
     let Some(mutant) = env().mutant else {
         return apply_entry(staged, at, entry);
     };
@@ -42,12 +42,12 @@ pub(crate) fn apply<V: View>(staged: &mut Staged<V>, at: Position, entry: &Entry
     Ok(outcomes)
 }
 
-fn current<V: View>(staged: &Staged<V>, run: RunId, named: Token) -> Result<Token, Fault> {
+fn current<V: View>(staged: &StagedView<V>, run: RunId, named: AttemptToken) -> Result<AttemptToken, Fault> {
     let run: Option<Run> = read_record(staged, &Key::Run(run), Kind::Run)?;
     Ok(run.and_then(|run| run.state.holder()).map_or(named, |(token, _)| token))
 }
 
-fn ignore_token<V: View>(staged: &Staged<V>, item: &mut Item) -> Result<(), Fault> {
+fn ignore_token<V: View>(staged: &StagedView<V>, item: &mut Item) -> Result<(), Fault> {
     if let Command::Complete { run, token, .. } | Command::Nack { run, token, .. } = &mut item.command {
         *token = current(staged, *run, *token)?;
     }
@@ -61,7 +61,7 @@ fn drains(entry: &Entry) -> bool {
         .any(|item| matches!(item.command, Command::Drain { .. }))
 }
 
-fn reverse_spool<V: View>(staged: &mut Staged<V>) -> Result<(), Fault> {
+fn reverse_spool<V: View>(staged: &mut StagedView<V>) -> Result<(), Fault> {
     let meta: Meta = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     let last = meta.spool_tail.min(meta.spool_head + REVERSED_MAX);
     let mut values = Vec::new();
@@ -74,7 +74,7 @@ fn reverse_spool<V: View>(staged: &mut Staged<V>) -> Result<(), Fault> {
     Ok(())
 }
 
-fn cursors<V: View>(staged: &Staged<V>, entry: &Entry) -> Result<Vec<(TaskId, NextRun)>, Fault> {
+fn cursors<V: View>(staged: &StagedView<V>, entry: &Entry) -> Result<Vec<(TaskId, NextRun)>, Fault> {
     let mut found = Vec::new();
     for item in &entry.items {
         let Command::Fire { items, .. } = &item.command else {
@@ -89,7 +89,7 @@ fn cursors<V: View>(staged: &Staged<V>, entry: &Entry) -> Result<Vec<(TaskId, Ne
 }
 
 /// Resets a task's next run time, in its record and in the waiting queue.
-fn move_back<V: View>(staged: &mut Staged<V>, task: TaskId, next: NextRun) -> Result<(), Fault> {
+fn move_back<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextRun) -> Result<(), Fault> {
     let status: Option<TaskStatus> = read_record(staged, &Key::Status(task), Kind::TaskStatus)?;
     let Some(mut status) = status else { return Ok(()) };
     let (NextRun::At(old), NextRun::At(new)) = (next, status.next) else {
@@ -100,7 +100,7 @@ fn move_back<V: View>(staged: &mut Staged<V>, task: TaskId, next: NextRun) -> Re
         || staged
             .get(
                 Table::Waiting,
-                &Key::Waiting(priority, new, Waiting::Task(task)).encode(),
+                &Key::Waiting(priority, new, WaitingEntry::Task(task)).encode(),
             )?
             .is_none()
     {
@@ -109,11 +109,11 @@ fn move_back<V: View>(staged: &mut Staged<V>, task: TaskId, next: NextRun) -> Re
     status.next = next;
     staged.delete(
         Table::Waiting,
-        Key::Waiting(priority, new, Waiting::Task(task)).encode(),
+        Key::Waiting(priority, new, WaitingEntry::Task(task)).encode(),
     );
     staged.put(
         Table::Waiting,
-        Key::Waiting(priority, old, Waiting::Task(task)).encode(),
+        Key::Waiting(priority, old, WaitingEntry::Task(task)).encode(),
         Vec::new(),
     );
     staged.put(

@@ -70,13 +70,13 @@ impl Storage for DataDir {
         }
     }
 
-    fn save_formation(&self, bytes: &[u8]) -> Result<()> {
+    fn save_bootstrap_agreement(&self, bytes: &[u8]) -> Result<()> {
         self.alive()?;
         self.disk.kept().formation = Some(bytes.to_vec());
         Ok(())
     }
 
-    fn read_formation(&self) -> Result<Option<Vec<u8>>> {
+    fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>> {
         Ok(self.disk.kept().formation.clone())
     }
 

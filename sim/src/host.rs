@@ -11,7 +11,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::{NodeId, Timestamp};
-use sched_raft::{Bootstrap, Options, Replica};
+use sched_raft::{BootstrapState, Options, Replica};
 use sched_trust::{ClusterKey, TrustError};
 use schednode::clock::Clock;
 use schednode::config::{Config, Settings};
@@ -118,10 +118,10 @@ impl Host {
     }
 
     /// Transfers leadership to another node.
-    pub fn hand_over(&self, wait: Duration) -> Option<Work<()>> {
+    pub fn transfer_leadership(&self, wait: Duration) -> Option<Work<()>> {
         let replica = self.replica()?;
         // It may fail; then the leader stays.
-        Some(Box::pin(async move { drop(replica.hand_over(wait).await) }))
+        Some(Box::pin(async move { drop(replica.transfer_leadership(wait).await) }))
     }
 
     /// Takes a snapshot.
@@ -170,7 +170,7 @@ impl Host {
     }
 
     fn options(self: &Arc<Self>, port: &Port, clock: Arc<Clock>) -> Options {
-        let now = Arc::new(move || clock.stamp());
+        let now = Arc::new(move || clock.entry_timestamp());
         let mut options = Options::new(port.clone(), peer_address(&self.name), client_address(self.id), now);
         options.name.clone_from(&self.name);
         options.initial_cluster = (1..=self.setup.nodes)
@@ -231,7 +231,7 @@ async fn follow(env: Arc<Environment>, node: u64, replica: Replica, life: Cancel
                 env.leads(node, role.term);
             }
         }
-        if let Bootstrap::Failed { reason } = &*bootstrap.borrow_and_update()
+        if let BootstrapState::Failed { reason } = &*bootstrap.borrow_and_update()
             && !life.is_cancelled()
             && !reason.contains(DISK_FAULT)
         {

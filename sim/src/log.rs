@@ -5,7 +5,7 @@ use crate::environment::{Environment, env};
 use crate::mutants::Mutant;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use sched_storage::{Done, Durable, LogPosition, LogStats, LogStore, Storage, StorageError};
+use sched_storage::{LogPosition, LogStats, LogStore, Storage, StorageError, WriteCallback, WriteFuture};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ enum Change {
 struct Write {
     change: Change,
     committed: Option<LogPosition>,
-    done: Done,
+    done: WriteCallback,
 }
 
 impl Image {
@@ -93,7 +93,7 @@ impl Log {
         self.now.lock()
     }
 
-    fn issue(&self, now: &mut Now, change: Change, done: Done) {
+    fn issue(&self, now: &mut Now, change: Change, done: WriteCallback) {
         now.image.write(&change);
         let committed = now.image.committed;
         now.queue.push_back(Write {
@@ -104,11 +104,11 @@ impl Log {
         self.wake.notify_one();
     }
 
-    fn order(&self, change: Change) -> Durable {
+    fn order(&self, change: Change) -> WriteFuture {
         let (sender, reply) = oneshot::channel();
         let mut now = self.now();
         // The receiver may be gone; that is not an error.
-        let done: Done = Box::new(move |result| drop(sender.send(result)));
+        let done: WriteCallback = Box::new(move |result| drop(sender.send(result)));
         match now.refusal() {
             Some(e) => done(Err(e)),
             None => self.issue(&mut now, change, done),
@@ -148,7 +148,7 @@ impl Now {
 }
 
 impl LogStore for Log {
-    fn append(&self, entries: Vec<(u64, Bytes)>, done: Done) {
+    fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback) {
         let mut now = self.now();
         let next = now.image.next();
         let problem = match (entries.first(), next) {
@@ -166,15 +166,15 @@ impl LogStore for Log {
         self.issue(&mut now, Change::Append(entries), done);
     }
 
-    fn save_vote(&self, vote: Bytes) -> Durable {
+    fn save_vote(&self, vote: Bytes) -> WriteFuture {
         self.order(Change::Vote(vote))
     }
 
-    fn truncate_after(&self, last: Option<u64>) -> Durable {
+    fn truncate_after(&self, last: Option<u64>) -> WriteFuture {
         self.order(Change::Truncate(last.map_or(0, |last| last + 1)))
     }
 
-    fn purge(&self, upto: LogPosition) -> Durable {
+    fn purge(&self, upto: LogPosition) -> WriteFuture {
         self.order(if self.purged().is_none_or(|purged| purged.index < upto.index) {
             Change::Purge(upto)
         } else {
@@ -228,7 +228,7 @@ impl LogStore for Log {
         Ok(found)
     }
 
-    fn damaged_entry(&self, index: u64, problem: &str) -> StorageError {
+    fn damaged_entry_error(&self, index: u64, problem: &str) -> StorageError {
         StorageError::damaged(self.dir.path(), format!("log entry {index}: {problem}"), DAMAGED)
     }
 

@@ -8,7 +8,7 @@ use crate::environment::{Environment, env};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use parking_lot::{Mutex, MutexGuard};
-use sched_raft::{Channel, Network, Remote};
+use sched_raft::{Channel, Network, RemoteEnd};
 use sched_trust::{KeyHash, Peer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -286,7 +286,7 @@ impl Connection {
         };
         let lives = [self.from.life.clone(), port.life.clone()];
         let (mut parts, body) = request.into_parts();
-        parts.extensions.insert(Remote::new(node_on(&self.from.host), None));
+        parts.extensions.insert(RemoteEnd::new(node_on(&self.from.host), None));
         let body = if stream {
             delayed(body, there, lives.clone())
         } else {

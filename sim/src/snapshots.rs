@@ -7,7 +7,7 @@ use crate::mutants::Mutant;
 use crate::tables::{Image, Tables};
 use bytes::Bytes;
 use sched_storage::{
-    Applied, Manifest, ManifestFile, ReceivedSnapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots,
+    AppliedState, Manifest, ManifestFile, ReceivedSnapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots,
     Storage, StorageError,
 };
 use sha2::{Digest, Sha256};
@@ -44,7 +44,7 @@ struct Received {
 }
 
 impl Stored {
-    pub(crate) fn applied(&self) -> &Applied {
+    pub(crate) fn applied(&self) -> &AppliedState {
         &self.manifest.applied
     }
 

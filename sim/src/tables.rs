@@ -6,7 +6,7 @@ use parking_lot::{Mutex, MutexGuard};
 use sched_core::Fault;
 use sched_core::check::Checker;
 use sched_core::tables::{Change, Changes, MemTables, Pair, Table, View};
-use sched_storage::{Applied, LogPosition, StateStore, StateView, Storage, StorageError};
+use sched_storage::{AppliedState, LogPosition, StateStore, StateView, Storage, StorageError};
 use std::sync::Arc;
 
 /// Of a thousand batches, this many reach the disk without a checkpoint.
@@ -16,7 +16,7 @@ const FLUSHED_PERMILLE: u64 = 30;
 #[derive(Clone, Default)]
 pub(crate) struct Image {
     tables: MemTables,
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedState,
     hash: u64,
 }
 
@@ -55,7 +55,7 @@ impl Image {
 
     fn write(&mut self, changes: Changes, checker: &mut Checker) -> std::result::Result<(), Fault> {
         for change in changes {
-            checker.take(&self.tables, &change)?;
+            checker.apply_change(&self.tables, &change)?;
             match &change {
                 Change::Put { table, key, value } => {
                     self.take(*table, key)?;
@@ -91,7 +91,7 @@ impl Image {
     }
 
     /// Decodes the tables written by [`encode`](Self::encode).
-    pub(crate) fn decode(bytes: &[u8], applied: Applied) -> std::result::Result<Self, Fault> {
+    pub(crate) fn decode(bytes: &[u8], applied: AppliedState) -> std::result::Result<Self, Fault> {
         let mut image = Self {
             applied,
             ..Self::default()
@@ -155,7 +155,7 @@ impl Tables {
             let kept = dir.disk.kept();
             (kept.tables.clone(), kept.snapshots.last().cloned())
         };
-        let behind = |applied: &Applied| applied.index() < purged.map(|purged| purged.index);
+        let behind = |applied: &AppliedState| applied.index() < purged.map(|purged| purged.index);
         if behind(&image.applied) {
             let Some(stored) = newest.filter(|stored| !behind(stored.applied())) else {
                 return Err(damaged(
@@ -191,7 +191,7 @@ impl Tables {
 }
 
 impl StateStore for Tables {
-    fn write(&self, changes: Changes, applied: &Applied) -> Result<()> {
+    fn write(&self, changes: Changes, applied: &AppliedState) -> Result<()> {
         self.dir.alive()?;
         let env = env();
         env.changes(applied.index().unwrap_or(0), &changes);
@@ -212,7 +212,7 @@ impl StateStore for Tables {
         Ok(())
     }
 
-    fn applied(&self) -> Result<Applied> {
+    fn applied(&self) -> Result<AppliedState> {
         Ok(self.image().applied.clone())
     }
 
@@ -220,7 +220,7 @@ impl StateStore for Tables {
         Box::new(Frozen(self.image()))
     }
 
-    fn view_without_waiting(&self) -> Option<StateView> {
+    fn nonblocking_view(&self) -> Option<StateView> {
         Some(self.view())
     }
 }

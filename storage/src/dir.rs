@@ -180,7 +180,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The folder cannot be written.
-    pub fn restored(&self) -> Result<()> {
+    pub fn finish_restore(&self) -> Result<()> {
         files::remove_file(&self.inner.path.join(RESTORING))
     }
 
@@ -213,7 +213,7 @@ impl DataDir {
 
     fn open_unchecked(path: &Path, options: StorageOptions) -> Result<Self> {
         files::make_dir(path)?;
-        protect(path)?;
+        restrict_to_owner(path)?;
         let lock = Arc::new(lock(path)?);
         let identity = match read_identity(path)? {
             Some(identity) => identity,
@@ -280,14 +280,14 @@ impl Storage for DataDir {
         }
     }
 
-    fn save_formation(&self, bytes: &[u8]) -> Result<()> {
+    fn save_bootstrap_agreement(&self, bytes: &[u8]) -> Result<()> {
         files::replace(
             &self.inner.path.join(FORMATION),
             &codec::encode(Kind::Formation, &bytes),
         )
     }
 
-    fn read_formation(&self) -> Result<Option<Vec<u8>>> {
+    fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>> {
         let path = self.inner.path.join(FORMATION);
         let Some(bytes) = files::read_optional(&path)? else {
             return Ok(None);
@@ -338,9 +338,9 @@ impl GroupContext {
 }
 
 /// Restricts access to a data folder to its owner, except for the files of runs.
-fn protect(path: &Path) -> Result<()> {
+fn restrict_to_owner(path: &Path) -> Result<()> {
     let files_of_runs = WORKER_FILES.map(|name| path.join(WORKER).join(name));
-    sched_ownership::protect(path, &files_of_runs).map_err(|e| match e {
+    sched_ownership::restrict_to_owner(path, &files_of_runs).map_err(|e| match e {
         AccessError::Io { path, action, source } => StorageError::io(&path, action, source),
         AccessError::Foreign { path, problem } => StorageError::misuse(&path, problem),
     })

@@ -4,7 +4,7 @@
 //! not synced.
 
 use crate::error::{Result, StorageError};
-use crate::record::{Applied, Identity, LogPosition};
+use crate::record::{AppliedState, Identity, LogPosition};
 use crate::snapshot::{Manifest, SnapshotInfo};
 use bytes::Bytes;
 use sched_core::tables::{Changes, View};
@@ -30,13 +30,13 @@ pub trait Storage: Send + Sync {
     ///
     /// # Errors
     /// The file could not be written.
-    fn save_formation(&self, bytes: &[u8]) -> Result<()>;
+    fn save_bootstrap_agreement(&self, bytes: &[u8]) -> Result<()>;
 
     /// Returns the data stored by [`save_formation`](Self::save_formation).
     ///
     /// # Errors
     /// The file could not be read or is damaged.
-    fn read_formation(&self) -> Result<Option<Vec<u8>>>;
+    fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>>;
 
     /// Opens a group's log, tables and snapshots. Each group can be opened once per process.
     ///
@@ -62,10 +62,10 @@ pub struct Group {
 /// Callback for a write, called once: when the write is durable, or with the error that prevented it.
 ///
 /// Runs in the order of the writes. It must be quick and must not block.
-pub type Done = Box<dyn FnOnce(std::result::Result<(), StorageError>) + Send>;
+pub type WriteCallback = Box<dyn FnOnce(std::result::Result<(), StorageError>) + Send>;
 
 /// Completes when a write and all earlier ones are durable.
-pub type Durable = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+pub type WriteFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 
 /// The Raft log and vote: one ordered stream of writes. After the first failure, all writes are rejected.
 pub trait LogStore: Send + Sync {
@@ -73,21 +73,21 @@ pub trait LogStore: Send + Sync {
     ///
     /// They are readable when this returns, and durable when `done` is called. An empty list completes when all earlier
     /// writes are durable.
-    fn append(&self, entries: Vec<(u64, Bytes)>, done: Done);
+    fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback);
 
     /// Durably stores the vote. Its position in the order of writes is fixed when this is called, not when the future is polled.
-    fn save_vote(&self, vote: Bytes) -> Durable;
+    fn save_vote(&self, vote: Bytes) -> WriteFuture;
 
     /// Removes all entries after `last`, or all entries for `None`. Its position in the order of writes is fixed when called.
     ///
     /// Readers no longer see the entries once the future is returned. It completes when the removal is durable.
-    fn truncate_after(&self, last: Option<u64>) -> Durable;
+    fn truncate_after(&self, last: Option<u64>) -> WriteFuture;
 
     /// Removes all entries up to and including `upto` and stores that position. Its position in the order of writes is fixed
     /// when called. Has no effect if the log is already purged up to there.
     ///
     /// Purge only entries that a durable snapshot covers: see [`Snapshots`].
-    fn purge(&self, upto: LogPosition) -> Durable;
+    fn purge(&self, upto: LogPosition) -> WriteFuture;
 
     /// Stores the last known committed position. Returns at once. The position is written with the next entries, so an older value may
     /// return after a crash.
@@ -123,7 +123,7 @@ pub trait LogStore: Send + Sync {
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>>;
 
     /// Returns the error for an entry that the caller could not decode.
-    fn damaged_entry(&self, index: u64, problem: &str) -> StorageError;
+    fn damaged_entry_error(&self, index: u64, problem: &str) -> StorageError;
 
     /// Returns statistics since the log was opened.
     fn stats(&self) -> LogStats;
@@ -151,13 +151,13 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     /// The database has failed, perhaps on earlier batches. No part of this batch is visible.
-    fn write(&self, changes: Changes, applied: &Applied) -> Result<()>;
+    fn write(&self, changes: Changes, applied: &AppliedState) -> Result<()>;
 
     /// Returns the log position of the tables.
     ///
     /// # Errors
     /// The record is missing or damaged.
-    fn applied(&self) -> Result<Applied>;
+    fn applied(&self) -> Result<AppliedState>;
 
     /// Returns a consistent view of the current tables. It remains valid if the tables are replaced.
     ///
@@ -166,7 +166,7 @@ pub trait StateStore: Send + Sync {
 
     /// Returns a view for the writer, whose reads fail if they would wait for the disk. Returns `None` if the next
     /// [`write`](Self::write) would wait.
-    fn view_without_waiting(&self) -> Option<StateView>;
+    fn nonblocking_view(&self) -> Option<StateView>;
 }
 
 /// Snapshots of the tables. All calls block, so do not make them on async threads.

@@ -37,10 +37,10 @@ mod state;
 pub use dir::{DataDir, StorageOptions};
 pub use error::StorageError;
 pub use interface::{
-    Done, Durable, Group, LogStats, LogStore, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StateStore,
-    StateView, Storage,
+    Group, LogStats, LogStore, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StateStore, StateView,
+    Storage, WriteCallback, WriteFuture,
 };
 pub use offload::offload;
-pub use pace::Pace;
-pub use record::{Applied, Identity, LogPosition};
+pub use pace::RateLimiter;
+pub use record::{AppliedState, Identity, LogPosition};
 pub use snapshot::{Manifest, ManifestFile, SnapshotInfo};

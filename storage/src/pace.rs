@@ -8,13 +8,13 @@ const CATCH_UP: Duration = Duration::from_millis(10);
 
 /// Spreads the pieces of a transfer over time.
 #[derive(Debug)]
-pub struct Pace {
+pub struct RateLimiter {
     bytes_per_second: u32,
     /// Time of the next piece.
     next: Instant,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Returns a pace for one transfer, which begins now.
     pub fn new(bytes_per_second: u32) -> Self {
         Self {
@@ -41,7 +41,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_transfer_keeps_its_rate_and_does_not_catch_up_in_a_burst() {
         let begin = Instant::now();
-        let mut pace = Pace::new(1000);
+        let mut pace = RateLimiter::new(1000);
         for _ in 0..=20 {
             pace.wait(100).await;
         }

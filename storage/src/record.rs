@@ -16,14 +16,14 @@ pub struct LogPosition {
 
 /// The log position of the tables, written in the same batch as the changes up to it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Applied {
+pub struct AppliedState {
     /// The last applied entry.
     pub last: Option<LogPosition>,
     /// The membership as of that entry, in the Raft layer's encoding.
     pub membership: Vec<u8>,
 }
 
-impl Applied {
+impl AppliedState {
     /// Returns the index of the last applied entry.
     pub fn index(&self) -> Option<u64> {
         self.last.map(|last| last.index)
@@ -57,7 +57,7 @@ mod tests {
         };
         let golden = "250303090107070707070707070707070707070707726efff8";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
-        let applied = Applied {
+        let applied = AppliedState {
             last: Some(LogPosition {
                 term: 7,
                 node: 0,

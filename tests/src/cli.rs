@@ -94,7 +94,7 @@ impl std::fmt::Display for Ran {
 /// The binary is missing.
 pub fn command(arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binaries::path("schedcli")?);
-    keys::settle(&mut command, &binaries::scratch()?.join("nobody"));
+    keys::isolate_environment(&mut command, &binaries::scratch()?.join("nobody"));
     command.args(arguments).kill_on_drop(true);
     Ok(command)
 }

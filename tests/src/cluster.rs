@@ -52,7 +52,7 @@ impl Plan {
 
     /// Adds an argument to each node.
     #[must_use]
-    pub fn with(mut self, argument: &str) -> Self {
+    pub fn with_arg(mut self, argument: &str) -> Self {
         self.arguments.push(argument.to_owned());
         self
     }
@@ -108,7 +108,7 @@ impl Cluster {
             for index in 0..cluster.nodes.len() {
                 cluster.start(index)?;
             }
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
         }
         Ok(cluster)
     }
@@ -252,7 +252,7 @@ impl Cluster {
     ///
     /// # Errors
     /// A node has ended, or it takes too long.
-    pub async fn ready(&mut self) -> Result<()> {
+    pub async fn wait_until_ready(&mut self) -> Result<()> {
         let running = self.nodes.iter().filter(|node| node.runs()).count();
         eventually("all running nodes ready", READY_LIMIT, async || {
             for node in self.nodes.iter_mut().filter(|node| node.runs()) {

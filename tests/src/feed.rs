@@ -103,7 +103,7 @@ async fn feed(
         }
         let due = base + i64::try_from(number)? * i64::try_from(STEP.as_millis())?;
         let mut task = tasks::task(
-            tasks::at(due),
+            tasks::schedule_at(due),
             tasks::command(recorder.argv_then(&number.to_string(), more)),
         );
         task.policy = vec![

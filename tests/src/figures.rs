@@ -1,6 +1,6 @@
 //! Measures the promised figures on a cluster of three nodes. `bench` uses it in full, a test in short.
 
-use crate::load::{Arrival, Enqueue, Lateness, Report, Way};
+use crate::load::{Arrival, Enqueue, Lateness, Report, SubmitMode};
 use crate::{Cluster, binaries, eventually, http, tasks};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 /// Concurrent writers.
 pub const WRITERS: usize = 256;
 /// Payload of each task in bytes.
-pub const PAYLOAD: usize = 256;
+pub const PAYLOAD_BYTES: usize = 256;
 /// Connections shared by the writers. The load generators of the peers use as many.
 const CONNECTIONS: usize = 8;
 /// Runs due per second for measuring lateness.
@@ -22,19 +22,19 @@ pub const RATE: f64 = 200.0;
 /// Parallel streams that submit many tasks.
 const STREAMS: usize = 8;
 /// Enqueues per second beside other work.
-pub const BESIDE: f64 = 200.0;
+pub const BACKGROUND_ENQUEUES_PER_SECOND: f64 = 200.0;
 /// How long enqueues are watched before and during backups.
 const WATCHED: Duration = Duration::from_secs(5);
 /// Longest time for a node to serve after a restart.
 const BACK_LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns the ways of submitting tasks that are measured.
-pub fn ways() -> [(&'static str, Way); 3] {
+pub fn ways() -> [(&'static str, SubmitMode); 3] {
     // With batches and streams, each of eight callers has 32 unacknowledged tasks: 256 in all.
     [
-        ("enqueue, a call each", Way::Unary),
-        ("enqueue, batches of 32", Way::Batch(32)),
-        ("enqueue, streams of 32", Way::Stream(32)),
+        ("enqueue, a call each", SubmitMode::Unary),
+        ("enqueue, batches of 32", SubmitMode::Batch(32)),
+        ("enqueue, streams of 32", SubmitMode::Stream(32)),
     ]
 }
 
@@ -42,18 +42,18 @@ pub fn ways() -> [(&'static str, Way); 3] {
 ///
 /// # Errors
 /// There is no leader, or the load failed.
-pub async fn enqueue(cluster: &Cluster, name: &str, way: Way, duration: Duration) -> Result<Report> {
+pub async fn enqueue(cluster: &Cluster, name: &str, way: SubmitMode, duration: Duration) -> Result<Report> {
     let leader = cluster.leader().await?;
     let callers = match way {
-        Way::Unary => WRITERS,
-        Way::Batch(size) | Way::Stream(size) => WRITERS / size,
+        SubmitMode::Unary => WRITERS,
+        SubmitMode::Batch(size) | SubmitMode::Stream(size) => WRITERS / size,
     };
     let load = Enqueue {
         endpoints: vec![cluster.nodes[leader].client.clone()],
         token: cluster.keys.admin().clone(),
         callers,
         connections: CONNECTIONS.min(callers),
-        payload: PAYLOAD,
+        payload: PAYLOAD_BYTES,
         way,
         arrival: Arrival::Closed,
         warm_up: Duration::from_secs(2),
@@ -98,15 +98,15 @@ pub struct Restart {
 /// # Errors
 /// A task was rejected, or a node does not serve in time.
 pub async fn restart(cluster: &mut Cluster, count: usize) -> Result<Restart> {
-    let id = fill(cluster, count).await?;
-    restarted(cluster, count, id).await
+    let id = fill_queue(cluster, count).await?;
+    measure_restarts(cluster, count, id).await
 }
 
 /// Kills and restarts nodes and measures the time until they serve. The queue holds `count` tasks, the last of them `id`.
 ///
 /// # Errors
 /// A node does not serve in time.
-pub async fn restarted(cluster: &mut Cluster, count: usize, id: u64) -> Result<Restart> {
+pub async fn measure_restarts(cluster: &mut Cluster, count: usize, id: u64) -> Result<Restart> {
     let follower = cluster.follower().await?;
     let follower_seconds = back(cluster, &[follower], id).await?;
     let leader = cluster.leader().await?;
@@ -142,10 +142,10 @@ pub struct Backup {
 pub async fn backup(cluster: &Cluster) -> Result<Backup> {
     let (file, new) = (cluster.file("measured.backup"), cluster.file("measured.restored"));
     let path = file.to_str().context("the path is text")?;
-    let before = beside(cluster, WATCHED, CancellationToken::new()).await?;
+    let before = background_load(cluster, WATCHED, CancellationToken::new()).await?;
     let before = before.run("before a backup").await?;
     let stop = CancellationToken::new();
-    let load = beside(cluster, BACK_LIMIT, stop.clone()).await?;
+    let load = background_load(cluster, BACK_LIMIT, stop.clone()).await?;
     let load = tokio::spawn(async move { load.run("beside backups").await });
     let (begin, mut backup_seconds) = (Instant::now(), 0.0_f64);
     while begin.elapsed() < WATCHED {
@@ -190,16 +190,16 @@ pub async fn backup(cluster: &Cluster) -> Result<Backup> {
 ///
 /// # Errors
 /// There is no leader.
-pub async fn beside(cluster: &Cluster, duration: Duration, stop: CancellationToken) -> Result<Enqueue> {
+pub async fn background_load(cluster: &Cluster, duration: Duration, stop: CancellationToken) -> Result<Enqueue> {
     let leader = cluster.leader().await?;
     Ok(Enqueue {
         endpoints: vec![cluster.nodes[leader].client.clone()],
         token: cluster.keys.admin().clone(),
         callers: 32,
         connections: 4,
-        payload: PAYLOAD,
-        way: Way::Unary,
-        arrival: Arrival::Open(BESIDE),
+        payload: PAYLOAD_BYTES,
+        way: SubmitMode::Unary,
+        arrival: Arrival::Open(BACKGROUND_ENQUEUES_PER_SECOND),
         warm_up: Duration::ZERO,
         duration,
         stop,
@@ -211,10 +211,10 @@ pub async fn beside(cluster: &Cluster, duration: Duration, stop: CancellationTok
 ///
 /// # Errors
 /// A task was rejected.
-pub async fn fill(cluster: &Cluster, count: usize) -> Result<u64> {
+pub async fn fill_queue(cluster: &Cluster, count: usize) -> Result<u64> {
     let due = tasks::now_ms() + 30 * 24 * 3600 * 1000;
     submit_all(cluster, count, move |_| {
-        tasks::task(tasks::at(due), tasks::sample(0, PAYLOAD))
+        tasks::task(tasks::schedule_at(due), tasks::sample(0, PAYLOAD_BYTES))
     })
     .await
 }
@@ -238,7 +238,7 @@ pub async fn submit_all(
             // The iterator creates each task when the node reads it.
             let requests = numbers.map(move |number| v1::SubmitStreamRequest {
                 seq: number as u64,
-                item: Some(tasks::submit(make(number))),
+                item: Some(tasks::submit_request(make(number))),
             });
             let replies = api.submit_stream(tokio_stream::iter(requests)).await;
             let mut replies = replies.context("submitting many tasks")?.into_inner();
@@ -294,6 +294,6 @@ async fn back(cluster: &mut Cluster, nodes: &[usize], id: u64) -> Result<f64> {
     })
     .await?;
     let seconds = start.elapsed().as_secs_f64();
-    cluster.ready().await?;
+    cluster.wait_until_ready().await?;
     Ok(seconds)
 }

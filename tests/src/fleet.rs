@@ -6,12 +6,12 @@ use futures::future::{BoxFuture, FutureExt as _, pending, ready};
 use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 use sched_client::worker::WorkerClock;
-use sched_client::worker::driver::{Host, drive, no_output};
-use sched_client::worker::link::{Connection, Dial, Grpc};
-use sched_client::worker::memory::Memory;
-use sched_core::Token;
+use sched_client::worker::driver::{Host, drive, output_error_chunk};
+use sched_client::worker::link::{Connection, Dialer, GrpcDialer};
+use sched_client::worker::memory::MemoryJournal;
+use sched_core::AttemptToken;
 use sched_core::run::{RunResult, Verdict};
-use sched_engine::{Engine, Event, Identity, Order, Record, Recovered};
+use sched_engine::{Engine, Event, Identity, Order, Record, RecoveredState};
 use sched_proto::action::Action;
 use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,7 @@ impl Fleet {
                 let machine = Machine {
                     name: format!("fleet-{number:03}"),
                     clock: WorkerClock::system(),
-                    journal: Memory::new(),
+                    journal: MemoryJournal::new(),
                     samples: JoinSet::new(),
                     contact: None,
                     is_connected: false,
@@ -79,7 +79,7 @@ impl Fleet {
     ///
     /// # Errors
     /// Not all workers connect within the limit.
-    pub async fn all_connected(&mut self, limit: Duration) -> Result<()> {
+    pub async fn wait_until_connected(&mut self, limit: Duration) -> Result<()> {
         let all = self.workers.len();
         let wait = timeout(limit, self.connected.wait_for(|count| *count == all))
             .await
@@ -94,12 +94,12 @@ impl Fleet {
     }
 
     /// Returns and resets the observations.
-    pub fn take(&self) -> Seen {
+    pub fn take_stats(&self) -> Seen {
         std::mem::take(&mut *lock(&self.seen))
     }
 
     /// Returns the observations.
-    pub fn seen(&self) -> Seen {
+    pub fn stats(&self) -> Seen {
         lock(&self.seen).clone()
     }
 }
@@ -115,9 +115,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Dials once it has a turn.
-struct InTurns(Grpc, Arc<Semaphore>);
+struct InTurns(GrpcDialer, Arc<Semaphore>);
 
-impl Dial for InTurns {
+impl Dialer for InTurns {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
         let (connection, turns) = (self.0.dial(address), self.1.clone());
         async move {
@@ -132,8 +132,8 @@ impl Dial for InTurns {
 struct Machine {
     name: String,
     clock: WorkerClock,
-    journal: Memory,
-    samples: JoinSet<Token>,
+    journal: MemoryJournal,
+    samples: JoinSet<AttemptToken>,
     /// When the newest acknowledged heartbeat was sent.
     contact: Option<Duration>,
     is_connected: bool,
@@ -142,7 +142,7 @@ struct Machine {
 }
 
 impl Machine {
-    async fn run(mut self, nodes: Vec<String>, slots: u32, dialer: impl Dial) {
+    async fn run(mut self, nodes: Vec<String>, slots: u32, dialer: impl Dialer) {
         let identity = Identity {
             name: self.name.clone(),
             node: None,
@@ -153,12 +153,12 @@ impl Machine {
             pause_factor: rand::rng().random_range(0.5..1.0),
         };
         let clock = self.clock.clone();
-        let mut engine = Engine::new(identity, self.journal.journal(), Recovered::nothing(), clock.boot());
+        let mut engine = Engine::new(identity, self.journal.journal(), RecoveredState::empty(), clock.boot());
         engine.handle(Event::Nodes(nodes), clock.boot());
         drive(engine, &clock, &dialer, &mut self).await;
     }
 
-    fn start(&mut self, token: Token, run: &pb::Run) {
+    fn start(&mut self, token: AttemptToken, run: &pb::Run) {
         *lock(&self.seen).runs.entry(self.name.clone()).or_default() += 1;
         let ms = match Action::decode(&run.action) {
             Ok(Action::Sample(sample)) => sample.duration_ms,
@@ -172,7 +172,7 @@ impl Machine {
 }
 
 impl Host for Machine {
-    fn obey(&mut self, order: Order) {
+    fn execute_order(&mut self, order: Order) {
         match order {
             Order::Write(record) => {
                 lock(&self.seen).recorded += usize::from(matches!(record, Record::Recorded { .. }));
@@ -186,8 +186,8 @@ impl Host for Machine {
         }
     }
 
-    async fn next(&mut self) -> Event {
-        if let Some(event) = self.journal.answer() {
+    async fn next_event(&mut self) -> Event {
+        if let Some(event) = self.journal.take_event() {
             return event;
         }
         match self.samples.join_next().await {
@@ -199,13 +199,13 @@ impl Host for Machine {
         }
     }
 
-    fn read(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
-        ready(no_output(&request, pb::OutputStatus::NotFound, String::new())).boxed()
+    fn read_output(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
+        ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())).boxed()
     }
 
-    fn look(&mut self, engine: &Engine) {
-        if self.is_connected != engine.is_welcomed() {
-            self.is_connected = engine.is_welcomed();
+    fn observe_engine(&mut self, engine: &Engine) {
+        if self.is_connected != engine.is_stream_open() {
+            self.is_connected = engine.is_stream_open();
             let change = if self.is_connected { 1 } else { -1 };
             self.connected
                 .send_modify(|count| *count = count.saturating_add_signed(change));

@@ -1,7 +1,7 @@
 //! Minimal HTTP/1.1 client, as used by probes and scrapers.
 
 use anyhow::{Context, Result, ensure};
-use sched_trust::{CLUSTER_NAME, Fingerprint, Token, Trusted};
+use sched_trust::{CLUSTER_NAME, Fingerprint, Token, TrustAnchor};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub async fn connect(address: &str, cluster: Fingerprint) -> std::io::Result<Tls
 fn config(cluster: Fingerprint) -> Result<ClientConfig, rustls::Error> {
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let builder = builder.with_protocol_versions(&[&TLS13])?.dangerous();
-    let builder = builder.with_custom_certificate_verifier(Arc::new(Trusted::Cluster(cluster)));
+    let builder = builder.with_custom_certificate_verifier(Arc::new(TrustAnchor::Cluster(cluster)));
     let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)

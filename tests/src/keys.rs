@@ -4,9 +4,9 @@
 //! never those of the person who runs the tests.
 
 use anyhow::{Context, Result};
-use sched_client::worker::link::Grpc;
+use sched_client::worker::link::GrpcDialer;
 use sched_client::{Client, Options, Worker};
-use sched_trust::{ClusterKey, Credentials, Fingerprint, NodeCertificate, Token, Trusted, paths};
+use sched_trust::{ClusterKey, Credentials, Fingerprint, NodeCertificate, Token, TrustAnchor, paths};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -59,7 +59,7 @@ impl Interceptor for Bearer {
 /// # Errors
 /// The address is invalid.
 pub fn endpoint(address: &str, cluster: Fingerprint, certificate: Option<&NodeCertificate>) -> Result<Endpoint> {
-    let trusted = Trusted::Cluster(cluster);
+    let trusted = TrustAnchor::Cluster(cluster);
     let endpoint = sched_trust::endpoint(address, trusted, certificate, CONNECT_LIMIT);
     endpoint.with_context(|| format!("the address {address:?}"))
 }
@@ -77,7 +77,7 @@ pub fn dial(address: &str, token: &Token) -> Result<Link> {
 ///
 /// # Errors
 /// There is none.
-pub fn own() -> Result<Token> {
+pub fn current_user_token() -> Result<Token> {
     let environment = |name: &str| std::env::var_os(name);
     Ok(Credentials::find(&environment, None)?.token()?)
 }
@@ -97,8 +97,8 @@ pub fn worker(queue: &str, endpoints: Vec<String>, token: &Token) -> Worker {
 }
 
 /// Returns what workers dial with, with a token.
-pub fn dialer(token: &Token) -> Grpc {
-    Grpc::new(Credentials::from(token.clone()))
+pub fn dialer(token: &Token) -> GrpcDialer {
+    GrpcDialer::new(Credentials::from(token.clone()))
 }
 
 /// The key of a cluster, where its admin would have it.
@@ -134,12 +134,12 @@ impl Keys {
 
     /// Gives a program these credentials, and none of the settings of the test run.
     pub fn equip(&self, command: &mut Command) {
-        settle(command, &self.home);
+        isolate_environment(command, &self.home);
     }
 }
 
 /// Makes a program look for credentials only in a home folder, and removes the settings of the test run.
-pub fn settle(command: &mut Command, home: &Path) {
+pub fn isolate_environment(command: &mut Command, home: &Path) {
     for (variable, _) in std::env::vars_os() {
         if variable.to_string_lossy().starts_with("SCHED_") {
             command.env_remove(variable);

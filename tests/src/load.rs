@@ -3,7 +3,7 @@
 mod enqueue;
 mod lateness;
 
-pub use enqueue::{Arrival, Enqueue, Way};
+pub use enqueue::{Arrival, Enqueue, SubmitMode};
 pub use lateness::Lateness;
 
 use crate::procfs;
@@ -116,7 +116,7 @@ impl Meter {
             start: Instant::now(),
             written: procfs::written_bytes_of(pids),
             sent: procfs::loopback_bytes()?,
-            nodes: procfs::cpu_seconds_of(pids),
+            nodes: procfs::total_cpu_seconds(pids),
             generator: procfs::cpu_seconds(std::process::id())?,
             machine: procfs::machine_busy_seconds()?,
         })
@@ -128,7 +128,7 @@ impl Meter {
     /// The process statistics cannot be read.
     pub fn stop(&self, ops: u64) -> Result<(f64, Cost)> {
         let seconds = self.start.elapsed().as_secs_f64();
-        let nodes = procfs::cpu_seconds_of(&self.pids) - self.nodes;
+        let nodes = procfs::total_cpu_seconds(&self.pids) - self.nodes;
         let generator = procfs::cpu_seconds(std::process::id())? - self.generator;
         let machine = procfs::machine_busy_seconds()? - self.machine;
         let per_op = 1e6 / ops.max(1) as f64;

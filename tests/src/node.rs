@@ -157,7 +157,7 @@ impl Node {
             command.arg("--cluster-key-file").arg(self.keys.file()?);
         }
         // The node has no home with other credentials.
-        keys::settle(&mut command, &self.log.with_extension("home"));
+        keys::isolate_environment(&mut command, &self.log.with_extension("home"));
         command
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())

@@ -112,7 +112,7 @@ pub fn kill_survivors(data: &Path) -> Result<()> {
 }
 
 /// Returns the total CPU time of several processes, without those that have ended.
-pub fn cpu_seconds_of(pids: &[u32]) -> f64 {
+pub fn total_cpu_seconds(pids: &[u32]) -> f64 {
     pids.iter().filter_map(|pid| cpu_seconds(*pid).ok()).sum()
 }
 

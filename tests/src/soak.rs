@@ -112,7 +112,7 @@ impl Soaked {
 /// # Errors
 /// A node ended or failed, or the cluster did not do its work.
 pub async fn soak(length: Duration) -> Result<Soaked> {
-    let mut cluster = Cluster::new(Plan::nodes(3).with("--snapshot-entries").with(SNAPSHOT_ENTRIES)).await?;
+    let mut cluster = Cluster::new(Plan::nodes(3).with_arg("--snapshot-entries").with_arg(SNAPSHOT_ENTRIES)).await?;
     cluster.cli(&["config", "set", KEPT]).await?.done()?;
     recurring(&cluster).await?;
     let load = Load::start(&cluster)?;
@@ -129,7 +129,7 @@ pub async fn soak(length: Duration) -> Result<Soaked> {
             cluster.kill9(victim).await?;
             sleep(AWAY).await;
             cluster.start(victim)?;
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
             soaked.kills += 1;
             next_kill = Instant::now() + KILL_EVERY;
         }
@@ -221,7 +221,7 @@ impl Load {
                 ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 while !stop.is_cancelled() {
                     ticks.tick().await;
-                    let task = tasks::task(tasks::at(tasks::now_ms() + 100), tasks::sample(0, 64));
+                    let task = tasks::task(tasks::schedule_at(tasks::now_ms() + 100), tasks::sample(0, 64));
                     match client.submit(tasks::submission(task)?).await {
                         Ok(_) => drop(acknowledged.fetch_add(1, Ordering::Relaxed)),
                         Err(_) => failed += 1,

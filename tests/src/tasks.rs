@@ -57,7 +57,7 @@ pub fn timeless_key() -> v1::RequestKey {
 }
 
 /// Returns a request to submit a task.
-pub fn submit(task: v1::TaskSpec) -> v1::SubmitRequest {
+pub fn submit_request(task: v1::TaskSpec) -> v1::SubmitRequest {
     v1::SubmitRequest {
         request: Some(request_key()),
         task: Some(task),
@@ -76,7 +76,7 @@ pub fn task(form: Form, kind: Kind) -> v1::TaskSpec {
 }
 
 /// Returns a task that runs at once and fails. Its name is `fails-NUMBER`.
-pub fn failing(number: usize) -> v1::TaskSpec {
+pub fn failing_task(number: usize) -> v1::TaskSpec {
     let once = v1::Param {
         key: "tries".to_owned(),
         value: "1".to_owned(),
@@ -89,7 +89,7 @@ pub fn failing(number: usize) -> v1::TaskSpec {
 }
 
 /// Returns a schedule with one due time.
-pub fn at(at_unix_ms: i64) -> Form {
+pub fn schedule_at(at_unix_ms: i64) -> Form {
     Form::At(v1::AtSchedule { at_unix_ms })
 }
 

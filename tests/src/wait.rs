@@ -36,7 +36,7 @@ pub async fn eventually<T>(what: &str, limit: Duration, mut look: impl AsyncFnMu
 ///
 /// # Errors
 /// `work` failed, or a signal arrived.
-pub async fn until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+pub async fn run_until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         done = work => done,

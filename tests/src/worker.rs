@@ -61,7 +61,7 @@ impl Worker {
             .args(&self.arguments);
         match &self.token {
             Some(token) => {
-                keys::settle(&mut command, &self.log.with_extension("home"));
+                keys::isolate_environment(&mut command, &self.log.with_extension("home"));
                 command.env("SCHED_TOKEN", token.to_text().as_str());
             }
             None => cluster.keys.equip(&mut command),

@@ -78,15 +78,19 @@ async fn grant(cluster: &mut Cluster, wish: &str) -> Result<String> {
         "leader" => return Ok(cluster.leader().await?.to_string()),
         "kill" => cluster.kill9(number).await?,
         "start" => cluster.start(number)?,
-        "ready" => cluster.ready().await?,
-        "fail" => return Ok(figures::submit_all(cluster, number, tasks::failing).await?.to_string()),
+        "ready" => cluster.wait_until_ready().await?,
+        "fail" => {
+            return Ok(figures::submit_all(cluster, number, tasks::failing_task)
+                .await?
+                .to_string());
+        }
         _ => bail!("expected leader, kill, start, ready or fail"),
     }
     Ok("done".to_owned())
 }
 
 fn in_browser(nodes: usize, limit: Duration, script: &str) {
-    let plan = Plan::nodes(nodes).with(SLOTS);
+    let plan = Plan::nodes(nodes).with_arg(SLOTS);
     scenario(plan, limit, async |cluster| run(cluster, script).await);
 }
 

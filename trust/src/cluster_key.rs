@@ -50,7 +50,7 @@ impl ClusterKey {
     /// # Errors
     /// The system has no random numbers, there are too many certificates above the new one, or this key's certificate allows no authority
     /// below it.
-    pub fn successor(&self) -> Result<Self> {
+    pub fn generate_successor(&self) -> Result<Self> {
         if self.chain.len() >= CERTIFICATES_MAX {
             return Err(TrustError::Key(format!(
                 "there are {CERTIFICATES_MAX} keys, each signed by the one before, which is the maximum; invalidate them"
@@ -311,7 +311,7 @@ mod tests {
     fn clients_of_the_old_key_accept_its_successor() {
         let mut keys = vec![ClusterKey::generate().unwrap()];
         while keys.len() < CERTIFICATES_MAX {
-            keys.push(keys[keys.len() - 1].successor().unwrap());
+            keys.push(keys[keys.len() - 1].generate_successor().unwrap());
         }
         let newest = &keys[CERTIFICATES_MAX - 1];
         let node = newest.certify(&NodeKey::generate().unwrap(), 7).unwrap();
@@ -323,7 +323,7 @@ mod tests {
             ClusterKey::from_pem(&newest.to_pem()).unwrap().fingerprint(),
             newest.fingerprint()
         );
-        let error = newest.successor().unwrap_err().to_string();
+        let error = newest.generate_successor().unwrap_err().to_string();
         assert!(error.contains("which is the maximum"), "{error}");
     }
 

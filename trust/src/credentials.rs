@@ -137,7 +137,7 @@ impl Credentials {
     }
 
     /// Whether they are a cluster key, because the user has no token.
-    pub fn is_key(&self) -> bool {
+    pub fn is_cluster_key(&self) -> bool {
         matches!(self.source, Source::Key(_))
     }
 

@@ -1,7 +1,7 @@
 //! Dialling a node.
 
 use crate::node_key::NodeCertificate;
-use crate::{CLUSTER_NAME, Trusted};
+use crate::{CLUSTER_NAME, TrustAnchor};
 use http::Uri;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 /// The address is invalid.
 pub fn endpoint(
     address: &str,
-    trusted: Trusted,
+    trusted: TrustAnchor,
     certificate: Option<&NodeCertificate>,
     connect_timeout: Duration,
 ) -> Result<Endpoint, Error> {

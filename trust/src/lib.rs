@@ -4,10 +4,10 @@
 //! - Each node has a [`NodeKey`]. The cluster key certifies it at every start ([`NodeCertificate`]).
 //! - Everyone else has a [`Token`], which contains the fingerprint. [`Credentials`] finds the one to use.
 //!
-//! [`Listener`] serves a port with TLS, and [`Peer`] identifies the node that has connected. [`endpoint`] dials a port, and [`Trusted`]
+//! [`Listener`] serves a port with TLS, and [`Peer`] identifies the node that has connected. [`endpoint`] dials a port, and [`TrustAnchor`]
 //! decides whether the server may be trusted.
 //!
-//! **Nothing that the cluster depends on expires.** Its certificates are valid from 1970 to 4096, and [`Trusted`] checks them at a fixed
+//! **Nothing that the cluster depends on expires.** Its certificates are valid from 1970 to 4096, and [`TrustAnchor`] checks them at a fixed
 //! time. The only other certificate is the [`WebCertificate`], for browsers and monitoring.
 //!
 //! **Addresses do not matter.** Every node's certificate has the name [`CLUSTER_NAME`], and clients expect it whatever address they dialled.
@@ -43,12 +43,12 @@ pub use error::TrustError;
 pub use fingerprint::{Fingerprint, NotAFingerprint};
 pub use listener::Listener;
 pub use node_key::{KeyHash, NodeCertificate, NodeKey};
-pub use passphrase::Locked;
+pub use passphrase::EncryptedValue;
 pub use peer::Peer;
-pub use plain::Plain;
+pub use plain::PlaintextHandler;
 pub use server::ServerTls;
 pub use token::{Secret, SecretHash, Token, TokenError};
-pub use trusted::{Trusted, Untrusted};
+pub use trusted::{TrustAnchor, UntrustedServerError};
 pub use web::{WebCertificate, WebFiles};
 
 /// Name in the certificate of every node, and in every request to one.

@@ -1,10 +1,10 @@
-//! Accepts connections: with TLS for the server, without it for [`Plain`].
+//! Accepts connections: with TLS for the server, without it for [`PlaintextHandler`].
 //!
 //! Until the handshake is complete, a client has proved nothing. So the time and the number of these connections are limited. At the limit a
 //! new connection replaces the oldest one of the network with the most of them. So a flood locks out only its own network, and
 //! health checks are answered however busy the server is.
 
-use crate::{Plain, ServerTls};
+use crate::{PlaintextHandler, ServerTls};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
@@ -39,13 +39,18 @@ pub struct Listener {
 
 impl Listener {
     /// Starts to accept the connections of a few clients. Needs a tokio runtime.
-    pub fn new(listener: TcpListener, tls: ServerTls, plain: Plain) -> Self {
-        Self::for_clients(0, listener, tls, plain)
+    pub fn new(listener: TcpListener, tls: ServerTls, plain: PlaintextHandler) -> Self {
+        Self::with_handshake_limit(0, listener, tls, plain)
     }
 
     /// Starts to accept connections, with up to `clients` concurrent handshakes and a limit of at least 256. After a failover, all
     /// workers connect at once. Needs a tokio runtime.
-    pub fn for_clients(clients: usize, listener: TcpListener, tls: ServerTls, plain: Plain) -> Self {
+    pub fn with_handshake_limit(
+        clients: usize,
+        listener: TcpListener,
+        tls: ServerTls,
+        plain: PlaintextHandler,
+    ) -> Self {
         // One, so that few connections complete their handshake and then wait for a busy server.
         let (sender, ready) = mpsc::channel(1);
         let port = Port { tls, plain, sender };
@@ -67,7 +72,7 @@ impl Listener {
 
 struct Port {
     tls: ServerTls,
-    plain: Plain,
+    plain: PlaintextHandler,
     sender: mpsc::Sender<Connection>,
 }
 

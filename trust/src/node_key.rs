@@ -2,7 +2,7 @@
 
 use crate::error::{Result, TrustError};
 use crate::fingerprint::{Fingerprint, encode, sha256};
-use crate::trusted::{Untrusted, verify_chain};
+use crate::trusted::{UntrustedServerError, verify_chain};
 use crate::{CLUSTER_NAME, files, pkcs8};
 use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PublicKeyData, date_time_ymd,
@@ -53,7 +53,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// The system has no random numbers.
-    pub fn certify_itself(&self, node: u64) -> Result<NodeCertificate> {
+    pub fn self_signed_certificate(&self, node: u64) -> Result<NodeCertificate> {
         let certificate = params(node)?.self_signed(&self.0)?;
         Ok(NodeCertificate::new(certificate, &[], self))
     }
@@ -109,7 +109,7 @@ impl NodeCertificate {
     }
 
     /// Whether clients that trust this cluster accept the certificate.
-    pub(crate) fn verify(&self, cluster: Fingerprint) -> std::result::Result<(), Untrusted> {
+    pub(crate) fn verify(&self, cluster: Fingerprint) -> std::result::Result<(), UntrustedServerError> {
         verify_chain(&self.certificate, &self.above, cluster)
     }
 

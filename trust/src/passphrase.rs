@@ -17,13 +17,13 @@ const PASSPHRASE_BYTES_MIN: usize = 8;
 
 /// A value that is encrypted with a passphrase: AES-256-GCM, with a key derived by PBKDF2.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Locked {
+pub struct EncryptedValue {
     rounds: u32,
     salt: [u8; 16],
     ciphertext: Vec<u8>,
 }
 
-impl Locked {
+impl EncryptedValue {
     /// Encrypts a value.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ impl Locked {
     }
 
     /// Decrypts the value. Returns `None` if the passphrase is another one, or the value is damaged.
-    pub fn open(&self, passphrase: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+    pub fn decrypt(&self, passphrase: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let key = key(self.rounds, &self.salt, passphrase)?;
         let mut value = Zeroizing::new(self.ciphertext.clone());
         let length = key.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
@@ -78,21 +78,21 @@ mod tests {
 
     #[test]
     fn only_the_passphrase_opens_a_value() {
-        let locked = Locked::new(b"canary", b"correct horse").unwrap();
-        assert_eq!(locked.open(b"correct horse").unwrap().as_slice(), b"canary");
-        assert!(locked.open(b"correct horsf").is_none());
+        let locked = EncryptedValue::new(b"canary", b"correct horse").unwrap();
+        assert_eq!(locked.decrypt(b"correct horse").unwrap().as_slice(), b"canary");
+        assert!(locked.decrypt(b"correct horsf").is_none());
         for (rounds, ciphertext) in [
             (0, locked.ciphertext.clone()),
             (ROUNDS_MAX + 1, locked.ciphertext.clone()),
             (1, Vec::new()),
         ] {
-            let hostile = Locked {
+            let hostile = EncryptedValue {
                 rounds,
                 ciphertext,
                 ..locked.clone()
             };
-            assert!(hostile.open(b"correct horse").is_none(), "{rounds} rounds");
+            assert!(hostile.decrypt(b"correct horse").is_none(), "{rounds} rounds");
         }
-        assert!(Locked::new(b"canary", b"short").is_err());
+        assert!(EncryptedValue::new(b"canary", b"short").is_err());
     }
 }

@@ -24,7 +24,7 @@ impl Peer {
     /// Returns the node that has connected, or `None` for clients without a node's certificate.
     ///
     /// `cluster` is the fingerprint of this cluster.
-    pub fn of<IO>(stream: &TlsStream<IO>, cluster: Fingerprint) -> Option<Self> {
+    pub fn from_tls_stream<IO>(stream: &TlsStream<IO>, cluster: Fingerprint) -> Option<Self> {
         let (certificate, above) = stream.get_ref().1.peer_certificates()?.split_first()?;
         let parsed = EndEntityCert::try_from(certificate).ok()?;
         Some(Self {

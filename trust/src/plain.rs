@@ -30,12 +30,12 @@ type Ready = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 ///
 /// Clones share the certificate.
 #[derive(Clone)]
-pub struct Plain {
+pub struct PlaintextHandler {
     certificates: Arc<ArcSwap<String>>,
     ready: Ready,
 }
 
-impl Plain {
+impl PlaintextHandler {
     /// Returns the answers for a cluster. `ready` gives the text of `/readyz`, as an error while the node is not ready.
     pub fn new(cluster: &ClusterKey, ready: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
         Self {

@@ -21,7 +21,7 @@ const CHECKED_AT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(946_
 ///
 /// rustls also makes the server prove that it has the key of its certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Trusted {
+pub enum TrustAnchor {
     /// All nodes of a cluster. The server must send the certificate with this fingerprint, and a certificate of its own that the
     /// former certifies for [`CLUSTER_NAME`].
     Cluster(Fingerprint),
@@ -31,7 +31,7 @@ pub enum Trusted {
 
 /// Why a client does not trust a server.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Untrusted {
+pub enum UntrustedServerError {
     /// The server's certificate does not have the name of nodes.
     #[error(
         "the server is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP through \
@@ -65,9 +65,9 @@ pub enum Untrusted {
     Invalid(String),
 }
 
-impl Untrusted {
+impl UntrustedServerError {
     /// Finds the reason in a failed connection's error, which rustls and tonic wrap several times.
-    pub fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
+    pub fn find_in_error_chain<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         let mut next = Some(error);
         while let Some(error) = next {
             // An I/O error does not count its content as its source.
@@ -85,20 +85,22 @@ impl Untrusted {
     }
 }
 
-impl From<rustls::Error> for Untrusted {
+impl From<rustls::Error> for UntrustedServerError {
     fn from(error: rustls::Error) -> Self {
         Self::Invalid(error.to_string())
     }
 }
 
-impl Trusted {
-    fn check(self, node: &CertificateDer<'_>, above: &[CertificateDer<'_>]) -> Result<(), Untrusted> {
+impl TrustAnchor {
+    fn check(self, node: &CertificateDer<'_>, above: &[CertificateDer<'_>]) -> Result<(), UntrustedServerError> {
         match self {
             Self::Cluster(fingerprint) => verify_chain(node, above, fingerprint),
             Self::Node(expected) => {
                 let found = KeyHash::of(&ParsedCertificate::try_from(node)?.subject_public_key_info());
                 let is_same = found == expected;
-                is_same.then_some(()).ok_or(Untrusted::Node { expected, found })
+                is_same
+                    .then_some(())
+                    .ok_or(UntrustedServerError::Node { expected, found })
             }
         }
     }
@@ -109,13 +111,13 @@ pub(crate) fn verify_chain(
     node: &CertificateDer<'_>,
     above: &[CertificateDer<'_>],
     cluster: Fingerprint,
-) -> Result<(), Untrusted> {
+) -> Result<(), UntrustedServerError> {
     let parsed = ParsedCertificate::try_from(node)?;
-    let name = ServerName::try_from(CLUSTER_NAME).map_err(|e| Untrusted::Invalid(e.to_string()))?;
-    verify_server_name(&parsed, &name).map_err(|_| Untrusted::NotANode)?;
+    let name = ServerName::try_from(CLUSTER_NAME).map_err(|e| UntrustedServerError::Invalid(e.to_string()))?;
+    verify_server_name(&parsed, &name).map_err(|_| UntrustedServerError::NotANode)?;
     let Some(anchor) = above.iter().find(|der| Fingerprint::of(der) == cluster) else {
         let found = Fingerprint::of(above.last().unwrap_or(node));
-        return Err(Untrusted::Cluster {
+        return Err(UntrustedServerError::Cluster {
             expected: cluster,
             found,
         });
@@ -131,7 +133,7 @@ pub(crate) fn verify_chain(
     )?)
 }
 
-impl ServerCertVerifier for Trusted {
+impl ServerCertVerifier for TrustAnchor {
     fn verify_server_cert(
         &self,
         node: &CertificateDer<'_>,

@@ -13,7 +13,7 @@ mod dashboard;
 mod occurrences;
 mod problem;
 
-pub use api::{PREFIX, unknown_path};
+pub use api::{PREFIX, handle_unknown_path};
 pub use backend::Backend;
 
 use axum::Router;

@@ -22,7 +22,7 @@ pub(crate) async fn explain_schedule(
 ) -> Result<Explained, Problem> {
     // The jitter of a task without a name is known only to the cluster.
     spec.bounds.jitter = spec.bounds.jitter.zip(spec.name.as_ref()).map(|(mut jitter, name)| {
-        jitter.seed = hash::stable(name.as_bytes());
+        jitter.seed = hash::stable_hash(name.as_bytes());
         jitter
     });
     let mut named = Vec::new();

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse;
 use sched_core::Reject;
-use sched_proto::convert::{self, failure_of, http_status};
+use sched_proto::convert::{self, failure_from_status, http_status};
 use sched_proto::v1::{Failure, FailureKind};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -113,13 +113,13 @@ impl From<Failure> for Problem {
 
 impl From<Reject> for Problem {
     fn from(reject: Reject) -> Self {
-        convert::reject(&reject).into()
+        convert::failure_from_reject(&reject).into()
     }
 }
 
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
-        failure_of(&status)
+        failure_from_status(&status)
             .unwrap_or_else(|| convert::failure(kind_of(status.code()), status.message()))
             .into()
     }
@@ -201,7 +201,7 @@ mod tests {
             retry_after_ms: 1200,
             ..convert::failure(FailureKind::Overloaded, "too many")
         };
-        let problem = Problem::from(convert::status(&failure));
+        let problem = Problem::from(convert::status_from_failure(&failure));
         let expected = serde_json::json!({
             "status": 429, "title": "Too Many Requests", "code": "overloaded", "detail": "too many",
             "field": "policy.tries", "retry_after_ms": 1200,

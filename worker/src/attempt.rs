@@ -5,14 +5,14 @@ use super::config::OwnerRules;
 use super::detached::{Outside, Started};
 use super::executors::{Executors, Outcome};
 use super::output::{Mask, OutputStore, OutputWriter};
-use super::stop::{Cause, StopSignal, Stopper, Urgency};
+use super::stop::{StopCause, StopSignal, Stopper, Urgency};
 use super::traces::{KeyValue, Span, SpanKind, Tracer};
 use super::wire::Job;
 use futures::FutureExt;
-use sched_core::Token;
+use sched_core::AttemptToken;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::trace::TraceContext;
-use sched_proto::action::{Action, activity, secrets};
+use sched_proto::action::{Action, secret_names, with_activity};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ impl Runner {
     pub(crate) async fn run(&self, job: &Job, stopper: &Stopper) -> Option<RunResult> {
         log(job, "run started");
         let started = Started::now(&self.clock);
-        match job.trace.filter(|trace| trace.sampled && self.tracer.is_on()) {
+        match job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled()) {
             Some(parent) => self.traced(started, job, parent, stopper).await,
             None => self.run_since(started, job, stopper).await,
         }
@@ -76,7 +76,7 @@ impl Runner {
 
     /// Removes what is left outside of an attempt, because the cluster has recorded its end. If that fails, the next start of the worker tries
     /// again.
-    pub(crate) async fn forget(&self, token: Token) {
+    pub(crate) async fn forget(&self, token: AttemptToken) {
         let record = self.outside.record(token);
         if let Some(record) = record.filter(|record| matches!(record.job.action, Action::Container(_)))
             && let Err(problem) = self.executors.container.remove(&record).await
@@ -91,7 +91,7 @@ impl Runner {
     async fn execute(&self, job: &Job, stopper: &Stopper, started: Started) -> Option<RunResult> {
         let started_at = started.wall;
         let mut output = OutputWriter::new(&self.output, job.run, job.attempt_number);
-        let has_secrets = !secrets(&job.action).is_empty();
+        let has_secrets = !secret_names(&job.action).is_empty();
         if has_secrets {
             output.hide(Mask::new(job.secrets.values()));
         }
@@ -108,7 +108,7 @@ impl Runner {
         // Reasons can quote what others have answered.
         if has_secrets && let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict
         {
-            *reason = Mask::new(job.secrets.values()).hide(reason);
+            *reason = Mask::new(job.secrets.values()).redact_text(reason);
         }
         let verdict = outcome
             .verdict
@@ -127,13 +127,13 @@ impl Runner {
             )
         };
         // An executor's reason may quote others at any length.
-        Some(result.bounded())
+        Some(result.truncate_to_limits())
     }
 
     /// Checks an action again at its start, because the rules may be newer than the task.
     fn check(&self, job: &Job) -> Result<(), String> {
         self.rules.check(&job.action)?;
-        activity(&job.action, |activity| job.rules.check(activity)).map_err(|e| e.to_string())
+        with_activity(&job.action, |activity| job.rules.check(activity)).map_err(|e| e.to_string())
     }
 
     async fn bounded(&self, job: &Job, stopper: &Stopper, output: &mut OutputWriter, started: Started) -> Outcome {
@@ -215,18 +215,21 @@ async fn enforce<T>(
     grace: Duration,
 ) -> T {
     if let Some(limit) = limit {
-        if tokio::time::timeout(limit.saturating_sub(passed), signal.reached(Urgency::Terminate))
-            .await
-            .is_err()
+        if tokio::time::timeout(
+            limit.saturating_sub(passed),
+            signal.wait_for_urgency(Urgency::Terminate),
+        )
+        .await
+        .is_err()
         {
-            stopper.raise(Urgency::Terminate, Cause::TimeLimit(limit));
+            stopper.escalate(Urgency::Terminate, StopCause::TimeLimit(limit));
         }
     } else {
-        signal.reached(Urgency::Terminate).await;
+        signal.wait_for_urgency(Urgency::Terminate).await;
     }
     tokio::time::sleep(grace).await;
     if let Some(cause) = stopper.cause() {
-        stopper.raise(Urgency::Kill, cause);
+        stopper.escalate(Urgency::Kill, cause);
     }
     std::future::pending().await
 }

@@ -8,7 +8,7 @@ pub mod print;
 
 pub use checks::*;
 pub use common::CommonSettings;
-pub use mail::Mail;
+pub use mail::MailConfig;
 pub use owner::{EngineChoice, OwnerRules};
 
 use crate::supervisor::Containment;
@@ -112,7 +112,7 @@ pub struct WorkerConfig {
     pub drain_ms: u64,
     /// See [`CommonSettings::smtp_relay`] and what follows it.
     #[serde(flatten)]
-    pub mail: Mail,
+    pub mail: MailConfig,
     /// See [`CommonSettings::otlp_endpoint`]; empty for none.
     pub otlp_endpoint: String,
     /// See [`CommonSettings::log`].
@@ -128,7 +128,7 @@ impl WorkerConfig {
     /// Names the first setting that is missing or not acceptable, and says what would be accepted.
     pub fn resolve(settings: WorkerSettings) -> Result<Self, ConfigError> {
         let common = settings.common;
-        let mail = Mail::resolve(&common)?;
+        let mail = MailConfig::resolve(&common)?;
         let data_dir = settings
             .data_dir
             .filter(|dir| !dir.as_os_str().is_empty())
@@ -136,7 +136,7 @@ impl WorkerConfig {
                 setting: "data_dir",
                 hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
             })?;
-        let join = members("join", settings.join)?;
+        let join = check_member_addresses("join", settings.join)?;
         if join.is_empty() {
             return Err(ConfigError::Missing {
                 setting: "join",
@@ -145,20 +145,20 @@ impl WorkerConfig {
         }
         let name = settings.name.unwrap_or_default();
         check_name(&name)?;
-        let slots = at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?;
+        let slots = check_at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?;
         Ok(Self {
             data_dir,
             join,
             name,
             token_file: settings.token_file.filter(|file| !file.as_os_str().is_empty()),
-            slots: at_least_1("slots", slots)?,
-            labels: labels(settings.labels.unwrap_or_default())?,
+            slots: check_nonzero("slots", slots)?,
+            labels: parse_labels(settings.labels.unwrap_or_default())?,
             containment: common.containment.unwrap_or_default(),
             owner: OwnerRules::resolve(common.clone())?,
             drain_ms: common.drain_ms()?,
             mail,
-            otlp_endpoint: web_address("otlp_endpoint", common.otlp_endpoint)?,
-            log: log_filter(common.log.unwrap_or_else(|| LOG_DEFAULT.to_owned()))?,
+            otlp_endpoint: check_http_url("otlp_endpoint", common.otlp_endpoint)?,
+            log: check_log_filter(common.log.unwrap_or_else(|| LOG_DEFAULT.to_owned()))?,
             log_format: common.log_format.unwrap_or_default(),
         })
     }
@@ -181,7 +181,7 @@ impl WorkerConfig {
 
     /// Returns the configuration as TOML that can be used as a file, each setting below its documentation.
     pub fn to_toml(&self) -> String {
-        print::toml_of(&documented(), self)
+        print::to_documented_toml(&documented(), self)
     }
 
     /// Returns the configuration as JSON, one line.
@@ -196,7 +196,7 @@ fn documented() -> clap::Command {
 
 /// Returns the environment variables that look like a setting of a worker but are unknown.
 pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
-    print::unknown_of(&documented(), names)
+    print::find_unknown_variables(&documented(), names)
 }
 
 #[cfg(test)]

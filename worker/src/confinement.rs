@@ -6,7 +6,7 @@
 //! | has a cluster that only this machine can reach | run as the worker's user, like everything that this user starts |
 //! | has any other cluster | run as the worker's user, without access to its data folder, keys, tokens and passwords |
 //!
-//! The task user can enter the work folder only in a [`View`], because the data folder above it is closed to others. Where mounts are
+//! The task user can enter the work folder only in a [`MountView`], because the data folder above it is closed to others. Where mounts are
 //! forbidden, commands begin in the work folder, but cannot name it by its path.
 //!
 //! At the start, the worker tries each way with a supervisor, and takes the first that works. If none does, it refuses commands.
@@ -25,7 +25,7 @@ use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_supervisor::pre_exec::Credentials;
-use sched_supervisor::{Confinement as Kept, Rules, Ruleset, Spec, View, try_out};
+use sched_supervisor::{Confinement as Kept, LandlockMode, MountView, Ruleset, Spec, probe_confinement};
 use sched_trust::paths;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
@@ -81,13 +81,13 @@ pub(crate) struct Place {
     pub(crate) dirs: Vec<PathBuf>,
     pub(crate) umask: Option<u32>,
     pub(crate) confinement: Option<Kept>,
-    /// For [`Rules::Sent`].
+    /// For [`LandlockMode::Sent`].
     pub(crate) rules: Option<Arc<Ruleset>>,
 }
 
 impl Place {
     /// Returns the command's view of the file system, if it is not the worker's.
-    pub(crate) fn view(&self) -> Option<&View> {
+    pub(crate) fn view(&self) -> Option<&MountView> {
         self.confinement.as_ref()?.view.as_ref()
     }
 }
@@ -111,12 +111,12 @@ enum Method {
     /// As the worker's user.
     Open,
     /// As another user.
-    AsUser { user: User, way: Way, rules: Rules },
+    AsUser { user: User, way: Way, rules: LandlockMode },
     /// As the worker's user, with a view without these files.
     InView {
         data_dir: PathBuf,
         files: Vec<PathBuf>,
-        rules: Rules,
+        rules: LandlockMode,
     },
     /// As the worker's user, under rules that hide files.
     UnderRules { data_dir: PathBuf, rulesets: Rulesets },
@@ -221,7 +221,7 @@ impl Confinement {
             is_trial: true,
             ..Spec::default()
         };
-        let tried = try_out(supervisor, &spec, place.rules.as_deref());
+        let tried = probe_confinement(supervisor, &spec, place.rules.as_deref());
         tried.map_err(|e| format!("{} {e}", self.method.needs()))
     }
 
@@ -302,7 +302,7 @@ impl Confinement {
 
     fn confined(&self, place: Place, work: PathBuf, work_id: (u64, u64), elsewhere: bool) -> Result<Place, String> {
         let kept = |covered: &Path, emptied: &[PathBuf], in_user_namespace, rules| Kept {
-            view: Some(View {
+            view: Some(MountView {
                 covered: covered.to_owned(),
                 shown: work.clone(),
                 shown_id: work_id,
@@ -364,7 +364,7 @@ impl Confinement {
                 Place {
                     home: home(data_dir),
                     confinement: Some(Kept {
-                        rules: Rules::Sent,
+                        rules: LandlockMode::Sent,
                         ..Kept::default()
                     }),
                     rules: Some(rulesets.showing(&work).map_err(|e| format!("Landlock: {e}"))?),
@@ -439,12 +439,12 @@ fn sockets(engine: Option<&EngineChoice>, uid: u32) -> Vec<PathBuf> {
 }
 
 /// Returns the rules that separate commands from other processes, if the kernel has them.
-fn separate() -> Rules {
-    match Ruleset::separate() {
-        Ok(_) => Rules::Separate,
+fn separate() -> LandlockMode {
+    match Ruleset::for_process_isolation() {
+        Ok(_) => LandlockMode::Separate,
         Err(e) => {
             tracing::debug!(error = %e, "no Landlock: commands can trace and signal processes of their own user");
-            Rules::None
+            LandlockMode::None
         }
     }
 }
@@ -574,7 +574,7 @@ mod tests {
         let in_view = Method::InView {
             data_dir: dir.path().canonicalize().unwrap(),
             files: Vec::new(),
-            rules: Rules::None,
+            rules: LandlockMode::None,
         };
         let mut confinement = confinement(in_view, folders);
         let engine = EngineChoice::Socket("/srv/engine.sock".into());
@@ -607,7 +607,7 @@ mod tests {
         let as_user = Method::AsUser {
             user,
             way: Way::Entered,
-            rules: Rules::None,
+            rules: LandlockMode::None,
         };
         for method in [under_rules, as_user] {
             let mut confinement = confinement(method, folders.clone());
@@ -629,7 +629,7 @@ mod tests {
         let in_view = Method::InView {
             data_dir: data_dir.clone(),
             files: vec!["/etc/token".into()],
-            rules: Rules::None,
+            rules: LandlockMode::None,
         };
         let confinement = confinement(in_view, folders);
         let hidden = confinement.place("shop", None, data_dir.to_str()).unwrap_err();
@@ -683,7 +683,7 @@ mod tests {
             let method = Method::AsUser {
                 user: user.clone(),
                 way,
-                rules: Rules::None,
+                rules: LandlockMode::None,
             };
             let place = confinement(method, folders.clone())
                 .place(DEFAULT_NAMESPACE, None, None)

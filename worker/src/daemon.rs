@@ -9,9 +9,9 @@ use std::process::ExitCode;
 use tokio::runtime::Runtime;
 
 /// Exit code for invalid arguments or settings.
-pub const USAGE: u8 = 2;
+pub const EXIT_USAGE: u8 = 2;
 /// Exit code for a failure.
-pub const FAILED: u8 = 1;
+pub const EXIT_FAILED: u8 = 1;
 /// Steps of tasks between two looks at sockets and timers, on a busy thread. With the default of 61, a single message beside a flood waits
 /// for milliseconds until it is noticed. A look takes about a microsecond.
 const EVENT_INTERVAL: u32 = 16;
@@ -26,7 +26,7 @@ macro_rules! out {
 }
 
 /// Prints a message to stderr and ignores write errors.
-pub fn complain(program: &str, text: impl Display) {
+pub fn print_error(program: &str, text: impl Display) {
     let _ = writeln!(io::stderr(), "{program}: {text}");
 }
 
@@ -51,23 +51,23 @@ pub fn main(
     if first.is_some_and(|argument| argument == sched_supervisor::SUPERVISOR_ARG) {
         return sched_supervisor::main(std::env::args_os().skip(2));
     }
-    let result = if let Some(written) = sched_manual::write_if_asked(command) {
-        written.map_or_else(|e| Err((FAILED, e.to_string())), |()| Ok(ExitCode::SUCCESS))
+    let result = if let Some(written) = sched_manual::write_if_requested(command) {
+        written.map_or_else(|e| Err((EXIT_FAILED, e.to_string())), |()| Ok(ExitCode::SUCCESS))
     } else if rustls::crypto::ring::default_provider().install_default().is_err() {
         // Process-wide, and needed before anything opens a connection.
-        Err((FAILED, "a TLS provider is installed already".to_owned()))
+        Err((EXIT_FAILED, "a TLS provider is installed already".to_owned()))
     } else {
         run()
     };
     result.unwrap_or_else(|(code, text)| {
-        complain(program, text);
+        print_error(program, text);
         ExitCode::from(code)
     })
 }
 
 /// Parses the command line, and ends the process if it is wrong. An empty variable counts as unset, because that is how compose files pass on a
 /// missing one.
-pub fn arguments<T: Parser>() -> T {
+pub fn parse_arguments<T: Parser>() -> T {
     let matches = without_empty_variables(T::command()).get_matches();
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
@@ -107,17 +107,17 @@ pub fn announce_ready() {
 }
 
 /// Makes the next signal end the process immediately.
-pub fn stop_at_once_on(program: &'static str, mut signals: Signals) {
-    complain(program, "stopping; send a second signal to stop immediately");
+pub fn exit_on_next_signal(program: &'static str, mut signals: Signals) {
+    print_error(program, "stopping; send a second signal to stop immediately");
     tokio::spawn(async move {
-        let name = signals.stop().await;
-        complain(program, format_args!("second signal ({name}), stopping immediately"));
-        std::process::exit(FAILED.into());
+        let name = signals.wait_for_stop().await;
+        print_error(program, format_args!("second signal ({name}), stopping immediately"));
+        std::process::exit(EXIT_FAILED.into());
     });
 }
 
 /// Starts logging to stderr, with a filter that [`log_filter`](crate::config::log_filter) has checked.
-pub fn log(filter: &str, form: LogFormat) {
+pub fn init_logging(filter: &str, form: LogFormat) {
     use tracing_subscriber::filter::Targets;
     use tracing_subscriber::layer::SubscriberExt;
     use tracing_subscriber::util::SubscriberInitExt;

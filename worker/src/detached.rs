@@ -9,7 +9,7 @@ use crate::WorkerClock;
 use crate::wire::{Job, job_from_wire, job_to_wire};
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
-use sched_core::{Timestamp, Token};
+use sched_core::{AttemptToken, Timestamp};
 use sched_proto::action::Action;
 use sched_proto::worker as pb;
 use sched_supervisor::AttemptFile;
@@ -77,7 +77,7 @@ struct Entry {
 
 #[derive(Debug, Default)]
 struct Files {
-    used: BTreeMap<Token, Entry>,
+    used: BTreeMap<AttemptToken, Entry>,
     spare: Vec<Entry>,
 }
 
@@ -129,22 +129,22 @@ impl Outside {
     }
 
     /// Returns the attempts that have a file.
-    pub(crate) fn tokens(&self) -> Vec<Token> {
+    pub(crate) fn tokens(&self) -> Vec<AttemptToken> {
         self.files().used.keys().copied().collect()
     }
 
     /// Returns the file of an attempt.
-    pub(crate) fn file(&self, token: Token) -> Option<Arc<AttemptFile>> {
+    pub(crate) fn file(&self, token: AttemptToken) -> Option<Arc<AttemptFile>> {
         Some(self.files().used.get(&token)?.file.clone())
     }
 
     /// Returns the record of an attempt that was [noted](Self::note), or started by an earlier worker.
-    pub(crate) fn record(&self, token: Token) -> Option<Record> {
+    pub(crate) fn record(&self, token: AttemptToken) -> Option<Record> {
         self.files().used.get(&token)?.record.clone()
     }
 
     /// Returns the record of an attempt that can be adopted. After a restart of the machine, only the file of a command can still have a result.
-    pub(crate) fn live(&self, token: Token) -> Option<Record> {
+    pub(crate) fn live(&self, token: AttemptToken) -> Option<Record> {
         let is_live = |record: &Record| !record.is_over || matches!(record.job.action, Action::Command(_));
         self.record(token).filter(is_live)
     }
@@ -174,7 +174,7 @@ impl Outside {
     }
 
     /// Opens the file of a container again, locked, for a new supervisor. Returns `None` if it has one.
-    pub(crate) fn lock(&self, token: Token) -> io::Result<Option<File>> {
+    pub(crate) fn lock(&self, token: AttemptToken) -> io::Result<Option<File>> {
         let path = self.files().used.get(&token).map(|entry| entry.path.clone());
         let file = open(&path.ok_or(ErrorKind::NotFound)?)?;
         match file.try_lock() {
@@ -185,7 +185,7 @@ impl Outside {
     }
 
     /// Returns a locked file for a command. Its supervisor writes the record, so that this process does not wait for the disk.
-    pub(crate) async fn reserve(&self, token: Token) -> io::Result<Arc<AttemptFile>> {
+    pub(crate) async fn reserve(&self, token: AttemptToken) -> io::Result<Arc<AttemptFile>> {
         let spare = self.files().spare.pop();
         let entry = match spare {
             Some(entry) => entry,
@@ -203,14 +203,14 @@ impl Outside {
 
     /// Lets the file of a command serve another one, after this one's end is recorded. Its supervisor must be done with it, and it must not
     /// contain output.
-    pub(crate) fn allow_reuse(&self, token: Token) {
+    pub(crate) fn allow_reuse(&self, token: AttemptToken) {
         if let Some(entry) = self.files().used.get_mut(&token) {
             entry.is_reusable = true;
         }
     }
 
     /// Takes back the file of an attempt whose end is recorded, if that needs no disk. Returns whether the attempt has no file any more.
-    pub(crate) fn take_back(&self, token: Token) -> bool {
+    pub(crate) fn take_back(&self, token: AttemptToken) -> bool {
         let files = &mut *self.files();
         let Some(entry) = files.used.get_mut(&token) else {
             return true;
@@ -223,7 +223,7 @@ impl Outside {
     }
 
     /// Deletes the file of an attempt. Blocks.
-    pub(crate) fn forget(&self, token: Token) {
+    pub(crate) fn forget(&self, token: AttemptToken) {
         let entry = self.files().used.remove(&token);
         if let Some(Entry { path, .. }) = entry
             && let Err(e) = fs::remove_file(&path)
@@ -273,7 +273,7 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<Record> {
 }
 
 /// Returns an attempt's token as a part of names.
-pub(crate) fn name(token: Token) -> String {
+pub(crate) fn name(token: AttemptToken) -> String {
     format!("{}-{}", token.index, token.position)
 }
 

@@ -11,8 +11,8 @@ use crate::supervisor::{Lease, Supervision};
 use crate::wire::{job_from_wire, run_id_from_wire};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending};
-use sched_client::worker::driver::{Host, no_output};
-use sched_core::Token;
+use sched_client::worker::driver::{Host, output_error_chunk};
+use sched_core::AttemptToken;
 use sched_core::run::{RunResult, Verdict};
 use sched_engine::{Engine, Event, Order, Record};
 use sched_proto::convert::worker::attempt_to_wire;
@@ -42,8 +42,8 @@ pub(crate) struct Machine {
     leave: mpsc::Receiver<Duration>,
     status: watch::Sender<WorkerStatus>,
     /// Each ends with its result, or without one if it is detached.
-    runs: JoinSet<(Token, Option<RunResult>)>,
-    stoppers: BTreeMap<Token, Stopper>,
+    runs: JoinSet<(AttemptToken, Option<RunResult>)>,
+    stoppers: BTreeMap<AttemptToken, Stopper>,
     started: u64,
     waits: watch::Receiver<Waits>,
     /// Whether the leader has not heard the newest of `waits`.
@@ -81,7 +81,7 @@ impl Machine {
     }
 
     /// Runs an attempt. One that this version does not understand fails, visibly, instead of going from worker to worker.
-    fn start(&mut self, token: Token, run: pb::Run) {
+    fn start(&mut self, token: AttemptToken, run: pb::Run) {
         self.started += 1;
         let (runner, stopper) = (self.runner.clone(), Stopper::new());
         self.stoppers.insert(token, stopper.clone());
@@ -110,7 +110,7 @@ impl Machine {
     }
 
     /// Removes what is left outside of an attempt whose end is recorded.
-    pub(crate) fn forget(&self, token: Token) {
+    pub(crate) fn forget(&self, token: AttemptToken) {
         if !self.runner.outside.take_back(token) {
             let runner = self.runner.clone();
             tokio::spawn(async move { runner.forget(token).await });
@@ -135,7 +135,7 @@ impl Drop for Machine {
 }
 
 impl Host for Machine {
-    fn obey(&mut self, order: Order) {
+    fn execute_order(&mut self, order: Order) {
         match order {
             Order::Write(record @ Record::Ended { token, .. })
                 if self.supervision.as_ref().is_some_and(Supervision::is_saturated)
@@ -157,14 +157,14 @@ impl Host for Machine {
             Order::Start(token, run) => self.start(token, *run),
             Order::Stop(token, urgency, cause) => {
                 if let Some(stopper) = self.stoppers.get(&token) {
-                    stopper.raise(urgency, cause);
+                    stopper.escalate(urgency, cause);
                 }
             }
             Order::Dial(_) | Order::Hello(_) | Order::HangUp => {}
         }
     }
 
-    async fn next(&mut self) -> Event {
+    async fn next_event(&mut self) -> Event {
         tokio::select! {
             event = self.journal.next() => event,
             // An attempt is aborted only when the worker itself ends.
@@ -216,12 +216,12 @@ impl Host for Machine {
     }
 
     /// Extends the lease of the supervisors, which act on their own when nothing newer arrives, and publishes the status.
-    fn look(&mut self, engine: &Engine) {
+    fn observe_engine(&mut self, engine: &Engine) {
         if let (Some(supervision), Some((since, length))) = (&self.supervision, engine.lease()) {
             supervision.extend(Lease { since, length });
         }
         if let Some(supervision) = &self.supervision {
-            let ends_with_worker = |token: &Token| self.runner.outside.file(*token).is_none();
+            let ends_with_worker = |token: &AttemptToken| self.runner.outside.file(*token).is_none();
             supervision.depart(|| self.stoppers.keys().any(ends_with_worker));
         }
         let new = WorkerStatus {
@@ -248,7 +248,7 @@ impl Host for Machine {
 async fn read(output: Arc<OutputStore>, request: pb::OutputRequest) -> pb::OutputChunk {
     let run = match run_id_from_wire(request.run) {
         Ok(run) => run,
-        Err(e) => return no_output(&request, pb::OutputStatus::Failed, e.to_string()),
+        Err(e) => return output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string()),
     };
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
     let wait = Duration::from_millis(request.wait_ms.into());
@@ -264,8 +264,8 @@ async fn read(output: Arc<OutputStore>, request: pb::OutputRequest) -> pb::Outpu
             attempt_number: piece.attempt,
             reason: String::new(),
         },
-        Err(ReadError::NotFound) => no_output(&request, pb::OutputStatus::NotFound, String::new()),
-        Err(e @ ReadError::Failed(_)) => no_output(&request, pb::OutputStatus::Failed, e.to_string()),
+        Err(ReadError::NotFound) => output_error_chunk(&request, pb::OutputStatus::NotFound, String::new()),
+        Err(e @ ReadError::Failed(_)) => output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string()),
     }
 }
 
@@ -304,8 +304,8 @@ mod tests {
         );
         let begin = Instant::now();
         // An empty run fails without waiting for anything.
-        machine.obey(Order::Start(token(1), Box::default()));
-        while !matches!(machine.next().await, Event::Ended(..)) {}
+        machine.execute_order(Order::Start(token(1), Box::default()));
+        while !matches!(machine.next_event().await, Event::Ended(..)) {}
         assert_eq!(begin.elapsed(), Duration::ZERO);
     }
 }

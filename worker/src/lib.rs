@@ -58,12 +58,12 @@ use journal::{Journal, JournalError, JournalOptions};
 use orphans::Orphans;
 use output::{OutputLimits, OutputStore};
 use sched_client::worker::driver::drive;
-use sched_client::worker::link::{Dial, Grpc};
+use sched_client::worker::link::{Dialer, GrpcDialer};
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::session::NODE_QUEUE;
 use sched_core::task::Delivery;
-use sched_core::{NodeId, Token};
-use sched_engine::{Engine, Identity, Record, Recovered, Status};
+use sched_core::{AttemptToken, NodeId};
+use sched_engine::{Engine, Identity, Record, RecoveredState, Status};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -161,11 +161,15 @@ impl Worker {
         options: WorkerOptions,
         credentials: impl Into<WorkerCredentials>,
     ) -> Result<WorkerHandle, WorkerError> {
-        start(options, Arc::new(Grpc::new(credentials)), JournalOptions::default())
+        start(
+            options,
+            Arc::new(GrpcDialer::new(credentials)),
+            JournalOptions::default(),
+        )
     }
 }
 
-fn start(options: WorkerOptions, dial: Arc<dyn Dial>, journal: JournalOptions) -> Result<WorkerHandle, WorkerError> {
+fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions) -> Result<WorkerHandle, WorkerError> {
     if !(1..=WORKER_SLOTS_MAX).contains(&options.slots) {
         return Err(WorkerError::Slots(options.slots));
     }
@@ -278,7 +282,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dial>, journal: JournalOptions) -
 
 /// Finds the attempts that went on while the worker was restarted, and tells the engine of them. Also returns those that are over, of which
 /// something may be left.
-fn find_outside(outside: &Outside, recovered: &mut Recovered) -> (Vec<detached::Record>, Vec<Token>) {
+fn find_outside(outside: &Outside, recovered: &mut RecoveredState) -> (Vec<detached::Record>, Vec<AttemptToken>) {
     let (mut followed, mut forgotten) = (Vec::new(), Vec::new());
     for token in outside.tokens() {
         let is_it = |record: &Record| match record {

@@ -5,7 +5,7 @@
 
 use clap::{CommandFactory, Parser};
 use sched_worker::config::{self, WorkerConfig, WorkerSettings};
-use sched_worker::daemon::{self, FAILED, USAGE, log, print, runtime, stop_at_once_on};
+use sched_worker::daemon::{self, EXIT_FAILED, EXIT_USAGE, exit_on_next_signal, init_logging, print, runtime};
 use sched_worker::signals::Signals;
 use sched_worker::standalone::Standalone;
 use sched_worker::{out, umask};
@@ -37,11 +37,11 @@ enum Form {
 }
 
 fn main() -> ExitCode {
-    daemon::main(NAME, Cli::command, || run(daemon::arguments()))
+    daemon::main(NAME, Cli::command, || run(daemon::parse_arguments()))
 }
 
 fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
-    let usage = |e: config::ConfigError| (USAGE, e.to_string());
+    let usage = |e: config::ConfigError| (EXIT_USAGE, e.to_string());
     let settings = match &cli.file {
         Some(path) => cli.settings.or(WorkerSettings::read_file(path).map_err(usage)?),
         None => cli.settings,
@@ -50,17 +50,17 @@ fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
     let text = match cli.show_config {
         Some(Form::Toml) => config.to_toml(),
         Some(Form::Json) => config.to_json() + "\n",
-        None => return work(config).map_err(|e| (FAILED, e)),
+        None => return work(config).map_err(|e| (EXIT_FAILED, e)),
     };
-    print(&text).map_err(|e| (FAILED, format!("standard output: {e}")))?;
+    print(&text).map_err(|e| (EXIT_FAILED, format!("standard output: {e}")))?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn work(config: WorkerConfig) -> Result<ExitCode, String> {
-    log(&config.log, config.log_format);
+    init_logging(&config.log, config.log_format);
     let runtime = runtime().map_err(|e| format!("the runtime could not be started: {e}"))?;
     runtime.block_on(async {
-        let mut signals = Signals::receive().map_err(|e| format!("signals cannot be received: {e}"))?;
+        let mut signals = Signals::install().map_err(|e| format!("signals cannot be received: {e}"))?;
         umask::keep_files_private();
         let worker = Standalone::open(config).map_err(|e| e.to_string())?;
         let config = worker.config();
@@ -77,11 +77,11 @@ fn work(config: WorkerConfig) -> Result<ExitCode, String> {
         daemon::announce_ready();
         let worker = tokio::select! {
             worker = worker.start() => worker.map_err(|e| e.to_string())?,
-            _ = signals.stop() => return Ok(ExitCode::SUCCESS),
+            _ = signals.wait_for_stop() => return Ok(ExitCode::SUCCESS),
         };
         let mut status = worker.status();
         tokio::select! {
-            _ = signals.stop() => {}
+            _ = signals.wait_for_stop() => {}
             () = async {
                 if status.wait_for(|status| status.engine.leader.is_some()).await.is_ok() {
                     out!("ready: connected to the leader");
@@ -89,7 +89,7 @@ fn work(config: WorkerConfig) -> Result<ExitCode, String> {
                 std::future::pending().await
             } => {}
         }
-        stop_at_once_on(NAME, signals);
+        exit_on_next_signal(NAME, signals);
         worker.stop().await;
         Ok(ExitCode::SUCCESS)
     })

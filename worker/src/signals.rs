@@ -26,7 +26,7 @@ impl Signals {
     ///
     /// # Errors
     /// The system refuses to install a handler.
-    pub fn receive() -> io::Result<Self> {
+    pub fn install() -> io::Result<Self> {
         Ok(Self {
             stop: [
                 signal(SignalKind::terminate())?,
@@ -43,7 +43,7 @@ impl Signals {
     }
 
     /// Waits for a signal to stop, and returns its name.
-    pub async fn stop(&mut self) -> &'static str {
+    pub async fn wait_for_stop(&mut self) -> &'static str {
         let name = self.next().await;
         self.hang_up_stops = false;
         name
@@ -79,16 +79,20 @@ mod tests {
     async fn a_terminal_that_closes_stops_once_however_often_it_says_so() {
         let mut signals = Signals {
             hang_up_stops: true,
-            ..Signals::receive().unwrap()
+            ..Signals::install().unwrap()
         };
         let send = |signal| kill_process(getpid(), signal).unwrap();
         send(Signal::HUP);
-        assert_eq!(signals.stop().await, HANG_UP);
+        assert_eq!(signals.wait_for_stop().await, HANG_UP);
         // Of two signals that have arrived, either may be taken first.
         for _ in 0..20 {
             send(Signal::HUP);
             send(Signal::TERM);
-            assert_eq!(signals.stop().await, "TERM", "a second HUP is no second signal");
+            assert_eq!(
+                signals.wait_for_stop().await,
+                "TERM",
+                "a second HUP is no second signal"
+            );
         }
     }
 }

@@ -123,7 +123,7 @@ impl Tracer {
     }
 
     /// Whether spans are sent.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
@@ -151,12 +151,12 @@ impl Tracer {
     }
 
     /// Returns the number of spans that the collector has accepted.
-    pub fn exported(&self) -> u64 {
+    pub fn exported_count(&self) -> u64 {
         self.count(|counts| &counts.exported)
     }
 
     /// Returns the number of spans that were dropped, because the queue was full or the collector did not accept them.
-    pub fn dropped(&self) -> u64 {
+    pub fn dropped_count(&self) -> u64 {
         self.count(|counts| &counts.dropped)
     }
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use sched_bench::{LongQueue, PARTS, Row, Settings};
 use sched_tests::binaries;
-use sched_tests::wait::until_signal;
+use sched_tests::wait::run_until_signal;
 use serde::Serialize;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ struct Results {
 // One thread, because the load generator shares the machine with the nodes.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    until_signal(run(Flags::parse())).await
+    run_until_signal(run(Flags::parse())).await
 }
 
 async fn run(flags: Flags) -> Result<()> {

@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use clap::{Parser, ValueEnum};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::keys;
-use sched_tests::load::{Arrival, Enqueue, Lateness, Report, Way};
+use sched_tests::load::{Arrival, Enqueue, Lateness, Report, SubmitMode};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -64,11 +64,11 @@ enum Mode {
 async fn main() -> Result<()> {
     let flags = Flags::parse();
     let duration = Duration::from_secs_f64(flags.seconds);
-    let token = keys::own()?;
+    let token = keys::current_user_token()?;
     let way = match flags.mode {
-        Mode::Unary => Way::Unary,
-        Mode::Batch => Way::Batch(flags.window),
-        Mode::Stream => Way::Stream(flags.window),
+        Mode::Unary => SubmitMode::Unary,
+        Mode::Batch => SubmitMode::Batch(flags.window),
+        Mode::Stream => SubmitMode::Stream(flags.window),
         Mode::Lateness => {
             let Some(endpoint) = flags.endpoint.first() else {
                 bail!("--endpoint names no node")
@@ -84,7 +84,7 @@ async fn main() -> Result<()> {
             return show(&load.run(&mut client, "lateness").await?);
         }
     };
-    if flags.rate.is_some() && way != Way::Unary {
+    if flags.rate.is_some() && way != SubmitMode::Unary {
         bail!("--rate needs unary or lateness; batch and stream send as fast as the cluster accepts");
     }
     let load = Enqueue {

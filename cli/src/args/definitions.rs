@@ -3,11 +3,11 @@
 use super::Zone;
 use crate::flags::{TaskFlags, kinds, pair, whole};
 use clap::{Args, Subcommand};
-use sched_document::{SCHEDULES, request};
+use sched_document::{SCHEDULE_FIELDS, request};
 
 #[derive(Args, Debug)]
 #[command(
-    group(clap::ArgGroup::new("when").args(SCHEDULES)),
+    group(clap::ArgGroup::new("when").args(SCHEDULE_FIELDS)),
     group(clap::ArgGroup::new("kind").args(kinds())),
     after_help = "Only the given fields change; in labels, variables, --require and --prefer only the given keys. Attempts in progress \
                   continue as they were started. Next tries, waiting runs and future occurrences use the new definition.\n\n\

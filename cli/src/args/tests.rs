@@ -1,7 +1,7 @@
 use super::*;
 use crate::flags::{flag_of, in_flags};
 use clap::CommandFactory as _;
-use sched_document::Form;
+use sched_document::ValueKind;
 
 #[allow(dead_code, reason = "the values are for the tests of the program")]
 #[path = "../../tests/command_line/wrong_values.rs"]
@@ -147,7 +147,7 @@ fn table() -> String {
     let mut table = String::from("| flag | field | meaning |\n|---|---|---|\n");
     let cell = |text: &str| text.replace('|', "\\|");
     for field in sched_document::fields() {
-        let dashes = if field.form == Form::Command {
+        let dashes = if field.form == ValueKind::Command {
             "--"
         } else {
             &format!("--{}", flag_of(&field.name))

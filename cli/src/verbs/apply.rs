@@ -11,9 +11,9 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
-use sched_core::schedule::{Schedule, roughly};
+use sched_core::schedule::{Schedule, format_approx_duration};
 use sched_core::task::TaskSpec;
-use sched_core::text::without_mark;
+use sched_core::text::decode_bom;
 use sched_document::view::{Applied, Handle, TaskView};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
@@ -204,7 +204,7 @@ fn read(file: &Path) -> Result<(String, String), CliError> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(problem(format!("is larger than {FILE_BYTES_MAX} bytes; split it")));
     }
-    let text = String::from_utf8(without_mark(&bytes).into_owned())
+    let text = String::from_utf8(decode_bom(&bytes).into_owned())
         .map_err(|error| problem(format!("is not UTF-8: {error}")))?;
     Ok((name, text))
 }
@@ -224,7 +224,7 @@ fn submissions(
     let mut submissions = Vec::with_capacity(documents.len());
     let mut names = BTreeMap::new();
     for (index, document) in documents.iter().enumerate() {
-        let task = document.task(&context).map_err(|problem| {
+        let task = document.to_task(&context).map_err(|problem| {
             let called = document
                 .text("name")
                 .map(|name| format!(" ({name})"))
@@ -329,7 +329,7 @@ pub(super) fn predicted(reply: v1::ApplyReply, spec: &TaskSpec) -> Applied {
     let mut applied = Applied::from_reply(reply, true);
     let late_ms = spec.schedule.instant().map(|at| now().millis_since(at));
     let note = match late_ms.and_then(|ms| u64::try_from(ms).ok()) {
-        Some(ms) => Some(format!("runs at once, {} late", roughly(ms))),
+        Some(ms) => Some(format!("runs at once, {} late", format_approx_duration(ms))),
         None => (spec.schedule == Schedule::Now).then(|| "runs at once".to_owned()),
     };
     if is_scheduled && note.is_some() {

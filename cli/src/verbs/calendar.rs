@@ -13,8 +13,8 @@ use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::{Interval, Zones as _};
 use sched_core::validate;
 use sched_document::view::{CalendarHandle, CalendarSummary, CalendarView};
-use sched_document::{closed_days, closed_interval, instant, open_times};
-use sched_import::calendar::{self, Effect, LeftOut};
+use sched_document::{parse_day_range, parse_instant, parse_interval, parse_open_times};
+use sched_import::calendar::{self, Effect, SkippedEntry};
 use std::io::Read as _;
 
 /// Maximum number of entries that are named when a file is not read completely.
@@ -45,10 +45,10 @@ async fn set(cluster: &Cluster, args: &Set) -> Result<(), CliError> {
     let (name, zone) = zone(&SystemZones::open(), args.change.tz.as_deref())?;
     let (mut days, mut intervals) = (Vec::new(), Vec::new());
     for text in &args.day {
-        days.extend(closed_days(text).map_err(of_flag("--day"))?);
+        days.extend(parse_day_range(text).map_err(of_flag("--day"))?);
     }
     for text in &args.interval {
-        intervals.push(closed_interval(text, &zone).map_err(of_flag("--interval"))?);
+        intervals.push(parse_interval(text, &zone).map_err(of_flag("--interval"))?);
     }
     let spec = CalendarSpec::new(args.change.description.clone(), name, days, intervals);
     send(cluster, &args.name, &spec, &args.change).await
@@ -63,10 +63,12 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
         return follow(cluster, args).await;
     };
     let at = |flag: &str, text: &Option<String>, default_ms: i64| match text {
-        Some(text) => instant(text, Some(&local)).map_err(|what| CliError::Usage(in_flags(&format!("{flag}: {what}")))),
+        Some(text) => {
+            parse_instant(text, Some(&local)).map_err(|what| CliError::Usage(in_flags(&format!("{flag}: {what}"))))
+        }
         None => Ok(time::now().plus_millis(default_ms)),
     };
-    let from = at("--from", &args.from, -calendar::PAST_MS)?;
+    let from = at("--from", &args.from, -calendar::RETENTION_MS)?;
     let until = at("--until", &args.until, calendar::HORIZON_MS)?;
     if until <= from {
         let problem = format!("--until: {until} is not after {from}, from when on the events count; --from sets that");
@@ -88,7 +90,7 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
     let effect = if args.invert { Effect::Open } else { Effect::Close };
     let open = open(&args.open, &events.zone, &zones)?;
     let spec = events
-        .calendar(effect, &open, &zones)
+        .to_calendar(effect, &open, &zones)
         .map_err(|problem| CliError::Usage(format!("{file}: {problem}")))?;
     let spec = CalendarSpec {
         description: args.change.description.clone(),
@@ -99,7 +101,7 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
         let warning = "the file names no time zone, so days and local times are in UTC; --tz sets another";
         output::print_message(&format!("schedcli: warning: {warning}"));
     }
-    if spec.entries() == 0 {
+    if spec.entry_count() == 0 {
         output::print_message(&format!(
             "schedcli: warning: the calendar closes no time from {from} to {until}"
         ));
@@ -140,7 +142,7 @@ async fn follow(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
 
 /// Reads times that stay open.
 fn open(texts: &[String], zone_name: &str, zones: &SystemZones) -> Result<Vec<Interval>, CliError> {
-    open_times(texts, zone_name, zones).map_err(of_flag("--open"))
+    parse_open_times(texts, zone_name, zones).map_err(of_flag("--open"))
 }
 
 /// Prefixes an error about a value with its flag.
@@ -149,7 +151,7 @@ fn of_flag(flag: &str) -> impl Fn(String) -> CliError {
 }
 
 /// Lists the entries that were not read, or refuses the file because of them.
-fn tell_left_out(file: &str, left_out: &[LeftOut], is_strict: bool) -> Result<(), CliError> {
+fn tell_left_out(file: &str, left_out: &[SkippedEntry], is_strict: bool) -> Result<(), CliError> {
     for one in left_out.iter().take(LEFT_OUT_MAX) {
         output::print_message(&format!("schedcli: left out: {file}, {one}"));
     }

@@ -5,7 +5,9 @@ use crate::args::{ClearSpool, Show, ShowWhat, Shutdown};
 use crate::error::{CliError, REFUSED};
 use crate::{output, view};
 use sched_client::v1;
-use sched_document::view::{CheckView, Cleared, ClockView, NodeView, SchedulerState, SpoolView, StatusView, instant};
+use sched_document::view::{
+    CheckView, Cleared, ClockView, NodeView, SchedulerState, SpoolView, StatusView, format_instant,
+};
 
 pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
     let reply = cluster.client.status().await?;
@@ -78,7 +80,7 @@ fn switched(cluster: &Cluster, state: &'static str) -> Result<(), CliError> {
 }
 
 pub(super) async fn reset_clock(cluster: &Cluster) -> Result<(), CliError> {
-    let now = instant(cluster.client.call(v1::ResetClockRequest::default()).await?.now_unix_ms);
+    let now = format_instant(cluster.client.call(v1::ResetClockRequest::default()).await?.now_unix_ms);
     output::data(cluster.global.output, &ClockView { now }, |reset| {
         format!("{}\n", reset.now)
     })

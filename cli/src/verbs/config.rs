@@ -21,7 +21,7 @@ pub(super) async fn config(cluster: &Cluster, args: &Config) -> Result<(), CliEr
 }
 
 async fn get(cluster: &Cluster, key: &str) -> Result<(), CliError> {
-    config::known(key).map_err(|reject| CliError::Usage(reject.to_string()))?;
+    config::check_setting_key(key).map_err(|reject| CliError::Usage(reject.to_string()))?;
     let settings = cluster.client.call(v1::GetConfigRequest {}).await?.settings;
     let found = settings.into_iter().find(|setting| setting.key == key);
     let setting = found.map(SettingView::from).ok_or_else(|| {

@@ -116,6 +116,6 @@ fn taken(task: &v1::Task) -> String {
 fn read(cluster: &Cluster, args: &Enqueue) -> Result<Submission, CliError> {
     let (zones, folder) = (SystemZones::open(), current_folder()?);
     let context = context(&zones, &folder, cluster.global.namespace());
-    let task = with_files(&args.task.0, &folder)?.task(&context).map_err(usage)?;
+    let task = with_files(&args.task.0, &folder)?.to_task(&context).map_err(usage)?;
     Ok(submission(task))
 }

@@ -10,7 +10,7 @@ use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::task::{TaskSpec, TaskState};
 use sched_core::{Reject, TaskId};
-use sched_document::view::spec_of;
+use sched_document::view::decode_task_spec;
 use sched_document::{Document, name};
 use sched_proto::convert::to_wire;
 
@@ -30,11 +30,11 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
     };
     let mut specs = Vec::with_capacity(tasks.len());
     for task in &tasks {
-        let Some(spec) = spec_of(task) else {
+        let Some(spec) = decode_task_spec(task) else {
             leave_out(task.id, "it has a form that this release does not know");
             continue;
         };
-        if let Some(field) = Document::of(&spec).binary() {
+        if let Some(field) = Document::from_spec(&spec).find_binary_field() {
             leave_out(task.id, &format!("{field} is not text, so no document can hold it"));
             continue;
         }
@@ -47,7 +47,10 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
     let references: Vec<&TaskSpec> = specs.iter().collect();
     // Tasks of a cluster follow each other in a cycle only after changes that it does not refuse. Then any order is as good.
     let order = parents_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
-    let documents: Vec<Document> = order.into_iter().map(|place| Document::of(&specs[place])).collect();
+    let documents: Vec<Document> = order
+        .into_iter()
+        .map(|place| Document::from_spec(&specs[place]))
+        .collect();
     let format = match cluster.global.output {
         Format::Json => Format::Json,
         Format::Table | Format::Wide | Format::Yaml => Format::Yaml,
@@ -101,7 +104,7 @@ async fn with_named_parents(
             Some(task) => Some(task),
             None => cluster.client.task(parent).await?.task,
         };
-        let named = task.as_ref().and_then(spec_of);
+        let named = task.as_ref().and_then(decode_task_spec);
         let named = named.and_then(|spec| Some((spec.namespace, spec.name?)));
         let invalid = |problem: String| Reject::invalid(name::SCHEDULE_AFTER, problem);
         let (namespace, name) = named.ok_or_else(|| {

@@ -15,7 +15,7 @@ use sched_core::schedule::Zones as _;
 use sched_core::task::PolicySpec;
 use sched_document::view::Instant;
 use sched_document::{Document, name};
-use sched_import::{Carrier, Context, Dialect, Job, LABEL, Problem};
+use sched_import::{Context, CronJobAction, Dialect, IMPORT_LABEL, Job, TranslationError};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -61,7 +61,7 @@ pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliErr
         spared: without_task.map(|job| job.name.clone()).collect(),
         prune: args
             .prune
-            .then(|| Prune::Label(LABEL.to_owned(), system_name(args.system).to_owned())),
+            .then(|| Prune::Label(IMPORT_LABEL.to_owned(), system_name(args.system).to_owned())),
         wait: false,
     };
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
@@ -87,7 +87,7 @@ fn users(jobs: &[Job], namespace: &str) -> String {
 fn documents(jobs: &[Job]) -> Vec<Document> {
     jobs.iter()
         .filter_map(|job| job.task.as_ref())
-        .map(Document::of)
+        .map(Document::from_spec)
         .collect()
 }
 
@@ -114,8 +114,8 @@ fn jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         Some(_) if args.system != SystemWord::Kubernetes => {
             return Err(CliError::Usage("--as: means something only for kubernetes".to_owned()));
         }
-        Some(CarrierWord::Container) => Carrier::Container,
-        Some(CarrierWord::Job) | None => Carrier::Job,
+        Some(CarrierWord::Container) => CronJobAction::Container,
+        Some(CarrierWord::Job) | None => CronJobAction::Job,
     };
     let files = sources::read(args.system, &args.paths)?;
     let zones = SystemZones::open();
@@ -131,11 +131,13 @@ fn jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         now: now(),
     };
     let mut jobs = match args.system {
-        SystemWord::Crontab => sched_import::crontab(&files, dialect, &context),
-        SystemWord::Systemd => sched_import::systemd(&files, &context),
-        SystemWord::Kubernetes => sched_import::kubernetes(&files, carrier, &context).map_err(CliError::Usage)?,
-        SystemWord::Dkron => sched_import::dkron(&files, &context).map_err(CliError::Usage)?,
-        SystemWord::Quartz => sched_import::quartz(&files, &context).map_err(CliError::Usage)?,
+        SystemWord::Crontab => sched_import::import_crontabs(&files, dialect, &context),
+        SystemWord::Systemd => sched_import::import_systemd(&files, &context),
+        SystemWord::Kubernetes => {
+            sched_import::import_kubernetes(&files, carrier, &context).map_err(CliError::Usage)?
+        }
+        SystemWord::Dkron => sched_import::import_dkron(&files, &context).map_err(CliError::Usage)?,
+        SystemWord::Quartz => sched_import::import_quartz(&files, &context).map_err(CliError::Usage)?,
     };
     if jobs.is_empty() {
         let what = format!("no job of {} in {} files", system_name(args.system), files.len());
@@ -158,7 +160,7 @@ fn jobs(args: &Import) -> Result<Vec<Job>, CliError> {
             .pairs()
             .filter(|(name, text)| *name != "require" || !is_given(text));
         let pairs = kept.chain(required.iter().map(|label| ("require", label.as_str())));
-        task.policy = PolicySpec::read(pairs).map_err(usage)?;
+        task.policy = PolicySpec::parse(pairs).map_err(usage)?;
     }
     Ok(jobs)
 }
@@ -299,11 +301,11 @@ pub(super) fn expression(format: Format, from: &str, args: &Next) -> Result<(), 
     };
     let text = args.expression.as_deref().unwrap_or_default();
     let dialect: Dialect = from.parse().map_err(CliError::Usage)?;
-    let read = sched_import::expression(dialect, text, &context).map_err(|problem| {
+    let read = sched_import::translate_expression(dialect, text, &context).map_err(|problem| {
         let what = match problem {
-            Problem::Refused(_) => "is refused there: ",
-            Problem::Unsupported(_) => "cannot be carried over: ",
-            Problem::Never => "",
+            TranslationError::Refused(_) => "is refused there: ",
+            TranslationError::Unsupported(_) => "cannot be carried over: ",
+            TranslationError::Never => "",
         };
         CliError::Usage(format!("{text:?} {what}{problem}"))
     })?;
@@ -312,8 +314,8 @@ pub(super) fn expression(format: Format, from: &str, args: &Next) -> Result<(), 
     let explained = Explained {
         meaning: read.words.clone(),
         schedule: read.schedule.to_string(),
-        there: texts(read.there(after, count)),
-        here: texts(read.here(after, count)),
+        there: texts(read.next_runs_in_source(after, count)),
+        here: texts(read.next_runs_after_import(after, count)),
         differences: read.differences(after),
     };
     output::data(format, &explained, |explained| explained.table(format, zone))

@@ -13,7 +13,7 @@ use rmcp::transport::stdio_pipes;
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt as _};
 use sched_client::{Client, ClientError};
 use sched_core::schedule::parse_duration;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use serde_json::{Value, json};
 use std::io;
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl ServerHandler for Server {
         let operation = operation.ok_or_else(|| {
             let problem = format!(
                 "no tool {:?}; those that change something need --allow",
-                shortened(&call.name)
+                truncate_for_message(&call.name)
             );
             ErrorData::invalid_params(problem, None)
         })?;
@@ -198,7 +198,7 @@ impl Operation {
         if let Some(name) = arguments.keys().find(|name| !known.contains(&name.as_str())) {
             return Err(format!(
                 "unknown argument {:?}; expected {}",
-                shortened(name),
+                truncate_for_message(name),
                 known.join(", ")
             ));
         }

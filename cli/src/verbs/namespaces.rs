@@ -9,7 +9,7 @@ use crate::output;
 use crate::view::access as view;
 use sched_client::v1;
 use sched_core::access::NamespaceRules;
-use sched_core::egress::Reach;
+use sched_core::egress::EgressRule;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_document::view::NamespaceView;
 use sched_proto::convert::access::rules_to_wire;
@@ -103,7 +103,7 @@ impl Change {
                 None => None,
                 Some("default") => Some(None),
                 Some(text) => {
-                    let read = text.parse::<Reach>();
+                    let read = text.parse::<EgressRule>();
                     let reach = read.map_err(|problem| CliError::Usage(format!("--http: {problem}")))?;
                     Some(Some(reach.to_string()))
                 }

@@ -39,8 +39,8 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
     let recurrence = Recurrence::compile(&schedule, &args.name, &zones);
     let recurrence = recurrence.map_err(|error| CliError::Usage(error.to_string()))?;
     let bounds = input.bounds(&context).map_err(usage)?;
-    let open = Occurrences::new(&recurrence.clone().within(&bounds), calendars);
-    if let Some(problem) = open.why_fixed(context.now) {
+    let open = Occurrences::new(&recurrence.clone().with_bounds(&bounds), calendars);
+    if let Some(problem) = open.reason_cannot_move(context.now) {
         return Err(CliError::Usage(format!("--on-closed: {problem}")));
     }
     let after = match &args.after {

@@ -62,7 +62,7 @@ pub(super) fn parents_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::schedule::Ending;
+    use sched_core::schedule::RequiredOutcome;
     use sched_core::task::EncodedAction;
 
     /// Reads `b:a` as a task `b` that follows `a`.
@@ -77,7 +77,7 @@ mod tests {
                 "" => Schedule::Manual,
                 parents => Schedule::After {
                     parents: parents.split(',').map(parent).collect(),
-                    on: Ending::Success,
+                    on: RequiredOutcome::Success,
                     each: true,
                 },
             };

@@ -7,9 +7,9 @@ use crate::flags::request_usage;
 use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::in_text};
 use futures::StreamExt as _;
-use sched_client::{LogsOf, Waited, v1};
+use sched_client::{LogsQuery, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_document::view::{Deleted, RunHandle, RunView, State, TaskView, run_id, spec_of};
+use sched_document::view::{Deleted, RunHandle, RunView, State, TaskView, decode_task_spec, format_run_id};
 use sched_proto::convert::to_wire;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError
     show(cluster, std::slice::from_ref(&handle), true)?;
     if cluster.global.output.is_for_people()
         && let Ok(reply) = cluster.client.task(&task).await
-        && let Some(spec) = reply.task.as_ref().and_then(spec_of)
+        && let Some(spec) = reply.task.as_ref().and_then(decode_task_spec)
     {
         for warning in warnings::no_worker(cluster, std::iter::once(&spec)).await {
             output::print_message(&format!("schedcli: warning: {warning}"));
@@ -153,7 +153,7 @@ pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError>
         Named::Run(run) => run,
         Named::Task(task) => newest_run(cluster, &task).await?,
     };
-    let mut chunks = cluster.client.logs(LogsOf {
+    let mut chunks = cluster.client.logs(LogsQuery {
         run,
         attempt: args.attempt,
         offset: 0,
@@ -247,7 +247,7 @@ async fn wait_for_run(cluster: &Cluster, run: RunId, timeout: Option<Duration>) 
     judge_run(&waited)
 }
 
-fn judge_task(waited: &Waited) -> Result<(), CliError> {
+fn judge_task(waited: &WaitOutcome) -> Result<(), CliError> {
     let finished = waited
         .task
         .as_ref()
@@ -255,7 +255,7 @@ fn judge_task(waited: &Waited) -> Result<(), CliError> {
     judge(waited, finished)
 }
 
-fn judge_run(waited: &Waited) -> Result<(), CliError> {
+fn judge_run(waited: &WaitOutcome) -> Result<(), CliError> {
     let finished = waited
         .run
         .as_ref()
@@ -263,7 +263,7 @@ fn judge_run(waited: &Waited) -> Result<(), CliError> {
     judge(waited, finished)
 }
 
-fn judge(waited: &Waited, finished: bool) -> Result<(), CliError> {
+fn judge(waited: &WaitOutcome, finished: bool) -> Result<(), CliError> {
     if waited.ended && finished {
         return Ok(());
     }
@@ -274,7 +274,7 @@ fn judge(waited: &Waited, finished: bool) -> Result<(), CliError> {
             "" => "no reason is known".to_owned(),
             reason => in_text(reason, &run.zone),
         };
-        let name = run.id.map(run_id).unwrap_or_default();
+        let name = run.id.map(format_run_id).unwrap_or_default();
         // A run that never started has no output.
         let logs = match run.attempts_count {
             0 => String::new(),

@@ -12,7 +12,7 @@ use sched_client::v1::explain_request::Subject;
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskState;
-use sched_document::view::{Handle, RunDetails, RunView, State, TaskDetails, TaskView, occurrences, spec_of};
+use sched_document::view::{Handle, RunDetails, RunView, State, TaskDetails, TaskView, decode_task_spec, occurrences};
 use sched_proto::convert::to_wire;
 
 /// A ledger that keeps changing while it is read is shown as it was read last.
@@ -96,7 +96,7 @@ pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), 
         let task = cluster.client.task(&cluster.task(&args.task)).await?.task;
         to = in_zone(
             task.as_ref()
-                .and_then(spec_of)
+                .and_then(decode_task_spec)
                 .as_ref()
                 .and_then(|spec| spec.time_zone()),
         )?;
@@ -199,7 +199,7 @@ pub(super) async fn list(cluster: &Cluster, args: &List) -> Result<(), CliError>
 
 /// Returns the zone of a task's times; nothing means UTC.
 fn zone_of(reply: &v1::GetTaskReply) -> String {
-    let spec = reply.task.as_ref().and_then(spec_of);
+    let spec = reply.task.as_ref().and_then(decode_task_spec);
     let zone = spec.as_ref().and_then(|spec| spec.time_zone());
     zone.unwrap_or_default().to_owned()
 }

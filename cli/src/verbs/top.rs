@@ -14,9 +14,9 @@ use ratatui::text::Text;
 use ratatui::widgets::{Paragraph, Row, Table, TableState, Wrap};
 use sched_client::{Client, ClientError, v1};
 use sched_core::ids::{RunId, TaskRef};
-use sched_core::text::is_harmless;
+use sched_core::text::is_safe_to_display;
 use sched_core::{TaskId, Timestamp};
-use sched_document::view::{is_too_long, run_id};
+use sched_document::view::{format_run_id, is_too_long};
 use sched_proto::v1::{Mark, RunState, TaskOrder};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -163,7 +163,7 @@ fn strip(marks: &[i32]) -> String {
 
 /// Removes control characters.
 fn plain(text: &str) -> String {
-    text.chars().filter(|c| is_harmless(*c)).collect()
+    text.chars().filter(|c| is_safe_to_display(*c)).collect()
 }
 
 fn of_task(kind: &'static str, task: &v1::Task, text: String) -> Item {
@@ -319,7 +319,7 @@ impl Screen {
                 let run = reply.run.unwrap_or_default();
                 format!(
                     "End of the output of {}: {}",
-                    run_id(run.id.unwrap_or_default()),
+                    format_run_id(run.id.unwrap_or_default()),
                     run.reason
                 )
             }),

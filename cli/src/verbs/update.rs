@@ -8,8 +8,8 @@ use crate::{output, view};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, v1};
 use sched_core::ids::{TaskId, TaskRef};
-use sched_document::changed;
-use sched_document::view::spec_of;
+use sched_document::apply_changes;
+use sched_document::view::decode_task_spec;
 
 /// How often it is read again because it changed in between.
 const CONFLICTS_MAX: usize = 5;
@@ -20,14 +20,14 @@ pub(super) async fn update(cluster: &Cluster, args: &Update) -> Result<(), CliEr
     let named = cluster.task(&args.id);
     for attempt in 1.. {
         let task = cluster.client.task(&named).await?.task.unwrap_or_default();
-        let Some(stored) = spec_of(&task) else {
+        let Some(stored) = decode_task_spec(&task) else {
             return Err(CliError::Usage(format!(
                 "task {} has a form that this release does not know; it cannot change it",
                 task.id
             )));
         };
         let context = context(&zones, &folder, &stored.namespace);
-        let changed = changed(&stored, &given, &args.unset, &context).map_err(usage)?;
+        let changed = apply_changes(&stored, &given, &args.unset, &context).map_err(usage)?;
         let update = sched_client::Update {
             task: TaskRef::Id(TaskId(task.id)),
             generation: args.generation.unwrap_or(task.generation),

@@ -6,8 +6,8 @@ use crate::view::time::on_the_clock;
 use sched_client::zones::SystemZones;
 use sched_client::{Submission, v1};
 use sched_core::ids::TaskRef;
-use sched_core::schedule::{Schedule, skipped_months};
-use sched_core::session::{NODE_QUEUE, serves};
+use sched_core::schedule::{Schedule, describe_skipped_months};
+use sched_core::session::{NODE_QUEUE, serves_queue};
 use sched_core::task::TaskSpec;
 use sched_core::{TaskId, Timestamp};
 use sched_document::view::{Applied, Handle, TaskView};
@@ -60,7 +60,7 @@ fn short_months<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
     let mut skipping: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for spec in specs {
         let name = spec.name.as_deref();
-        if let Some(what) = skipped_months(&spec.schedule, name.unwrap_or_default(), &zones) {
+        if let Some(what) = describe_skipped_months(&spec.schedule, name.unwrap_or_default(), &zones) {
             let last_day = match spec.schedule {
                 Schedule::Cron { .. } => "L",
                 _ => "BYMONTHDAY=-1",
@@ -108,7 +108,7 @@ struct Needs {
 }
 
 impl Needs {
-    fn of(spec: &TaskSpec) -> Self {
+    fn from_spec(spec: &TaskSpec) -> Self {
         let required = spec.policy.pairs().filter(|(name, _)| *name == "require");
         Self {
             queue: spec.action.queue.clone(),
@@ -121,7 +121,7 @@ impl Needs {
         let is_served = match self.queue.as_deref() {
             // Workers do not show it.
             Some(NODE_QUEUE) => worker.node.is_some(),
-            queue => serves(&queues, queue),
+            queue => serves_queue(&queues, queue),
         };
         let has = |label: &String| {
             worker
@@ -151,7 +151,7 @@ impl Needs {
 /// Warns of tasks without a suitable worker, once for each set of requirements.
 pub(super) async fn no_worker<'a>(cluster: &Cluster, specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
     let needs: BTreeSet<Needs> = specs
-        .map(Needs::of)
+        .map(Needs::from_spec)
         .filter(|needs| needs.queue.is_some() || !needs.labels.is_empty())
         .collect();
     if needs.is_empty() {

@@ -203,10 +203,10 @@ pub(crate) async fn start_node() -> Cluster {
 
 /// Starts a real node. It has the key of the fake ones, so that one token serves for both.
 pub(crate) async fn start_node_with_slots(slots: u32) -> Cluster {
-    let plan = Plan::nodes(1).with(&format!("--slots={slots}")).not_started();
+    let plan = Plan::nodes(1).with_arg(&format!("--slots={slots}")).not_started();
     let mut cluster = Cluster::new(plan).await.expect("a folder");
     cluster.use_key(cluster_key()).expect("written");
     cluster.start(0).expect("starts");
-    cluster.ready().await.expect("leads");
+    cluster.wait_until_ready().await.expect("leads");
     cluster
 }

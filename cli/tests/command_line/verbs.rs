@@ -5,7 +5,7 @@ use crate::support::{run, run_at, start_node};
 use sched_client::v1;
 use sched_core::Timestamp;
 use sched_core::call::Call;
-use sched_core::schedule::{OnClosed, Schedule};
+use sched_core::schedule::{ClosedTimePolicy, Schedule};
 use sched_core::task::TaskSpec;
 use sched_proto::action::{Action, Header, MailAction, SampleAction, WorkerAction};
 use sched_proto::convert::from_wire;
@@ -67,7 +67,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
     );
     assert_eq!(
         (bounds.calendars.join(","), bounds.on_closed),
-        ("holidays".to_owned(), OnClosed::Before)
+        ("holidays".to_owned(), ClosedTimePolicy::Before)
     );
     assert_eq!(
         (spec.namespace.as_str(), spec.name.as_deref(), spec.owner.as_str()),

@@ -72,7 +72,7 @@ impl Contact {
     }
 
     /// A Hello sent at `sent` was answered by Welcome. Heartbeats of an earlier stream are never acknowledged any more.
-    pub fn welcomed(&mut self, sent: Duration, lease: Duration) {
+    pub fn on_welcome(&mut self, sent: Duration, lease: Duration) {
         self.lease = lease;
         self.has_session = true;
         self.last = self.last.max(Some(sent));
@@ -152,7 +152,7 @@ mod tests {
         let mut contact = Contact::new();
         assert_eq!(contact.phase(s(100)), Phase::GivenUp);
         assert_eq!(contact.until_change(s(100)), None);
-        contact.welcomed(s(100), s(10));
+        contact.on_welcome(s(100), s(10));
         let table = [
             (0, Phase::Good, Some(4)),
             (3, Phase::Good, Some(1)),
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn an_acknowledgement_counts_from_the_sending_not_from_its_arrival() {
         let mut contact = Contact::new();
-        contact.welcomed(s(100), s(10));
+        contact.on_welcome(s(100), s(10));
         let first = contact.send(s(102));
         let second = contact.send(s(104));
         contact.acknowledged(first);
@@ -192,21 +192,21 @@ mod tests {
     #[test]
     fn numbers_never_sent_and_numbers_of_an_earlier_stream_prolong_nothing() {
         let mut contact = Contact::new();
-        contact.welcomed(s(100), s(10));
+        contact.on_welcome(s(100), s(10));
         contact.send(s(109));
         contact.acknowledged(99);
         assert_eq!(contact.phase(s(109)), Phase::VeryLate);
-        contact.welcomed(s(103), s(10));
+        contact.on_welcome(s(103), s(10));
         contact.acknowledged(1);
         assert_eq!(contact.phase(s(109)), Phase::Late);
-        contact.welcomed(s(101), s(10));
+        contact.on_welcome(s(101), s(10));
         assert_eq!(contact.phase(s(109)), Phase::Late, "an older Hello takes nothing back");
     }
 
     #[test]
     fn without_any_answer_memory_stays_bounded() {
         let mut contact = Contact::new();
-        contact.welcomed(s(0), s(10));
+        contact.on_welcome(s(0), s(10));
         for i in 0..1000 {
             contact.send(s(i));
         }

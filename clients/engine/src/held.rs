@@ -10,15 +10,15 @@
 //! refusal is reported.
 
 use crate::contact::stop_times;
-use crate::record::{Mark, Record, Recovered};
+use crate::record::{Record, RecoveredState, SyncMark};
 use crate::settled::Settled;
-use crate::stop::{Cause, Urgency};
+use crate::stop::{StopCause, Urgency};
 use crate::{Order, outbox};
 use sched_core::lease::needs_grant;
 use sched_core::limits::HELD_TOKENS_MAX;
 use sched_core::run::{RunResult, Verdict};
-use sched_core::{RunId, Token};
-use sched_proto::convert::worker::{attempt_to_wire, lease_of};
+use sched_core::{AttemptToken, RunId};
+use sched_proto::convert::worker::{attempt_to_wire, lease_from_wire};
 use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -71,9 +71,9 @@ enum Report {
 /// See the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    entries: BTreeMap<Token, Entry>,
+    entries: BTreeMap<AttemptToken, Entry>,
     /// Attempts that wait for a slot, in the order in which they came.
-    waiting: VecDeque<Token>,
+    waiting: VecDeque<AttemptToken>,
     settled: Settled,
     slots: usize,
     prefetch: usize,
@@ -89,7 +89,7 @@ pub(crate) struct Held {
     /// The attempts belong to another worker. Their end is not reported.
     disowned: bool,
     /// Attempts about which the leader is to be told something. What it is, shows when it is sent.
-    pub(crate) untold: BTreeSet<Token>,
+    pub(crate) untold: BTreeSet<AttemptToken>,
     /// What the engine wants done.
     pub(crate) orders: Vec<Order>,
 }
@@ -97,7 +97,7 @@ pub(crate) struct Held {
 impl Held {
     /// Returns the table of a worker that starts. It reports what had ended or was refused. Attempts that had started are lost, because
     /// nothing remains that could tell how they ended, unless the worker follows them again.
-    pub(crate) fn recover(slots: u32, prefetch: u32, recovered: Recovered) -> Self {
+    pub(crate) fn recover(slots: u32, prefetch: u32, recovered: RecoveredState) -> Self {
         let mut held = Self {
             slots: slots as usize,
             prefetch: prefetch as usize,
@@ -161,7 +161,7 @@ impl Held {
     }
 
     /// Whether the token, if it is held, belongs to this run.
-    pub(crate) fn fits(&self, id: RunId, token: Token) -> bool {
+    pub(crate) fn fits(&self, id: RunId, token: AttemptToken) -> bool {
         let other = self
             .entries
             .get(&token)
@@ -173,13 +173,13 @@ impl Held {
         other.is_none()
     }
 
-    fn insert(&mut self, id: RunId, token: Token, state: State) {
+    fn insert(&mut self, id: RunId, token: AttemptToken, state: State) {
         let told = None;
         self.entries.insert(token, Entry { id, state, told });
     }
 
     /// Takes a `Run`. A token is started once in the worker's life, however often it comes.
-    pub(crate) fn offer(&mut self, id: RunId, token: Token, run: Box<pb::Run>) {
+    pub(crate) fn offer(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
         if self.entries.contains_key(&token) {
             // The answer may have been lost.
             self.untold.insert(token);
@@ -207,7 +207,7 @@ impl Held {
     }
 
     /// Refuses an attempt that is not in the table.
-    fn refuse_unknown(&mut self, id: RunId, token: Token, reason: &str) {
+    fn refuse_unknown(&mut self, id: RunId, token: AttemptToken, reason: &str) {
         if self.entries.len() >= ENTRIES_MAX {
             return tracing::warn!(run = %id, attempt = %token, "message ignored: too many attempts are not recorded");
         }
@@ -215,7 +215,7 @@ impl Held {
     }
 
     /// Notes the end or the refusal of an attempt. It is reported once it is on disk, or at once if the journal cannot be written.
-    fn close(&mut self, run: RunId, token: Token, report: Report) {
+    fn close(&mut self, run: RunId, token: AttemptToken, report: Report) {
         if self.journal_failed {
             self.untold.insert(token);
         } else {
@@ -246,13 +246,13 @@ impl Held {
     /// Takes the next step of an attempt whose record is on disk.
     ///
     /// Without good contact nothing starts. The attempt is refused instead, and the refusal is written after the start.
-    pub(crate) fn written(&mut self, mark: Mark, has_good_contact: bool) {
-        let (Mark::Started(token) | Mark::Over(token)) = mark;
+    pub(crate) fn written(&mut self, mark: SyncMark, has_good_contact: bool) {
+        let (SyncMark::Started(token) | SyncMark::Over(token)) = mark;
         let Some(entry) = self.entries.get_mut(&token) else {
             return;
         };
         match (&mut entry.state, mark) {
-            (State::Coming { run, step }, Mark::Started(_)) if *step == Step::Starting => {
+            (State::Coming { run, step }, SyncMark::Started(_)) if *step == Step::Starting => {
                 if !has_good_contact {
                     self.refuse(token, NO_CONTACT);
                 } else if needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms) {
@@ -262,7 +262,7 @@ impl Held {
                     self.start(token);
                 }
             }
-            (State::Over { written, .. }, Mark::Over(_)) => {
+            (State::Over { written, .. }, SyncMark::Over(_)) => {
                 *written = true;
                 self.untold.insert(token);
             }
@@ -273,7 +273,7 @@ impl Held {
     /// The leader permits the start of an attempt.
     ///
     /// Without good contact the permission may be old, but it is still a committed fact: the attempt is refused, not started.
-    pub(crate) fn granted(&mut self, token: Token, has_good_contact: bool) {
+    pub(crate) fn granted(&mut self, token: AttemptToken, has_good_contact: bool) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Coming { step: Step::Asking, .. }) if has_good_contact => self.start(token),
             Some(State::Coming { step: Step::Asking, .. }) => self.refuse(token, NO_CONTACT),
@@ -283,12 +283,12 @@ impl Held {
     }
 
     /// Starts an attempt. From here on its token is used, whatever happens.
-    fn start(&mut self, token: Token) {
+    fn start(&mut self, token: AttemptToken) {
         let Some(State::Coming { run, .. }) = self.entries.get(&token).map(|entry| &entry.state) else {
             return;
         };
         // The worker lets go of what another one will follow. Otherwise it would take the end of its attempt for a cancel.
-        let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_be_followed).then(|| lease_of(run));
+        let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_be_followed).then(|| lease_from_wire(run));
         let running = self.begin_running(lease);
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Coming { run, .. } = std::mem::replace(&mut entry.state, running)
@@ -307,7 +307,7 @@ impl Held {
     }
 
     /// The worker has let go of a running attempt. It keeps its slot, and is named in Hello.
-    pub(crate) fn detach(&mut self, token: Token) {
+    pub(crate) fn detach(&mut self, token: AttemptToken) {
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Running { .. } = entry.state
         {
@@ -318,7 +318,7 @@ impl Held {
     }
 
     /// An attempt has ended.
-    pub(crate) fn ended(&mut self, token: Token, result: RunResult) {
+    pub(crate) fn ended(&mut self, token: AttemptToken, result: RunResult) {
         let Some(entry) = self.entries.get(&token) else { return };
         let State::Running { .. } = entry.state else { return };
         let id = entry.id;
@@ -332,7 +332,7 @@ impl Held {
     }
 
     /// Refuses an attempt that has not started. It never will.
-    fn refuse(&mut self, token: Token, reason: &str) {
+    fn refuse(&mut self, token: AttemptToken, reason: &str) {
         let Some(entry) = self.entries.get(&token) else { return };
         let State::Coming { step, .. } = entry.state else {
             return;
@@ -346,7 +346,7 @@ impl Held {
     }
 
     /// Ends an attempt for good. One that has not arrived will not start if it comes later.
-    pub(crate) fn kill(&mut self, id: RunId, token: Token) {
+    pub(crate) fn kill(&mut self, id: RunId, token: AttemptToken) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Over { .. }) => drop(self.untold.insert(token)),
             Some(_) => self.end(token),
@@ -355,10 +355,10 @@ impl Held {
         }
     }
 
-    fn end(&mut self, token: Token) {
+    fn end(&mut self, token: AttemptToken) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Running { .. }) => {
-                let order = Order::Stop(token, Urgency::Terminate, Cause::Cancelled);
+                let order = Order::Stop(token, Urgency::Terminate, StopCause::Cancelled);
                 self.orders.push(order);
             }
             _ => self.refuse(token, "killed before it started"),
@@ -366,7 +366,7 @@ impl Held {
     }
 
     /// The end of an attempt is committed. The attempt is forgotten, but its token is remembered.
-    pub(crate) fn recorded(&mut self, token: Token) {
+    pub(crate) fn recorded(&mut self, token: AttemptToken) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Over { .. }) => {
                 self.settle(token);
@@ -380,7 +380,7 @@ impl Held {
         }
     }
 
-    fn settle(&mut self, token: Token) {
+    fn settle(&mut self, token: AttemptToken) {
         self.entries.remove(&token);
         self.settled.insert(token);
     }
@@ -406,7 +406,7 @@ impl Held {
                 }
                 if after <= silence {
                     *stopped = urgency;
-                    self.orders.push(Order::Stop(*token, urgency, Cause::ContactLost));
+                    self.orders.push(Order::Stop(*token, urgency, StopCause::ContactLost));
                 } else {
                     self.next_stop = self.next_stop.into_iter().chain([after]).min();
                 }
@@ -421,10 +421,10 @@ impl Held {
 
     /// Tells all attempts to end because the worker leaves.
     pub(crate) fn stop_all(&mut self) {
-        self.stop(Urgency::Terminate, Cause::Leaving);
+        self.stop(Urgency::Terminate, StopCause::Leaving);
     }
 
-    fn stop(&mut self, urgency: Urgency, cause: Cause) {
+    fn stop(&mut self, urgency: Urgency, cause: StopCause) {
         for (token, entry) in &self.entries {
             if let State::Running { .. } = entry.state {
                 self.orders.push(Order::Stop(*token, urgency, cause));
@@ -434,8 +434,8 @@ impl Held {
 
     fn refuse_waiting(&mut self, reason: &str) {
         let is_coming =
-            |(token, entry): (&Token, &Entry)| matches!(entry.state, State::Coming { .. }).then_some(*token);
-        let coming: Vec<Token> = self.entries.iter().filter_map(is_coming).collect();
+            |(token, entry): (&AttemptToken, &Entry)| matches!(entry.state, State::Coming { .. }).then_some(*token);
+        let coming: Vec<AttemptToken> = self.entries.iter().filter_map(is_coming).collect();
         self.waiting.clear();
         for token in coming {
             self.refuse(token, reason);
@@ -465,10 +465,10 @@ impl Held {
     /// The attempts belong to another worker: what runs is killed, and nothing is reported.
     pub(crate) fn disown(&mut self) {
         self.disowned = true;
-        self.stop(Urgency::Kill, Cause::Cancelled);
+        self.stop(Urgency::Kill, StopCause::Cancelled);
         let is_over =
-            |(token, entry): (&Token, &Entry)| (!matches!(entry.state, State::Running { .. })).then_some(*token);
-        let over: Vec<Token> = self.entries.iter().filter_map(is_over).collect();
+            |(token, entry): (&AttemptToken, &Entry)| (!matches!(entry.state, State::Running { .. })).then_some(*token);
+        let over: Vec<AttemptToken> = self.entries.iter().filter_map(is_over).collect();
         over.into_iter().for_each(|token| self.settle(token));
         self.waiting.clear();
         self.busy = self.running;
@@ -508,7 +508,7 @@ impl Held {
     }
 
     /// Adds what the leader is to be told about an attempt. Returns its approximate size in bytes.
-    pub(crate) fn tell(&mut self, token: Token, now: Duration, batch: &mut pb::FromWorker) -> usize {
+    pub(crate) fn tell(&mut self, token: AttemptToken, now: Duration, batch: &mut pb::FromWorker) -> usize {
         let Some(entry) = self.entries.get_mut(&token) else {
             return 0;
         };

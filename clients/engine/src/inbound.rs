@@ -1,7 +1,7 @@
 //! The leader's messages.
 
 use crate::{Engine, Order, Phase, Renewing, Stream};
-use sched_core::{RunId, SessionId, Token};
+use sched_core::{AttemptToken, RunId, SessionId};
 use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, journal_to_wire, position_to_wire};
 use sched_proto::worker as pb;
 use std::time::Duration;
@@ -51,7 +51,7 @@ impl Engine {
         if let Some(refused) = message.refused {
             return self.on_refused(&refused);
         }
-        if !self.is_welcomed() {
+        if !self.is_stream_open() {
             return self.hang_up("the leader's first message is no welcome", None);
         }
         if let Some(ack) = message.heartbeat_ack {
@@ -76,7 +76,7 @@ impl Engine {
     }
 
     /// Returns the valid attempts of a message.
-    fn known(&self, attempts: &[pb::Attempt]) -> Vec<(RunId, Token)> {
+    fn known(&self, attempts: &[pb::Attempt]) -> Vec<(RunId, AttemptToken)> {
         let read = |attempt| match attempt_from_wire(Some(attempt)) {
             Ok((id, token)) => self.held.fits(id, token).then_some((id, token)),
             Err(e) => {
@@ -94,10 +94,10 @@ impl Engine {
         let (address, sent) = (address.clone(), *sent);
         let lease = Duration::from_millis(welcome.lease_ms.into()).clamp(LEASE.0, LEASE.1);
         let heartbeat = Duration::from_millis(welcome.heartbeat_ms.into()).clamp(HEARTBEAT_MIN, lease / 5);
-        self.contact.welcomed(sent, lease);
-        self.timers.welcomed(heartbeat, self.now);
+        self.contact.on_welcome(sent, lease);
+        self.timers.on_welcome(heartbeat, self.now);
         let pb::Token { index, position } = welcome.session.unwrap_or_default();
-        let session = SessionId(Token { index, position });
+        let session = SessionId(AttemptToken { index, position });
         let (term, running) = (welcome.term, self.held.running());
         tracing::info!(worker = self.identity.name, leader = address, term, %session, running, "session open");
         self.session = Some(session);

@@ -27,13 +27,13 @@ mod stop;
 mod timers;
 
 pub use contact::{Contact, Phase, stop_times};
-pub use record::{Mark, Record, Recovered};
-pub use stop::{Cause, Urgency};
+pub use record::{Record, RecoveredState, SyncMark};
+pub use stop::{StopCause, Urgency};
 
 use held::Held;
 use sched_core::run::RunResult;
 use sched_core::session::JournalPosition;
-use sched_core::{NodeId, SessionId, Token};
+use sched_core::{AttemptToken, NodeId, SessionId};
 use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -83,15 +83,15 @@ pub enum Event {
     /// The connection could not be made, or has ended.
     Disconnected(String),
     /// Records are on disk.
-    Written(Vec<Mark>, Journal),
+    Written(Vec<SyncMark>, Journal),
     /// The journal cannot be written any more.
     JournalFailed(String),
     /// The new journal of [`Order::Renew`] is there.
     Renewed(Journal),
     /// An attempt has ended.
-    Ended(Token, RunResult),
+    Ended(AttemptToken, RunResult),
     /// The worker is leaving, and has let go of a running attempt that survives it. Nothing is written or reported.
-    Detached(Token),
+    Detached(AttemptToken),
     /// The worker is to leave. What runs may continue for this long.
     Leave(Duration),
 }
@@ -105,16 +105,16 @@ pub enum Order {
     Hello(Box<pb::Hello>),
     /// Ends the stream or the attempt to connect. Everything that belongs to it is of no use any more.
     HangUp,
-    /// Writes a record, and answers [`Event::Written`] if the record has a [`Mark`].
+    /// Writes a record, and answers [`Event::Written`] if the record has a [`SyncMark`].
     Write(Record),
     /// The leader has opened a session under the journal's newest opening. The next one needs another.
     Opened,
     /// Begins the journal of a new worker, and answers [`Event::Renewed`].
     Renew,
     /// Starts an attempt, and answers [`Event::Ended`].
-    Start(Token, Box<pb::Run>),
+    Start(AttemptToken, Box<pb::Run>),
     /// Tells a started attempt to end. May be repeated, and raised from asking to killing.
-    Stop(Token, Urgency, Cause),
+    Stop(AttemptToken, Urgency, StopCause),
 }
 
 /// The worker as seen from outside.
@@ -229,7 +229,7 @@ impl Nodes {
 
 impl Engine {
     /// Returns the engine of a worker that starts at `now`, with what its journal says.
-    pub fn new(identity: Identity, journal: Journal, recovered: Recovered, now: Duration) -> Self {
+    pub fn new(identity: Identity, journal: Journal, recovered: RecoveredState, now: Duration) -> Self {
         Self {
             held: Held::recover(identity.slots, identity.prefetch, recovered),
             identity,
@@ -278,7 +278,7 @@ impl Engine {
     }
 
     /// Returns what is to be done, and forgets it.
-    pub fn orders(&mut self) -> Vec<Order> {
+    pub fn take_orders(&mut self) -> Vec<Order> {
         std::mem::take(&mut self.held.orders)
     }
 
@@ -288,14 +288,18 @@ impl Engine {
     }
 
     /// Whether the leader has welcomed the worker on this stream.
-    pub fn is_welcomed(&self) -> bool {
+    pub fn is_stream_open(&self) -> bool {
         self.stream.is_open()
     }
 
     /// Returns the worker's state, for status pages and metrics.
     pub fn status(&self) -> Status {
         Status {
-            leader: self.stream.address().filter(|_| self.is_welcomed()).map(str::to_owned),
+            leader: self
+                .stream
+                .address()
+                .filter(|_| self.is_stream_open())
+                .map(str::to_owned),
             session: self.session,
             cluster: self.cluster.clone(),
             running: self.held.running(),

@@ -15,7 +15,7 @@ impl Engine {
     /// Returns the next message for the open stream, or `None` if there is nothing to say. Call it when the message can be sent, because
     /// contact counts from here.
     pub fn next_message(&mut self, now: Duration) -> Option<pb::FromWorker> {
-        if !self.is_welcomed() {
+        if !self.is_stream_open() {
             return None;
         }
         let mut batch = pb::FromWorker::default();
@@ -45,13 +45,13 @@ impl Engine {
     }
 
     /// Returns the last message of a worker that leaves and holds only detached attempts. The leader ends the stream after it.
-    pub fn farewell(&self) -> Option<pb::FromWorker> {
+    pub fn final_goodbye(&self) -> Option<pb::FromWorker> {
         let goodbye = pb::Goodbye {
             empty: true,
             reason: String::new(),
             kept: self.held.hello(),
         };
-        (self.is_welcomed() && self.held.is_settled()).then(|| pb::FromWorker {
+        (self.is_stream_open() && self.held.is_settled()).then(|| pb::FromWorker {
             goodbye: Some(goodbye),
             ..pb::FromWorker::default()
         })

@@ -1,7 +1,7 @@
 //! What a worker writes to its journal.
 
 use sched_core::run::RunResult;
-use sched_core::{RunId, Timestamp, Token};
+use sched_core::{AttemptToken, RunId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,14 +15,14 @@ pub enum Record {
         /// The run.
         run: RunId,
         /// The attempt.
-        token: Token,
+        token: AttemptToken,
     },
     /// `X`: the attempt has ended.
     Ended {
         /// The run.
         run: RunId,
         /// The attempt.
-        token: Token,
+        token: AttemptToken,
         /// Its result.
         result: Arc<RunResult>,
     },
@@ -31,14 +31,14 @@ pub enum Record {
         /// The run.
         run: RunId,
         /// The attempt.
-        token: Token,
+        token: AttemptToken,
         /// For operators.
         reason: String,
     },
     /// The leader has recorded the end of the attempt.
     Recorded {
         /// The attempt.
-        token: Token,
+        token: AttemptToken,
     },
     /// A session is about to be opened under this random number.
     Opening {
@@ -54,19 +54,19 @@ pub enum Record {
 
 /// A record that the engine waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Mark {
+pub enum SyncMark {
     /// [`Record::Started`].
-    Started(Token),
+    Started(AttemptToken),
     /// [`Record::Ended`] or [`Record::Refused`].
-    Over(Token),
+    Over(AttemptToken),
 }
 
 impl Record {
     /// Returns the mark to answer once the record is on disk. Records without one may be lost without harm.
-    pub fn mark(&self) -> Option<Mark> {
+    pub fn mark(&self) -> Option<SyncMark> {
         match self {
-            Record::Started { token, .. } => Some(Mark::Started(*token)),
-            Record::Ended { token, .. } | Record::Refused { token, .. } => Some(Mark::Over(*token)),
+            Record::Started { token, .. } => Some(SyncMark::Started(*token)),
+            Record::Ended { token, .. } | Record::Refused { token, .. } => Some(SyncMark::Over(*token)),
             Record::Recorded { .. } | Record::Opening { .. } | Record::Opened { .. } => None,
         }
     }
@@ -74,23 +74,23 @@ impl Record {
 
 /// What a journal says when its worker starts.
 #[derive(Debug)]
-pub struct Recovered {
+pub struct RecoveredState {
     /// The last record of each attempt whose end is not recorded.
     pub open: Vec<Record>,
     /// Attempts that are recorded.
-    pub settled: BTreeSet<Token>,
+    pub settled: BTreeSet<AttemptToken>,
     /// The largest token that was dropped from `settled`.
-    pub forgotten: Option<Token>,
+    pub forgotten: Option<AttemptToken>,
     /// The time of the start, as the end of attempts that ended unseen.
     pub at: Timestamp,
     /// Started attempts that went on without the worker, and that it follows again. Each has its lease, or `None` if it is never stopped
     /// for lack of contact.
-    pub followed: BTreeMap<Token, Option<Duration>>,
+    pub followed: BTreeMap<AttemptToken, Option<Duration>>,
 }
 
-impl Recovered {
+impl RecoveredState {
     /// Returns the contents of a new journal.
-    pub fn nothing() -> Self {
+    pub fn empty() -> Self {
         Self {
             open: Vec::new(),
             settled: BTreeSet::new(),

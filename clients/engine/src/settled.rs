@@ -1,6 +1,6 @@
 //! Which tokens are over and done with, in bounded memory.
 
-use sched_core::Token;
+use sched_core::AttemptToken;
 use std::collections::BTreeSet;
 
 /// At some thousand runs a second, this is half a minute: far longer than any message is under way.
@@ -10,19 +10,19 @@ const REMEMBERED_MAX: usize = 100_000;
 /// told from new.
 #[derive(Debug, Default)]
 pub(crate) struct Settled {
-    tokens: BTreeSet<Token>,
+    tokens: BTreeSet<AttemptToken>,
     /// The highest that was forgotten.
-    forgotten: Option<Token>,
+    forgotten: Option<AttemptToken>,
 }
 
 impl Settled {
     /// Returns what a journal remembers.
-    pub(crate) fn recover(tokens: BTreeSet<Token>, forgotten: Option<Token>) -> Self {
+    pub(crate) fn recover(tokens: BTreeSet<AttemptToken>, forgotten: Option<AttemptToken>) -> Self {
         Self { tokens, forgotten }
     }
 
     /// Remembers a token.
-    pub(crate) fn insert(&mut self, token: Token) {
+    pub(crate) fn insert(&mut self, token: AttemptToken) {
         self.tokens.insert(token);
         if self.tokens.len() > REMEMBERED_MAX {
             self.forgotten = self.forgotten.max(self.tokens.pop_first());
@@ -30,12 +30,12 @@ impl Settled {
     }
 
     /// Whether the token is over for certain.
-    pub(crate) fn contains(&self, token: Token) -> bool {
+    pub(crate) fn contains(&self, token: AttemptToken) -> bool {
         self.tokens.contains(&token)
     }
 
     /// Whether the token may have been forgotten.
-    pub(crate) fn may_have_forgotten(&self, token: Token) -> bool {
+    pub(crate) fn may_have_forgotten(&self, token: AttemptToken) -> bool {
         self.forgotten.is_some_and(|forgotten| token <= forgotten)
     }
 }
@@ -47,7 +47,7 @@ mod tests {
     #[test]
     fn what_is_forgotten_is_never_taken_for_new() {
         let mut settled = Settled::default();
-        let token = |index| Token { index, position: 0 };
+        let token = |index| AttemptToken { index, position: 0 };
         assert!(!settled.may_have_forgotten(token(0)));
         for index in 0..REMEMBERED_MAX as u64 + 10 {
             settled.insert(token(index * 2));

@@ -18,7 +18,7 @@ pub enum Urgency {
 
 /// Why an attempt is told to end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Cause {
+pub enum StopCause {
     /// The leader said so: the run was cancelled, or another attempt has taken its place.
     Cancelled,
     /// It ran longer than its task allows.
@@ -31,24 +31,24 @@ pub enum Cause {
     Leaving,
 }
 
-impl Cause {
+impl StopCause {
     /// Returns the reason for operators.
     pub fn describe(self) -> String {
         match self {
-            Cause::Cancelled => "cancelled".to_owned(),
-            Cause::TimeLimit(limit) => {
+            StopCause::Cancelled => "cancelled".to_owned(),
+            StopCause::TimeLimit(limit) => {
                 let ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
                 format!("killed: it ran longer than its time limit of {}", format_duration(ms))
             }
-            Cause::NoProgress(limit) => {
+            StopCause::NoProgress(limit) => {
                 let ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
                 format!(
                     "killed: it reported no progress for {}, its progress timeout",
                     format_duration(ms)
                 )
             }
-            Cause::ContactLost => "killed: the worker lost contact with the leader".to_owned(),
-            Cause::Leaving => "killed: the worker is stopping".to_owned(),
+            StopCause::ContactLost => "killed: the worker lost contact with the leader".to_owned(),
+            StopCause::Leaving => "killed: the worker is stopping".to_owned(),
         }
     }
 
@@ -56,11 +56,11 @@ impl Cause {
     pub fn verdict(self) -> Verdict {
         let reason = self.describe();
         match self {
-            Cause::Cancelled => Verdict::Cancelled,
-            Cause::TimeLimit(_) | Cause::NoProgress(_) => Verdict::Failure { reason },
-            Cause::ContactLost | Cause::Leaving => Verdict::Abandoned {
+            StopCause::Cancelled => Verdict::Cancelled,
+            StopCause::TimeLimit(_) | StopCause::NoProgress(_) => Verdict::Failure { reason },
+            StopCause::ContactLost | StopCause::Leaving => Verdict::Abandoned {
                 reason,
-                stopping: self == Cause::Leaving,
+                stopping: self == StopCause::Leaving,
             },
         }
     }

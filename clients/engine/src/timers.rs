@@ -44,7 +44,7 @@ impl Timers {
         }
     }
 
-    pub(crate) fn welcomed(&mut self, heartbeat_every: Duration, now: Duration) {
+    pub(crate) fn on_welcome(&mut self, heartbeat_every: Duration, now: Duration) {
         self.heartbeat_every = heartbeat_every;
         self.heartbeat_at = now;
         self.repeat_at = now + REPEAT_AFTER;
@@ -133,7 +133,7 @@ impl Engine {
         // The leader may have been cut off, or be frozen, while the stream is open. If there are other nodes to ask, they are asked while there
         // is still time for attempts to continue.
         let is_useless = phase >= Phase::Late || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
-        if phase > before && is_useless && self.is_welcomed() {
+        if phase > before && is_useless && self.is_stream_open() {
             self.nodes.silent = silent;
             self.nodes.hint = None;
             self.hang_up("no heartbeat was acknowledged", Some(Duration::ZERO));
@@ -159,7 +159,7 @@ impl Engine {
     /// Ends the stream, and dials again after a pause. Without one, the pause grows with each failure.
     pub(crate) fn hang_up(&mut self, reason: &str, pause: Option<Duration>) {
         let Some(address) = self.stream.address() else { return };
-        let (worker, was_open) = (&self.identity.name, self.is_welcomed());
+        let (worker, was_open) = (&self.identity.name, self.is_stream_open());
         if was_open {
             tracing::info!(worker, address, reason, "disconnected from the leader");
         } else {
@@ -211,7 +211,7 @@ impl Engine {
             gone_by: None,
         });
         self.held.drain();
-        self.goodbye = self.is_welcomed();
+        self.goodbye = self.is_stream_open();
     }
 
     fn on_leaving(&mut self) {

@@ -27,8 +27,8 @@
 
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
-use sched_core::{RunId, TaskId, Timestamp, Token};
-use sched_engine::{Cause, Engine, Event, Identity, Journal, Mark, Order, Record, Recovered, Urgency};
+use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
+use sched_engine::{Engine, Event, Identity, Journal, Order, Record, RecoveredState, StopCause, SyncMark, Urgency};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker as pb;
 use std::fmt::Write;
@@ -95,7 +95,7 @@ struct Worker {
     has_journal: bool,
     journal: Journal,
     /// Written, not on disk.
-    pending: Vec<Mark>,
+    pending: Vec<SyncMark>,
     acknowledges: bool,
 }
 
@@ -103,12 +103,12 @@ fn seconds(word: &str) -> Duration {
     Duration::from_secs(word.parse().expect("seconds"))
 }
 
-fn token(number: &str) -> Token {
+fn token(number: &str) -> AttemptToken {
     let index = number.parse().expect("the number of a run");
-    Token { index, position: 0 }
+    AttemptToken { index, position: 0 }
 }
 
-fn id(token: Token) -> RunId {
+fn id(token: AttemptToken) -> RunId {
     let (task, number) = (TaskId(7), token.index);
     RunId::new(task, number)
 }
@@ -124,7 +124,7 @@ fn option<'a>(words: &[&'a str], name: &str) -> Vec<&'a str> {
 }
 
 /// Returns the runs of a command; `2..5` means all from 2 to 5.
-fn tokens(words: &[&str]) -> Vec<Token> {
+fn tokens(words: &[&str]) -> Vec<AttemptToken> {
     let numbers = words
         .iter()
         .filter(|word| word.starts_with(|c: char| c.is_ascii_digit()));
@@ -132,7 +132,7 @@ fn tokens(words: &[&str]) -> Vec<Token> {
         Some((from, to)) => (token(from).index..=token(to).index).collect(),
         None => vec![token(word).index],
     });
-    all.map(|index| Token { index, position: 0 }).collect()
+    all.map(|index| AttemptToken { index, position: 0 }).collect()
 }
 
 impl Worker {
@@ -162,7 +162,7 @@ impl Worker {
             token,
             reason: "written earlier".to_owned(),
         });
-        let recovered = Recovered {
+        let recovered = RecoveredState {
             open: started.chain(ended).chain(refused).collect(),
             settled: named("recorded").collect(),
             forgotten: named("forgotten").next(),
@@ -280,7 +280,7 @@ impl Worker {
             }
             "detached" => Event::Detached(token(argument(1))),
             "farewell" => {
-                let goodbye = self.engine.farewell().and_then(|message| message.goodbye);
+                let goodbye = self.engine.final_goodbye().and_then(|message| message.goodbye);
                 let kept = goodbye.map(|goodbye| goodbye.kept.iter().map(number).collect::<Vec<_>>());
                 return kept
                     .iter()
@@ -326,7 +326,7 @@ impl Worker {
     fn settle(&mut self) -> Vec<String> {
         let mut done = Vec::new();
         loop {
-            let orders = self.engine.orders();
+            let orders = self.engine.take_orders();
             let mut written = Vec::new();
             for order in &orders {
                 match order {
@@ -364,7 +364,7 @@ impl Worker {
     }
 }
 
-fn wire(token: Token) -> pb::Attempt {
+fn wire(token: AttemptToken) -> pb::Attempt {
     attempt_to_wire(id(token), token)
 }
 
@@ -419,8 +419,8 @@ fn show_order(order: &Order) -> String {
         Order::Stop(token, urgency, cause) => {
             let verb = if *urgency == Urgency::Kill { "kill" } else { "terminate" };
             let why = match cause {
-                Cause::ContactLost => "contact lost",
-                Cause::Leaving => "leaving",
+                StopCause::ContactLost => "contact lost",
+                StopCause::Leaving => "leaving",
                 _ => "cancelled",
             };
             format!("{verb} {}: {why}", token.index)

@@ -1,6 +1,6 @@
 //! A leader's end of the streams of workers, in the hands of a test.
 
-use sched_core::ids::{RunId, Token};
+use sched_core::ids::{AttemptToken, RunId};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::worker_gateway_server::{WorkerGateway, WorkerGatewayServer};
 use sched_proto::worker::{self as pb, FromWorker, ToWorker};
@@ -122,7 +122,7 @@ impl WorkerStream {
     }
 
     /// Notifies the worker that the end of an attempt is recorded.
-    pub async fn record(&self, run: RunId, token: Token) {
+    pub async fn record(&self, run: RunId, token: AttemptToken) {
         self.send(ToWorker {
             recorded: vec![attempt_to_wire(run, token)],
             ..ToWorker::default()
@@ -131,7 +131,7 @@ impl WorkerStream {
     }
 
     /// Tells the worker to end an attempt.
-    pub async fn kill(&self, run: RunId, token: Token) {
+    pub async fn kill(&self, run: RunId, token: AttemptToken) {
         self.send(ToWorker {
             kills: vec![attempt_to_wire(run, token)],
             ..ToWorker::default()

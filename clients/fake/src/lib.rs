@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use sched_core::call::Call;
-use sched_proto::convert::status;
+use sched_proto::convert::status_from_failure;
 use sched_proto::rpc::{Rpc, UnaryRpc};
 use sched_proto::v1::Failure;
 use sched_trust::Token;
@@ -94,7 +94,7 @@ impl FakeCluster {
             if let Some(replies) = key.as_ref().and_then(|key| remembered.get(key)) {
                 return Ok(Vec::clone(replies));
             }
-            let replies = answer(decoded).map_err(|failure| status(&failure))?;
+            let replies = answer(decoded).map_err(|failure| status_from_failure(&failure))?;
             let encode = |reply: Result<R::Reply, Status>| reply.map(|reply| reply.encode_to_vec().into());
             let replies: Vec<_> = replies.into_iter().map(encode).collect();
             remembered.extend(key.map(|key| (key, replies.clone())));

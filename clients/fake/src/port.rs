@@ -1,7 +1,7 @@
 //! TLS for fake nodes, with the key of a cluster that exists only in this process.
 
 use futures::Stream;
-use sched_trust::{ClusterKey, Credentials, Listener, NodeKey, Plain, ServerTls, Token};
+use sched_trust::{ClusterKey, Credentials, Listener, NodeKey, PlaintextHandler, ServerTls, Token};
 use std::io;
 use std::sync::LazyLock;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -34,7 +34,7 @@ pub fn credentials() -> Credentials {
 pub fn incoming(
     listener: TcpListener,
 ) -> impl Stream<Item = io::Result<impl AsyncRead + AsyncWrite + Connected + Send + Unpin + 'static>> + Send {
-    let plain = Plain::new(&KEY, || Ok("ready\n".to_owned()));
+    let plain = PlaintextHandler::new(&KEY, || Ok("ready\n".to_owned()));
     let listener = Listener::new(listener, TLS.clone(), plain);
     futures::stream::unfold(listener, |mut listener| async move {
         let (connection, _) = listener.accept().await?;

@@ -5,7 +5,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
 use sched_core::call::Call;
-use sched_proto::convert::{failure, failure_of, not_leader, status};
+use sched_proto::convert::{failure, failure_from_status, not_leader, status_from_failure};
 use sched_proto::{metadata, v1};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -88,7 +88,7 @@ fn batch_reply(request: Bytes, mut result: impl FnMut(Bytes) -> Result<v1::Submi
 fn submit_result(replies: Replies) -> Result<v1::SubmitResult, Status> {
     let result = match replies {
         Ok(mut replies) => v1::submit_result::Result::Accepted(decode(replies.remove(0)?)?),
-        Err(status) => v1::submit_result::Result::Refused(failure_of(&status).ok_or(status)?),
+        Err(status) => v1::submit_result::Result::Refused(failure_from_status(&status).ok_or(status)?),
     };
     Ok(v1::SubmitResult { result: Some(result) })
 }
@@ -102,7 +102,7 @@ pub(crate) struct Node {
 impl Node {
     /// Serves any call as a pair of streams, which look the same on the wire as single messages.
     pub(crate) async fn serve(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
-        let Some(call) = request.uri().path().rsplit('/').next().and_then(Call::of) else {
+        let Some(call) = request.uri().path().rsplit('/').next().and_then(Call::from_name) else {
             return Ok(Status::unimplemented("unknown method").into_http());
         };
         let service = tower::service_fn(move |request| self.clone().respond(call, request));
@@ -115,7 +115,7 @@ impl Node {
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<BoxStream<'static, Result<Bytes, Status>>>, Status> {
         if request.metadata().get("authorization") != self.state.lock().authorization.as_ref() {
-            return Err(status(&failure(
+            return Err(status_from_failure(&failure(
                 v1::FailureKind::Unauthenticated,
                 "the token was revoked",
             )));
@@ -161,8 +161,10 @@ impl Node {
                 std::future::pending().await
             }
             Some(Fault::Hang) => std::future::pending().await,
-            Some(Fault::Refuse(failure)) => Err(status(&failure)),
-            Some(Fault::RefuseItems(failure)) => batch_reply(request, |_| submit_result(Err(status(&failure)))),
+            Some(Fault::Refuse(failure)) => Err(status_from_failure(&failure)),
+            Some(Fault::RefuseItems(failure)) => {
+                batch_reply(request, |_| submit_result(Err(status_from_failure(&failure))))
+            }
             Some(Fault::Foreign(code)) => Err(Status::new(code, "from elsewhere")),
         }
     }
@@ -170,7 +172,7 @@ impl Node {
     fn execute(&self, call: Call, request: Bytes) -> Replies {
         let mut state = self.state.lock();
         if state.leader != Some(self.index) {
-            return Err(status(&not_leader(state.leader_address().as_deref())));
+            return Err(status_from_failure(&not_leader(state.leader_address().as_deref())));
         }
         state.execute(call, request)
     }

@@ -7,7 +7,7 @@ use crate::request::Submission;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use sched_core::call::Call;
-use sched_proto::convert::{self, is_worth_another_try};
+use sched_proto::convert::{self, is_retryable};
 use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
 use sched_proto::v1;
 
@@ -75,7 +75,7 @@ impl Client {
                 // An item that a node could not decide is not refused: the batch goes to the next node, like a failed call. Under the same
                 // request keys, accepted items get the same answer as before.
                 match reply.get_ref().results.iter().find_map(undecided) {
-                    Some(failure) => Err(convert::status(failure)),
+                    Some(failure) => Err(convert::status_from_failure(failure)),
                     None => Ok(reply),
                 }
             }
@@ -146,7 +146,7 @@ fn prost_len(item: &v1::SubmitRequest) -> usize {
 /// Returns why an item of a batch is neither accepted nor refused for good.
 fn undecided(result: &v1::SubmitResult) -> Option<&v1::Failure> {
     match &result.result {
-        Some(v1::submit_result::Result::Refused(failure)) if is_worth_another_try(failure.kind()) => Some(failure),
+        Some(v1::submit_result::Result::Refused(failure)) if is_retryable(failure.kind()) => Some(failure),
         _ => None,
     }
 }

@@ -4,10 +4,10 @@ use crate::endpoint::Connection;
 use crate::error::{ClientError, Said};
 use crate::targets::{Target, Targets};
 use rand::Rng as _;
-use sched_proto::convert::{failure_of, is_worth_another_try};
+use sched_proto::convert::{failure_from_status, is_retryable};
 use sched_proto::metadata;
 use sched_proto::v1::{Failure, FailureKind};
-use sched_trust::Untrusted;
+use sched_trust::UntrustedServerError;
 use std::collections::VecDeque;
 use std::error::Error as _;
 use std::future::Future;
@@ -62,7 +62,7 @@ enum Attempt<T> {
     /// A server that is not a node answered.
     Foreign,
     /// The server does not belong to the cluster, and got nothing.
-    Untrusted(Untrusted),
+    Untrusted(UntrustedServerError),
 }
 
 /// Outcomes of a call's attempts so far.
@@ -189,14 +189,14 @@ impl Caller {
                 pause: Duration::ZERO,
             };
         }
-        let Some(failure) = failure_of(status) else {
+        let Some(failure) = failure_from_status(status) else {
             return self.judge_foreign(target, status, record);
         };
         self.targets.answered(target);
         let leader = metadata::leader(status.metadata())
             .or(Some(failure.leader.as_str()).filter(|leader| metadata::is_address(leader)));
         let hint = leader.and_then(|leader| self.targets.learn_leader(leader));
-        if !is_worth_another_try(failure.kind()) {
+        if !is_retryable(failure.kind()) {
             return Attempt::Refused(failure);
         }
         record.note(target, failure.message.clone());
@@ -209,7 +209,7 @@ impl Caller {
     /// Classifies an error that does not come from a node, but from the transport, a proxy or another service.
     fn judge_foreign<T>(&self, target: &Arc<Target>, status: &Status, record: &mut Record) -> Attempt<T> {
         record.note(target, what_happened(status));
-        if let Some(reason) = Untrusted::find(status) {
+        if let Some(reason) = UntrustedServerError::find_in_error_chain(status) {
             self.targets.failed(target);
             return Attempt::Untrusted(reason.clone());
         }
@@ -300,12 +300,12 @@ pub(crate) fn never_sent(status: &Status) -> bool {
 
 /// Whether another token could change the answer.
 pub(crate) fn is_about_credentials(status: &Status) -> bool {
-    status.code() == Code::Unauthenticated || Untrusted::find(status).is_some()
+    status.code() == Code::Unauthenticated || UntrustedServerError::find_in_error_chain(status).is_some()
 }
 
 /// Returns the root of a transport error ("connection refused"), which tonic wraps several times; otherwise the peer's message.
 pub(crate) fn what_happened(status: &Status) -> String {
-    if let Some(reason) = Untrusted::find(status) {
+    if let Some(reason) = UntrustedServerError::find_in_error_chain(status) {
         return reason.to_string();
     }
     let mut deepest = None;

@@ -4,9 +4,9 @@ use crate::builder::ClientBuilder;
 use crate::call::{CallLimits, Caller, Options};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
-use crate::logs::{LogStream, LogsOf};
+use crate::logs::{LogStream, LogsQuery};
 use crate::pipeline::Pipeline;
-use crate::request::{Page, Subject, Submission, Waited, caller_key, fresh_key};
+use crate::request::{Page, Subject, Submission, WaitOutcome, caller_key, fresh_key};
 use sched_core::call::{Call, Length};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::{Timestamp, validate};
@@ -274,22 +274,22 @@ impl Client {
     }
 
     /// Reads the output of a run, and follows it if requested. After a change of leader, the stream continues where it was.
-    pub fn logs(&self, of: LogsOf) -> LogStream {
+    pub fn logs(&self, of: LogsQuery) -> LogStream {
         LogStream::new(self.caller.clone(), of)
     }
 
     /// Waits until a task has ended, or until `timeout` has passed.
-    pub async fn wait_task(&self, task: &TaskRef, timeout: Option<Duration>) -> Result<Waited, ClientError> {
+    pub async fn wait_task(&self, task: &TaskRef, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
         self.wait(Subject::Task(task.clone()), timeout).await
     }
 
     /// Waits until a run has ended, or until `timeout` has passed.
-    pub async fn wait_run(&self, run: RunId, timeout: Option<Duration>) -> Result<Waited, ClientError> {
+    pub async fn wait_run(&self, run: RunId, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
         self.wait(Subject::Run(run), timeout).await
     }
 
     /// Polls repeatedly. The node limits each poll, and the call's deadline counts from the end of the poll.
-    async fn wait(&self, subject: Subject, timeout: Option<Duration>) -> Result<Waited, ClientError> {
+    async fn wait(&self, subject: Subject, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             let left = until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
@@ -306,7 +306,7 @@ impl Client {
             let began = Instant::now();
             let reply = self.call_within(limits, request).await?;
             if reply.ended || until.is_some_and(|until| Instant::now() >= until) {
-                return Ok(Waited {
+                return Ok(WaitOutcome {
                     ended: reply.ended,
                     task: reply.task,
                     run: reply.run,

@@ -4,7 +4,7 @@ use crate::error::ClientError;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
 use sched_proto::rpc::Stub;
 use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_trust::{Credentials, Token, Trusted};
+use sched_trust::{Credentials, Token, TrustAnchor};
 use std::fmt;
 use std::time::Duration;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -103,7 +103,7 @@ pub(crate) type Service = InterceptedService<Channel, Bearer>;
 impl Connection {
     pub(crate) fn new(address: &Address, credentials: &Credentials) -> Result<Self, ClientError> {
         let token = credentials.token()?;
-        let trusted = Trusted::Cluster(token.cluster);
+        let trusted = TrustAnchor::Cluster(token.cluster);
         let endpoint = sched_trust::endpoint(&address.authority, trusted, None, CONNECT_TIMEOUT);
         let endpoint = endpoint.map_err(|error| ClientError::Endpoint {
             endpoint: address.to_string(),

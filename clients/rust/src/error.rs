@@ -2,7 +2,7 @@
 
 use sched_core::Reject;
 use sched_proto::v1::{Failure, FailureKind};
-use sched_trust::{CredentialsError, TrustError, Untrusted};
+use sched_trust::{CredentialsError, TrustError, UntrustedServerError};
 use std::fmt;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub enum ClientError {
         /// Its address.
         endpoint: String,
         /// The problem with its certificate, and advice.
-        reason: Untrusted,
+        reason: UntrustedServerError,
     },
     /// The cluster answered: no.
     #[error("{}", Refusal(.0))]

@@ -6,7 +6,7 @@ use crate::error::ClientError;
 use futures::Stream;
 use futures::stream::{BoxStream, StreamExt as _};
 use sched_core::ids::RunId;
-use sched_proto::convert::{failure_of, is_worth_another_try, to_wire};
+use sched_proto::convert::{failure_from_status, is_retryable, to_wire};
 use sched_proto::v1;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const BREAKS_MAX: u32 = 5;
 
 /// Selects the output to read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LogsOf {
+pub struct LogsQuery {
     /// The run.
     pub run: RunId,
     /// Attempt number, from 1; `None` means the newest.
@@ -31,7 +31,7 @@ pub struct LogsOf {
     pub follow: bool,
 }
 
-impl LogsOf {
+impl LogsQuery {
     /// Selects all current output of a run's newest attempt.
     pub fn run(run: RunId) -> Self {
         Self {
@@ -74,7 +74,7 @@ struct Reader {
 }
 
 impl LogStream {
-    pub(crate) fn new(caller: Arc<Caller>, of: LogsOf) -> Self {
+    pub(crate) fn new(caller: Arc<Caller>, of: LogsQuery) -> Self {
         let request = v1::LogsRequest {
             run: Some(to_wire::run_id(of.run)),
             attempt: of.attempt.unwrap_or(0),
@@ -155,8 +155,8 @@ impl Reader {
                 self.done = true;
                 Ok(None)
             }
-            Err(status) => match failure_of(&status) {
-                Some(failure) if !is_worth_another_try(failure.kind()) => Err(ClientError::Refused(failure)),
+            Err(status) => match failure_from_status(&status) {
+                Some(failure) if !is_retryable(failure.kind()) => Err(ClientError::Refused(failure)),
                 _ => self.broken(crate::call::what_happened(&status)),
             },
         }

@@ -8,7 +8,7 @@ use crate::endpoint::Connection;
 use crate::error::{ClientError, Said};
 use crate::request::Submission;
 use crate::targets::Target;
-use sched_proto::convert::{failure_of, is_worth_another_try};
+use sched_proto::convert::{failure_from_status, is_retryable};
 use sched_proto::{metadata, v1};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -292,7 +292,7 @@ impl Driver {
             }
         };
         match answer {
-            Err(failure) if is_worth_another_try(failure.kind()) => {
+            Err(failure) if is_retryable(failure.kind()) => {
                 self.note(target, failure.message.clone());
                 if failure.kind() != v1::FailureKind::Overloaded {
                     if metadata::is_address(&failure.leader) {
@@ -345,7 +345,7 @@ impl Driver {
     /// Notes a stream that could not be opened. If another stream would be refused too, this is the answer to all submitters.
     fn not_opened(&mut self, target: &Arc<Target>, connection: &Arc<Connection>, status: &tonic::Status) {
         let has_new_token = is_about_credentials(status) && target.renew(connection);
-        let refusal = failure_of(status).filter(|failure| !has_new_token && !is_worth_another_try(failure.kind()));
+        let refusal = failure_from_status(status).filter(|failure| !has_new_token && !is_retryable(failure.kind()));
         self.left(target, status);
         if let Some(failure) = refusal {
             self.delayed.clear();
@@ -357,7 +357,7 @@ impl Driver {
 
     /// Notes a stream that could not be opened or broke.
     fn left(&mut self, target: &Arc<Target>, status: &tonic::Status) {
-        match failure_of(status) {
+        match failure_from_status(status) {
             Some(failure) => {
                 if metadata::is_address(&failure.leader) {
                     self.caller.targets.learn_leader(&failure.leader);

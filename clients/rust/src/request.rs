@@ -18,7 +18,7 @@ use crate::error::ClientError;
 /// # Errors
 /// When the action is not valid.
 pub fn task(schedule: Schedule, action: Action) -> Result<TaskSpec, ClientError> {
-    Ok(TaskSpec::new(schedule, action.encoded()?))
+    Ok(TaskSpec::new(schedule, action.check_and_encode()?))
 }
 
 /// A task to be accepted.
@@ -55,7 +55,7 @@ impl Submission {
         };
         Ok(v1::SubmitRequest {
             request: Some(to_wire::request_key(&request)),
-            task: Some(to_wire::submitted(&self.spec, self.starts_when_accepted)),
+            task: Some(to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)),
             late_ok: self.late_ok,
             document: None,
         })
@@ -63,7 +63,7 @@ impl Submission {
 
     /// Returns the request that creates the task, or gives this definition to the task with its name. It does not use [`key`](Self::key).
     pub fn to_apply(&self) -> v1::ApplyRequest {
-        let spec = to_wire::submitted(&self.spec, self.starts_when_accepted);
+        let spec = to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted);
         v1::ApplyRequest {
             definition: Some(v1::apply_request::Definition::Spec(spec)),
             late_ok: self.late_ok,
@@ -95,7 +95,7 @@ impl Update {
             request: None,
             task: Some(to_wire::task_ref(&self.task)),
             generation: self.generation,
-            spec: Some(to_wire::submitted(&self.spec, self.starts_when_accepted)),
+            spec: Some(to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)),
             late_ok: self.late_ok,
         })
     }
@@ -112,7 +112,7 @@ pub struct Page {
 
 /// Result of a wait.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Waited {
+pub struct WaitOutcome {
     /// False: the timeout passed first.
     pub ended: bool,
     /// As it is now, when a task was waited for.

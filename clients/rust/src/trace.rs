@@ -12,7 +12,7 @@ tokio::task_local! {
 /// Makes the calls of a future within a trace. The tasks and runs that they create belong to it, and so do the calls of those runs.
 ///
 /// Calls of a [`Pipeline`](crate::Pipeline) and of tasks that the future spawns are not included.
-pub fn traced<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {
+pub fn with_trace<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(trace, calls)
 }
 
@@ -37,7 +37,7 @@ mod tests {
         let mut metadata = MetadataMap::new();
         add_to(&mut metadata);
         assert!(metadata.is_empty());
-        traced(trace, async { add_to(&mut metadata) }).await;
+        with_trace(trace, async { add_to(&mut metadata) }).await;
         assert_eq!(metadata.get(TRACEPARENT).expect("a trace"), trace.to_string().as_str());
     }
 }

@@ -75,10 +75,10 @@ use crate::{builder, endpoint};
 use attempt::Handler;
 use futures::FutureExt as _;
 use host::Handlers;
-use link::Grpc;
+use link::GrpcDialer;
 use sched_core::limits::{LABELS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
 use sched_core::{Reject, validate};
-use sched_engine::{Engine, Event, Identity, Recovered};
+use sched_engine::{Engine, Event, Identity, RecoveredState};
 use sched_trust::Credentials;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, pending};
@@ -235,9 +235,9 @@ impl Worker {
         let handler: Handler = Arc::new(move |job| handler(job).map(IntoAnswer::into_answer).boxed());
         let mut handlers = Handlers::new(handler, identity.queues.clone(), times, leave.boxed());
         let clock = WorkerClock::system();
-        let mut engine = Engine::new(identity, handlers.journal(), Recovered::nothing(), clock.boot());
+        let mut engine = Engine::new(identity, handlers.journal(), RecoveredState::empty(), clock.boot());
         engine.handle(Event::Nodes(endpoints), clock.boot());
-        driver::drive(engine, &clock, &Grpc::new(credentials), &mut handlers).await;
+        driver::drive(engine, &clock, &GrpcDialer::new(credentials), &mut handlers).await;
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! A client keeps its promises while leaders change, answers are lost, and nodes hang or talk nonsense.
 
 use futures::StreamExt as _;
-use sched_client::{Client, ClientError, LogsOf, Options, Submission, task, v1};
+use sched_client::{Client, ClientError, LogsQuery, Options, Submission, task, v1};
 use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::schedule::Schedule;
@@ -437,9 +437,9 @@ async fn output_goes_on_where_it_broke() {
             vec![chunk, Err(tonic::Status::unavailable("broken"))]
         })
     });
-    let mut logs = client(&cluster).logs(LogsOf {
+    let mut logs = client(&cluster).logs(LogsQuery {
         follow: true,
-        ..LogsOf::run(RUN)
+        ..LogsQuery::run(RUN)
     });
     let mut read = Vec::new();
     while let Some(chunk) = logs.next().await {
@@ -455,7 +455,7 @@ async fn output_goes_on_where_it_broke() {
 async fn output_of_an_unknown_run_is_refused_once() {
     let cluster = accepting_cluster(1);
     cluster.fault(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no run"))]);
-    let mut logs = client(&cluster).logs(LogsOf::run(RUN));
+    let mut logs = client(&cluster).logs(LogsQuery::run(RUN));
     assert!(
         logs.next()
             .await

@@ -1,10 +1,10 @@
 //! A remote worker keeps its promises while its leader changes, falls silent, repeats itself or takes its time.
 
-use sched_client::worker::stop::Cause;
+use sched_client::worker::stop::StopCause;
 use sched_client::{Answer, ClientError, Job, Worker};
 use sched_core::Timestamp;
 use sched_core::access::NamespaceRules;
-use sched_core::ids::{RunId, TaskId, Token};
+use sched_core::ids::{AttemptToken, RunId, TaskId};
 use sched_core::task::Delivery;
 use sched_core::trace::TraceContext;
 use sched_fake::{FakeLeader, WorkerStream, credentials};
@@ -28,8 +28,8 @@ fn id(number: u64) -> RunId {
     }
 }
 
-fn token(index: u64) -> Token {
-    Token { index, position: 0 }
+fn token(index: u64) -> AttemptToken {
+    AttemptToken { index, position: 0 }
 }
 
 fn trace() -> TraceContext {
@@ -415,7 +415,10 @@ async fn one_that_promised_progress_and_tells_none_has_failed() {
     stream.record(id(1), token(1)).await;
     stream.run(vec![promising(2, "lazy", 50)]).await;
     let (verdict, reason, _) = said(stream.completed().await);
-    assert_eq!(told.recv().await, Some(Cause::NoProgress(Duration::from_millis(50))));
+    assert_eq!(
+        told.recv().await,
+        Some(StopCause::NoProgress(Duration::from_millis(50)))
+    );
     assert!(
         verdict == Verdict::Failure && reason.contains("no progress for 50ms"),
         "{reason}"
@@ -489,7 +492,7 @@ async fn without_contact_nothing_begins_and_what_runs_is_given_up_in_time() {
     };
     stream.run(vec![job_to_wire(&leased)]).await;
     let (why, at, dropped) = told.recv().await.expect("the handler is told");
-    assert_eq!(why, Cause::ContactLost);
+    assert_eq!(why, StopCause::ContactLost);
     let after = at.duration_since(began);
     assert!(after >= SHORT * 5 / 10, "told after {after:?} of a lease of {SHORT:?}");
     assert!(dropped.await.is_err());

@@ -15,7 +15,7 @@ impl AllowList {
     pub const ANY: Self = Self(None);
 
     /// Returns a list that allows only these names.
-    pub fn of<N: Into<String>>(names: impl IntoIterator<Item = N>) -> Self {
+    pub fn from_names<N: Into<String>>(names: impl IntoIterator<Item = N>) -> Self {
         Self(Some(names.into_iter().map(Into::into).collect()))
     }
 

@@ -93,7 +93,7 @@ impl AuditLine {
 ///
 /// # Errors
 /// The position of the first line that does not fit.
-pub fn follow(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8; 32], usize> {
+pub fn verify_hash_chain(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8; 32], usize> {
     let mut hash = previous;
     for (position, line) in lines.iter().enumerate() {
         if line.previous != hash {
@@ -108,7 +108,7 @@ pub fn follow(previous: [u8; 32], lines: &[AuditLine]) -> Result<[u8; 32], usize
 ///
 /// # Errors
 /// When the tables cannot be read.
-pub fn first_since(view: &impl View, log: AuditLog, head: &AuditHead, at: Timestamp) -> Result<u64, Fault> {
+pub fn first_line_since(view: &impl View, log: AuditLog, head: &AuditHead, at: Timestamp) -> Result<u64, Fault> {
     let (mut low, mut high) = (head.first, head.next);
     while low < high {
         let middle = low + (high - low) / 2;

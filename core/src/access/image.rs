@@ -51,8 +51,12 @@ mod tests {
             ("acme/", "docker.io/acme/backup", true),
             ("acme/", "evil.example/acme/backup", false),
         ] {
-            assert_eq!(is_allowed(&AllowList::of([entry]), image), allowed, "{entry}, {image}");
+            assert_eq!(
+                is_allowed(&AllowList::from_names([entry]), image),
+                allowed,
+                "{entry}, {image}"
+            );
         }
-        assert!(is_allowed(&AllowList::ANY, "alpine") && !is_allowed(&AllowList::of::<String>([]), "alpine"));
+        assert!(is_allowed(&AllowList::ANY, "alpine") && !is_allowed(&AllowList::from_names::<String>([]), "alpine"));
     }
 }

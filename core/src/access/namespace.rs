@@ -4,7 +4,7 @@
 
 use super::{AllowList, denied, image};
 use crate::codec::Kind;
-use crate::egress::Reach;
+use crate::egress::EgressRule;
 use crate::error::{Fault, Reject};
 use crate::ids::DEFAULT_NAMESPACE;
 use crate::tables::{Key, View, read_record};
@@ -15,7 +15,7 @@ pub const KINDS: [&str; 7] = ["command", "http", "mail", "sample", "worker", "co
 
 /// What a task does, as far as the rules of its namespace concern it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Activity<'a> {
+pub enum ActionSummary<'a> {
     /// Starts a process.
     Command {
         /// Program.
@@ -49,16 +49,16 @@ pub enum Activity<'a> {
     },
 }
 
-impl Activity<'_> {
+impl ActionSummary<'_> {
     fn kind(self) -> &'static str {
         match self {
-            Activity::Command { .. } => "command",
-            Activity::Http { .. } => "http",
-            Activity::Mail { .. } => "mail",
-            Activity::Sample => "sample",
-            Activity::Worker => "worker",
-            Activity::Container { .. } => "container",
-            Activity::Kubernetes { .. } => "kubernetes",
+            ActionSummary::Command { .. } => "command",
+            ActionSummary::Http { .. } => "http",
+            ActionSummary::Mail { .. } => "mail",
+            ActionSummary::Sample => "sample",
+            ActionSummary::Worker => "worker",
+            ActionSummary::Container { .. } => "container",
+            ActionSummary::Kubernetes { .. } => "kubernetes",
         }
     }
 }
@@ -73,7 +73,7 @@ pub struct NamespaceRules {
     /// Programs that commands may start.
     pub programs: AllowList,
     /// Addresses that http tasks and webhooks may reach. Without a value, the default depends on whether commands are allowed.
-    pub http: Option<Reach>,
+    pub http: Option<EgressRule>,
     /// Domains to which mails may go, of tasks and notifications.
     pub mail_domains: AllowList,
     /// Maximum number of tasks that have not ended.
@@ -87,7 +87,7 @@ impl Default for NamespaceRules {
     fn default() -> Self {
         Self {
             actions: AllowList::ANY,
-            users: AllowList::of::<String>([]),
+            users: AllowList::from_names::<String>([]),
             programs: AllowList::ANY,
             http: None,
             mail_domains: AllowList::ANY,
@@ -125,7 +125,7 @@ impl NamespaceRules {
     ///
     /// # Errors
     /// Names the rule, and what it allows.
-    pub fn check(&self, activity: Activity<'_>) -> Result<(), Reject> {
+    pub fn check(&self, activity: ActionSummary<'_>) -> Result<(), Reject> {
         let refuse = |rule: &str, given: &str, allowed: &AllowList| {
             Err(denied(format!(
                 "the namespace does not allow the {rule} {given:?}, only {allowed}"
@@ -136,7 +136,7 @@ impl NamespaceRules {
             return refuse("action", kind, &self.actions);
         }
         match activity {
-            Activity::Command { program, user } => {
+            ActionSummary::Command { program, user } => {
                 if !self.programs.allows(program) {
                     return refuse("program", program, &self.programs);
                 }
@@ -146,11 +146,11 @@ impl NamespaceRules {
                     _ => Ok(()),
                 }
             }
-            Activity::Http { host } => self.check_host(host),
-            Activity::Mail { to } => to.iter().try_for_each(|to| self.check_recipient(to)),
-            Activity::Sample | Activity::Worker => Ok(()),
-            Activity::Container { image } => self.check_images(&[image]),
-            Activity::Kubernetes { images } => self.check_images(images),
+            ActionSummary::Http { host } => self.check_host(host),
+            ActionSummary::Mail { to } => to.iter().try_for_each(|to| self.check_recipient(to)),
+            ActionSummary::Sample | ActionSummary::Worker => Ok(()),
+            ActionSummary::Container { image } => self.check_images(&[image]),
+            ActionSummary::Kubernetes { images } => self.check_images(images),
         }
     }
 
@@ -169,7 +169,7 @@ impl NamespaceRules {
     /// # Errors
     /// Names the rule that forbids the address.
     pub fn check_host(&self, host: &str) -> Result<(), Reject> {
-        self.reach().check_host(host).map_err(|e| denied(e.to_string()))
+        self.egress_rule().check_host(host).map_err(|e| denied(e.to_string()))
     }
 
     /// Checks the address of a recipient.
@@ -189,12 +189,12 @@ impl NamespaceRules {
 
     /// Returns the addresses that http tasks and webhooks may reach. Commands can connect to private addresses anyway, so these are allowed by
     /// default where commands are.
-    pub fn reach(&self) -> Reach {
+    pub fn egress_rule(&self) -> EgressRule {
         let default = || {
             if self.actions.allows("command") {
-                Reach::PRIVATE
+                EgressRule::PRIVATE
             } else {
-                Reach::PUBLIC
+                EgressRule::PUBLIC
             }
         };
         self.http.clone().unwrap_or_else(default)
@@ -225,6 +225,6 @@ impl NamespaceRules {
                 format!("{domain:?} is not a domain in lower case; expected for example example.org"),
             ));
         }
-        self.http.as_ref().map_or(Ok(()), Reach::validate)
+        self.http.as_ref().map_or(Ok(()), EgressRule::validate)
     }
 }

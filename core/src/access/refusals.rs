@@ -22,11 +22,11 @@ pub struct Refusal {
 
 /// Refused calls since the last report. The leader keeps them in memory, and reports them every minute.
 #[derive(Default)]
-pub struct Refusals(pub(crate) BTreeMap<(Option<Principal>, Call), Refusal>);
+pub struct RefusalCounter(pub(crate) BTreeMap<(Option<Principal>, Call), Refusal>);
 
-impl Refusals {
+impl RefusalCounter {
     /// Counts a refused call. Beyond the maximum of callers, further ones are counted as unauthenticated.
-    pub fn note(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
+    pub fn record(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
         let is_full = self.0.len() >= limits::REFUSALS_MAX && !self.0.contains_key(&(principal, call));
         let principal = principal.filter(|_| !is_full);
         let refusal = self.0.entry((principal, call)).or_insert(Refusal {

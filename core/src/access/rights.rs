@@ -56,7 +56,7 @@ impl Role {
     }
 
     /// Whether the role may read the values and addresses that are hidden from a viewer.
-    pub fn reads_values(self) -> bool {
+    pub fn can_read_sensitive_values(self) -> bool {
         self.includes(Role::Submitter)
     }
 }
@@ -96,7 +96,7 @@ pub struct Rights {
 
 impl Rights {
     /// Returns the rights of a role without further limits.
-    pub fn of(role: Role) -> Self {
+    pub fn from_role(role: Role) -> Self {
         Self {
             role,
             namespaces: AllowList::ANY,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// An encrypted value.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SealedValue {
-    /// Epoch of the cluster key from which the encryption key is derived, see [`super::Trust`].
+    /// Epoch of the cluster key from which the encryption key is derived, see [`super::ClusterKeyRecord`].
     pub epoch: u32,
     /// Random, so that no two values have the same encryption key.
     pub salt: [u8; 16],

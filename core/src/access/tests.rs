@@ -5,18 +5,18 @@ use crate::limits;
 #[test]
 fn rules_of_a_namespace_limit_its_tasks() {
     let rules = NamespaceRules {
-        users: AllowList::of(["www", "root"]),
-        programs: AllowList::of(["/usr/bin/backup"]),
+        users: AllowList::from_names(["www", "root"]),
+        programs: AllowList::from_names(["/usr/bin/backup"]),
         http: Some("public".parse().unwrap()),
-        mail_domains: AllowList::of(["example.org"]),
-        images: AllowList::of(["ghcr.io/acme/"]),
+        mail_domains: AllowList::from_names(["example.org"]),
+        images: AllowList::from_names(["ghcr.io/acme/"]),
         ..NamespaceRules::default()
     };
     let only_http = NamespaceRules {
-        actions: AllowList::of(["http"]),
+        actions: AllowList::from_names(["http"]),
         ..NamespaceRules::default()
     };
-    let command = |program, user| Activity::Command { program, user };
+    let command = |program, user| ActionSummary::Command { program, user };
     // (rules, activity, part of the refusal)
     for (rules, activity, refusal) in [
         (&rules, command("/usr/bin/backup", None), None),
@@ -37,38 +37,42 @@ fn rules_of_a_namespace_limit_its_tasks() {
             command("/bin/sh", None),
             Some("program \"/bin/sh\", only /usr/bin/backup"),
         ),
-        (&rules, Activity::Http { host: "example.org" }, None),
-        (&rules, Activity::Http { host: "10.0.0.1" }, Some("rule is http public")),
+        (&rules, ActionSummary::Http { host: "example.org" }, None),
         (
             &rules,
-            Activity::Mail {
+            ActionSummary::Http { host: "10.0.0.1" },
+            Some("rule is http public"),
+        ),
+        (
+            &rules,
+            ActionSummary::Mail {
                 to: &["a@example.org", "b@EXAMPLE.org"],
             },
             None,
         ),
         (
             &rules,
-            Activity::Mail {
+            ActionSummary::Mail {
                 to: &["a@example.org", "b@example.com"],
             },
             Some("\"example.com\", only to example.org"),
         ),
-        (&rules, Activity::Worker, None),
+        (&rules, ActionSummary::Worker, None),
         (
             &rules,
-            Activity::Container {
+            ActionSummary::Container {
                 image: "ghcr.io/acme/backup:1.4",
             },
             None,
         ),
         (
             &rules,
-            Activity::Kubernetes {
+            ActionSummary::Kubernetes {
                 images: &["ghcr.io/acme/backup", "alpine"],
             },
             Some("image \"alpine\", only ghcr.io/acme/"),
         ),
-        (&only_http, Activity::Worker, Some("action \"worker\", only http")),
+        (&only_http, ActionSummary::Worker, Some("action \"worker\", only http")),
         (
             &only_http,
             command("/bin/sh", None),
@@ -77,13 +81,17 @@ fn rules_of_a_namespace_limit_its_tasks() {
         // Without commands, private addresses are out of reach by default.
         (
             &only_http,
-            Activity::Http { host: "127.0.0.1" },
+            ActionSummary::Http { host: "127.0.0.1" },
             Some("rule is http public"),
         ),
-        (&NamespaceRules::default(), Activity::Http { host: "127.0.0.1" }, None),
         (
             &NamespaceRules::default(),
-            Activity::Http {
+            ActionSummary::Http { host: "127.0.0.1" },
+            None,
+        ),
+        (
+            &NamespaceRules::default(),
+            ActionSummary::Http {
                 host: "169.254.169.254",
             },
             Some("link-local"),
@@ -105,11 +113,11 @@ fn rules_of_a_namespace_limit_its_tasks() {
 
 #[test]
 fn refusals_are_counted_for_a_limited_number_of_callers() {
-    let mut refusals = Refusals::default();
+    let mut refusals = RefusalCounter::default();
     assert!(refusals.take().is_none());
     for id in 0..10_000 {
-        refusals.note(Some(Principal::Token(id)), None, Call::Submit);
-        refusals.note(Some(Principal::Token(1)), None, Call::Submit);
+        refusals.record(Some(Principal::Token(id)), None, Call::Submit);
+        refusals.record(Some(Principal::Token(1)), None, Call::Submit);
     }
     let Some(AccessChange::CallsRefused(counts)) = refusals.take() else {
         panic!("no report")

@@ -16,7 +16,7 @@ pub struct NewToken {
     /// Rights.
     pub rights: Rights,
     /// For a token that only serves to get something else.
-    pub exchange: Option<Exchange>,
+    pub exchange: Option<ExchangeTerms>,
     /// Lifetime in milliseconds by the time of the state; without it, the token never expires.
     pub lifetime_ms: Option<u64>,
     /// Calls per second that the leader accepts.
@@ -25,7 +25,7 @@ pub struct NewToken {
 
 /// Terms of a token that only serves to get something else: another token (`Login`), or membership (`Enter`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Exchange {
+pub struct ExchangeTerms {
     /// How often it can still be used.
     pub uses_left: u32,
     /// Lifetime of the token that a user gets, in milliseconds; without it, that token never expires.
@@ -42,7 +42,7 @@ pub struct AccessToken {
     /// Rights.
     pub rights: Rights,
     /// For a token that only serves to get something else.
-    pub exchange: Option<Exchange>,
+    pub exchange: Option<ExchangeTerms>,
     /// Expiry, by the time of the state.
     pub expires_at: Option<Timestamp>,
     /// Calls per second that the leader accepts.
@@ -73,7 +73,7 @@ impl NewToken {
                     "a worker uses its token for every connection; leave this out".to_owned(),
                 );
             }
-            Some(Exchange { uses_left: 0, .. }) => return invalid("uses", "is 0; expected at least 1".to_owned()),
+            Some(ExchangeTerms { uses_left: 0, .. }) => return invalid("uses", "is 0; expected at least 1".to_owned()),
             _ => {}
         }
         for lifetime in [

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A rotation is in progress while a member has not stored the newest key, or a secret is encrypted with an older one. So a new leader sees
 /// what is left to do.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Trust {
+pub struct ClusterKeyRecord {
     /// Fingerprints by epoch. Empty until the first leader has named its key, whose epoch is 0.
     pub keys: BTreeMap<u32, [u8; 16]>,
     /// Members that have stored the newest key.
@@ -19,14 +19,14 @@ pub struct Trust {
     pub invalid: Vec<[u8; 16]>,
 }
 
-impl Trust {
+impl ClusterKeyRecord {
     /// Returns the epoch of the newest key.
     pub fn epoch(&self) -> u32 {
         self.keys.last_key_value().map_or(0, |(epoch, _)| *epoch)
     }
 
     /// Returns the epoch of a valid key.
-    pub fn epoch_of(&self, fingerprint: &[u8; 16]) -> Option<u32> {
+    pub fn find_epoch(&self, fingerprint: &[u8; 16]) -> Option<u32> {
         let mut newest_first = self.keys.iter().rev();
         newest_first
             .find(|(_, known)| *known == fingerprint)

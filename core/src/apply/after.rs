@@ -8,13 +8,18 @@ use super::ctx::{Ctx, Stop};
 use crate::error::{Fault, Reject};
 use crate::ids::{TaskId, TaskRef};
 use crate::limits;
-use crate::schedule::Ending;
-use crate::tables::{Key, Table, View, decode_label_task};
+use crate::schedule::RequiredOutcome;
+use crate::tables::{Key, Table, View, decode_trailing_task_id};
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
 impl<V: View> Ctx<'_, V> {
     /// Finds the parents of a new task. The caller writes `status`.
-    pub(super) fn find_parents(&self, status: &mut TaskStatus, parents: &[TaskRef], on: Ending) -> Result<(), Stop> {
+    pub(super) fn find_parents(
+        &self,
+        status: &mut TaskStatus,
+        parents: &[TaskRef],
+        on: RequiredOutcome,
+    ) -> Result<(), Stop> {
         let field = match status.kind {
             ScheduleKind::Chained => "schedule.after_each",
             _ => "schedule.after",
@@ -118,8 +123,8 @@ impl<V: View> Ctx<'_, V> {
         let (from, to) = Key::dependents_of(parent);
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
-            let child =
-                decode_label_task(&key).ok_or_else(|| Fault::Inconsistent("invalid key of a waiting task".into()))?;
+            let child = decode_trailing_task_id(&key)
+                .ok_or_else(|| Fault::Inconsistent("invalid key of a waiting task".into()))?;
             self.delete(&Key::Dependent(parent, child));
             let Some(old) = self.find_status(child)? else {
                 return Err(Fault::Inconsistent(format!("waiting task {child} has no record")));
@@ -146,8 +151,8 @@ impl<V: View> Ctx<'_, V> {
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         let mut left = 0;
         for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
-            let child =
-                decode_label_task(&key).ok_or_else(|| Fault::Inconsistent("invalid key of a waiting task".into()))?;
+            let child = decode_trailing_task_id(&key)
+                .ok_or_else(|| Fault::Inconsistent("invalid key of a waiting task".into()))?;
             let Some(old) = self.find_status(child)? else {
                 return Err(Fault::Inconsistent(format!("waiting task {child} has no record")));
             };
@@ -190,7 +195,7 @@ fn too_many_dependents(parent: impl std::fmt::Display) -> String {
 }
 
 /// Returns why waiting for a task is useless, if it has ended.
-fn parent_problem(parent: TaskId, status: &TaskStatus, on: Ending) -> Option<String> {
+fn parent_problem(parent: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<String> {
     if status.has_final_outcome() {
         ending_problem(parent, status.state, on)
     } else {
@@ -198,7 +203,7 @@ fn parent_problem(parent: TaskId, status: &TaskStatus, on: Ending) -> Option<Str
     }
 }
 
-fn ending_problem(parent: TaskId, ended: TaskState, on: Ending) -> Option<String> {
+fn ending_problem(parent: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<String> {
     let (wanted, ended_as) = (on.as_str(), ended.as_str());
     match ended {
         TaskState::Terminated => Some(format!("task {parent} was dequeued")),

@@ -6,9 +6,9 @@ use super::session::reporter;
 use crate::codec::Kind;
 use crate::command::{AssignItem, Effect, Reply};
 use crate::error::{Fault, Reject};
-use crate::ids::{RunId, SessionId, Token};
+use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::run::RunState;
-use crate::session::{JournalPosition, Session, serves};
+use crate::session::{JournalPosition, Session, serves_queue};
 use crate::tables::{Key, View};
 use crate::task::Delivery;
 use crate::{lease, limits};
@@ -68,12 +68,16 @@ fn may_get_runs<V: View>(ctx: &mut Ctx<'_, V>, session: &Session) -> Result<bool
     }
 }
 
-fn assign_one<V: View>(ctx: &mut Ctx<'_, V>, item: AssignItem, session: &Session) -> Result<Option<Token>, Stop> {
+fn assign_one<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    item: AssignItem,
+    session: &Session,
+) -> Result<Option<AttemptToken>, Stop> {
     let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state == RunState::Ready) else {
         return Ok(None);
     };
     if !old.policy.placement.allows(&session.labels)
-        || !serves(&session.queues, old.queue.as_deref())
+        || !serves_queue(&session.queues, old.queue.as_deref())
         || !session.namespaces.allows(&old.namespace)
     {
         return Ok(None);
@@ -135,7 +139,7 @@ fn assign_one<V: View>(ctx: &mut Ctx<'_, V>, item: AssignItem, session: &Session
 pub(super) fn grant<V: View>(
     ctx: &mut Ctx<'_, V>,
     id: RunId,
-    token: Token,
+    token: AttemptToken,
     holder: SessionId,
     position: Option<JournalPosition>,
 ) -> Result<Reply, Stop> {

@@ -25,7 +25,7 @@ pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<()
     if item.principal == Principal::Leader {
         return Ok(());
     }
-    access.allows(call_of(item), None)?;
+    access.check_call(call_of(item), None)?;
     match &item.command {
         Command::SessionOpen {
             worker, labels, queues, ..
@@ -40,7 +40,7 @@ pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<()
                 access.enters(&spec.namespace)?;
             }
             let is_of_nodes = spec.action.queue.as_deref() == Some(NODE_QUEUE);
-            if is_of_nodes && access.allows(Call::Backup, None).is_err() {
+            if is_of_nodes && access.check_call(Call::Backup, None).is_err() {
                 return Err(only_for_nodes("only admins can submit tasks to it").into());
             }
         }
@@ -49,7 +49,7 @@ pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<()
         } => {
             access.enters(namespace)?;
             if let Some(source) = &calendar.source {
-                access.allows_source(source)?;
+                access.check_calendar_source(source)?;
             }
         }
         Command::DeleteCalendar { namespace, .. } => access.enters(namespace)?,
@@ -62,7 +62,7 @@ pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<()
         // The context hides tasks and runs of other namespaces.
         _ => {}
     }
-    if access.allows(Call::Backup, None).is_err() && changes_task_of_nodes(ctx, &item.command)? {
+    if access.check_call(Call::Backup, None).is_err() && changes_task_of_nodes(ctx, &item.command)? {
         return Err(only_for_nodes("only admins can change or start its tasks and runs").into());
     }
     Ok(())

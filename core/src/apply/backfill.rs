@@ -7,7 +7,7 @@ use crate::command::{Item, Reply};
 use crate::error::Reject;
 use crate::ids::TaskRef;
 use crate::limits;
-use crate::run::Occurrence;
+use crate::run::RunOrigin;
 use crate::tables::View;
 use crate::task::{ScheduleKind, TaskState};
 use crate::time::Timestamp;
@@ -48,7 +48,7 @@ pub(super) fn backfill<V: View>(
             Place::Deferred
         };
         let new = NewRun {
-            occurrence: Occurrence::Backfill(item.request.clone()),
+            occurrence: RunOrigin::Backfill(item.request.clone()),
             scheduled_at: *at,
             params: Vec::new(),
         };

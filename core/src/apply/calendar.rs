@@ -7,7 +7,7 @@ use crate::command::Reply;
 use crate::error::{Fault, Reject};
 use crate::limits;
 use crate::schedule::Bounds;
-use crate::tables::{Key, Table, View, decode_label_task};
+use crate::tables::{Key, Table, View, decode_trailing_task_id};
 
 pub(super) fn set<V: View>(
     ctx: &mut Ctx<'_, V>,
@@ -97,7 +97,7 @@ fn refuse_changed(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> 
 }
 
 fn refuse_used<V: View>(ctx: &Ctx<'_, V>, namespace: &str, name: &str) -> Result<(), Stop> {
-    let (from, to) = Key::calendar_uses(namespace, name);
+    let (from, to) = Key::calendar_uses_range(namespace, name);
     let most = limits::CALENDAR_USERS_NAMED_MAX;
     let users = ctx.staged.scan(Table::Calendars, &from, &to, most + 1)?;
     if users.is_empty() {
@@ -106,7 +106,7 @@ fn refuse_used<V: View>(ctx: &Ctx<'_, V>, namespace: &str, name: &str) -> Result
     let ids = users
         .iter()
         .take(most)
-        .map(|(key, _)| decode_label_task(key).map(|id| id.to_string()));
+        .map(|(key, _)| decode_trailing_task_id(key).map(|id| id.to_string()));
     let ids: Option<Vec<String>> = ids.collect();
     let ids = ids.ok_or_else(|| Fault::Inconsistent("invalid key of a calendar user".into()))?;
     let others = if users.len() > most { " and others" } else { "" };

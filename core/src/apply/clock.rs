@@ -3,7 +3,7 @@
 use super::ctx::{Ctx, Stop};
 use crate::command::Reply;
 use crate::error::Reject;
-use crate::minute::minute_of;
+use crate::minute::start_of_minute;
 use crate::tables::{ClockReset, Key, Table, View};
 use crate::time::Timestamp;
 
@@ -20,8 +20,8 @@ pub(super) fn reset<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, to: Timestam
     ctx.meta.now = to;
     ctx.meta.burst = None;
     // Records of future minutes would count as the past.
-    let begins = minute_of(to);
-    let (first, end) = Key::minutes(begins, Timestamp::MAX);
+    let begins = start_of_minute(to);
+    let (first, end) = Key::minutes_range(begins, Timestamp::MAX);
     ctx.staged.delete_range(Table::Meta, first, end);
     ctx.meta.minute_began = begins;
     // The leader computes all next run times again.

@@ -5,10 +5,10 @@ use super::runs::end_attempt;
 use super::session::reporter;
 use crate::command::Reply;
 use crate::error::{Fault, Reject};
-use crate::ids::{RunId, SessionId, Token};
+use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::limits;
-use crate::run::{Attempt, AttemptEnd, LedgerFact, Run, RunResult, RunState, Verdict, cut};
-use crate::schedule::{format_duration, roughly};
+use crate::run::{Attempt, AttemptEnd, LedgerFact, Run, RunResult, RunState, Verdict, truncate_reason};
+use crate::schedule::{format_approx_duration, format_duration};
 use crate::session::{JournalPosition, Session};
 use crate::tables::View;
 use crate::task::{Overlap, TaskState, TaskStatus};
@@ -16,7 +16,7 @@ use crate::task::{Overlap, TaskState, TaskStatus};
 /// A worker's report about an attempt.
 pub(super) struct Report {
     pub(super) run: RunId,
-    pub(super) token: Token,
+    pub(super) token: AttemptToken,
     pub(super) session: SessionId,
     pub(super) position: Option<JournalPosition>,
 }
@@ -46,9 +46,9 @@ pub(super) fn complete<V: View>(ctx: &mut Ctx<'_, V>, report: &Report, result: &
             end_attempt(&mut new, token, AttemptEnd::Success);
             ctx.end_run(&mut status, &old, new, RunState::Finished, String::new())?;
         }
-        Verdict::Failure { reason } => failed(ctx, &mut status, &old, new, token, cut(reason))?,
+        Verdict::Failure { reason } => failed(ctx, &mut status, &old, new, token, truncate_reason(reason))?,
         Verdict::Snooze { delay_ms, reason } => {
-            snooze(ctx, &mut status, &old, new, token, (*delay_ms, cut(reason)))?;
+            snooze(ctx, &mut status, &old, new, token, (*delay_ms, truncate_reason(reason)))?;
         }
         Verdict::Cancelled | Verdict::Abandoned { .. } if old.stopping.is_some() => {
             end_attempt(&mut new, token, AttemptEnd::Cancelled);
@@ -85,29 +85,29 @@ fn record(run: &mut Run, result: &RunResult) {
 }
 
 /// A late report of the lost attempt itself is still current.
-fn is_current(run: &Run, token: Token) -> bool {
+fn is_current(run: &Run, token: AttemptToken) -> bool {
     match run.state {
         RunState::Lost { token: lost, .. } => lost == token,
         state => state.holder().is_some_and(|(held, _)| held == token),
     }
 }
 
-fn attempt(run: &Run, token: Token) -> Option<&Attempt> {
+fn attempt(run: &Run, token: AttemptToken) -> Option<&Attempt> {
     run.attempts.iter().rev().find(|attempt| attempt.token == token)
 }
 
 /// Whether an attempt is at-most-once. The record always describes the current attempt.
-fn is_at_most_once(run: &Run, token: Token) -> bool {
+fn is_at_most_once(run: &Run, token: AttemptToken) -> bool {
     attempt(run, token).is_some_and(|attempt| attempt.at_most_once)
 }
 
 /// Whether another worker can follow the action of an attempt.
-fn can_be_followed(run: &Run, token: Token) -> bool {
+fn can_be_followed(run: &Run, token: AttemptToken) -> bool {
     attempt(run, token).is_some_and(|attempt| attempt.can_be_followed)
 }
 
 /// Notes that the action of the current try may exist, so that the next attempt does not start an at-most-once action again.
-fn leave_to_follower(run: &mut Run, token: Token) {
+fn leave_to_follower(run: &mut Run, token: AttemptToken) {
     if can_be_followed(run, token) && is_at_most_once(run, token) {
         run.followed_try = Some(run.tries);
     }
@@ -115,7 +115,7 @@ fn leave_to_follower(run: &mut Run, token: Token) {
 
 /// Checks that the attempt was assigned to the worker that reports it. Attempts too old for the record are accepted: they only change a
 /// counter.
-fn check_assigned_to(run: &Run, token: Token, session: &Session) -> Result<(), Reject> {
+fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Result<(), Reject> {
     let forgotten = usize::try_from(run.attempts_count).unwrap_or(usize::MAX) > run.attempts.len();
     let older = run.attempts.first().is_none_or(|oldest| token < oldest.token);
     let given = match attempt(run, token) {
@@ -137,7 +137,7 @@ fn stale<V: View>(
     ctx: &mut Ctx<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
-    token: Token,
+    token: AttemptToken,
     session: &Session,
     result: &RunResult,
 ) -> Result<(), Fault> {
@@ -161,7 +161,7 @@ fn stale<V: View>(
 }
 
 /// Whether the record of the run contains the reported end of an attempt.
-pub(super) fn is_recorded(run: &Run, token: Token) -> bool {
+pub(super) fn is_recorded(run: &Run, token: AttemptToken) -> bool {
     attempt(run, token).is_some_and(|attempt| {
         !matches!(
             attempt.ended,
@@ -182,7 +182,7 @@ fn failed<V: View>(
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
-    token: Token,
+    token: AttemptToken,
     reason: &str,
 ) -> Result<(), Fault> {
     end_attempt(&mut new, token, AttemptEnd::Failure);
@@ -204,7 +204,7 @@ fn snooze<V: View>(
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
-    token: Token,
+    token: AttemptToken,
     (delay_ms, reason): (u64, &str),
 ) -> Result<(), Fault> {
     end_attempt(&mut new, token, AttemptEnd::Snoozed);
@@ -222,7 +222,7 @@ fn snooze<V: View>(
         let reason = format!(
             "snoozed too often: {} times over {}, the limits are {} times and {}: {reason}",
             new.snoozes,
-            roughly(total),
+            format_approx_duration(total),
             limits::SNOOZES_MAX,
             format_duration(most)
         );
@@ -296,7 +296,7 @@ fn abandoned<V: View>(
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
-    token: Token,
+    token: AttemptToken,
     reason: &str,
     stopping: bool,
 ) -> Result<(), Fault> {
@@ -319,7 +319,7 @@ pub(super) fn lose<V: View>(
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
-    token: Token,
+    token: AttemptToken,
     reason: &str,
 ) -> Result<(), Fault> {
     if !can_be_followed(old, token) || !matches!(old.state, RunState::Running { .. }) {
@@ -344,7 +344,7 @@ fn give_up<V: View>(
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
-    token: Token,
+    token: AttemptToken,
     reason: &str,
 ) -> Result<(), Fault> {
     if matches!(old.state, RunState::Lost { .. }) {
@@ -390,7 +390,7 @@ fn outcome_unknown<V: View>(
     status: &mut TaskStatus,
     old: &Run,
     mut new: Run,
-    token: Token,
+    token: AttemptToken,
     reason: &str,
 ) -> Result<(), Fault> {
     new.state = RunState::Lost { token };
@@ -449,7 +449,7 @@ pub(super) fn not_started<V: View>(
     let mut new = old.clone();
     end_attempt(&mut new, token, AttemptEnd::Refused);
     new.tries = new.tries.saturating_sub(1);
-    let reason = format!("refused by its worker: {}", cut(reason));
+    let reason = format!("refused by its worker: {}", truncate_reason(reason));
     requeue(ctx, &mut status, &old, new, 0, reason)?;
     ctx.set_status(id.task, Some(&old_status), Some(&status))?;
     Ok(Reply::Completed { current: true })

@@ -5,13 +5,13 @@ use crate::access::{Access, Principal};
 use crate::codec::{Kind, encode};
 use crate::command::Effect;
 use crate::error::{Fault, Reject};
-use crate::ids::{RunId, TaskId, TaskRef, Token};
+use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
 use crate::level::LEVEL;
 use crate::limits;
-use crate::minute::{self, minute_of};
+use crate::minute::{self, start_of_minute};
 use crate::run::{LedgerFact, LedgerLine, Run};
-use crate::tables::{Key, Meta, Staged, Table, View, read_record};
-use crate::task::{Mark, Task, TaskStatus};
+use crate::tables::{Key, Meta, StagedView, Table, View, read_record};
+use crate::task::{OccurrenceOutcome, Task, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;
@@ -47,7 +47,7 @@ impl From<Fault> for Stop {
 }
 
 pub(super) struct Ctx<'a, V> {
-    pub(super) staged: &'a mut Staged<V>,
+    pub(super) staged: &'a mut StagedView<V>,
     pub(super) meta: Meta,
     stored: Meta,
     at: Position,
@@ -78,7 +78,7 @@ pub(super) struct Savepoint {
 }
 
 impl<'a, V: View> Ctx<'a, V> {
-    pub(super) fn begin(staged: &'a mut Staged<V>, at: Position, now: Timestamp) -> Result<Self, Fault> {
+    pub(super) fn begin(staged: &'a mut StagedView<V>, at: Position, now: Timestamp) -> Result<Self, Fault> {
         let stored: Meta = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
         if stored.level > LEVEL {
             return Err(Fault::Release {
@@ -111,17 +111,17 @@ impl<'a, V: View> Ctx<'a, V> {
 
     /// Writes the totals of a minute once it has passed, and deletes old ones: normally one, more after a time without a leader.
     fn close_minute(&mut self) -> Result<(), Fault> {
-        let begins = minute_of(self.now());
+        let begins = start_of_minute(self.now());
         let began = std::mem::replace(&mut self.meta.minute_began, begins);
         if began == begins {
             return Ok(());
         }
         let totals = std::mem::take(&mut self.meta.minute);
-        let oldest = begins.plus_millis(-minute::KEPT_MS);
+        let oldest = begins.plus_millis(-minute::RETENTION_MS);
         if began >= oldest {
             self.put(&Key::Minute(began), Kind::Minute, &totals);
         }
-        let (from, to) = Key::minutes(Timestamp::MIN, oldest);
+        let (from, to) = Key::minutes_range(Timestamp::MIN, oldest);
         for (key, _) in self.staged.scan(Table::Meta, &from, &to, limits::MINUTES_DELETED_MAX)? {
             self.staged.delete(Table::Meta, key);
         }
@@ -179,7 +179,7 @@ impl<'a, V: View> Ctx<'a, V> {
 
     /// Whether new operations are spooled: the scheduler is shut down, or earlier operations are still in the spool.
     pub(super) fn spooling(&self) -> bool {
-        self.meta.shutdown.is_some() || self.meta.spooled() > 0
+        self.meta.shutdown.is_some() || self.meta.spool_len() > 0
     }
 
     /// Returns the log index of the entry.
@@ -188,8 +188,8 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 
     /// Returns a unique token: the index of this entry and the next position in it.
-    pub(super) fn new_token(&mut self) -> Token {
-        let token = Token {
+    pub(super) fn new_token(&mut self) -> AttemptToken {
+        let token = AttemptToken {
             index: self.at.index,
             position: self.next_position,
         };
@@ -247,7 +247,7 @@ impl<'a, V: View> Ctx<'a, V> {
     /// Returns a task's status. A task to which the caller has no access looks like one that does not exist.
     pub(super) fn status(&self, id: TaskId) -> Result<TaskStatus, Stop> {
         let status = self.find_status(id)?;
-        let visible = status.filter(|status| self.caller.sees(&status.namespace));
+        let visible = status.filter(|status| self.caller.can_access_namespace(&status.namespace));
         visible.ok_or_else(|| no_task(id))
     }
 
@@ -257,7 +257,9 @@ impl<'a, V: View> Ctx<'a, V> {
 
     /// Returns a run. A run to which the caller has no access looks like one that does not exist.
     pub(super) fn run(&self, id: RunId) -> Result<Run, Stop> {
-        let visible = self.find_run(id)?.filter(|run| self.caller.sees(&run.namespace));
+        let visible = self
+            .find_run(id)?
+            .filter(|run| self.caller.can_access_namespace(&run.namespace));
         visible.ok_or_else(|| Reject::not_found(format!("run {id}")).into())
     }
 
@@ -267,12 +269,12 @@ impl<'a, V: View> Ctx<'a, V> {
             LedgerFact::Missed { count, .. } => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
                 self.meta.minute.missed = self.meta.minute.missed.saturating_add(*count);
-                status.recent.without_run(Mark::Missed, *count);
+                status.recent.without_run(OccurrenceOutcome::Missed, *count);
             }
             LedgerFact::Skipped { .. } => {
                 self.meta.skipped += 1;
                 self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(1);
-                status.recent.without_run(Mark::Skipped, 1);
+                status.recent.without_run(OccurrenceOutcome::Skipped, 1);
             }
             // `record_closed` counts closed occurrences, because only it knows how many are new.
             LedgerFact::DrainFailed { .. }

@@ -4,7 +4,7 @@ use super::ctx::{Ctx, Stop};
 use crate::command::Reply;
 use crate::ids::RunId;
 use crate::limits;
-use crate::run::{Occurrence, Run, RunState};
+use crate::run::{Run, RunOrigin, RunState};
 use crate::schedule::format_duration;
 use crate::tables::View;
 use crate::time::Timestamp;
@@ -23,7 +23,7 @@ pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
 fn deadline(run: &Run) -> Option<Timestamp> {
     let cannot_be_stopped =
         run.stopping.is_some() || run.state.is_terminal() || matches!(run.state, RunState::Lost { .. });
-    if cannot_be_stopped || run.tries_before.is_some() || matches!(run.occurrence, Occurrence::Backfill(_)) {
+    if cannot_be_stopped || run.tries_before.is_some() || matches!(run.occurrence, RunOrigin::Backfill(_)) {
         return None;
     }
     let within = i64::try_from(run.policy.finish_within_ms?).unwrap_or(i64::MAX);
@@ -49,7 +49,7 @@ pub(super) fn due<V: View>(ctx: &mut Ctx<'_, V>, runs: &[RunId]) -> Result<Reply
             continue;
         }
         if let RunState::Delayed { until } = old.state
-            && (until <= ctx.now() || old.is_delayed_from_after(ctx.now()))
+            && (until <= ctx.now() || old.is_delayed_before_clock_reset(ctx.now()))
         {
             let mut new = old.clone();
             new.state = ctx.due_state(&ctx.status(id.task)?, &old)?;

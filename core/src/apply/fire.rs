@@ -6,7 +6,7 @@ use super::spool::shut_down;
 use crate::command::{FireItem, Reply};
 use crate::ids::RunId;
 use crate::limits;
-use crate::run::Occurrence;
+use crate::run::RunOrigin;
 use crate::tables::{Burst, Meta, View};
 use crate::task::{NextRun, Overlap, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
@@ -42,7 +42,7 @@ pub(super) fn fire<V: View>(ctx: &mut Ctx<'_, V>, leader_since: Timestamp, items
 
 pub(super) fn burst<V: View>(ctx: &mut Ctx<'_, V>, has_more: bool) -> Reply {
     let last = ctx.now();
-    let since = ctx.meta.firing_since(last);
+    let since = ctx.meta.burst_start_or_now(last);
     ctx.meta.burst = has_more.then_some(Burst { since, last });
     Reply::Done
 }
@@ -107,12 +107,12 @@ fn fire_task<V: View>(
     let busy_before = !status.live.is_empty();
     for at in &item.runs {
         status.last_scheduled = Some(*at);
-        let late = ctx.meta.firing_since(ctx.now()).millis_since(*at) >= limits::LATE_NOT_MISSED_MS;
+        let late = ctx.meta.burst_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
         let outage = *at < leader_since && !late;
         let occurrence = if late && status.kind == ScheduleKind::Periodic {
-            Occurrence::CatchUp
+            RunOrigin::CatchUp
         } else {
-            Occurrence::Scheduled
+            RunOrigin::Scheduled
         };
         let place = match place(&status, &occurrence, busy_before && !outage) {
             Ok(place) => place,
@@ -145,7 +145,7 @@ fn fire_task<V: View>(
 ///
 /// Only a run from before this step may cause skips (`may_drop`). Catch-up runs of one step, and occurrences that came due without a
 /// leader, wait for each other instead. Catch-up runs wait regardless of the policy.
-fn place(status: &TaskStatus, occurrence: &Occurrence, may_drop: bool) -> Result<Place, String> {
+fn place(status: &TaskStatus, occurrence: &RunOrigin, may_drop: bool) -> Result<Place, String> {
     let alive = status.live.len() + status.deferred.len();
     if alive >= limits::LIVE_RUNS_MAX {
         return Err(format!("the task has {alive} unfinished runs, which is the maximum"));

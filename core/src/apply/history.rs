@@ -38,7 +38,7 @@ pub(super) fn delete<V: View>(
 
 /// Reads all ledger lines of the task, whose number is limited.
 fn delete_lines<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, before: Timestamp) -> Result<u64, Stop> {
-    let (from, to) = Key::ledger_of(id, 0);
+    let (from, to) = Key::ledger_range(id, 0);
     let most = usize::try_from(limits::LEDGER_LINES_MAX).unwrap_or(usize::MAX);
     let mut count = 0;
     for (key, value) in ctx.staged.scan(Table::Ledger, &from, &to, most)? {

@@ -8,8 +8,8 @@ use crate::command::Effect;
 use crate::error::Fault;
 use crate::ids::{RunId, TaskId};
 use crate::run::{Run, RunState};
-use crate::tables::{Key, ReadyPlace, TaskList, View, Waiting};
-use crate::task::{NextRun, TaskOutcome, TaskState, TaskStatus};
+use crate::tables::{Key, ReadyPosition, TaskList, View, WaitingEntry};
+use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Returns the index entry of a task: in the waiting queue by due time, or among the ended tasks by end time.
@@ -24,7 +24,7 @@ pub(crate) fn index_of_task(id: TaskId, status: &TaskStatus) -> Option<Key<'stat
                 (None, NextRun::GaveUp { retry_at, .. }) => retry_at,
                 (None, NextRun::Never) => return None,
             };
-            Some(Key::Waiting(status.policy.run.priority, due, Waiting::Task(id)))
+            Some(Key::Waiting(status.policy.run.priority, due, WaitingEntry::Task(id)))
         }
     }
 }
@@ -55,7 +55,7 @@ pub(crate) fn times_in_lists(status: &TaskStatus) -> [Option<Timestamp>; TaskLis
 pub(crate) fn index_of_run(run: &Run) -> [Option<Key<'_>>; 3] {
     let (policy, at) = (&run.policy, run.scheduled_at);
     let list = match run.state {
-        RunState::Ready => Some(Key::Ready(ReadyPlace {
+        RunState::Ready => Some(Key::Ready(ReadyPosition {
             class: run.class(),
             priority: policy.priority,
             due: at,
@@ -81,16 +81,16 @@ pub(crate) fn index_of_run(run: &Run) -> [Option<Key<'_>>; 3] {
     [
         Some(Key::Unfinished(at, run.id)),
         list,
-        due_at(run).map(|due| Key::Waiting(policy.priority, due, Waiting::Run(run.id))),
+        due_at(run).map(|due| Key::Waiting(policy.priority, due, WaitingEntry::Run(run.id))),
     ]
 }
 
 /// Returns the index for an ended run.
-pub(crate) fn outcome_of(state: RunState) -> TaskOutcome {
+pub(crate) fn outcome_of(state: RunState) -> RunOutcome {
     if state == RunState::Finished {
-        TaskOutcome::Finished
+        RunOutcome::Finished
     } else {
-        TaskOutcome::Failed
+        RunOutcome::Failed
     }
 }
 

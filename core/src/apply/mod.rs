@@ -41,9 +41,9 @@ mod worker;
 
 use crate::command::{Command, Entry, Item, Outcome, Reply};
 use crate::error::{Fault, Reject};
-use crate::ids::{RunId, SessionId, TaskId, Token};
+use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
 use crate::session::JournalPosition;
-use crate::tables::{MemTables, Staged, View};
+use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
 pub use ctx::Position;
 use ctx::{Ctx, Stop};
@@ -54,7 +54,7 @@ pub(crate) use index::{expiry_of_task, index_of_run, index_of_task, times_in_lis
 ///
 /// # Errors
 /// When this node's tables are damaged or cannot be read. The node must then stop without writing the staged changes.
-pub fn apply_entry<V: View>(staged: &mut Staged<V>, at: Position, entry: &Entry) -> Result<Vec<Outcome>, Fault> {
+pub fn apply_entry<V: View>(staged: &mut StagedView<V>, at: Position, entry: &Entry) -> Result<Vec<Outcome>, Fault> {
     if entry.term != at.term {
         let reject = Reject::WrongTerm {
             proposed: entry.term,
@@ -84,7 +84,7 @@ impl MemTables {
     /// As [`apply_entry`].
     pub fn apply(&mut self, index: u64, now: Timestamp, items: Vec<Item>) -> Result<Vec<Outcome>, Fault> {
         let entry = Entry { term: 1, now, items };
-        let mut staged = Staged::new(&*self);
+        let mut staged = StagedView::new(&*self);
         let outcomes = apply_entry(&mut staged, Position { index, term: 1 }, &entry)?;
         let changes = staged.into_changes();
         self.write(changes);
@@ -268,7 +268,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
     }
 }
 
-fn report(run: RunId, token: Token, session: SessionId, position: Option<JournalPosition>) -> complete::Report {
+fn report(run: RunId, token: AttemptToken, session: SessionId, position: Option<JournalPosition>) -> complete::Report {
     complete::Report {
         run,
         token,

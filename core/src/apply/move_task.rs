@@ -6,7 +6,7 @@ use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Fault, Reject};
 use crate::ids::{TaskId, TaskRef};
-use crate::schedule::{Ending, Schedule};
+use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, View};
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
@@ -40,10 +40,10 @@ pub(super) fn reschedule<V: View>(
     id: TaskId,
     status: &mut TaskStatus,
     schedule: &Schedule,
-    waits_for: (Vec<TaskId>, Ending),
+    waits_for: (Vec<TaskId>, RequiredOutcome),
     next: NextRun,
 ) -> Result<(), Fault> {
-    status.kind = ScheduleKind::of(schedule);
+    status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
     // A later occurrence was handled before the time was set back.
     status.last_scheduled = status.last_scheduled.filter(|at| *at <= ctx.now());

@@ -10,16 +10,16 @@ use crate::limits;
 use crate::notice::{Alarm, Event, Notice};
 use crate::run::{LedgerFact, Run, RunState};
 use crate::tables::{Key, View};
-use crate::task::{NotifyOn, NotifyTo, TaskStatus};
+use crate::task::{NotifyEvent, NotifyTarget, TaskStatus};
 
 impl<V: View> Ctx<'_, V> {
     /// Notifies the receivers of a run's new state. `recovered`: it finished after a failure.
     pub(super) fn notify_of_run(&mut self, status: &TaskStatus, run: &Run, recovered: bool) {
         let applies = |on| match on {
-            NotifyOn::End => run.state.is_terminal(),
-            NotifyOn::Failure => matches!(run.state, RunState::Failed | RunState::Lost { .. }),
-            NotifyOn::Recovery => run.state == RunState::Finished && recovered,
-            NotifyOn::Miss => false,
+            NotifyEvent::End => run.state.is_terminal(),
+            NotifyEvent::Failure => matches!(run.state, RunState::Failed | RunState::Lost { .. }),
+            NotifyEvent::Recovery => run.state == RunState::Finished && recovered,
+            NotifyEvent::Miss => false,
         };
         for notify in status.policy.notify.iter().filter(|notify| applies(notify.on)) {
             let event = Event::Run {
@@ -48,7 +48,12 @@ impl<V: View> Ctx<'_, V> {
             LedgerFact::Skipped { scheduled_at, reason } => (*scheduled_at, *scheduled_at, 1, reason),
             _ => return,
         };
-        for notify in status.policy.notify.iter().filter(|notify| notify.on == NotifyOn::Miss) {
+        for notify in status
+            .policy
+            .notify
+            .iter()
+            .filter(|notify| notify.on == NotifyEvent::Miss)
+        {
             let event = Event::Miss {
                 task,
                 line: status.ledger_lines,
@@ -62,7 +67,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Stores a notification. If too many wait, the oldest is dropped.
-    fn notify(&mut self, to: &NotifyTo, namespace: &str, event: Event) {
+    fn notify(&mut self, to: &NotifyTarget, namespace: &str, event: Event) {
         let notice = Notice {
             to: to.clone(),
             namespace: namespace.to_owned(),
@@ -135,7 +140,7 @@ pub(super) fn alarms<V: View>(ctx: &mut Ctx<'_, V>, raised: &[Alarm], over: &[St
     Ok(Reply::Count { count, more: false })
 }
 
-fn tell<V: View>(ctx: &mut Ctx<'_, V>, receivers: &[NotifyTo], alarm: &Alarm, over: bool) {
+fn tell<V: View>(ctx: &mut Ctx<'_, V>, receivers: &[NotifyTarget], alarm: &Alarm, over: bool) {
     for to in receivers {
         let alarm = alarm.clone();
         ctx.notify(to, "", Event::Alarm { alarm, over });

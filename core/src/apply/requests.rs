@@ -2,7 +2,7 @@
 
 use super::ctx::{Ctx, Stop};
 use crate::codec::Kind;
-use crate::command::{Item, Remembered, Reply};
+use crate::command::{Item, Reply, StoredReply};
 use crate::config::Config;
 use crate::error::{Fault, Reject};
 use crate::ids::RequestKey;
@@ -39,8 +39,8 @@ pub(super) fn once<'a, V: View>(ctx: &mut Ctx<'a, V>, item: &Item, handler: Hand
     // A request key belongs to its caller: the same key from another caller is another request.
     let owner = item.principal.request_owner();
     let stored = Key::Request(request, owner);
-    if let Some(known) = ctx.get::<Remembered>(&stored, Kind::Reply)? {
-        return Ok(known.for_request(call, content)?);
+    if let Some(known) = ctx.get::<StoredReply>(&stored, Kind::Reply)? {
+        return Ok(known.into_matching_reply(call, content)?);
     }
     ctx.refuse_in_full_entry()?;
     match request {
@@ -59,7 +59,7 @@ pub(super) fn once<'a, V: View>(ctx: &mut Ctx<'a, V>, item: &Item, handler: Hand
         }
     }
     let reply = handler(ctx, item)?;
-    let known = Remembered { call, content, reply };
+    let known = StoredReply { call, content, reply };
     ctx.put(&stored, Kind::Reply, &known);
     Ok(known.reply)
 }
@@ -68,7 +68,7 @@ pub(super) fn once<'a, V: View>(ctx: &mut Ctx<'a, V>, item: &Item, handler: Hand
 fn charge<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str) -> Result<String, Stop> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own
-        .filter(|_| !ctx.caller.sees(namespace))
+        .filter(|_| !ctx.caller.can_access_namespace(namespace))
         .map_or(namespace, String::as_str)
         .to_owned();
     let most = Config::read(&*ctx.staged)?.request_keys_max();

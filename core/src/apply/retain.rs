@@ -10,12 +10,12 @@ use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::RunState;
 use crate::tables::{Key, Table, View, decode_record};
-use crate::task::{Oldest, TaskOutcome, TaskStatus};
+use crate::task::{Oldest, RunOutcome, TaskStatus};
 use crate::time::Timestamp;
 
 /// Ended runs per read of their index. Usually one has expired.
 const PAGE: usize = 8;
-const OUTCOMES: [TaskOutcome; 2] = [TaskOutcome::Finished, TaskOutcome::Failed];
+const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
 pub(super) fn retain<V: View>(
     ctx: &mut Ctx<'_, V>,
@@ -68,9 +68,9 @@ fn expire_runs<V: View>(
     ctx: &mut Ctx<'_, V>,
     id: TaskId,
     status: &mut TaskStatus,
-    outcome: TaskOutcome,
+    outcome: RunOutcome,
 ) -> Result<(), Fault> {
-    let age_ms = status.policy.retention.age_ms_max(outcome == TaskOutcome::Finished);
+    let age_ms = status.policy.retention.age_ms_max(outcome == RunOutcome::Finished);
     let until = ctx.now().plus_millis(-age_ms);
     let Some(oldest) = status.oldest_of(outcome).filter(|oldest| oldest.ended_at <= until) else {
         return Ok(());
@@ -145,7 +145,7 @@ fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus
 /// Deletes expired replies: counts them, then deletes them as one range.
 fn retain_requests<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u64, bool), Fault> {
     const STEP: usize = 8 * limits::ROUND_ITEMS_MAX;
-    let (from, to) = Key::client_requests_until(until);
+    let (from, to) = Key::client_requests_range_until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, STEP)?;
     let mut more = expired.len() == STEP;
     let mut dropped = expired.len() as u64;
@@ -155,7 +155,7 @@ fn retain_requests<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u
         ctx.staged.delete_range(Table::Requests, from, to);
     }
     ctx.meta.requests = ctx.meta.requests.saturating_sub(dropped);
-    let (from, to) = Key::caller_expiries_until(until);
+    let (from, to) = Key::caller_expiries_range_until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, limits::ROUND_ITEMS_MAX)?;
     more |= expired.len() == limits::ROUND_ITEMS_MAX;
     for (expiry, value) in expired {

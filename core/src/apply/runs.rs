@@ -5,20 +5,21 @@ use super::index::outcome_of;
 use crate::codec::Kind;
 use crate::command::{ClosedRange, Effect, MissedRange};
 use crate::error::{Fault, Reject};
-use crate::ids::{RunId, TaskId, Token};
+use crate::ids::{AttemptToken, RunId, TaskId};
 use crate::limits;
-use crate::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunState};
+use crate::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Run, RunOrigin, RunState};
 use crate::schedule::format_duration;
 use crate::session::Session;
 use crate::tables::{Key, Table, View, decode_u64};
 use crate::task::{
-    Delivery, Mark, NextRun, Oldest, Overlap, Policy, ScheduleKind, Site, TaskOutcome, TaskState, TaskStatus,
+    Delivery, ExecutionSite, NextRun, OccurrenceOutcome, Oldest, Overlap, Policy, RunOutcome, ScheduleKind, TaskState,
+    TaskStatus,
 };
 use crate::time::Timestamp;
 
 /// Properties of a new run.
 pub(super) struct NewRun {
-    pub(super) occurrence: Occurrence,
+    pub(super) occurrence: RunOrigin,
     pub(super) scheduled_at: Timestamp,
     pub(super) params: Vec<(String, String)>,
 }
@@ -95,7 +96,7 @@ impl<V: View> Ctx<'_, V> {
         if run.occurrence.takes_turns() {
             status.turn = Some(run.id.number);
         }
-        if run.occurrence == Occurrence::CatchUp {
+        if run.occurrence == RunOrigin::CatchUp {
             let every = status.policy.catch_up_every_ms;
             let pace = i64::try_from(every).unwrap_or(i64::MAX);
             let now = self.now();
@@ -171,11 +172,11 @@ impl<V: View> Ctx<'_, V> {
         let (number, oldest) = (new.id.number, status.oldest_of(outcome_of(state)));
         *oldest = Some(Oldest { number, ended_at: now }.and(*oldest));
         match outcome_of(state) {
-            TaskOutcome::Finished => {
+            RunOutcome::Finished => {
                 status.finished += 1;
                 status.finished_kept += 1;
             }
-            TaskOutcome::Failed => {
+            RunOutcome::Failed => {
                 status.failed += 1;
                 status.failed_kept += 1;
             }
@@ -243,13 +244,13 @@ impl<V: View> Ctx<'_, V> {
     fn prune(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), Fault> {
         let retention = status.policy.retention;
         for (outcome, max) in [
-            (TaskOutcome::Finished, retention.finished_max),
-            (TaskOutcome::Failed, retention.failed_max),
+            (RunOutcome::Finished, retention.finished_max),
+            (RunOutcome::Failed, retention.failed_max),
         ] {
             // The newest run always stays, because `get` and `wait` read it.
             let max = max.max(1);
             for _ in 0..limits::PRUNE_MAX {
-                let kept = if outcome == TaskOutcome::Finished {
+                let kept = if outcome == RunOutcome::Finished {
                     status.finished_kept
                 } else {
                     status.failed_kept
@@ -262,7 +263,7 @@ impl<V: View> Ctx<'_, V> {
         Ok(())
     }
 
-    fn forget_oldest(&mut self, status: &mut TaskStatus, task: TaskId, outcome: TaskOutcome) -> Result<bool, Fault> {
+    fn forget_oldest(&mut self, status: &mut TaskStatus, task: TaskId, outcome: RunOutcome) -> Result<bool, Fault> {
         let Some(oldest) = *status.oldest_of(outcome) else {
             return Ok(false);
         };
@@ -284,13 +285,13 @@ impl<V: View> Ctx<'_, V> {
     pub(super) fn ended_numbers(
         &self,
         task: TaskId,
-        outcome: TaskOutcome,
+        outcome: RunOutcome,
         first: u64,
         limit: usize,
     ) -> Result<Vec<u64>, Fault> {
         let (from, (_, to)) = (
             Key::EndedOfTask(task, outcome, first).encode(),
-            Key::ended_of_task(task, outcome),
+            Key::task_ended_runs_range(task, outcome),
         );
         let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
         let numbers: Option<Vec<u64>> = keys.iter().map(|(key, _)| decode_u64(key.get(10..)?)).collect();
@@ -307,8 +308,8 @@ impl<V: View> Ctx<'_, V> {
     pub(super) fn forget_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), Fault> {
         self.set_run(run.id, Some(run), None)?;
         match outcome_of(run.state) {
-            TaskOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
-            TaskOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
+            RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
+            RunOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
         }
         Ok(())
     }
@@ -407,7 +408,7 @@ impl<V: View> Ctx<'_, V> {
         status.occurrences = status.occurrences.saturating_add(range.count);
         self.meta.skipped = self.meta.skipped.saturating_add(range.count);
         self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(range.count);
-        status.recent.without_run(Mark::Skipped, range.count);
+        status.recent.without_run(OccurrenceOutcome::Skipped, range.count);
         self.ledger(task, status, fact);
         Ok(())
     }
@@ -427,7 +428,7 @@ impl<V: View> Ctx<'_, V> {
 /// Adds an attempt to a run's record, which keeps only the newest ones, and the report of only the newest one.
 pub(super) fn begin_attempt(
     run: &mut Run,
-    token: Token,
+    token: AttemptToken,
     session: &Session,
     policy: &Policy,
     (lease_ms, is_prefetched): (u64, bool),
@@ -447,7 +448,7 @@ pub(super) fn begin_attempt(
         assigned_at: now,
         ended: None,
         at_most_once: policy.delivery == Some(Delivery::AtMostOnce),
-        can_be_followed: policy.site == Site::Remote,
+        can_be_followed: policy.site == ExecutionSite::Remote,
         lease_ms,
         time_limit_ms: policy.time_limit_ms,
         journal: session.journal,
@@ -457,7 +458,7 @@ pub(super) fn begin_attempt(
 }
 
 /// Records how an attempt ended, if the record still has it.
-pub(super) fn end_attempt(run: &mut Run, token: Token, end: AttemptEnd) {
+pub(super) fn end_attempt(run: &mut Run, token: AttemptToken, end: AttemptEnd) {
     if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
         attempt.ended = Some(end);
     }

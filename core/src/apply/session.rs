@@ -6,7 +6,7 @@ use crate::access::Principal;
 use crate::codec::Kind;
 use crate::command::{Effect, Reply};
 use crate::error::{Fault, Reject};
-use crate::ids::{RunId, SessionId, Token};
+use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::run::{Run, RunState};
 use crate::session::{Disposition, JournalPosition, Session, Silence};
 use crate::tables::{Key, Table, View, decode_run};
@@ -23,7 +23,7 @@ pub(super) fn open<V: View>(
     ctx: &mut Ctx<'_, V>,
     session: Session,
     openings: &[u64],
-    held: &[(RunId, Token)],
+    held: &[(RunId, AttemptToken)],
 ) -> Result<Reply, Stop> {
     let (bound, journal) = (session.bound, session.journal);
     let current: Option<SessionId> = ctx.get(&Key::Journal(journal), Kind::JournalEntry)?;
@@ -134,7 +134,7 @@ pub(super) fn reporter<V: View>(
     Ok(session)
 }
 
-fn dispose(run: Option<&Run>, token: Token, session: SessionId, journal: u128) -> Disposition {
+fn dispose(run: Option<&Run>, token: AttemptToken, session: SessionId, journal: u128) -> Disposition {
     let Some(run) = run else { return Disposition::Stale };
     if run.state.holder() == Some((token, session)) {
         return if run.stopping.is_some() {
@@ -169,7 +169,7 @@ fn dispose(run: Option<&Run>, token: Token, session: SessionId, journal: u128) -
 pub(super) fn expire<V: View>(
     ctx: &mut Ctx<'_, V>,
     id: SessionId,
-    bound: Token,
+    bound: AttemptToken,
     silent_ms: u64,
 ) -> Result<Reply, Stop> {
     let mut session = live_since(ctx, id, bound)?;
@@ -197,7 +197,7 @@ pub(super) fn expire<V: View>(
         }
         let (run, token) = held_run(ctx, run)?;
         let ends_ms = match (run.state, run.attempts.last()) {
-            (RunState::Running { .. }, Some(attempt)) => lease::counted_ms(attempt.lease_ms),
+            (RunState::Running { .. }, Some(attempt)) => lease::with_margin_ms(attempt.lease_ms),
             _ => 0,
         };
         if ends_ms > silence.ms {
@@ -221,7 +221,7 @@ pub(super) fn expire<V: View>(
 pub(super) fn close<V: View>(
     ctx: &mut Ctx<'_, V>,
     id: SessionId,
-    bound: Token,
+    bound: AttemptToken,
     kept: &BTreeSet<RunId>,
 ) -> Result<Reply, Stop> {
     let session = live_since(ctx, id, bound)?;
@@ -244,20 +244,20 @@ pub(super) fn close<V: View>(
 
 /// Returns the first runs of a session, beginning with `first`.
 fn held<V: View>(ctx: &Ctx<'_, V>, id: SessionId, first: Option<RunId>, most: usize) -> Result<Vec<RunId>, Fault> {
-    let (from, to) = Key::running_of(id);
+    let (from, to) = Key::session_runs_range(id);
     let from = first.map_or(from, |run| Key::Running(id, run).encode());
     let keys = ctx.staged.scan(Table::Running, &from, &to, most)?;
     let run = |key: &[u8]| decode_run(key).ok_or_else(|| Fault::Inconsistent("invalid key in the running list".into()));
     keys.iter().map(|(key, _)| run(key)).collect()
 }
 
-fn held_run<V: View>(ctx: &Ctx<'_, V>, id: RunId) -> Result<(Run, Token), Fault> {
+fn held_run<V: View>(ctx: &Ctx<'_, V>, id: RunId) -> Result<(Run, AttemptToken), Fault> {
     let run = ctx.find_run(id)?;
     let held = run.and_then(|run| run.state.holder().map(|(token, _)| (run, token)));
     held.ok_or_else(|| Fault::Inconsistent(format!("run {id} is in the running list but has no session")))
 }
 
-fn take_back<V: View>(ctx: &mut Ctx<'_, V>, run: &Run, token: Token, reason: &str) -> Result<(), Stop> {
+fn take_back<V: View>(ctx: &mut Ctx<'_, V>, run: &Run, token: AttemptToken, reason: &str) -> Result<(), Stop> {
     let old_status = ctx.status(run.id.task)?;
     let mut status = old_status.clone();
     lose(ctx, &mut status, run, run.clone(), token, reason)?;
@@ -291,7 +291,7 @@ fn live<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, Stop> {
 }
 
 /// Returns a session whose newest opening is still `bound`.
-fn live_since<V: View>(ctx: &Ctx<'_, V>, id: SessionId, bound: Token) -> Result<Session, Stop> {
+fn live_since<V: View>(ctx: &Ctx<'_, V>, id: SessionId, bound: AttemptToken) -> Result<Session, Stop> {
     let session = live(ctx, id)?;
     if session.bound == bound {
         return Ok(session);

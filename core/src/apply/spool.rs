@@ -40,7 +40,7 @@ pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[DrainItem]) -> Res
         count += 1;
         apply_operation(ctx, &op, item.next)?;
     }
-    let more = ctx.meta.spooled() > 0;
+    let more = ctx.meta.spool_len() > 0;
     if more {
         ctx.effect(Effect::WakeDrain);
     }

@@ -6,8 +6,8 @@ use crate::codec::Kind;
 use crate::command::{Effect, Reply, SpoolAction};
 use crate::error::{Fault, Reject};
 use crate::ids::TaskId;
-use crate::run::Occurrence;
-use crate::schedule::{Ending, Schedule};
+use crate::run::RunOrigin;
+use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, View};
 use crate::task::{NextRun, Policy, Recent, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
@@ -68,13 +68,13 @@ fn new_status(spec: &TaskSpec, policy: &Policy, next: NextRun) -> TaskStatus {
     TaskStatus {
         state: TaskState::Spooled,
         generation: 1,
-        kind: ScheduleKind::of(&spec.schedule),
+        kind: ScheduleKind::from_schedule(&spec.schedule),
         policy: policy.clone(),
         bounds: spec.bounds.clone(),
         namespace: spec.namespace.clone(),
         occurrences: 0,
         waits_for: Vec::new(),
-        waits_on: Ending::default(),
+        waits_on: RequiredOutcome::default(),
         fail_reason: None,
         to_follow: 0,
         dependents: 0,
@@ -124,7 +124,7 @@ pub(super) fn queue<V: View>(
         status.last_scheduled = Some(now);
         status.occurrences += 1;
         let new = NewRun {
-            occurrence: Occurrence::Scheduled,
+            occurrence: RunOrigin::Scheduled,
             scheduled_at: now,
             params: Vec::new(),
         };

@@ -5,15 +5,15 @@ use crate::check::check;
 use crate::codec::Kind;
 use crate::command::{AssignItem, Command, DrainItem, Entry, FireItem, Item, Reply};
 use crate::error::{Fault, Reject};
-use crate::ids::{RequestKey, RunId, SessionId, TaskId, TaskRef, Token};
+use crate::ids::{AttemptToken, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::limits::{
     DEPENDENTS_MAX, ENTRY_CHANGES_MAX, EXPIRE_RUNS_MAX, FIRE_RUNS_MAX, LIVE_RUNS_MAX, ROUND_CHANGES_MAX,
     ROUND_ITEMS_MAX,
 };
 use crate::run::{RunResult, Verdict};
-use crate::schedule::{Ending, Schedule};
+use crate::schedule::{RequiredOutcome, Schedule};
 use crate::session::Disposition;
-use crate::tables::{Change, Key, MemTables, Meta, Pair, Staged, Table, View, read_record};
+use crate::tables::{Change, Key, MemTables, Meta, Pair, StagedView, Table, View, read_record};
 use crate::task::{EncodedAction, NextRun, Overlap, Policy, TaskSpec};
 use crate::time::Timestamp;
 use std::cell::Cell;
@@ -82,7 +82,7 @@ impl State {
             index: self.index,
             term: 1,
         };
-        let mut staged = Staged::new(Counting(&self.tables, &self.reads));
+        let mut staged = StagedView::new(Counting(&self.tables, &self.reads));
         let outcomes = apply_entry(&mut staged, position, &entry).unwrap();
         let changes = staged.into_changes();
         let ranges = changes.iter().filter(|c| matches!(c, Change::DeleteRange { .. }));
@@ -146,7 +146,7 @@ impl State {
         for _ in 0..followers {
             let schedule = Schedule::After {
                 parents: vec![TaskRef::Id(task)],
-                on: Ending::Any,
+                on: RequiredOutcome::Any,
                 each: true,
             };
             self.submit(schedule, Policy::default(), NextRun::Never);
@@ -165,7 +165,7 @@ impl State {
     }
 
     /// Opens the session of a worker that holds these attempts. Returns the session, its opening, and what to do with each attempt.
-    fn open(&mut self, held: &[(RunId, Token)]) -> (SessionId, Token, Vec<Disposition>) {
+    fn open(&mut self, held: &[(RunId, AttemptToken)]) -> (SessionId, AttemptToken, Vec<Disposition>) {
         let open = Command::SessionOpen {
             worker: "w".into(),
             journal: 1,
@@ -191,7 +191,7 @@ impl State {
     }
 
     /// Assigns ready runs to a session. Returns the attempts.
-    fn assign(&mut self, runs: &[RunId], session: SessionId) -> Vec<(RunId, Token)> {
+    fn assign(&mut self, runs: &[RunId], session: SessionId) -> Vec<(RunId, AttemptToken)> {
         let mut attempts = Vec::new();
         for part in runs.chunks(ROUND_ITEMS_MAX) {
             let items = part.iter().map(|run| AssignItem::new(*run, session)).collect();
@@ -328,7 +328,7 @@ fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
     let parent = state.submit(Schedule::Now, Policy::default(), NextRun::At(at(1000)));
     state.one(Command::Shutdown { message: String::new() });
     for _ in 0..=DEPENDENTS_MAX {
-        let (parents, on) = (vec![TaskRef::Id(parent)], Ending::Any);
+        let (parents, on) = (vec![TaskRef::Id(parent)], RequiredOutcome::Any);
         state.submit(
             Schedule::After {
                 parents,
@@ -421,7 +421,7 @@ fn an_expiry_continues_behind_runs_whose_leases_last() {
     let (session, bound, _) = state.open(&[]);
     let held = state.assign(&runs, session);
     let granted = EXPIRE_RUNS_MAX + 10;
-    let grant = |&(run, token): &(RunId, Token)| {
+    let grant = |&(run, token): &(RunId, AttemptToken)| {
         let position = None;
         Item::internal(Command::Grant {
             run,
@@ -575,7 +575,7 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
         let Some(Ok(Reply::Assigned(tokens))) = replies.pop() else {
             panic!("not assigned");
         };
-        let complete = |(run, token): (RunId, Option<Token>)| {
+        let complete = |(run, token): (RunId, Option<AttemptToken>)| {
             Item::internal(Command::Complete {
                 run,
                 token: token.unwrap(),

@@ -5,7 +5,7 @@ use super::runs::NewRun;
 use crate::command::{Item, Reply, SpoolAction};
 use crate::error::Reject;
 use crate::ids::{RequestKey, TaskId, TaskRef};
-use crate::run::Occurrence;
+use crate::run::RunOrigin;
 use crate::tables::View;
 use crate::task::{Overlap, TaskState, TaskStatus};
 
@@ -50,7 +50,7 @@ pub(super) fn trigger_now<V: View>(
         place
     };
     let new = NewRun {
-        occurrence: Occurrence::Manual(request),
+        occurrence: RunOrigin::Manual(request),
         scheduled_at: ctx.now(),
         params: params.to_vec(),
     };

@@ -12,7 +12,7 @@ use crate::error::{Fault, Reject};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
 use crate::run::RunState;
-use crate::schedule::{Ending, Schedule};
+use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, View};
 use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 use std::collections::BTreeSet;
@@ -104,17 +104,17 @@ fn parents<V: View>(
     status: &TaskStatus,
     spec: &TaskSpec,
     reschedule: bool,
-) -> Result<(Vec<TaskId>, Ending), Stop> {
+) -> Result<(Vec<TaskId>, RequiredOutcome), Stop> {
     match &spec.schedule {
         Schedule::After { parents, on, each: _ } if reschedule => {
             let mut wanted = status.clone();
-            wanted.kind = ScheduleKind::of(&spec.schedule);
+            wanted.kind = ScheduleKind::from_schedule(&spec.schedule);
             wanted.waits_for.clear();
             ctx.find_parents(&mut wanted, parents, *on)?;
             refuse_cycle(ctx, id, &wanted)?;
             Ok((wanted.waits_for, wanted.waits_on))
         }
-        _ => Ok((Vec::new(), Ending::default())),
+        _ => Ok((Vec::new(), RequiredOutcome::default())),
     }
 }
 

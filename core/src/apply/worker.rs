@@ -6,7 +6,7 @@ use crate::command::{Effect, Reply};
 use crate::error::{Fault, Reject};
 use crate::ids::SessionId;
 use crate::limits;
-use crate::session::Drained;
+use crate::session::DrainedWorker;
 use crate::tables::{Key, Table, View};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
@@ -16,7 +16,7 @@ pub(super) fn drain<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, worker: &str
         return Ok(Reply::Done);
     }
     require_worker(ctx, worker)?;
-    let (from, to) = Key::drained_all();
+    let (from, to) = Key::drained_workers_range();
     let drained = ctx
         .staged
         .scan(Table::Sessions, &from, &to, limits::DRAINED_WORKERS_MAX)?;
@@ -30,7 +30,7 @@ pub(super) fn drain<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, worker: &str
         )
         .into());
     }
-    let record = Drained {
+    let record = DrainedWorker {
         worker: worker.to_owned(),
         since: ctx.now(),
         by: principal.to_owned(),
@@ -60,7 +60,9 @@ pub(super) fn undrain<V: View>(ctx: &mut Ctx<'_, V>, worker: &str) -> Result<Rep
 
 /// Whether an operator has drained the worker.
 pub(super) fn is_drained<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<bool, Fault> {
-    Ok(ctx.get::<Drained>(&Key::Drained(worker), Kind::Drained)?.is_some())
+    Ok(ctx
+        .get::<DrainedWorker>(&Key::Drained(worker), Kind::Drained)?
+        .is_some())
 }
 
 /// Rejects unknown worker names, which are usually typing errors.

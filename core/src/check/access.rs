@@ -1,7 +1,7 @@
 //! Invariants of access records and of the audit log.
 
 use super::{Location, State, is_within};
-use crate::access::{AccessToken, AuditLine, Namespace, Secret, Trust};
+use crate::access::{AccessToken, AuditLine, ClusterKeyRecord, Namespace, Secret};
 use crate::codec::Kind;
 use crate::error::Fault;
 use crate::tables::{AuditLog, Key, Meta, Table, View, decode_access_token, decode_record, read_record};
@@ -19,23 +19,23 @@ impl Records {
     /// Inserts or replaces a record. Decodes all of them, so that damaged ones are found.
     pub(super) fn put(&mut self, at: &Location<'_>, value: &[u8]) -> Result<(), Fault> {
         let (table, key) = (at.table, at.key);
-        if is_within(key, Key::access_tokens(0)) {
+        if is_within(key, Key::access_tokens_range(0)) {
             at.insert(&mut self.tokens, decode_access_token, Kind::AccessToken, value)?;
         } else if is_within(key, Key::task_counts()) {
             let count = decode_record(table, key, Kind::TaskCount, value)?;
             self.task_counts.insert(key.to_vec(), count);
-        } else if is_within(key, Key::namespaces()) {
+        } else if is_within(key, Key::namespaces_range()) {
             let _: Namespace = decode_record(table, key, Kind::Namespace, value)?;
-        } else if is_within(key, Key::secrets_all()) {
+        } else if is_within(key, Key::all_secrets_range()) {
             let _: Secret = decode_record(table, key, Kind::Secret, value)?;
         } else if key == Key::Trust.encode() {
-            let _: Trust = decode_record(table, key, Kind::Trust, value)?;
+            let _: ClusterKeyRecord = decode_record(table, key, Kind::Trust, value)?;
         }
         Ok(())
     }
 
     pub(super) fn delete(&mut self, at: &Location<'_>) -> Result<(), Fault> {
-        if is_within(at.key, Key::access_tokens(0)) {
+        if is_within(at.key, Key::access_tokens_range(0)) {
             at.remove(&mut self.tokens, decode_access_token)?;
         }
         self.task_counts.remove(at.key);
@@ -49,8 +49,8 @@ pub(super) fn access_records_are_indexed(state: &State, findings: &mut Vec<Strin
     let count = |(from, to): (Vec<u8>, Vec<u8>)| state.index(Table::Access).range(from..to).count() as u64;
     for (name, counted, actual) in [
         ("tokens", meta.access_tokens, tokens.len() as u64),
-        ("namespaces", meta.namespaces, count(Key::namespaces())),
-        ("secrets", meta.secrets, count(Key::secrets_all())),
+        ("namespaces", meta.namespaces, count(Key::namespaces_range())),
+        ("secrets", meta.secrets, count(Key::all_secrets_range())),
     ] {
         if counted != actual {
             findings.push(format!("counter {name} is {counted}, expected {actual}"));
@@ -92,7 +92,7 @@ pub fn check_audit(view: &impl View) -> Result<Vec<String>, Fault> {
     for (log, head) in AuditLog::ALL.into_iter().zip(meta.audit) {
         let (mut number, mut previous) = (head.first, None);
         loop {
-            let (from, to) = Key::audit_from(log, if number == head.first { 0 } else { number });
+            let (from, to) = Key::audit_range_from(log, if number == head.first { 0 } else { number });
             let page = view.scan(Table::Audit, &from, &to, PAGE)?;
             for (key, value) in &page {
                 let line: AuditLine = decode_record(Table::Audit, key, Kind::AuditLine, value)?;

@@ -1,7 +1,7 @@
 //! Changes of access records.
 
 use super::Reply;
-use crate::access::{AllowList, NamespaceRules, NewToken, Refusal, Refusals, SealedValue};
+use crate::access::{AllowList, NamespaceRules, NewToken, Refusal, RefusalCounter, SealedValue};
 use crate::call::Call;
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -135,7 +135,7 @@ impl AccessChange {
     }
 }
 
-impl Refusals {
+impl RefusalCounter {
     /// Returns the report, unless no call was refused, and begins the next one.
     pub fn take(&mut self) -> Option<AccessChange> {
         let refusals: Vec<Refusal> = std::mem::take(&mut self.0).into_values().collect();

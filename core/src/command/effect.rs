@@ -2,9 +2,9 @@
 
 use super::Reply;
 use crate::error::Reject;
-use crate::ids::{RunId, SessionId, TaskId, Token};
+use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
 use crate::run::RunState;
-use crate::tables::ReadyPlace;
+use crate::tables::ReadyPosition;
 use crate::time::Timestamp;
 
 /// A hint for one of the leader's duties. If it is lost, the duty's next round finds the work again.
@@ -20,7 +20,7 @@ pub enum Effect {
     /// Due tasks may be fired again.
     WakeTicker,
     /// A run became ready.
-    RunReady(ReadyPlace),
+    RunReady(ReadyPosition),
     /// All ready runs may start again.
     WakeDispatcher,
     /// The spool has operations to release.
@@ -30,7 +30,7 @@ pub enum Effect {
         /// Run.
         run: RunId,
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Session that holds it.
         session: SessionId,
     },
@@ -39,7 +39,7 @@ pub enum Effect {
         /// Run.
         run: RunId,
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Session that held it.
         session: SessionId,
     },
@@ -48,7 +48,7 @@ pub enum Effect {
         /// Run.
         run: RunId,
         /// Attempt.
-        token: Token,
+        token: AttemptToken,
         /// Session that holds it.
         session: SessionId,
     },

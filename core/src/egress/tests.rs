@@ -126,7 +126,7 @@ fn no_spelling_of_a_forbidden_address_is_allowed() {
     let mut count = 0;
     for (kind, spellings) in FORBIDDEN {
         for spelling in spellings {
-            let refused = Reach::PUBLIC
+            let refused = EgressRule::PUBLIC
                 .check_host(&host(spelling))
                 .expect_err(spelling)
                 .to_string();
@@ -134,7 +134,7 @@ fn no_spelling_of_a_forbidden_address_is_allowed() {
                 refused.contains(&format!("is {kind}; its rule is http public")),
                 "{spelling}: {refused}"
             );
-            let private = Reach::PRIVATE.check_host(&host(spelling));
+            let private = EgressRule::PRIVATE.check_host(&host(spelling));
             assert_eq!(private.is_ok(), ["private", "loopback"].contains(&kind), "{spelling}");
             count += 1;
         }
@@ -162,8 +162,8 @@ fn public_addresses_and_names_are_allowed() {
         "localhost",
         "127.0.0.1.example.org",
     ] {
-        assert_eq!(Reach::PUBLIC.check_host(&host(spelling)), Ok(()), "{spelling}");
-        let listed = Reach::only(Base::Listed).check_host(&host(spelling));
+        assert_eq!(EgressRule::PUBLIC.check_host(&host(spelling)), Ok(()), "{spelling}");
+        let listed = EgressRule::only(Base::Listed).check_host(&host(spelling));
         assert_eq!(listed.is_ok(), spelling.ends_with(char::is_alphabetic), "{spelling}");
     }
 }
@@ -204,7 +204,7 @@ fn entries_open_what_they_name() {
         ("none", (&[], &["1.1.1.1", "2606::1"])),
     ]);
     for (rule, (allowed, refused)) in rules {
-        let reach: Reach = rule.parse().expect(rule);
+        let reach: EgressRule = rule.parse().expect(rule);
         assert_eq!(reach.to_string().parse(), Ok(reach.clone()), "{rule}");
         for address in allowed {
             assert_eq!(
@@ -233,7 +233,7 @@ fn rules_that_make_no_sense_are_refused() {
         ("fc00::1/7", "expected fc00::/7"),
         ("public, none", "public, private or none"),
     ] {
-        let problem = rule.parse::<Reach>().expect_err(rule);
+        let problem = rule.parse::<EgressRule>().expect_err(rule);
         assert!(problem.contains(expected), "{rule:?}: {problem}");
     }
 }

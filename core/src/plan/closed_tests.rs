@@ -71,33 +71,51 @@ fn all(mut status: TaskStatus, recurrence: &Recurrence, calendars: &Calendars, n
 /// Every ten seconds from 100 on: closed times, now, policy, count -> decisions. Times in seconds.
 #[test]
 fn closed_occurrences_are_listed_apart_from_missed_ones() {
-    type Row = (&'static [(i64, i64)], i64, Missed, Option<u64>, &'static [&'static str]);
-    let three = Missed::All { max: 3 };
+    type Row = (
+        &'static [(i64, i64)],
+        i64,
+        MissedRunPolicy,
+        Option<u64>,
+        &'static [&'static str],
+    );
+    let three = MissedRunPolicy::All { max: 3 };
     let rows: Vec<Row> = vec![
-        (&[], 100, Missed::Latest, None, &["run 100"]),
-        (&[(100, 101)], 100, Missed::Latest, None, &["closed a 100..100/1"]),
+        (&[], 100, MissedRunPolicy::Latest, None, &["run 100"]),
+        (
+            &[(100, 101)],
+            100,
+            MissedRunPolicy::Latest,
+            None,
+            &["closed a 100..100/1"],
+        ),
         // The end is exclusive.
-        (&[(90, 100)], 100, Missed::Latest, None, &["run 100"]),
-        (&[(95, 115)], 112, Missed::Latest, None, &["closed a 100..110/2"]),
+        (&[(90, 100)], 100, MissedRunPolicy::Latest, None, &["run 100"]),
+        (
+            &[(95, 115)],
+            112,
+            MissedRunPolicy::Latest,
+            None,
+            &["closed a 100..110/2"],
+        ),
         // After an outage, the latest open occurrence runs unless a later open one came due.
         (
             &[(150, 300)],
             200,
-            Missed::Latest,
+            MissedRunPolicy::Latest,
             None,
             &["missed 100..130/4", "run 140", "closed a 150..200/6"],
         ),
         (
             &[(150, 190)],
             200,
-            Missed::Latest,
+            MissedRunPolicy::Latest,
             None,
             &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"],
         ),
         (
             &[(150, 190)],
             200,
-            Missed::Skip,
+            MissedRunPolicy::Skip,
             None,
             &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"],
         ),
@@ -139,7 +157,7 @@ fn closed_occurrences_are_listed_apart_from_missed_ones() {
         (
             &[(110, 115)],
             500,
-            Missed::Latest,
+            MissedRunPolicy::Latest,
             Some(3),
             &["missed 100..100/1", "closed a 110..110/1", "run 120"],
         ),
@@ -187,7 +205,7 @@ fn outdated_calendars_are_reported() {
             next: NextRun::At(t(next)),
             ..status.clone()
         };
-        let ahead = crate::explain::Ahead::of(&status, &mut Occurrences::new(&recurrence, &calendars));
+        let ahead = crate::explain::NextRunOutlook::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
         let names: Vec<String> = ahead.over.into_iter().map(|(name, _)| name).collect();
         names.join(" ")
     };
@@ -243,10 +261,10 @@ fn plan_at_search_limit_decides_one_occurrence() {
     let none = Calendars::default();
     let now = t(3_000_000_000);
     for (missed, grace_ms, runs) in [
-        (Missed::Latest, 1, 0),
-        (Missed::Latest, u64::MAX, 1),
-        (Missed::Skip, u64::MAX, 0),
-        (Missed::All { max: 1000 }, u64::MAX, 1),
+        (MissedRunPolicy::Latest, 1, 0),
+        (MissedRunPolicy::Latest, u64::MAX, 1),
+        (MissedRunPolicy::Skip, u64::MAX, 0),
+        (MissedRunPolicy::All { max: 1000 }, u64::MAX, 1),
     ] {
         let policy = Policy {
             missed,

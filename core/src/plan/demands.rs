@@ -2,13 +2,13 @@
 
 use crate::access::AllowList;
 use crate::run::Run;
-use crate::session::serves;
+use crate::session::serves_queue;
 use crate::task::Placement;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The demands of a run. All runs of one class of the ready list have the same.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Demands {
+pub struct WorkerRequirements {
     /// Namespace, to which the worker must have access.
     pub namespace: String,
     /// Queue whose workers alone may take the run.
@@ -19,17 +19,17 @@ pub struct Demands {
     pub avoid: Option<String>,
 }
 
-impl Demands {
+impl WorkerRequirements {
     /// Returns the demands of a run.
-    pub fn of(run: &Run) -> Self {
+    pub fn from_run(run: &Run) -> Self {
         Self {
             avoid: run.avoids().map(str::to_owned),
-            ..Self::of_new_run(&run.namespace, run.queue.as_deref(), &run.policy.placement)
+            ..Self::for_new_run(&run.namespace, run.queue.as_deref(), &run.policy.placement)
         }
     }
 
     /// Returns the demands of a run that has had no attempt.
-    pub fn of_new_run(namespace: &str, queue: Option<&str>, placement: &Placement) -> Self {
+    pub fn for_new_run(namespace: &str, queue: Option<&str>, placement: &Placement) -> Self {
         Self {
             namespace: namespace.to_owned(),
             queue: queue.map(str::to_owned),
@@ -39,12 +39,19 @@ impl Demands {
     }
 
     /// Whether a worker with these queues, labels and namespaces may take the run.
-    pub fn allow(&self, queues: &BTreeSet<String>, labels: &BTreeMap<String, String>, namespaces: &AllowList) -> bool {
-        serves(queues, self.queue.as_deref()) && self.placement.allows(labels) && namespaces.allows(&self.namespace)
+    pub fn allows_worker(
+        &self,
+        queues: &BTreeSet<String>,
+        labels: &BTreeMap<String, String>,
+        namespaces: &AllowList,
+    ) -> bool {
+        serves_queue(queues, self.queue.as_deref())
+            && self.placement.allows(labels)
+            && namespaces.allows(&self.namespace)
     }
 
     /// Returns how far a worker is from the best one: the preferred labels that it lacks, then whether it is to be avoided.
-    pub fn distance(&self, worker: &str, labels: &BTreeMap<String, String>) -> (usize, bool) {
+    pub fn preference_penalty(&self, worker: &str, labels: &BTreeMap<String, String>) -> (usize, bool) {
         (self.placement.misses(labels), self.avoid.as_deref() == Some(worker))
     }
 }

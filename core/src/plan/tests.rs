@@ -1,5 +1,5 @@
 use super::*;
-use crate::schedule::{Bounds, Ending, Jitter, Zones};
+use crate::schedule::{Bounds, Jitter, RequiredOutcome, Zones};
 use crate::task::{Policy, Recent, ScheduleKind, TaskState};
 
 pub(super) struct NoZones;
@@ -33,7 +33,7 @@ pub(super) fn status(kind: ScheduleKind, cursor: Timestamp, policy: Policy) -> T
         namespace: "default".into(),
         occurrences: 0,
         waits_for: vec![],
-        waits_on: Ending::default(),
+        waits_on: RequiredOutcome::default(),
         fail_reason: None,
         to_follow: 0,
         dependents: 0,
@@ -74,19 +74,43 @@ pub(super) fn seconds(times: &[Timestamp]) -> Vec<i64> {
 /// (cursor, now, missed-run policy, grace period) -> runs, missed first..last/count, next; every ten seconds, times in seconds.
 #[test]
 fn periodic_tasks_after_an_outage() {
-    type Row = (i64, i64, Missed, u64, Vec<i64>, Option<(i64, i64, u64)>, i64);
+    type Row = (i64, i64, MissedRunPolicy, u64, Vec<i64>, Option<(i64, i64, u64)>, i64);
     let rows: Vec<Row> = vec![
-        (100, 100, Missed::Latest, 3600, vec![100], None, 110),
+        (100, 100, MissedRunPolicy::Latest, 3600, vec![100], None, 110),
         // Less than fifteen seconds late: all run.
-        (100, 114, Missed::Skip, 3600, vec![100, 110], None, 120),
-        (100, 115, Missed::Skip, 3600, vec![110], Some((100, 100, 1)), 120),
+        (100, 114, MissedRunPolicy::Skip, 3600, vec![100, 110], None, 120),
+        (
+            100,
+            115,
+            MissedRunPolicy::Skip,
+            3600,
+            vec![110],
+            Some((100, 100, 1)),
+            120,
+        ),
         // The policy applies to older occurrences; recent ones run.
-        (100, 200, Missed::Skip, 3600, vec![190, 200], Some((100, 180, 9)), 210),
-        (100, 200, Missed::Latest, 3600, vec![190, 200], Some((100, 180, 9)), 210),
         (
             100,
             200,
-            Missed::All { max: 3 },
+            MissedRunPolicy::Skip,
+            3600,
+            vec![190, 200],
+            Some((100, 180, 9)),
+            210,
+        ),
+        (
+            100,
+            200,
+            MissedRunPolicy::Latest,
+            3600,
+            vec![190, 200],
+            Some((100, 180, 9)),
+            210,
+        ),
+        (
+            100,
+            200,
+            MissedRunPolicy::All { max: 3 },
             3600,
             vec![160, 170, 180, 190, 200],
             Some((100, 150, 6)),
@@ -95,7 +119,7 @@ fn periodic_tasks_after_an_outage() {
         (
             100,
             200,
-            Missed::All { max: 30 },
+            MissedRunPolicy::All { max: 30 },
             3600,
             (100..=200).step_by(10).collect(),
             None,
@@ -105,7 +129,7 @@ fn periodic_tasks_after_an_outage() {
         (
             100,
             200,
-            Missed::All { max: 30 },
+            MissedRunPolicy::All { max: 30 },
             50,
             vec![150, 160, 170, 180, 190, 200],
             Some((100, 140, 5)),
@@ -136,7 +160,7 @@ fn periodic_tasks_after_an_outage() {
 fn latest_runs_when_nothing_fresh_is_due() {
     let (_, recurrence) = every(100);
     let policy = Policy {
-        missed: Missed::Latest,
+        missed: MissedRunPolicy::Latest,
         ..Policy::default()
     };
     let status = status(ScheduleKind::Periodic, t(100), policy);
@@ -151,7 +175,7 @@ fn latest_runs_when_nothing_fresh_is_due() {
 fn many_due_occurrences_need_several_plans() {
     let (_, recurrence) = every(1);
     let policy = Policy {
-        missed: Missed::All { max: 200 },
+        missed: MissedRunPolicy::All { max: 200 },
         ..Policy::default()
     };
     let mut status = status(ScheduleKind::Periodic, t(1000), policy);
@@ -171,14 +195,16 @@ fn many_due_occurrences_need_several_plans() {
 fn one_shots_are_late_or_missed() {
     let (_, recurrence) = every(1);
     for (late_s, missed, runs) in [
-        (0, Missed::Skip, true),
-        (14, Missed::Skip, true),
-        (15, Missed::Skip, false),
-        (15, Missed::Latest, true),
+        (0, MissedRunPolicy::Skip, true),
+        (14, MissedRunPolicy::Skip, true),
+        (15, MissedRunPolicy::Skip, false),
+        (15, MissedRunPolicy::Latest, true),
     ]
     .into_iter()
-    .chain([(3600, Missed::Latest, true), (3601, Missed::Latest, false)])
-    {
+    .chain([
+        (3600, MissedRunPolicy::Latest, true),
+        (3601, MissedRunPolicy::Latest, false),
+    ]) {
         let policy = Policy {
             missed,
             ..Policy::default()
@@ -244,10 +270,10 @@ fn bounds_limit_a_schedule() {
         until: Some(t(120)),
         ..Bounds::default()
     };
-    let recurrence = every(10).1.within(&bounds);
-    assert_eq!(recurrence.first_from(t(0)), Next::At(t(100)));
-    assert_eq!(recurrence.next_after(t(110)), Next::At(t(120)));
-    assert_eq!(recurrence.next_after(t(120)), Next::Exhausted);
+    let recurrence = every(10).1.with_bounds(&bounds);
+    assert_eq!(recurrence.first_from(t(0)), NextOccurrence::At(t(100)));
+    assert_eq!(recurrence.next_after(t(110)), NextOccurrence::At(t(120)));
+    assert_eq!(recurrence.next_after(t(120)), NextOccurrence::Exhausted);
     assert_eq!(recurrence.count_in(t(0), t(1000), 99), 3);
     assert_eq!(recurrence.latest_in(t(0), t(1000)), Some(t(120)));
 }
@@ -293,17 +319,17 @@ fn jitter_is_repeatable_and_keeps_the_order() {
             jitter: Some(Jitter { ms, seed }),
             ..Bounds::default()
         };
-        let (plain, put_off) = (every(10).1, every(10).1.within(&bounds));
+        let (plain, put_off) = (every(10).1, every(10).1.with_bounds(&bounds));
         let (mut at, mut nominal, mut delays) = (t(-1), t(-1), std::collections::BTreeSet::new());
         for _ in 0..200 {
             (at, nominal) = match (put_off.next_after(at), plain.next_after(nominal)) {
-                (Next::At(at), Next::At(nominal)) => (at, nominal),
+                (NextOccurrence::At(at), NextOccurrence::At(nominal)) => (at, nominal),
                 other => panic!("{other:?}"),
             };
             let delay = at.millis_since(nominal);
             assert!((0..ms.min(10_000) as i64).contains(&delay), "{delay} of {ms}");
             // Searches from any earlier instant find the same time.
-            assert_eq!(put_off.next_after(at.plus_millis(-1)), Next::At(at));
+            assert_eq!(put_off.next_after(at.plus_millis(-1)), NextOccurrence::At(at));
             delays.insert(delay);
         }
         assert!(
@@ -320,7 +346,7 @@ fn paused_range_covers_the_missed_occurrences() {
     let (_, recurrence) = every(10);
     let none = Calendars::default();
     let paused_range =
-        |status: &TaskStatus, now| super::paused_range(status, &mut Occurrences::new(&recurrence, &none), now);
+        |status: &TaskStatus, now| super::missed_during_pause(status, &mut Occurrences::new(&recurrence, &none), now);
     assert_eq!(paused_range(&status, t(131)), None, "not paused");
     status.pause = Some(crate::task::Pause {
         note: "repairs".into(),

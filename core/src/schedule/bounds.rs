@@ -19,12 +19,12 @@ pub struct Bounds {
     /// Calendars of the task's namespace: there is no run in one of their times.
     pub calendars: Vec<String>,
     /// Handling of an occurrence whose time a calendar closes.
-    pub on_closed: OnClosed,
+    pub on_closed: ClosedTimePolicy,
 }
 
 /// Handling of an occurrence whose time a calendar closes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum OnClosed {
+pub enum ClosedTimePolicy {
     /// It is skipped.
     #[default]
     Skip,
@@ -34,13 +34,13 @@ pub enum OnClosed {
     After,
 }
 
-impl OnClosed {
+impl ClosedTimePolicy {
     /// Returns the word used by API, command line and docs.
     pub fn as_str(self) -> &'static str {
         match self {
-            OnClosed::Skip => "skip",
-            OnClosed::Before => "before",
-            OnClosed::After => "after",
+            ClosedTimePolicy::Skip => "skip",
+            ClosedTimePolicy::Before => "before",
+            ClosedTimePolicy::After => "after",
         }
     }
 }
@@ -56,7 +56,7 @@ pub struct Jitter {
 
 /// Required ending of a task that others wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Ending {
+pub enum RequiredOutcome {
     /// Finished.
     #[default]
     Success,
@@ -66,22 +66,22 @@ pub enum Ending {
     Any,
 }
 
-impl Ending {
+impl RequiredOutcome {
     /// Returns the word used by API, command line and docs.
     pub fn as_str(self) -> &'static str {
         match self {
-            Ending::Success => "success",
-            Ending::Failure => "failure",
-            Ending::Any => "any",
+            RequiredOutcome::Success => "success",
+            RequiredOutcome::Failure => "failure",
+            RequiredOutcome::Any => "any",
         }
     }
 
     /// Whether a successful or unsuccessful end is the required one.
     pub fn is_met_by(self, success: bool) -> bool {
         match self {
-            Ending::Success => success,
-            Ending::Failure => !success,
-            Ending::Any => true,
+            RequiredOutcome::Success => success,
+            RequiredOutcome::Failure => !success,
+            RequiredOutcome::Any => true,
         }
     }
 }

@@ -25,7 +25,7 @@ pub struct ClockChange {
 
 /// How clock changes affect a schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Clock {
+pub enum ClockBehavior {
     /// Not at all: there are no clock changes in the period, or the schedule has no local times.
     Untouched,
     /// It follows the wall clock, so clock changes can move or drop occurrences.
@@ -36,19 +36,19 @@ pub enum Clock {
 
 impl Recurrence {
     /// Returns how clock changes between `from` and `to` affect the schedule.
-    pub fn clock(&self, from: Timestamp, to: Timestamp) -> Clock {
+    pub fn clock_behavior(&self, from: Timestamp, to: Timestamp) -> ClockBehavior {
         let Kind::Rules(set) = &self.kind else {
-            return Clock::Untouched;
+            return ClockBehavior::Untouched;
         };
         match set.zone().next_change(seconds(from)) {
             Some(change) if change < seconds(to) => {
                 if set.walls().next().is_some() {
-                    Clock::Wall
+                    ClockBehavior::Wall
                 } else {
-                    Clock::Absolute
+                    ClockBehavior::Absolute
                 }
             }
-            _ => Clock::Untouched,
+            _ => ClockBehavior::Untouched,
         }
     }
 

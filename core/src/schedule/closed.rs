@@ -31,14 +31,14 @@ pub struct ClosedTimes(pub(crate) Vec<Interval>);
 
 impl ClosedTimes {
     /// Returns the closed interval that contains an instant.
-    pub fn covering(&self, at: Timestamp) -> Option<Interval> {
+    pub fn closed_interval_at(&self, at: Timestamp) -> Option<Interval> {
         let after = self.0.partition_point(|interval| interval.from <= at);
         let last = self.0.get(after.checked_sub(1)?)?;
         (at < last.to).then_some(*last)
     }
 
     /// Returns the start of the first closed interval that starts after an instant.
-    pub fn next_beginning(&self, after: Timestamp) -> Option<Timestamp> {
+    pub fn next_closed_start(&self, after: Timestamp) -> Option<Timestamp> {
         let at = self.0.partition_point(|interval| interval.from <= after);
         self.0.get(at).map(|interval| interval.from)
     }
@@ -76,17 +76,17 @@ impl Calendars {
     }
 
     /// Returns the first calendar that closes an instant, and its closed interval.
-    pub fn covering(&self, at: Timestamp) -> Option<(&str, Interval)> {
+    pub fn closed_interval_at(&self, at: Timestamp) -> Option<(&str, Interval)> {
         self.named
             .iter()
-            .find_map(|(name, closed)| Some((name.as_str(), closed.covering(at)?)))
+            .find_map(|(name, closed)| Some((name.as_str(), closed.closed_interval_at(at)?)))
     }
 
     /// Returns the start of the first closed interval of any calendar that starts after an instant.
-    pub fn next_beginning(&self, after: Timestamp) -> Option<Timestamp> {
+    pub fn next_closed_start(&self, after: Timestamp) -> Option<Timestamp> {
         self.named
             .iter()
-            .filter_map(|(_, closed)| closed.next_beginning(after))
+            .filter_map(|(_, closed)| closed.next_closed_start(after))
             .min()
     }
 }

@@ -51,7 +51,7 @@ impl Cron {
     /// # Errors
     ///
     /// When an expression is malformed, or no year has a matching day.
-    pub(super) fn read(text: &str, key: &str) -> Result<Self, ScheduleError> {
+    pub(super) fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let check = |what, size: usize, most: usize| match size {
             size if size > most => Err(ScheduleError::TooBig {
                 form: "cron",
@@ -74,14 +74,14 @@ impl Cron {
                 )
             });
         }
-        let each = text.split(';').map(|expr| Fields::read(expr, key));
+        let each = text.split(';').map(|expr| Fields::parse(expr, key));
         Ok(Cron::Fields(each.collect::<Result<_, _>>()?))
     }
 }
 
 impl Fields {
     /// Parses a single expression.
-    fn read(text: &str, key: &str) -> Result<Self, ScheduleError> {
+    fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let lower = text.trim().to_ascii_lowercase();
         if lower.starts_with('@') {
             return Self::read_word(&lower, text, key);
@@ -109,7 +109,7 @@ impl Fields {
 
     fn read_word(word: &str, text: &str, key: &str) -> Result<Self, ScheduleError> {
         match WORDS.iter().find(|(name, _)| *name == word) {
-            Some((_, fields)) => Self::read(fields, key),
+            Some((_, fields)) => Self::parse(fields, key),
             None => Err(ScheduleError::invalid(
                 "cron",
                 "word",
@@ -121,18 +121,18 @@ impl Fields {
 
     fn read_fields(fields: [&str; 6], year: &str, text: &str, key: &str) -> Result<Self, ScheduleError> {
         let [second, minute, hour, day, month, weekday] = fields;
-        let hours = SECOND_TO_HOUR[2].read(hour, key)?;
+        let hours = SECOND_TO_HOUR[2].parse(hour, key)?;
         let times = Times {
             // Field HOUR reads at most 24 bits.
             hours: hours.bits as u32,
-            minutes: SECOND_TO_HOUR[1].read(minute, key)?.bits,
-            seconds: SECOND_TO_HOUR[0].read(second, key)?.bits,
+            minutes: SECOND_TO_HOUR[1].parse(minute, key)?.bits,
+            seconds: SECOND_TO_HOUR[0].parse(second, key)?.bits,
         };
         let rule = DayRule {
             // At most bit 12.
-            months: MONTH.read(month, key)?.bits as u16,
-            month_days: MonthDays::read(day, key)?,
-            weekdays: Weekdays::read(weekday.strip_prefix('+').unwrap_or(weekday), key)?,
+            months: MONTH.parse(month, key)?.bits as u16,
+            month_days: MonthDays::parse(day, key)?,
+            weekdays: Weekdays::parse(weekday.strip_prefix('+').unwrap_or(weekday), key)?,
             both: weekday.starts_with('+'),
             years: read_years(year)?,
         };
@@ -238,7 +238,7 @@ impl Field {
     }
 
     /// Parses a list.
-    fn read(&self, text: &str, key: &str) -> Result<Numbers, ScheduleError> {
+    fn parse(&self, text: &str, key: &str) -> Result<Numbers, ScheduleError> {
         let mut numbers = Numbers::default();
         for item in text.split(',') {
             let read = self.read_item(item, key)?;
@@ -388,7 +388,7 @@ pub(super) struct MonthDays {
 }
 
 impl MonthDays {
-    fn read(text: &str, key: &str) -> Result<Self, ScheduleError> {
+    fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let mut field = Self {
             wildcard: is_wildcard(text),
             ..Self::default()
@@ -450,7 +450,7 @@ pub(super) struct Weekdays {
 }
 
 impl Weekdays {
-    fn read(text: &str, key: &str) -> Result<Self, ScheduleError> {
+    fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let mut field = Self {
             wildcard: is_wildcard(text),
             ..Self::default()

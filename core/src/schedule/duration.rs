@@ -19,7 +19,7 @@ const UNITS: [(&str, u64); 6] = [
 ];
 
 /// Formats a duration approximately, in the largest unit of which it has at least two: `16 days`.
-pub fn roughly(ms: u64) -> String {
+pub fn format_approx_duration(ms: u64) -> String {
     let units = [
         (86_400_000, "days"),
         (3_600_000, "hours"),

@@ -3,7 +3,7 @@
 //! Each part is described separately, in the order: frequency, times, days, BYSETPOS, end. Long rules therefore read like a list, but the
 //! text is always accurate.
 
-use super::bounds::Ending;
+use super::bounds::RequiredOutcome;
 use super::civil::{self, DAY_S};
 use super::cron::{Cron, DayRule, Fields};
 use super::error::ScheduleError;
@@ -32,7 +32,7 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
     Recurrence::compile(schedule, hash_key, zones)?;
     Ok(match schedule {
         Schedule::Now => "once, at once".to_owned(),
-        Schedule::At(at) => format!("once, at {}", instant(*at)),
+        Schedule::At(at) => format!("once, at {}", format_instant(*at)),
         Schedule::In { delay_ms } => format!("once, {} after it is accepted", format_duration(*delay_ms)),
         Schedule::Manual => "only when triggered".to_owned(),
         Schedule::After {
@@ -42,9 +42,9 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
         } => {
             let parents: Vec<String> = parents.iter().map(|parent| format!("task {parent}")).collect();
             let how = match on {
-                Ending::Success => "that succeeds",
-                Ending::Failure => "that fails",
-                Ending::Any => "",
+                RequiredOutcome::Success => "that succeeds",
+                RequiredOutcome::Failure => "that fails",
+                RequiredOutcome::Any => "",
             };
             format!("after each run of {} {how}", list(&parents, "or"))
                 .trim_end()
@@ -57,17 +57,21 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
         } => {
             let parents: Vec<String> = parents.iter().map(|parent| format!("task {parent}")).collect();
             let how = match on {
-                Ending::Success => "have succeeded",
-                Ending::Failure => "have failed",
-                Ending::Any => "have ended",
+                RequiredOutcome::Success => "have succeeded",
+                RequiredOutcome::Failure => "have failed",
+                RequiredOutcome::Any => "have ended",
             };
             format!("once, when all of these {how}: {}", parents.join(", "))
         }
         Schedule::Before { event, before_ms } => {
-            format!("once, {} before {}", format_duration(*before_ms), instant(*event))
+            format!(
+                "once, {} before {}",
+                format_duration(*before_ms),
+                format_instant(*event)
+            )
         }
         Schedule::Every { every_ms, anchor } => interval(*every_ms, *anchor),
-        Schedule::Cron { expr, zone, .. } => match Cron::read(expr, hash_key)? {
+        Schedule::Cron { expr, zone, .. } => match Cron::parse(expr, hash_key)? {
             Cron::Every(every_ms) => interval(every_ms, Timestamp::EPOCH),
             Cron::Fields(fields) => {
                 let each: Vec<String> = fields.iter().map(cron).collect();
@@ -87,7 +91,7 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
             let local = start + zone.offset_at(start);
             let each: Result<Vec<String>, ScheduleError> = rules
                 .iter()
-                .map(|rule| Ok(rrule(&Parts::read(rule)?, local, *dtstart)))
+                .map(|rule| Ok(rrule(&Parts::parse(rule)?, local, *dtstart)))
                 .collect();
             let mut text = each?.join("; and ");
             text.push_str(&dates("and also", rdates));
@@ -121,19 +125,23 @@ fn cron(fields: &Fields) -> String {
 }
 
 /// Formats an instant, without milliseconds if they are 0.
-fn instant(at: Timestamp) -> String {
+fn format_instant(at: Timestamp) -> String {
     at.to_string().replace(".000Z", "Z")
 }
 
 fn interval(every_ms: u64, anchor: Timestamp) -> String {
-    format!("every {}, counted from {}", format_duration(every_ms), instant(anchor))
+    format!(
+        "every {}, counted from {}",
+        format_duration(every_ms),
+        format_instant(anchor)
+    )
 }
 
 fn dates(how: &str, dates: &[Timestamp]) -> String {
     match dates.len() {
         0 => String::new(),
         1..=DATES_SHOWN => {
-            let shown: Vec<String> = dates.iter().map(|date| instant(*date)).collect();
+            let shown: Vec<String> = dates.iter().map(|date| format_instant(*date)).collect();
             format!(", {how} at {}", list(&shown, "and"))
         }
         many => format!(", {how} at {many} given instants"),
@@ -230,7 +238,7 @@ fn rrule(parts: &Parts, local: i64, dtstart: Timestamp) -> String {
         ));
     }
     if parts.interval > 1 || implied {
-        text.push_str(&format!(", counted from {}", instant(dtstart)));
+        text.push_str(&format!(", counted from {}", format_instant(dtstart)));
     }
     if parts.interval > 1 && parts.freq == Frequency::Weekly {
         let first = words::WEEKDAYS[usize::from(parts.week_start)];
@@ -244,7 +252,10 @@ fn rrule(parts: &Parts, local: i64, dtstart: Timestamp) -> String {
     }
     match parts.until {
         Some(Until::Instant(at)) => {
-            text.push_str(&format!(", until {}", instant(Timestamp::from_millis(at * 1000))));
+            text.push_str(&format!(
+                ", until {}",
+                format_instant(Timestamp::from_millis(at * 1000))
+            ));
         }
         Some(Until::Local(at)) => {
             text.push_str(&format!(", until {} {} local time", words::date(at), words::time(at)));

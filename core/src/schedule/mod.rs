@@ -28,15 +28,15 @@ mod words;
 mod yearly;
 mod zone;
 
-pub use bounds::{Bounds, Ending, Jitter, OnClosed};
-pub use changes::{Clock, ClockChange};
+pub use bounds::{Bounds, ClosedTimePolicy, Jitter, RequiredOutcome};
+pub use changes::{ClockBehavior, ClockChange};
 pub(crate) use closed::joined;
 pub use closed::{Calendars, ClosedTimes, Interval};
 pub use dst::{DstPolicy, Fold, Gap};
-pub use duration::{format_duration, parse_duration, roughly};
+pub use duration::{format_approx_duration, format_duration, parse_duration};
 pub use error::ScheduleError;
 pub use explain::explain;
-pub use short_months::skipped_months;
+pub use short_months::describe_skipped_months;
 pub use within::{DECISION_STEPS_MAX, Occurrences};
 pub use zone::{Zones, day_bounds};
 
@@ -114,7 +114,7 @@ pub enum Schedule {
         /// The tasks to wait for.
         parents: Vec<TaskRef>,
         /// The outcome that counts.
-        on: Ending,
+        on: RequiredOutcome,
         /// Whether to run after each run of any parent, instead of once when all parents have ended.
         each: bool,
     },
@@ -129,7 +129,7 @@ pub enum Schedule {
 
 /// The result of a search for an occurrence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Next {
+pub enum NextOccurrence {
     /// The occurrence.
     At(Timestamp),
     /// There are no more occurrences.
@@ -141,12 +141,12 @@ pub enum Next {
     },
 }
 
-impl Next {
+impl NextOccurrence {
     /// Returns the occurrence, if one was found.
     pub fn at(self) -> Option<Timestamp> {
         match self {
-            Next::At(at) => Some(at),
-            Next::Exhausted | Next::GaveUp { .. } => None,
+            NextOccurrence::At(at) => Some(at),
+            NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => None,
         }
     }
 }
@@ -158,7 +158,7 @@ pub struct Recurrence {
     not_before: Timestamp,
     until: Timestamp,
     jitter: Option<Jitter>,
-    on_closed: OnClosed,
+    on_closed: ClosedTimePolicy,
     /// Moves occurrences to open days; `None` without calendars.
     open_days: Option<OpenDays>,
 }
@@ -197,7 +197,7 @@ impl Recurrence {
             Schedule::Manual | Schedule::After { .. } => Kind::Manual,
             Schedule::Cron { expr, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
-                match Cron::read(expr, hash_key)? {
+                match Cron::parse(expr, hash_key)? {
                     Cron::Every(every_ms) => Kind::Every {
                         every_ms: checked_interval(every_ms)?,
                         anchor: Timestamp::EPOCH,
@@ -228,14 +228,14 @@ impl Recurrence {
             not_before: Timestamp::MIN,
             until: Timestamp::MAX,
             jitter: None,
-            on_closed: OnClosed::Skip,
+            on_closed: ClosedTimePolicy::Skip,
             open_days: None,
         })
     }
 
     /// Applies a task's bounds. They only affect recurring schedules: a one-shot has its own instant.
     #[must_use]
-    pub fn within(mut self, bounds: &Bounds) -> Self {
+    pub fn with_bounds(mut self, bounds: &Bounds) -> Self {
         if self.is_periodic() {
             self.not_before = bounds.not_before.unwrap_or(self.not_before);
             self.jitter = bounds.jitter;
@@ -253,44 +253,44 @@ impl Recurrence {
     }
 
     /// Returns the first occurrence strictly after `after`.
-    pub fn next_after(&self, after: Timestamp) -> Next {
+    pub fn next_after(&self, after: Timestamp) -> NextOccurrence {
         self.search(after, &Budget::for_one_question())
     }
 
     /// Returns the first occurrence strictly after `after`, within a step budget.
-    fn search(&self, after: Timestamp, budget: &Budget) -> Next {
+    fn search(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
         let after = after.max(self.not_before.plus_millis(-1));
         let next = match self.jitter {
             None => self.open_after(after, budget),
             Some(jitter) => self.jittered_after(jitter, after, budget),
         };
         match next {
-            Next::At(at) if at > self.until => Next::Exhausted,
-            Next::GaveUp { searched_until } if searched_until >= self.until => Next::Exhausted,
+            NextOccurrence::At(at) if at > self.until => NextOccurrence::Exhausted,
+            NextOccurrence::GaveUp { searched_until } if searched_until >= self.until => NextOccurrence::Exhausted,
             next => next,
         }
     }
 
     /// Returns the first jittered occurrence after `after`. It may belong to a nominal occurrence before `after`.
-    fn jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &Budget) -> Next {
+    fn jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &Budget) -> NextOccurrence {
         let reach = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
         let nominal = |after| self.open_after(after, budget);
         if let Some(before) = latest(nominal, after.plus_millis(1 - reach), after.plus_millis(1)) {
             let at = self.jittered(jitter, before, budget);
             if at > after {
-                return Next::At(at);
+                return NextOccurrence::At(at);
             }
         }
         match self.open_after(after, budget) {
-            Next::At(at) => Next::At(self.jittered(jitter, at, budget)),
+            NextOccurrence::At(at) => NextOccurrence::At(self.jittered(jitter, at, budget)),
             next => next,
         }
     }
 
     fn jittered(&self, jitter: Jitter, nominal: Timestamp, budget: &Budget) -> Timestamp {
         let most = match self.open_after(nominal, budget) {
-            Next::At(next) => jitter.ms.min(next.millis_since(nominal).unsigned_abs()),
-            Next::Exhausted | Next::GaveUp { .. } => jitter.ms,
+            NextOccurrence::At(next) => jitter.ms.min(next.millis_since(nominal).unsigned_abs()),
+            NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => jitter.ms,
         };
         // The increment of SplitMix64: without it, the seed 0 could give 0.
         let bits = (jitter.seed ^ nominal.as_millis().unsigned_abs()).wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -299,15 +299,15 @@ impl Recurrence {
     }
 
     /// Returns the first occurrence strictly after `after`, before jitter and calendars.
-    fn nominal_after(&self, after: Timestamp, budget: &Budget) -> Next {
+    fn nominal_after(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
         let Some(steps) = budget.grant() else {
-            return Next::GaveUp { searched_until: after };
+            return NextOccurrence::GaveUp { searched_until: after };
         };
         let granted = steps.left();
         match &self.kind {
-            Kind::AfterAcceptance { .. } | Kind::Manual => Next::Exhausted,
-            Kind::Once(at) if *at > after => Next::At(*at),
-            Kind::Once(_) => Next::Exhausted,
+            Kind::AfterAcceptance { .. } | Kind::Manual => NextOccurrence::Exhausted,
+            Kind::Once(at) if *at > after => NextOccurrence::At(*at),
+            Kind::Once(_) => NextOccurrence::Exhausted,
             Kind::Every { every_ms, anchor } => {
                 budget.spend(granted, granted);
                 next_multiple(*every_ms, *anchor, after)
@@ -325,12 +325,12 @@ impl Recurrence {
     ///
     /// For [`Schedule::Now`] that is `from`, for [`Schedule::In`] `from` plus the delay, and for [`Schedule::At`] its instant, even if it
     /// has passed: the caller decides whether to accept a late one-shot.
-    pub fn first_from(&self, from: Timestamp) -> Next {
+    pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
         match &self.kind {
             Kind::AfterAcceptance { delay_ms } => {
-                Next::At(from.plus_millis(i64::try_from(*delay_ms).unwrap_or(i64::MAX)))
+                NextOccurrence::At(from.plus_millis(i64::try_from(*delay_ms).unwrap_or(i64::MAX)))
             }
-            Kind::Once(at) => Next::At(*at),
+            Kind::Once(at) => NextOccurrence::At(*at),
             Kind::Every { .. } | Kind::Rules(_) | Kind::Manual => self.next_after(from.plus_millis(-1)),
         }
     }
@@ -338,7 +338,7 @@ impl Recurrence {
     /// Moves occurrences on closed days to open ones, if the task's bounds ask for it.
     #[must_use]
     pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
-        self.open_days = (self.on_closed != OnClosed::Skip && !calendars.is_empty()).then(|| OpenDays {
+        self.open_days = (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty()).then(|| OpenDays {
             on_closed: self.on_closed,
             calendars: Arc::new(calendars.clone()),
         });
@@ -354,7 +354,7 @@ impl Recurrence {
     pub fn count_in(&self, from: Timestamp, to: Timestamp, most: u64) -> u64 {
         let mut found = 0;
         let mut next = self.next_after(from.plus_millis(-1));
-        while let Next::At(at) = next {
+        while let NextOccurrence::At(at) = next {
             if found == most || at >= to {
                 break;
             }
@@ -371,7 +371,7 @@ impl Recurrence {
 }
 
 /// Returns the last occurrence at or after `from` and before `to`, by bisection.
-fn latest(next_after: impl Fn(Timestamp) -> Next, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
+fn latest(next_after: impl Fn(Timestamp) -> NextOccurrence, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
     let within = |after: Timestamp| next_after(after).at().filter(|at| *at < to);
     let mut low = from.plus_millis(-1);
     let mut latest = within(low)?;
@@ -432,12 +432,12 @@ fn seconds(at: Timestamp) -> i64 {
 }
 
 /// Returns the first occurrence of a rule set after `after`.
-fn next_of_rules(set: &RuleSet, after: Timestamp, steps: &mut Steps) -> Next {
+fn next_of_rules(set: &RuleSet, after: Timestamp, steps: &mut Steps) -> NextOccurrence {
     let at = |second: i64| Timestamp::from_millis(second.saturating_mul(1000));
     match set.next(seconds(after) + 1, steps) {
-        Ok(second) => Next::At(at(second)),
-        Err(Miss::End) => Next::Exhausted,
-        Err(Miss::Budget { until }) => Next::GaveUp {
+        Ok(second) => NextOccurrence::At(at(second)),
+        Err(Miss::End) => NextOccurrence::Exhausted,
+        Err(Miss::Budget { until }) => NextOccurrence::GaveUp {
             searched_until: at(until).max(after),
         },
     }
@@ -461,24 +461,24 @@ fn checked_interval(every_ms: u64) -> Result<i64, ScheduleError> {
 }
 
 /// Returns the first instant after `after` that is `anchor` plus a multiple of `every_ms`.
-fn next_multiple(every_ms: i64, anchor: Timestamp, after: Timestamp) -> Next {
+fn next_multiple(every_ms: i64, anchor: Timestamp, after: Timestamp) -> NextOccurrence {
     if after < anchor {
-        return Next::At(anchor);
+        return NextOccurrence::At(anchor);
     }
     let steps = after.millis_since(anchor) / every_ms + 1;
     match steps
         .checked_mul(every_ms)
         .and_then(|ms| ms.checked_add(anchor.as_millis()))
     {
-        Some(ms) if ms <= Timestamp::MAX.as_millis() => Next::At(Timestamp::from_millis(ms)),
-        _ => Next::Exhausted,
+        Some(ms) if ms <= Timestamp::MAX.as_millis() => NextOccurrence::At(Timestamp::from_millis(ms)),
+        _ => NextOccurrence::Exhausted,
     }
 }
 
 impl Schedule {
     /// Resolves a relative delay at acceptance: `In` becomes [`Schedule::At`]. `Now` stays, because its run is created in the step that
     /// accepts the task.
-    pub fn resolved(self, accepted_at: Timestamp) -> Self {
+    pub fn resolve_delay(self, accepted_at: Timestamp) -> Self {
         match self {
             Schedule::In { delay_ms } => {
                 Schedule::At(accepted_at.plus_millis(i64::try_from(delay_ms).unwrap_or(i64::MAX)))

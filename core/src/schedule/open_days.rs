@@ -4,12 +4,12 @@
 //! on the nearest open day before or after it. With at most one occurrence a day, occurrences keep their order, so the first one that moves
 //! past an instant is the next one.
 
-use super::bounds::OnClosed;
+use super::bounds::ClosedTimePolicy;
 use super::civil::DAY_S;
 use super::closed::Calendars;
 use super::within::Budget;
 use super::zone::Zone;
-use super::{DstPolicy, Kind, Next, Recurrence, seconds};
+use super::{DstPolicy, Kind, NextOccurrence, Recurrence, seconds};
 use crate::time::Timestamp;
 use std::sync::Arc;
 
@@ -19,13 +19,13 @@ const DAYS_MAX: i64 = 366;
 /// How occurrences move to open days.
 #[derive(Clone, Debug)]
 pub(super) struct OpenDays {
-    pub(super) on_closed: OnClosed,
+    pub(super) on_closed: ClosedTimePolicy,
     pub(super) calendars: Arc<Calendars>,
 }
 
 impl Recurrence {
     /// Returns the first occurrence strictly after `after`, moved to an open day if necessary.
-    pub(super) fn open_after(&self, after: Timestamp, budget: &Budget) -> Next {
+    pub(super) fn open_after(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
         let (Some(open_days), Kind::Rules(set)) = (&self.open_days, &self.kind) else {
             return self.nominal_after(after, budget);
         };
@@ -34,22 +34,22 @@ impl Recurrence {
             dst: set.dst(),
             calendars: &open_days.calendars,
         };
-        let is_before = open_days.on_closed == OnClosed::Before;
+        let is_before = open_days.on_closed == ClosedTimePolicy::Before;
         // Occurrences that move back start after `after`. Those that move forward can start before the closed days around `after`.
         let mut from = if is_before { after } else { days.begin_of_closed(after) };
         loop {
             let next = self.nominal_after(from, budget);
-            let Next::At(nominal) = next else { return next };
+            let NextOccurrence::At(nominal) = next else { return next };
             let moved = days.nearest_open(nominal, if is_before { -1 } else { 1 });
             if moved > after {
-                return Next::At(moved);
+                return NextOccurrence::At(moved);
             }
             from = nominal;
         }
     }
 
     /// Returns why occurrences of this schedule cannot move to open days, or `None` if they can.
-    pub(super) fn why_fixed(&self, from: Timestamp) -> Option<&'static str> {
+    pub(super) fn reason_cannot_move(&self, from: Timestamp) -> Option<&'static str> {
         let Kind::Rules(set) = &self.kind else {
             return Some("requires occurrences at a time of day, not an interval");
         };
@@ -62,7 +62,7 @@ impl Recurrence {
         let mut last = None;
         // Enough for two weeks, to cover rules that differ by weekday.
         for _ in 0..14 {
-            let Next::At(at) = next else { break };
+            let NextOccurrence::At(at) = next else { break };
             if last == Some(day(at)) {
                 return Some("requires at most one occurrence a day");
             }
@@ -83,7 +83,7 @@ struct Days<'a> {
 impl Days<'_> {
     /// Returns `at` if it is open, else the same time on the nearest open day in this direction.
     fn nearest_open(&self, at: Timestamp, direction: i64) -> Timestamp {
-        if self.calendars.covering(at).is_none() {
+        if self.calendars.closed_interval_at(at).is_none() {
             return at;
         }
         let second = seconds(at);
@@ -92,7 +92,7 @@ impl Days<'_> {
             let instant = self.zone.instant_of(local + direction * days * DAY_S, self.dst)?;
             Some(Timestamp::from_millis(instant.saturating_mul(1000)))
         });
-        let mut open = others.filter(|at| self.calendars.covering(*at).is_none());
+        let mut open = others.filter(|at| self.calendars.closed_interval_at(*at).is_none());
         open.next().unwrap_or(at)
     }
 

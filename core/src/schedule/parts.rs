@@ -61,7 +61,7 @@ impl Parts {
     /// # Errors
     ///
     /// When a part is unknown, duplicate, malformed or out of range, or when parts exclude each other.
-    pub(super) fn read(text: &str) -> Result<Self, ScheduleError> {
+    pub(super) fn parse(text: &str) -> Result<Self, ScheduleError> {
         if text.len() > RULE_BYTES_MAX {
             return Err(ScheduleError::TooBig {
                 form: "rrule",

@@ -42,7 +42,7 @@ impl Rule {
     ///
     /// When the rule is malformed, never occurs, or costs too many steps.
     pub(super) fn from_rrule(text: &str, begin: i64, zone: &Zone, dst: DstPolicy) -> Result<Self, ScheduleError> {
-        let parts = Parts::read(text)?;
+        let parts = Parts::parse(text)?;
         let local = begin + zone.offset_at(begin);
         let on_wall_clock = parts.freq <= Frequency::Daily;
         let end = match parts.until {

@@ -34,7 +34,7 @@ pub(super) fn skipped(days: u32, months: u16) -> Option<&'static str> {
 /// Describes which months or years a schedule skips because they do not have its day: `months without day 31 are skipped`.
 ///
 /// Returns `None` for schedules that skip none, that consist of several rules, or that do not compile.
-pub fn skipped_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<String> {
+pub fn describe_skipped_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<String> {
     let (days, months) = selected(schedule, hash_key, zones)?;
     if days.count_ones() > DAYS_MAX {
         return None;
@@ -49,7 +49,7 @@ pub fn skipped_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) ->
 fn selected(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<(u32, u16)> {
     match schedule {
         Schedule::Cron { expr, .. } => {
-            let Cron::Fields(fields) = Cron::read(expr, hash_key).ok()? else {
+            let Cron::Fields(fields) = Cron::parse(expr, hash_key).ok()? else {
                 return None;
             };
             let [Fields { rule, .. }] = &fields[..] else {
@@ -66,7 +66,7 @@ fn selected(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Option<(u
             let [rule] = &rules[..] else {
                 return None;
             };
-            let parts = Parts::read(rule).ok()?;
+            let parts = Parts::parse(rule).ok()?;
             let has_others = parts.month_days_back != 0
                 || parts.weekdays != 0
                 || !parts.nth_weekdays.is_empty()

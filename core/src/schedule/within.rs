@@ -3,10 +3,10 @@
 //! Each search has its own limit. But a decision about a time without a leader takes up to some hundred searches, and a count up to some
 //! ten thousand. With a costly rule they could take minutes, and no other task would be fired meanwhile.
 
-use super::bounds::OnClosed;
+use super::bounds::ClosedTimePolicy;
 use super::closed::Calendars;
 use super::search::Steps;
-use super::{Next, Recurrence};
+use super::{NextOccurrence, Recurrence};
 use crate::time::Timestamp;
 use std::cell::Cell;
 
@@ -74,8 +74,8 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns why occurrences cannot move to open days, if the task's bounds ask for it.
-    pub fn why_fixed(&self, from: Timestamp) -> Option<&'static str> {
-        (self.recurrence.on_closed != OnClosed::Skip).then(|| self.recurrence.why_fixed(from))?
+    pub fn reason_cannot_move(&self, from: Timestamp) -> Option<&'static str> {
+        (self.recurrence.on_closed != ClosedTimePolicy::Skip).then(|| self.recurrence.reason_cannot_move(from))?
     }
 
     /// Returns the task's calendars.
@@ -84,7 +84,7 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Drops occurrences after `until`.
-    pub fn end(&mut self, until: Timestamp) {
+    pub fn set_end(&mut self, until: Timestamp) {
         self.recurrence = self.recurrence.clone().ending(until);
     }
 
@@ -99,27 +99,27 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns the first occurrence after `after`, on open or closed times.
-    pub fn next_after(&self, after: Timestamp) -> Next {
+    pub fn next_after(&self, after: Timestamp) -> NextOccurrence {
         self.recurrence.search(after, &self.budget)
     }
 
     /// Returns the first occurrence at or after the time of acceptance, on open or closed times.
-    pub fn first_from(&self, from: Timestamp) -> Next {
+    pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
         self.recurrence.first_from(from)
     }
 
     /// Like [`next_after`](Self::next_after), but records an incomplete answer if the search gave up before `to`.
-    pub fn next_known(&self, after: Timestamp, to: Timestamp) -> Next {
+    pub fn next_known(&self, after: Timestamp, to: Timestamp) -> NextOccurrence {
         self.known(self.next_after(after), to)
     }
 
     /// Returns the first occurrence after an instant that no calendar closes.
-    pub fn next_open(&self, after: Timestamp) -> Next {
+    pub fn next_open(&self, after: Timestamp) -> NextOccurrence {
         let mut after = after;
         loop {
             let next = self.next_after(after);
-            let Next::At(at) = next else { return next };
-            match self.calendars.covering(at) {
+            let NextOccurrence::At(at) = next else { return next };
+            match self.calendars.closed_interval_at(at) {
                 // One search skips the whole closed interval.
                 Some((_, closed)) => after = closed.to.plus_millis(-1).max(at),
                 None => return next,
@@ -144,20 +144,20 @@ impl<'a> Occurrences<'a> {
         let mut next = self.next_after(from.plus_millis(-1));
         loop {
             match next {
-                Next::At(at) if at < to && found < most => {
+                NextOccurrence::At(at) if at < to && found < most => {
                     found += 1;
                     next = self.next_after(at);
                 }
-                Next::At(at) => return (found, at >= to),
-                Next::Exhausted => return (found, true),
-                Next::GaveUp { searched_until } => return (found, searched_until >= to),
+                NextOccurrence::At(at) => return (found, at >= to),
+                NextOccurrence::Exhausted => return (found, true),
+                NextOccurrence::GaveUp { searched_until } => return (found, searched_until >= to),
             }
         }
     }
 
     /// Records an incomplete answer if the search gave up before `to`.
-    fn known(&self, next: Next, to: Timestamp) -> Next {
-        if matches!(next, Next::GaveUp { searched_until } if searched_until < to) {
+    fn known(&self, next: NextOccurrence, to: Timestamp) -> NextOccurrence {
+        if matches!(next, NextOccurrence::GaveUp { searched_until } if searched_until < to) {
             self.budget.note_incomplete();
         }
         next

@@ -2,7 +2,7 @@
 //!
 //! Each rule for stores is a case here. A failed case panics with a message; faults of the store are returned.
 
-use super::{Change, Changes, MemTables, Pair, Staged, Table, View};
+use super::{Change, Changes, MemTables, Pair, StagedView, Table, View};
 use crate::error::Fault;
 
 /// A store under test.
@@ -338,7 +338,7 @@ fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<()
 fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Result<(), Fault> {
     let (mut model, mut dice) = (MemTables::new(), Dice(seed));
     for _ in 0..20 {
-        let mut staged = Staged::new(store.view()?);
+        let mut staged = StagedView::new(store.view()?);
         for _ in 0..dice.roll(6) {
             // The changes of one command: kept or rolled back together.
             let changes: Changes = (0..dice.roll(8)).map(|_| dice.change()).collect();

@@ -2,13 +2,13 @@
 
 use super::{AuditLog, Pair, Table, View};
 use crate::error::Fault;
-use crate::ids::{RequestKey, RunId, SessionId, TaskId, Token};
-use crate::task::TaskOutcome;
+use crate::ids::{AttemptToken, RequestKey, RunId, SessionId, TaskId};
+use crate::task::RunOutcome;
 use crate::time::Timestamp;
 
 /// An entry of the waiting queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Waiting {
+pub enum WaitingEntry {
     /// A task's next occurrence, or the end of its pause.
     Task(TaskId),
     /// A delayed run.
@@ -17,7 +17,7 @@ pub enum Waiting {
 
 /// The place of a run in the ready list, which is ordered by these fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReadyPlace {
+pub struct ReadyPosition {
     /// See [`crate::run::Run::class`].
     pub class: u64,
     /// The highest comes first.
@@ -67,9 +67,9 @@ pub enum Key<'a> {
     /// An operation in the spool.
     Spool(u64),
     /// An entry of the waiting queue, by priority (highest first) and due time. [`scan_waiting`] merges the priorities.
-    Waiting(i8, Timestamp, Waiting),
+    Waiting(i8, Timestamp, WaitingEntry),
     /// A ready run.
-    Ready(ReadyPlace),
+    Ready(ReadyPosition),
     /// A run assigned to a session.
     Running(SessionId, RunId),
     /// A lost run.
@@ -77,9 +77,9 @@ pub enum Key<'a> {
     /// A run that has not ended, by due time.
     Unfinished(Timestamp, RunId),
     /// An ended run in the finished or failed index, by due time. The end time follows.
-    Ended(TaskOutcome, Timestamp, RunId, Timestamp),
+    Ended(RunOutcome, Timestamp, RunId, Timestamp),
     /// An ended run of one task, by outcome and number, for retention by count.
-    EndedOfTask(TaskId, TaskOutcome, u64),
+    EndedOfTask(TaskId, RunOutcome, u64),
     /// An ended task, by end time, for retention by count.
     EndedTask(Timestamp, TaskId),
     /// A task, by [`TaskStatus::next_expiry`](crate::task::TaskStatus::next_expiry), for retention by age.
@@ -294,11 +294,11 @@ impl Key<'_> {
                 out.push(rank(priority));
                 out.extend_from_slice(&time(due));
                 match what {
-                    Waiting::Task(id) => {
+                    WaitingEntry::Task(id) => {
                         out.push(TAG_WAITING_TASK);
                         out.extend_from_slice(&id.0.to_be_bytes());
                     }
-                    Waiting::Run(id) => {
+                    WaitingEntry::Run(id) => {
                         out.push(TAG_WAITING_RUN);
                         run(&mut out, id);
                     }
@@ -441,19 +441,19 @@ impl Key<'_> {
     }
 
     /// Returns the range of a list of tasks: those of a namespace, or all. They are in ascending order of time.
-    pub fn task_list(list: TaskList, namespace: Option<&str>) -> (Vec<u8>, Vec<u8>) {
+    pub fn task_list_range(list: TaskList, namespace: Option<&str>) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(32);
         task_list(&mut from, list, namespace);
         beginning_with(from)
     }
 
     /// Returns the range of the minutes that begin at or after `from` and before `to`.
-    pub fn minutes(from: Timestamp, to: Timestamp) -> (Vec<u8>, Vec<u8>) {
+    pub fn minutes_range(from: Timestamp, to: Timestamp) -> (Vec<u8>, Vec<u8>) {
         (Key::Minute(from).encode(), Key::Minute(to).encode())
     }
 
     /// Returns the range of the entries of the waiting queue with one priority that are due at or after `from`.
-    pub fn waiting_from(priority: i8, from: Timestamp) -> (Vec<u8>, Vec<u8>) {
+    pub fn waiting_range_from(priority: i8, from: Timestamp) -> (Vec<u8>, Vec<u8>) {
         (
             [&[rank(priority)][..], &time(from)].concat(),
             vec![rank(priority), 0xff],
@@ -461,12 +461,12 @@ impl Key<'_> {
     }
 
     /// Returns the range for [`scan_waiting`] of all entries due at or before `until`.
-    pub fn waiting_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+    pub fn waiting_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         (Vec::new(), time(until.plus_millis(1)).to_vec())
     }
 
     /// Returns the range of a task's runs from number `first` on.
-    pub fn runs_of(task: TaskId, first: u64) -> (Vec<u8>, Vec<u8>) {
+    pub fn task_runs_range(task: TaskId, first: u64) -> (Vec<u8>, Vec<u8>) {
         (
             Key::Run(RunId::new(task, first)).encode(),
             (task.0 + 1).to_be_bytes().to_vec(),
@@ -474,13 +474,13 @@ impl Key<'_> {
     }
 
     /// Returns the range of a session's runs.
-    pub fn running_of(id: SessionId) -> (Vec<u8>, Vec<u8>) {
+    pub fn session_runs_range(id: SessionId) -> (Vec<u8>, Vec<u8>) {
         let mut from = vec![TAG_RUNNING];
         session(&mut from, id);
         let mut to = vec![TAG_RUNNING];
         session(
             &mut to,
-            SessionId(Token {
+            SessionId(AttemptToken {
                 index: id.0.index,
                 position: id.0.position + 1,
             }),
@@ -489,32 +489,32 @@ impl Key<'_> {
     }
 
     /// Returns the range of all drained workers.
-    pub fn drained_all() -> (Vec<u8>, Vec<u8>) {
+    pub fn drained_workers_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_DRAINED], vec![TAG_DRAINED + 1])
     }
 
     /// Returns the range of the runs of all sessions.
-    pub fn running_all() -> (Vec<u8>, Vec<u8>) {
+    pub fn running_runs_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_RUNNING], vec![TAG_RUNNING + 1])
     }
 
     /// Returns the range of all lost runs.
-    pub fn lost_all() -> (Vec<u8>, Vec<u8>) {
+    pub fn lost_runs_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_LOST], vec![TAG_LOST + 1])
     }
 
     /// Returns the range of all runs that have not ended.
-    pub fn unfinished_all() -> (Vec<u8>, Vec<u8>) {
+    pub fn unfinished_runs_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_UNFINISHED], vec![TAG_UNFINISHED + 1])
     }
 
     /// Returns the range of all finished or failed runs.
-    pub fn ended_all(outcome: TaskOutcome) -> (Vec<u8>, Vec<u8>) {
+    pub fn ended_runs_range(outcome: RunOutcome) -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_ENDED, outcome as u8], vec![TAG_ENDED, outcome as u8 + 1])
     }
 
     /// Returns the range of a task's ended runs with one outcome.
-    pub fn ended_of_task(task: TaskId, outcome: TaskOutcome) -> (Vec<u8>, Vec<u8>) {
+    pub fn task_ended_runs_range(task: TaskId, outcome: RunOutcome) -> (Vec<u8>, Vec<u8>) {
         let mut from = vec![TAG_ENDED_OF_TASK];
         from.extend_from_slice(&task.0.to_be_bytes());
         let mut to = from.clone();
@@ -524,22 +524,22 @@ impl Key<'_> {
     }
 
     /// Returns the range of the tasks that ended at or before `until`.
-    pub fn ended_tasks_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+    pub fn ended_tasks_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         tagged_until(TAG_ENDED_TASK, until)
     }
 
     /// Returns the range of the tasks whose next expiry is at or before `until`.
-    pub fn expiries_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+    pub fn task_expiries_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         tagged_until(TAG_EXPIRY, until)
     }
 
     /// Returns the range of a task's ledger lines from number `first` on.
-    pub fn ledger_of(task: TaskId, first: u64) -> (Vec<u8>, Vec<u8>) {
+    pub fn ledger_range(task: TaskId, first: u64) -> (Vec<u8>, Vec<u8>) {
         (Key::Ledger(task, first).encode(), (task.0 + 1).to_be_bytes().to_vec())
     }
 
     /// Returns the range of the task names of a namespace that begin with `prefix`.
-    pub fn names_of(namespace: &str, prefix: &str) -> (Vec<u8>, Vec<u8>) {
+    pub fn task_names_range(namespace: &str, prefix: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
         text(&mut from, namespace);
         from.extend_from_slice(prefix.as_bytes());
@@ -549,7 +549,7 @@ impl Key<'_> {
     }
 
     /// Returns the range of the tasks with a label, from task `first` on.
-    pub fn label(namespace: &str, label: &str, value: &str, first: TaskId) -> (Vec<u8>, Vec<u8>) {
+    pub fn label_value_range(namespace: &str, label: &str, value: &str, first: TaskId) -> (Vec<u8>, Vec<u8>) {
         (
             Key::Label(namespace, label, value, first).encode(),
             Key::Label(namespace, label, value, TaskId(u64::MAX)).encode(),
@@ -557,7 +557,7 @@ impl Key<'_> {
     }
 
     /// Returns the range of all tasks of a namespace with a label, whatever its value.
-    pub fn label_of(namespace: &str, label: &str) -> (Vec<u8>, Vec<u8>) {
+    pub fn label_range(namespace: &str, label: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(namespace.len() + label.len() + 2);
         text(&mut from, namespace);
         text(&mut from, label);
@@ -565,7 +565,7 @@ impl Key<'_> {
     }
 
     /// Returns the start of the labels of all namespaces after this one.
-    pub fn labels_after(namespace: &str) -> Vec<u8> {
+    pub fn namespace_labels_end(namespace: &str) -> Vec<u8> {
         [namespace.as_bytes(), &[1]].concat()
     }
 
@@ -579,9 +579,9 @@ impl Key<'_> {
     }
 
     /// Returns a key after all ready runs with the class and priority of this one, and before all later ones.
-    pub fn ready_after_priority(place: ReadyPlace) -> Vec<u8> {
+    pub fn ready_priority_end(place: ReadyPosition) -> Vec<u8> {
         let (due, run) = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
-        [Key::Ready(ReadyPlace { due, run, ..place }).encode(), vec![0]].concat()
+        [Key::Ready(ReadyPosition { due, run, ..place }).encode(), vec![0]].concat()
     }
 
     /// Returns the range of a group's blocked runs.
@@ -609,12 +609,12 @@ impl Key<'_> {
     }
 
     /// Returns the range of the capacity records of all groups.
-    pub fn groups() -> (Vec<u8>, Vec<u8>) {
+    pub fn groups_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_GROUP], vec![TAG_GROUP + 1])
     }
 
     /// Returns the range of a namespace's calendars.
-    pub fn calendars_of(namespace: &str) -> (Vec<u8>, Vec<u8>) {
+    pub fn calendars_range(namespace: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
         texts(&mut from, TAG_CALENDAR, &[namespace]);
         beginning_with(from)
@@ -626,24 +626,24 @@ impl Key<'_> {
     }
 
     /// Returns the range of the tasks that use a calendar.
-    pub fn calendar_uses(namespace: &str, name: &str) -> (Vec<u8>, Vec<u8>) {
+    pub fn calendar_uses_range(namespace: &str, name: &str) -> (Vec<u8>, Vec<u8>) {
         let from = Key::CalendarUse(namespace, name, TaskId(0)).encode();
         let to = Key::CalendarUse(namespace, name, TaskId(u64::MAX)).encode();
         (from, to)
     }
 
     /// Returns the range of all uses of calendars.
-    pub fn calendar_uses_all() -> (Vec<u8>, Vec<u8>) {
+    pub fn all_calendar_uses_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_CALENDAR_USE], vec![TAG_CALENDAR_USE + 1])
     }
 
     /// Returns the range of all calendars with a source.
-    pub fn source_statuses() -> (Vec<u8>, Vec<u8>) {
+    pub fn source_statuses_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_SOURCE_STATUS], vec![TAG_SOURCE_STATUS + 1])
     }
 
     /// Returns the range of the access tokens from an id on.
-    pub fn access_tokens(first: u64) -> (Vec<u8>, Vec<u8>) {
+    pub fn access_tokens_range(first: u64) -> (Vec<u8>, Vec<u8>) {
         (Key::AccessToken(first).encode(), vec![TAG_ACCESS_TOKEN + 1])
     }
 
@@ -653,7 +653,7 @@ impl Key<'_> {
     }
 
     /// Returns the range of all namespaces with rules.
-    pub fn namespaces() -> (Vec<u8>, Vec<u8>) {
+    pub fn namespaces_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_NAMESPACE], vec![TAG_NAMESPACE + 1])
     }
 
@@ -663,49 +663,49 @@ impl Key<'_> {
     }
 
     /// Returns the range of all secrets.
-    pub fn secrets_all() -> (Vec<u8>, Vec<u8>) {
+    pub fn all_secrets_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_SECRET], vec![TAG_SECRET + 1])
     }
 
     /// Returns the range of a namespace's secrets.
-    pub fn secrets_of(namespace: &str) -> (Vec<u8>, Vec<u8>) {
+    pub fn secrets_range(namespace: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
         texts(&mut from, TAG_SECRET, &[namespace]);
         beginning_with(from)
     }
 
     /// Returns the range of the lines of a part of the audit log from a number on.
-    pub fn audit_from(log: AuditLog, first: u64) -> (Vec<u8>, Vec<u8>) {
+    pub fn audit_range_from(log: AuditLog, first: u64) -> (Vec<u8>, Vec<u8>) {
         (Key::Audit(log, first).encode(), vec![log as u8 + 1])
     }
 
     /// Returns the range of the waiting notifications from a number on.
-    pub fn notices_from(first: u64) -> (Vec<u8>, Vec<u8>) {
+    pub fn notices_range_from(first: u64) -> (Vec<u8>, Vec<u8>) {
         (Key::Notice(first).encode(), vec![TAG_NOTICE + 1])
     }
 
     /// Returns the range of all alarms.
-    pub fn alarms() -> (Vec<u8>, Vec<u8>) {
+    pub fn alarms_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_ALARM], vec![TAG_ALARM + 1])
     }
 
     /// Returns the range of all sessions.
-    pub fn sessions() -> (Vec<u8>, Vec<u8>) {
+    pub fn sessions_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_SESSION], vec![TAG_SESSION + 1])
     }
 
     /// Returns the range of replies to the client library that expired at or before `until`.
-    pub fn client_requests_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+    pub fn client_requests_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         tagged_until(TAG_CLIENT_REQUEST, until)
     }
 
     /// Returns the range of caller keys that expire at or before `until`.
-    pub fn caller_expiries_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+    pub fn caller_expiries_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
         tagged_until(TAG_CALLER_EXPIRY, until)
     }
 
     /// Returns the range of the numbers of request keys of all namespaces.
-    pub fn key_counts() -> (Vec<u8>, Vec<u8>) {
+    pub fn key_counts_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_KEY_COUNT], vec![TAG_KEY_COUNT + 1])
     }
 
@@ -778,23 +778,23 @@ pub fn scan_waiting(view: &impl View, from: &[u8], to: &[u8], limit: usize) -> R
 }
 
 /// Decodes a key of the waiting queue, with or without its priority.
-pub fn decode_waiting(key: &[u8]) -> Option<(Timestamp, Waiting)> {
+pub fn decode_waiting(key: &[u8]) -> Option<(Timestamp, WaitingEntry)> {
     let key = if matches!(key.len(), 18 | 26) { &key[1..] } else { key };
     let due = time_at(key, 0)?;
     let what = match (key.get(8)?, key.len()) {
-        (&TAG_WAITING_TASK, 17) => Waiting::Task(TaskId(u64_at(key, 9)?)),
-        (&TAG_WAITING_RUN, 25) => Waiting::Run(run_at(key, 9)?),
+        (&TAG_WAITING_TASK, 17) => WaitingEntry::Task(TaskId(u64_at(key, 9)?)),
+        (&TAG_WAITING_RUN, 25) => WaitingEntry::Run(run_at(key, 9)?),
         _ => return None,
     };
     Some((due, what))
 }
 
 /// Decodes a key of the ready list.
-pub fn decode_ready(key: &[u8]) -> Option<ReadyPlace> {
+pub fn decode_ready(key: &[u8]) -> Option<ReadyPosition> {
     if key.len() != 33 {
         return None;
     }
-    Some(ReadyPlace {
+    Some(ReadyPosition {
         class: u64_at(key, 0)?,
         priority: (127 - i16::from(key[8])) as i8,
         due: time_at(key, 9)?,
@@ -811,7 +811,7 @@ pub fn decode_ended(key: &[u8]) -> Option<(Timestamp, RunId)> {
 }
 
 /// Decodes the due time in a key of the finished or failed index, or of the list of runs that have not ended.
-pub fn decode_due(key: &[u8]) -> Option<Timestamp> {
+pub fn decode_due_time(key: &[u8]) -> Option<Timestamp> {
     match key.len() {
         34 => time_at(key, 2),
         25 => time_at(key, 1),
@@ -820,12 +820,12 @@ pub fn decode_due(key: &[u8]) -> Option<Timestamp> {
 }
 
 /// Decodes the task at the end of a key (`Label`, `EndedTask`, `Expiry`, `Dependent`).
-pub fn decode_label_task(key: &[u8]) -> Option<TaskId> {
+pub fn decode_trailing_task_id(key: &[u8]) -> Option<TaskId> {
     Some(TaskId(u64_at(key, key.len().checked_sub(8)?)?))
 }
 
 /// Decodes the key of a task in a list into time and task.
-pub fn decode_listed(key: &[u8]) -> Option<(Timestamp, TaskId)> {
+pub fn decode_task_list_entry(key: &[u8]) -> Option<(Timestamp, TaskId)> {
     let at = key.len().checked_sub(16)?;
     Some((time_at(key, at)?, TaskId(u64_at(key, at + 8)?)))
 }
@@ -847,7 +847,12 @@ pub fn decode_group(key: &[u8]) -> Option<(&str, &str)> {
 pub fn decode_label(key: &[u8]) -> Option<(&str, &str, &str, TaskId)> {
     let (texts, _) = key.split_at_checked(key.len().checked_sub(8)?)?;
     let mut texts = std::str::from_utf8(texts).ok()?.strip_suffix('\0')?.split('\0');
-    let found = (texts.next()?, texts.next()?, texts.next()?, decode_label_task(key)?);
+    let found = (
+        texts.next()?,
+        texts.next()?,
+        texts.next()?,
+        decode_trailing_task_id(key)?,
+    );
     texts.next().is_none().then_some(found)
 }
 
@@ -897,7 +902,7 @@ pub fn decode_session(key: &[u8]) -> Option<SessionId> {
         return None;
     }
     let position = u32::from_be_bytes(key.get(9..13)?.try_into().ok()?);
-    Some(SessionId(Token {
+    Some(SessionId(AttemptToken {
         index: u64_at(key, 1)?,
         position,
     }))

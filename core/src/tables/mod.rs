@@ -13,20 +13,20 @@ mod staged;
 pub use audit::{AuditHead, AuditLog};
 pub use inline_key::InlineKey;
 pub use key::{
-    Key, ReadyPlace, TaskList, Waiting, decode_access_token, decode_calendar, decode_due, decode_ended, decode_group,
-    decode_key_count, decode_label, decode_label_task, decode_listed, decode_minute, decode_namespace, decode_notice,
-    decode_ready, decode_run, decode_secret, decode_session, decode_source_status, decode_task, decode_u64,
-    decode_waiting, scan_waiting,
+    Key, ReadyPosition, TaskList, WaitingEntry, decode_access_token, decode_calendar, decode_due_time, decode_ended,
+    decode_group, decode_key_count, decode_label, decode_minute, decode_namespace, decode_notice, decode_ready,
+    decode_run, decode_secret, decode_session, decode_source_status, decode_task, decode_task_list_entry,
+    decode_trailing_task_id, decode_u64, decode_waiting, scan_waiting,
 };
 pub use memory::MemTables;
 pub use record::{decode_record, read_record};
-pub use staged::{Change, Changes, Staged};
+pub use staged::{Change, Changes, StagedView};
 
 use crate::codec::{Kind, encode};
 use crate::error::Fault;
 use crate::hash::Fnv;
-use crate::limits::{BURST_WAIT_MS_MAX, COMPARE_ENTRIES, COMPARE_POINTS, LATE_NOT_MISSED_MS};
-use crate::minute::Minute;
+use crate::limits::{BURST_WAIT_MS_MAX, COMPARE_ENTRIES, COMPARE_POINTS, MISSED_THRESHOLD_MS};
+use crate::minute::MinuteTotals;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -222,7 +222,7 @@ pub struct Meta {
     /// Beginning of the current minute.
     pub minute_began: Timestamp,
     /// Totals of the current minute.
-    pub minute: Minute,
+    pub minute: MinuteTotals,
     /// Number of the oldest notification that may still wait.
     pub notice_head: u64,
     /// Number of the next notification.
@@ -264,9 +264,9 @@ pub struct Burst {
 
 impl Meta {
     /// Returns the time up to which occurrences have waited for a leader: the start of the current burst, or else `now`. A break of
-    /// [`LATE_NOT_MISSED_MS`] ends a burst; a quicker change of the leader does not. It is at most [`BURST_WAIT_MS_MAX`] ago.
-    pub fn firing_since(&self, now: Timestamp) -> Timestamp {
-        let is_unbroken = |burst: &Burst| now.millis_since(burst.last).abs() < LATE_NOT_MISSED_MS;
+    /// [`MISSED_THRESHOLD_MS`] ends a burst; a quicker change of the leader does not. It is at most [`BURST_WAIT_MS_MAX`] ago.
+    pub fn burst_start_or_now(&self, now: Timestamp) -> Timestamp {
+        let is_unbroken = |burst: &Burst| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
         self.burst.filter(is_unbroken).map_or(now, |burst| {
             burst.since.max(now.plus_millis(-BURST_WAIT_MS_MAX)).min(now)
         })
@@ -286,7 +286,7 @@ pub struct ClockReset {
 
 impl Meta {
     /// Returns the number of operations in the spool.
-    pub fn spooled(&self) -> u64 {
+    pub fn spool_len(&self) -> u64 {
         self.spool_tail - self.spool_head
     }
 

@@ -52,7 +52,7 @@ pub type Changes = Vec<Change>;
 /// A view with staged changes on top.
 ///
 /// Deleting a range also deletes the staged keys inside it, so that all range deletions can be written before all other changes.
-pub struct Staged<V> {
+pub struct StagedView<V> {
     base: V,
     writes: [Writes; Table::ALL.len()],
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
@@ -64,7 +64,7 @@ pub struct Staged<V> {
     changes: usize,
 }
 
-impl<V: View> Staged<V> {
+impl<V: View> StagedView<V> {
     /// Returns a view without staged changes.
     pub fn new(base: V) -> Self {
         Self {
@@ -223,7 +223,7 @@ impl<V: View> Staged<V> {
     }
 }
 
-impl<V: View> View for Staged<V> {
+impl<V: View> View for StagedView<V> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
         if let Some((_, staged)) = self.writes[table as usize].get(key) {
             return Ok(staged.clone());
@@ -280,7 +280,7 @@ mod tests {
         let mut tables = MemTables::new();
         let mut index = COMPARE_ENTRIES - 2;
         for batch in entries.chunks(batch) {
-            let mut staged = Staged::new(&tables);
+            let mut staged = StagedView::new(&tables);
             for entry in batch {
                 index += 1;
                 apply_entry(&mut staged, Position { index, term: 1 }, entry).unwrap();

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EncodedAction {
     /// Queue whose workers execute it. Without one, the nodes' own and the stand-alone workers execute it. Kinds of actions that only some
-    /// of these can run have queues of their own ([`KIND_QUEUE`](crate::session::KIND_QUEUE)).
+    /// of these can run have queues of their own ([`KIND_QUEUE_PREFIX`](crate::session::KIND_QUEUE_PREFIX)).
     pub queue: Option<String>,
     /// Default delivery, for tasks that state none and have one try.
     pub delivery: Delivery,
     /// Where it is carried out.
-    pub site: Site,
+    pub site: ExecutionSite,
     /// The action, encoded by `sched-proto`. Equal actions have equal bytes.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
@@ -20,7 +20,7 @@ pub struct EncodedAction {
 
 /// Where an action is carried out, and so what it survives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Site {
+pub enum ExecutionSite {
     /// In the worker's process, and it ends with it.
     #[default]
     Worker,

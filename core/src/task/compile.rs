@@ -25,7 +25,7 @@ pub fn compile_schedule(spec: &TaskSpec, zones: &dyn Zones) -> Result<Recurrence
     };
     match catch_panic(|| Recurrence::compile(&spec.schedule, hash_key, zones)) {
         Some(compiled) => compiled
-            .map(|recurrence| recurrence.within(&spec.bounds))
+            .map(|recurrence| recurrence.with_bounds(&spec.bounds))
             .map_err(|e| invalid(e.to_string())),
         None => Err(invalid("cannot be compiled because of an internal error".to_owned())),
     }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The events of a notification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum NotifyOn {
+pub enum NotifyEvent {
     /// A run failed, or is LOST: an operator may have to set its outcome.
     Failure,
     /// A run finished, the first one after one that failed or was LOST.
@@ -15,24 +15,29 @@ pub enum NotifyOn {
     End,
 }
 
-impl NotifyOn {
+impl NotifyEvent {
     /// All events, in display order.
-    pub const ALL: [NotifyOn; 4] = [NotifyOn::Failure, NotifyOn::Recovery, NotifyOn::Miss, NotifyOn::End];
+    pub const ALL: [NotifyEvent; 4] = [
+        NotifyEvent::Failure,
+        NotifyEvent::Recovery,
+        NotifyEvent::Miss,
+        NotifyEvent::End,
+    ];
 
     /// Returns the word used by API, command line and messages.
     pub fn as_str(self) -> &'static str {
         match self {
-            NotifyOn::Failure => "failure",
-            NotifyOn::Recovery => "recovery",
-            NotifyOn::Miss => "miss",
-            NotifyOn::End => "end",
+            NotifyEvent::Failure => "failure",
+            NotifyEvent::Recovery => "recovery",
+            NotifyEvent::Miss => "miss",
+            NotifyEvent::End => "end",
         }
     }
 }
 
 /// Receiver of a notification.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum NotifyTo {
+pub enum NotifyTarget {
     /// A POST of JSON.
     Webhook {
         /// Absolute `http` or `https` address.
@@ -48,14 +53,14 @@ pub enum NotifyTo {
 /// Maximum number of secrets that sign one webhook: the new and the old one, while they are exchanged.
 const SIGNING_SECRETS_MAX: usize = 2;
 
-impl NotifyTo {
+impl NotifyTarget {
     /// Returns the names of the secrets that sign a webhook. They follow its address, in the part that is never sent:
     /// `https://example.org/hook#secret=new,old`.
     ///
     /// # Errors
     /// That part has another form.
     pub fn signing_secrets(&self) -> Result<Vec<&str>, String> {
-        let NotifyTo::Webhook { url } = self else {
+        let NotifyTarget::Webhook { url } = self else {
             return Ok(Vec::new());
         };
         let Some((_, part)) = url.split_once('#') else {
@@ -75,7 +80,7 @@ impl NotifyTo {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Notify {
     /// Of what.
-    pub on: NotifyOn,
+    pub on: NotifyEvent,
     /// Receiver.
-    pub to: NotifyTo,
+    pub to: NotifyTarget,
 }

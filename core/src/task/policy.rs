@@ -7,10 +7,10 @@
 //! all policies: the other policies come from the cluster's settings, and then stay fixed ([`TaskSpec::settle`]).
 
 use super::value::Value;
-use super::{Delivery, Group, Missed, Notify, Overlap, Placement, Retention, Site, TaskSpec, Tries};
+use super::{Delivery, ExecutionSite, Group, MissedRunPolicy, Notify, Overlap, Placement, Retention, TaskSpec, Tries};
 use crate::error::Reject;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
-use crate::text::{nearest, shortened};
+use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub struct Policy {
     /// How late an occurrence may start, in milliseconds; older ones are missed.
     pub grace_ms: u64,
     /// Which of several missed occurrences run.
-    pub missed: Missed,
+    pub missed: MissedRunPolicy,
     /// Minimum distance between runs that make up for missed occurrences, in milliseconds.
     pub catch_up_every_ms: u64,
     /// Handling of runs of the task that would overlap.
@@ -32,7 +32,7 @@ pub struct Policy {
     /// How long the cluster waits for a silent worker, in milliseconds. The default depends on `site` and on the schedule.
     pub lease_ms: Option<u64>,
     /// Where the action is carried out; copied from it.
-    pub site: Site,
+    pub site: ExecutionSite,
     /// Longest attempt, in milliseconds.
     pub time_limit_ms: Option<u64>,
     /// History.
@@ -62,13 +62,13 @@ impl Default for Policy {
     fn default() -> Self {
         Self {
             grace_ms: 3_600_000,
-            missed: Missed::default(),
+            missed: MissedRunPolicy::default(),
             catch_up_every_ms: 0,
             overlap: Overlap::default(),
             tries: Tries::default(),
             delivery: None,
             lease_ms: None,
-            site: Site::default(),
+            site: ExecutionSite::default(),
             time_limit_ms: None,
             retention: Retention::default(),
             notify: Vec::new(),
@@ -187,22 +187,25 @@ impl PolicyField {
     ///
     /// # Errors
     /// This release does not know the policy. The error names the one that was probably meant.
-    pub fn of(name: &str) -> Result<&'static Self, Reject> {
+    pub fn from_name(name: &str) -> Result<&'static Self, Reject> {
         if let Some(found) = POLICIES.iter().find(|policy| policy.name == name) {
             return Ok(found);
         }
         let known: Vec<&str> = POLICIES.iter().map(|policy| policy.name).collect();
-        let meant = match nearest(name, &known) {
+        let meant = match closest_match(name, &known) {
             Some(meant) => format!("did you mean {meant}?"),
             None => format!("expected one of {}", known.join(", ")),
         };
         let problem = format!("is not a policy that this release knows; {meant}");
-        Err(Reject::invalid(format!("policy.{}", shortened(name)), problem))
+        Err(Reject::invalid(
+            format!("policy.{}", truncate_for_message(name)),
+            problem,
+        ))
     }
 
     /// Returns the built-in default as text. Policies with a default can have another one in the cluster's settings.
-    pub fn built_in(&self) -> Option<String> {
-        self.texts(&Policy::default()).pop()
+    pub fn built_in_default(&self) -> Option<String> {
+        self.format_values(&Policy::default()).pop()
     }
 
     /// Returns how it is written in a task document.
@@ -212,7 +215,7 @@ impl PolicyField {
 
     /// Reads a value. A list gets one more item.
     fn read(&self, policy: &mut Policy, text: &str) -> Result<(), Reject> {
-        let read = (self.value_in)(policy).read(text.trim());
+        let read = (self.value_in)(policy).parse(text.trim());
         read.map_err(|problem| {
             let problem = format!("{problem}; expected for example {}", self.example);
             Reject::invalid(format!("policy.{}", self.name), problem)
@@ -220,7 +223,7 @@ impl PolicyField {
     }
 
     /// Returns the value as text: one for each item of a list, and none for a policy that does not apply.
-    pub fn texts(&self, policy: &Policy) -> Vec<String> {
+    pub fn format_values(&self, policy: &Policy) -> Vec<String> {
         (self.value_in)(&mut policy.clone()).write()
     }
 }
@@ -234,11 +237,11 @@ impl PolicySpec {
     ///
     /// # Errors
     /// Names the policy, the value, and what is accepted.
-    pub fn read<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Result<Self, Reject> {
+    pub fn parse<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Result<Self, Reject> {
         let mut policy = Policy::default();
         let mut fields: Vec<&PolicyField> = Vec::new();
         for (name, text) in pairs {
-            let field = PolicyField::of(name.as_ref())?;
+            let field = PolicyField::from_name(name.as_ref())?;
             let is_new = !fields.iter().any(|known| known.name == field.name);
             if !is_new && !matches!(field.form(), PolicyForm::List | PolicyForm::Map) {
                 return Err(Reject::invalid(format!("policy.{}", field.name), "is given twice"));
@@ -248,7 +251,7 @@ impl PolicySpec {
                 fields.push(field);
             }
         }
-        let texts = |field: &PolicyField| (field.name.to_owned(), field.texts(&policy));
+        let texts = |field: &PolicyField| (field.name.to_owned(), field.format_values(&policy));
         Ok(Self(fields.into_iter().map(texts).collect()))
     }
 
@@ -257,7 +260,7 @@ impl PolicySpec {
     /// # Errors
     /// As [`PolicySpec::read`].
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), Reject> {
-        self.0.extend(Self::read([(name, text)])?.0);
+        self.0.extend(Self::parse([(name, text)])?.0);
         Ok(())
     }
 
@@ -266,7 +269,7 @@ impl PolicySpec {
     /// # Errors
     /// As [`PolicySpec::read`]; nothing has changed then.
     pub fn add(&mut self, name: &str, text: &str) -> Result<(), Reject> {
-        *self = Self::read(self.pairs().chain([(name, text)]))?;
+        *self = Self::parse(self.pairs().chain([(name, text)]))?;
         Ok(())
     }
 
@@ -299,7 +302,7 @@ impl PolicySpec {
     pub fn over(&self, defaults: &Policy) -> Result<Policy, Reject> {
         let mut policy = defaults.clone();
         for (name, text) in self.pairs() {
-            PolicyField::of(name)?.read(&mut policy, text)?;
+            PolicyField::from_name(name)?.read(&mut policy, text)?;
         }
         if self.get("keep_for").is_some() && self.get(KEEP_FAILED_FOR).is_none() {
             policy.retention.failed_age_ms_max = policy.retention.finished_age_ms_max;
@@ -308,11 +311,11 @@ impl PolicySpec {
     }
 
     /// Returns the policies that come from the cluster, among those that have a default.
-    pub fn defaulted(&self) -> impl Iterator<Item = &'static PolicyField> {
+    pub fn fields_using_defaults(&self) -> impl Iterator<Item = &'static PolicyField> {
         let follows = self.get("keep_for").is_some();
         POLICIES.iter().filter(move |field| {
             let is_stated = self.get(field.name).is_some() || follows && field.name == KEEP_FAILED_FOR;
-            !is_stated && field.built_in().is_some()
+            !is_stated && field.built_in_default().is_some()
         })
     }
 }
@@ -322,14 +325,14 @@ impl TaskSpec {
     ///
     /// # Errors
     /// When policies contradict each other.
-    pub fn settle(&self, defaults: &Policy) -> Result<Policy, Reject> {
+    pub fn resolve_policy(&self, defaults: &Policy) -> Result<Policy, Reject> {
         let asks_for = |name: &str| self.policy.get(name).is_some();
         let invalid = |name: &str, problem: &str| Reject::invalid(format!("policy.{name}"), problem);
         let mut policy = self.policy.over(defaults)?;
         // A task that asks for several tries implies that starting again does no harm.
         let asks_for_tries = asks_for("tries") && policy.tries.max > 1;
         // The cluster's tries are meant for commands. They must not repeat a mail or a POST.
-        let gets_tries = self.action.site != Site::Worker && policy.tries.max > 1;
+        let gets_tries = self.action.site != ExecutionSite::Worker && policy.tries.max > 1;
         policy.site = self.action.site;
         let delivery = *policy.delivery.get_or_insert(if asks_for_tries || gets_tries {
             Delivery::AtLeastOnce
@@ -340,7 +343,7 @@ impl TaskSpec {
             let problem = "is more than 1 with at-most-once delivery, which starts once";
             return Err(invalid("tries", problem));
         }
-        if asks_for("catch_up_every") && asks_for("missed") && !matches!(policy.missed, Missed::All { .. }) {
+        if asks_for("catch_up_every") && asks_for("missed") && !matches!(policy.missed, MissedRunPolicy::All { .. }) {
             return Err(invalid(
                 "catch_up_every",
                 "needs several missed runs: `policy.missed` all:N",
@@ -350,10 +353,10 @@ impl TaskSpec {
     }
 
     /// Returns the defaults for a changed definition: policies that this definition left to the cluster keep their settled values.
-    pub fn defaults_after(&self, settled: &Policy, defaults: &Policy) -> Policy {
+    pub fn defaults_for_update(&self, settled: &Policy, defaults: &Policy) -> Policy {
         let mut kept = defaults.clone();
-        for field in self.policy.defaulted() {
-            for text in field.texts(settled) {
+        for field in self.policy.fields_using_defaults() {
+            for text in field.format_values(settled) {
                 // A value that was written as text can always be read back.
                 let read = field.read(&mut kept, &text);
                 debug_assert!(read.is_ok(), "{read:?}");
@@ -371,7 +374,7 @@ mod tests {
 
     fn task(pairs: &[(&str, &str)]) -> TaskSpec {
         TaskSpec {
-            policy: PolicySpec::read(pairs.iter().copied()).unwrap(),
+            policy: PolicySpec::parse(pairs.iter().copied()).unwrap(),
             ..TaskSpec::new(Schedule::Now, EncodedAction::default())
         }
     }
@@ -379,21 +382,21 @@ mod tests {
     #[test]
     fn every_policy_reads_what_it_writes_and_rejects_nonsense() {
         for field in POLICIES {
-            let spec = PolicySpec::read([(field.name, field.example)]).unwrap();
+            let spec = PolicySpec::parse([(field.name, field.example)]).unwrap();
             assert_eq!(
                 spec.get(field.name),
                 Some(field.example),
                 "the example is in canonical form"
             );
             let settled = spec.over(&Policy::default()).unwrap();
-            assert_eq!(field.texts(&settled), [field.example]);
+            assert_eq!(field.format_values(&settled), [field.example]);
             assert_ne!(
                 settled,
                 Policy::default(),
                 "{}: the example is not the default",
                 field.name
             );
-            let problem = PolicySpec::read([(field.name, "no such value")])
+            let problem = PolicySpec::parse([(field.name, "no such value")])
                 .unwrap_err()
                 .to_string();
             let named = format!("policy.{}: \"no such value\"", field.name);
@@ -429,7 +432,7 @@ mod tests {
             ("heartbeat_url", "hc-ping.com/1", "is not an http or https address"),
             ("trys", "3", "did you mean tries?"),
         ] {
-            let problem = PolicySpec::read([(name, text)]).unwrap_err().to_string();
+            let problem = PolicySpec::parse([(name, text)]).unwrap_err().to_string();
             assert!(problem.contains(expected), "{name}={text}: {problem}");
         }
         for (pairs, expected) in [
@@ -440,23 +443,25 @@ mod tests {
             ),
             (&[("notify", "end=http://x"); 5], "at most 4"),
         ] {
-            let problem = PolicySpec::read(pairs.iter().copied()).unwrap_err().to_string();
+            let problem = PolicySpec::parse(pairs.iter().copied()).unwrap_err().to_string();
             assert!(problem.contains(expected), "{problem}");
         }
     }
 
     #[test]
     fn what_a_task_does_not_state_comes_from_the_cluster_and_stays() {
-        let cluster = PolicySpec::read([("tries", "5"), ("priority", "9")]).unwrap();
+        let cluster = PolicySpec::parse([("tries", "5"), ("priority", "9")]).unwrap();
         let cluster = cluster.over(&Policy::default()).unwrap();
         let first = task(&[("priority", "1"), ("keep_for", "1d")]);
-        let settled = first.settle(&cluster).unwrap();
+        let settled = first.resolve_policy(&cluster).unwrap();
         assert_eq!((settled.tries.max, settled.run.priority), (5, 1));
         assert_eq!(settled.retention.failed_age_ms_max, 24 * 60 * 60 * 1000);
         // The defaults change. Policies that were left to the cluster stay; those that are no longer stated are settled again.
-        let later = PolicySpec::read([("tries", "7"), ("priority", "9")]).unwrap();
+        let later = PolicySpec::parse([("tries", "7"), ("priority", "9")]).unwrap();
         let later = later.over(&Policy::default()).unwrap();
-        let second = task(&[]).settle(&first.defaults_after(&settled, &later)).unwrap();
+        let second = task(&[])
+            .resolve_policy(&first.defaults_for_update(&settled, &later))
+            .unwrap();
         assert_eq!((second.tries.max, second.run.priority), (5, 9));
         assert_eq!(second.retention, Retention::default());
     }
@@ -468,10 +473,14 @@ mod tests {
             (task.action.delivery, task.action.site) = (delivery, site);
             let mut cluster = Policy::default();
             cluster.tries.max = tries_of_cluster;
-            task.settle(&cluster).map(|policy| policy.delivery.unwrap())
+            task.resolve_policy(&cluster).map(|policy| policy.delivery.unwrap())
         };
         let (once, again) = (Delivery::AtMostOnce, Delivery::AtLeastOnce);
-        let (command, mail, get) = ((once, Site::Machine), (once, Site::Worker), (again, Site::Worker));
+        let (command, mail, get) = (
+            (once, ExecutionSite::Machine),
+            (once, ExecutionSite::Worker),
+            (again, ExecutionSite::Worker),
+        );
         assert_eq!(settled(command, &[], 1), Ok(once));
         assert_eq!(settled(command, &[("tries", "2")], 1), Ok(again));
         assert_eq!(settled(command, &[], 3), Ok(again));

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Outcome of an occurrence. The numbers are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Mark {
+pub enum OccurrenceOutcome {
     /// Its run finished.
     Finished = 1,
     /// Its run failed.
@@ -21,24 +21,24 @@ pub enum Mark {
     Skipped = 5,
 }
 
-impl Mark {
+impl OccurrenceOutcome {
     /// All marks.
-    pub const ALL: [Mark; 5] = [
-        Mark::Finished,
-        Mark::Failed,
-        Mark::Cancelled,
-        Mark::Missed,
-        Mark::Skipped,
+    pub const ALL: [OccurrenceOutcome; 5] = [
+        OccurrenceOutcome::Finished,
+        OccurrenceOutcome::Failed,
+        OccurrenceOutcome::Cancelled,
+        OccurrenceOutcome::Missed,
+        OccurrenceOutcome::Skipped,
     ];
 
     /// Returns the word for people.
     pub fn as_str(self) -> &'static str {
         match self {
-            Mark::Finished => "finished",
-            Mark::Failed => "failed",
-            Mark::Cancelled => "cancelled",
-            Mark::Missed => "missed",
-            Mark::Skipped => "skipped",
+            OccurrenceOutcome::Finished => "finished",
+            OccurrenceOutcome::Failed => "failed",
+            OccurrenceOutcome::Cancelled => "cancelled",
+            OccurrenceOutcome::Missed => "missed",
+            OccurrenceOutcome::Skipped => "skipped",
         }
     }
 }
@@ -52,21 +52,21 @@ impl Strip {
     pub const MARKS_MAX: u32 = 16;
 
     /// Adds a mark. The oldest one beyond the limit is forgotten.
-    pub fn push(&mut self, mark: Mark) {
+    pub fn push(&mut self, mark: OccurrenceOutcome) {
         self.0 = self.0 << 4 | mark as u64;
     }
 
     /// Returns the marks, newest first.
-    pub fn marks(self) -> impl Iterator<Item = Mark> {
+    pub fn outcomes(self) -> impl Iterator<Item = OccurrenceOutcome> {
         let bits = (0..Self::MARKS_MAX).map(move |n| self.0 >> (4 * n) & 0xf);
-        bits.map_while(|bits| Mark::ALL.into_iter().find(|mark| *mark as u64 == bits))
+        bits.map_while(|bits| OccurrenceOutcome::ALL.into_iter().find(|mark| *mark as u64 == bits))
     }
 
     /// Returns the number of failures since the newest success, as far as the strip reaches. Occurrences without a result of their own do
     /// not count.
     pub fn failures_in_a_row(self) -> u32 {
-        let since_success = self.marks().take_while(|mark| *mark != Mark::Finished);
-        since_success.filter(|mark| *mark == Mark::Failed).count() as u32
+        let since_success = self.outcomes().take_while(|mark| *mark != OccurrenceOutcome::Finished);
+        since_success.filter(|mark| *mark == OccurrenceOutcome::Failed).count() as u32
     }
 }
 
@@ -92,7 +92,7 @@ impl Recent {
     pub(crate) fn run_ended(&mut self, state: RunState, ran_ms: Option<u64>, now: Timestamp) {
         match state {
             RunState::Finished => {
-                self.strip.push(Mark::Finished);
+                self.strip.push(OccurrenceOutcome::Finished);
                 self.finished_at = Some(now);
                 self.failing_since = None;
                 if let Some(ran) = ran_ms {
@@ -100,17 +100,17 @@ impl Recent {
                 }
             }
             RunState::Failed => {
-                self.strip.push(Mark::Failed);
+                self.strip.push(OccurrenceOutcome::Failed);
                 self.failed_at = Some(now);
                 self.failing_since.get_or_insert(now);
             }
             // A cancelled run shows neither success nor failure.
-            _ => self.strip.push(Mark::Cancelled),
+            _ => self.strip.push(OccurrenceOutcome::Cancelled),
         }
     }
 
     /// Records occurrences without a run.
-    pub(crate) fn without_run(&mut self, mark: Mark, count: u64) {
+    pub(crate) fn without_run(&mut self, mark: OccurrenceOutcome, count: u64) {
         for _ in 0..count.min(Strip::MARKS_MAX.into()) {
             self.strip.push(mark);
         }
@@ -127,7 +127,8 @@ impl TaskStatus {
     /// Returns since when the task needs attention: its runs fail, or it had only one occurrence, which was missed. A dequeued task needs
     /// none.
     pub fn failing_since(&self) -> Option<Timestamp> {
-        let is_missed = self.state == TaskState::Failed && self.recent.strip.marks().next() == Some(Mark::Missed);
+        let is_missed =
+            self.state == TaskState::Failed && self.recent.strip.outcomes().next() == Some(OccurrenceOutcome::Missed);
         let since = self.recent.failing_since.or(self.ended_at.filter(|_| is_missed));
         since.filter(|_| self.state != TaskState::Terminated)
     }
@@ -137,7 +138,7 @@ impl TaskStatus {
 mod tests {
     use super::*;
 
-    fn strip(marks: &[Mark]) -> Strip {
+    fn strip(marks: &[OccurrenceOutcome]) -> Strip {
         let mut strip = Strip::default();
         marks.iter().for_each(|mark| strip.push(*mark));
         strip
@@ -145,17 +146,17 @@ mod tests {
 
     #[test]
     fn the_newest_marks_are_kept_in_order() {
-        assert_eq!(Strip::default().marks().count(), 0);
-        let mut marks: Vec<Mark> = Mark::ALL.into_iter().cycle().take(40).collect();
+        assert_eq!(Strip::default().outcomes().count(), 0);
+        let mut marks: Vec<OccurrenceOutcome> = OccurrenceOutcome::ALL.into_iter().cycle().take(40).collect();
         let strip = strip(&marks);
         marks.reverse();
         marks.truncate(16);
-        assert_eq!(strip.marks().collect::<Vec<_>>(), marks);
+        assert_eq!(strip.outcomes().collect::<Vec<_>>(), marks);
     }
 
     #[test]
     fn failures_are_counted_since_the_newest_success() {
-        use Mark::{Cancelled, Failed, Finished, Missed, Skipped};
+        use OccurrenceOutcome::{Cancelled, Failed, Finished, Missed, Skipped};
         for (marks, expected) in [
             (&[][..], 0),
             (&[Failed, Finished], 0),

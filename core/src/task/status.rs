@@ -1,6 +1,6 @@
 //! Queries on a task's status about its runs.
 
-use super::{NextRun, Overlap, ScheduleKind, Site, TaskState, TaskStatus};
+use super::{ExecutionSite, NextRun, Overlap, ScheduleKind, TaskState, TaskStatus};
 use crate::lease;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -39,8 +39,8 @@ impl Oldest {
 
 impl TaskStatus {
     /// Returns the bounds of the kept runs with an outcome. They exist at least while such runs do.
-    pub fn oldest_of(&mut self, outcome: TaskOutcome) -> &mut Option<Oldest> {
-        &mut self.oldest[usize::from(outcome == TaskOutcome::Failed)]
+    pub fn oldest_of(&mut self, outcome: RunOutcome) -> &mut Option<Oldest> {
+        &mut self.oldest[usize::from(outcome == RunOutcome::Failed)]
     }
 
     /// Returns when an ended task is deleted. One that was dequeued during a run stays until the run ends.
@@ -77,8 +77,8 @@ impl TaskStatus {
             _ => None,
         };
         self.policy.lease_ms.unwrap_or(match self.policy.site {
-            Site::Worker | Site::Remote => lease::SESSION_MS,
-            Site::Machine => lease::default_ms(period),
+            ExecutionSite::Worker | ExecutionSite::Remote => lease::SESSION_MS,
+            ExecutionSite::Machine => lease::default_ms(period),
         })
     }
 
@@ -105,7 +105,7 @@ impl TaskStatus {
 /// The index of ended runs that a run belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum TaskOutcome {
+pub enum RunOutcome {
     /// Finished runs.
     Finished = 1,
     /// Failed and terminated runs.

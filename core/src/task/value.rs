@@ -1,10 +1,10 @@
 //! Values of policies, and how they are read and written as text.
 
-use super::{Delivery, Group, Missed, Notify, NotifyOn, NotifyTo, Overlap, PolicyForm};
+use super::{Delivery, Group, MissedRunPolicy, Notify, NotifyEvent, NotifyTarget, Overlap, PolicyForm};
 use crate::lease;
 use crate::limits::{CATCH_UP_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_MAX, NOTIFY_URL_BYTES_MAX};
 use crate::schedule::{format_duration, parse_duration};
-use crate::text::{is_http_url, is_mail_address, is_name, shortened};
+use crate::text::{is_http_url, is_mail_address, is_name, truncate_for_message};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
@@ -21,7 +21,7 @@ pub(super) enum Value<'a> {
     Priority(&'a mut i8),
     /// A factor, stored in hundredths.
     Factor(&'a mut u32),
-    Missed(&'a mut Missed),
+    Missed(&'a mut MissedRunPolicy),
     Overlap(&'a mut Overlap),
     Delivery(&'a mut Option<Delivery>),
     /// A duration in the range of leases.
@@ -61,9 +61,9 @@ impl Value<'_> {
             Value::Number(number, _) => number.to_string(),
             Value::Priority(priority) => priority.to_string(),
             Value::Factor(percent) => (f64::from(*percent) / 100.0).to_string(),
-            Value::Missed(Missed::Skip) => "skip".to_owned(),
-            Value::Missed(Missed::Latest) => "latest".to_owned(),
-            Value::Missed(Missed::All { max }) => format!("all:{max}"),
+            Value::Missed(MissedRunPolicy::Skip) => "skip".to_owned(),
+            Value::Missed(MissedRunPolicy::Latest) => "latest".to_owned(),
+            Value::Missed(MissedRunPolicy::All { max }) => format!("all:{max}"),
             Value::Overlap(overlap) => word(*overlap).to_owned(),
             Value::Delivery(delivery) => return delivery.iter().map(|value| word(*value).to_owned()).collect(),
             Value::Lease(lease) => return lease.iter().copied().map(format_duration).collect(),
@@ -84,8 +84,8 @@ impl Value<'_> {
     ///
     /// # Errors
     /// Describes what is wrong with the text.
-    pub(super) fn read(self, text: &str) -> Result<(), String> {
-        let not = |expected: &str| format!("{:?} is not {expected}", shortened(text));
+    pub(super) fn parse(self, text: &str) -> Result<(), String> {
+        let not = |expected: &str| format!("{:?} is not {expected}", truncate_for_message(text));
         let duration = || parse_duration(text).ok().filter(|ms| *ms <= DURATION_MS_MAX);
         match self {
             Value::Duration(ms) => *ms = duration().ok_or_else(|| not("a duration of at most ten years"))?,
@@ -104,9 +104,9 @@ impl Value<'_> {
             Value::Missed(missed) => {
                 let max = text.strip_prefix("all:").and_then(|max| max.trim().parse().ok());
                 *missed = match (text, max) {
-                    ("skip", _) => Missed::Skip,
-                    ("latest", _) => Missed::Latest,
-                    (_, Some(max)) if (1..=CATCH_UP_MAX).contains(&max) => Missed::All { max },
+                    ("skip", _) => MissedRunPolicy::Skip,
+                    ("latest", _) => MissedRunPolicy::Latest,
+                    (_, Some(max)) if (1..=CATCH_UP_MAX).contains(&max) => MissedRunPolicy::All { max },
                     _ => return Err(not(&format!("skip, latest, or all:N with N from 1 to {CATCH_UP_MAX}"))),
                 };
             }
@@ -135,7 +135,10 @@ impl Value<'_> {
                     return Err(not("KEY=VALUE with names of at most 256 bytes"));
                 }
                 if labels.insert(label.to_owned(), value.to_owned()).is_some() {
-                    return Err(format!("{:?} has a label that is given twice", shortened(text)));
+                    return Err(format!(
+                        "{:?} has a label that is given twice",
+                        truncate_for_message(text)
+                    ));
                 }
                 if labels.len() > LABELS_MAX {
                     return Err(format!("more than {LABELS_MAX} labels are given"));
@@ -164,7 +167,10 @@ fn in_range<T: FromStr + PartialOrd + std::fmt::Display>(text: &str, range: &Ran
     let number = text.parse().ok().filter(|number| range.contains(number));
     number.ok_or_else(|| {
         let (from, to) = (range.start(), range.end());
-        format!("{:?} is not a whole number from {from} to {to}", shortened(text))
+        format!(
+            "{:?} is not a whole number from {from} to {to}",
+            truncate_for_message(text)
+        )
     })
 }
 
@@ -210,7 +216,7 @@ fn word<T: Word>(value: T) -> &'static str {
 fn one_of<T: Word>(text: &str) -> Result<T, String> {
     T::ALL.iter().find(|row| row.1 == text).map(|row| row.0).ok_or_else(|| {
         let known: Vec<&str> = T::ALL.iter().map(|row| row.1).collect();
-        format!("{:?} is not one of {}", shortened(text), known.join(", "))
+        format!("{:?} is not one of {}", truncate_for_message(text), known.join(", "))
     })
 }
 
@@ -221,11 +227,11 @@ impl std::fmt::Display for Notify {
     }
 }
 
-impl std::fmt::Display for NotifyTo {
+impl std::fmt::Display for NotifyTarget {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            NotifyTo::Webhook { url } => f.write_str(url),
-            NotifyTo::Mail { to } => write!(f, "mailto:{to}"),
+            NotifyTarget::Webhook { url } => f.write_str(url),
+            NotifyTarget::Mail { to } => write!(f, "mailto:{to}"),
         }
     }
 }
@@ -235,22 +241,27 @@ impl FromStr for Notify {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (event, to) = text.split_once('=').unwrap_or((text, ""));
-        let on = NotifyOn::ALL.into_iter().find(|on| on.as_str() == event.trim());
-        let events = NotifyOn::ALL.map(NotifyOn::as_str).join(", ");
+        let on = NotifyEvent::ALL.into_iter().find(|on| on.as_str() == event.trim());
+        let events = NotifyEvent::ALL.map(NotifyEvent::as_str).join(", ");
         let on = on.filter(|_| !to.is_empty());
-        let on = on.ok_or_else(|| format!("{:?} is not EVENT=TO with an event of {events}", shortened(text)))?;
+        let on = on.ok_or_else(|| {
+            format!(
+                "{:?} is not EVENT=TO with an event of {events}",
+                truncate_for_message(text)
+            )
+        })?;
         Ok(Self { on, to: to.parse()? })
     }
 }
 
-impl FromStr for NotifyTo {
+impl FromStr for NotifyTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let to = text.trim();
         match to.strip_prefix("mailto:") {
             Some(address) if is_mail_address(address) => Ok(Self::Mail { to: address.to_owned() }),
-            Some(address) => Err(format!("{:?} is not a mail address", shortened(address))),
+            Some(address) => Err(format!("{:?} is not a mail address", truncate_for_message(address))),
             None if is_http_url(to) && to.len() <= NOTIFY_URL_BYTES_MAX => {
                 let to = Self::Webhook { url: to.to_owned() };
                 to.signing_secrets()?;
@@ -258,7 +269,7 @@ impl FromStr for NotifyTo {
             }
             None => Err(format!(
                 "{:?} is not an http or https address of at most {NOTIFY_URL_BYTES_MAX} bytes, or mailto:",
-                shortened(to)
+                truncate_for_message(to)
             )),
         }
     }

@@ -2,7 +2,7 @@
 
 use super::commands::submit;
 use super::{KEY, State};
-use sched_core::access::{AuditLine, AuditOutcome, Principal, first_since, follow};
+use sched_core::access::{AuditLine, AuditOutcome, Principal, first_line_since, verify_hash_chain};
 use sched_core::call::Call;
 use sched_core::check::check_audit;
 use sched_core::codec::{Kind, decode, encode};
@@ -11,7 +11,7 @@ use sched_core::tables::{AuditHead, AuditLog, Change, Key, Meta, Table, View, re
 use sched_core::{Command, Item, Timestamp};
 
 fn log(state: &State) -> (Vec<AuditLine>, AuditHead) {
-    let (from, to) = Key::audit_from(AuditLog::Tasks, 0);
+    let (from, to) = Key::audit_range_from(AuditLog::Tasks, 0);
     let pairs = state.tables.scan(Table::Audit, &from, &to, 100).expect("readable");
     let lines = pairs
         .iter()
@@ -41,10 +41,10 @@ fn ten_lines() -> State {
 fn removed_and_changed_lines_are_detected() {
     let (lines, head) = log(&ten_lines());
     assert_eq!((lines.len(), head.next), (10, 10));
-    assert_eq!(follow([0; 32], &lines), Ok(head.hash));
+    assert_eq!(verify_hash_chain([0; 32], &lines), Ok(head.hash));
     // In two parts.
-    let middle = follow([0; 32], &lines[..4]).expect("unchanged");
-    assert_eq!(follow(middle, &lines[4..]), Ok(head.hash));
+    let middle = verify_hash_chain([0; 32], &lines[..4]).expect("unchanged");
+    assert_eq!(verify_hash_chain(middle, &lines[4..]), Ok(head.hash));
     let edits: [fn(&mut AuditLine); 9] = [
         |line| line.previous[31] ^= 1,
         |line| line.at = line.at.plus_millis(1),
@@ -59,12 +59,16 @@ fn removed_and_changed_lines_are_detected() {
     for position in 0..lines.len() {
         let mut shorter = lines.clone();
         shorter.remove(position);
-        assert_ne!(follow([0; 32], &shorter), Ok(head.hash), "without line {position}");
+        assert_ne!(
+            verify_hash_chain([0; 32], &shorter),
+            Ok(head.hash),
+            "without line {position}"
+        );
         for (number, edit) in edits.iter().enumerate() {
             let mut changed = lines.clone();
             edit(&mut changed[position]);
             assert_ne!(
-                follow([0; 32], &changed),
+                verify_hash_chain([0; 32], &changed),
                 Ok(head.hash),
                 "line {position}, edit {number}"
             );
@@ -134,7 +138,7 @@ fn the_first_line_since_a_time_is_found() {
     let state = ten_lines();
     let (_, head) = log(&state);
     for (at, expected) in [(0, 0), (1000, 0), (1001, 1), (5000, 4), (10_000, 9), (10_001, 10)] {
-        let found = first_since(&state.tables, AuditLog::Tasks, &head, Timestamp::from_millis(at));
+        let found = first_line_since(&state.tables, AuditLog::Tasks, &head, Timestamp::from_millis(at));
         assert_eq!(found, Ok(expected), "{at}");
     }
 }

@@ -1,6 +1,6 @@
 //! An example of the command behind each call.
 
-use sched_core::access::{AllowList, Exchange, NamespaceRules, NewToken, Rights, Role, SealedValue};
+use sched_core::access::{AllowList, ExchangeTerms, NamespaceRules, NewToken, Rights, Role, SealedValue};
 use sched_core::calendar::CalendarSpec;
 use sched_core::call::Call;
 use sched_core::command::{AccessChange, Resolution};
@@ -126,8 +126,8 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         Call::CreateToken => access(AccessChange::CreateToken(NewToken {
             name,
             hash: [0; 32],
-            rights: Rights::of(Role::Viewer),
-            exchange: Some(Exchange {
+            rights: Rights::from_role(Role::Viewer),
+            exchange: Some(ExchangeTerms {
                 uses_left: 1,
                 lifetime_ms: None,
             }),

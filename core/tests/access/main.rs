@@ -43,7 +43,7 @@ impl State {
 
     /// Creates a token and returns its principal.
     fn token(&mut self, role: Role, namespaces: AllowList, lifetime_ms: Option<u64>) -> Principal {
-        let mut rights = Rights::of(role);
+        let mut rights = Rights::from_role(role);
         rights.namespaces = namespaces;
         let token = NewToken {
             name: "ann".into(),

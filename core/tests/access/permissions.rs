@@ -54,7 +54,7 @@ fn each_call_of_the_proto_files_has_a_permission() {
     );
     let mut served = BTreeSet::new();
     for name in services.into_values().flatten() {
-        let call = Call::of(&name).unwrap_or_else(|| panic!("{name} is missing in core/src/call.rs"));
+        let call = Call::from_name(&name).unwrap_or_else(|| panic!("{name} is missing in core/src/call.rs"));
         assert!(call.permission().is_some(), "{name} has no permission");
         served.insert(call);
     }
@@ -64,7 +64,7 @@ fn each_call_of_the_proto_files_has_a_permission() {
         BTreeSet::from(WITHOUT_SERVICE),
         "calls without a service"
     );
-    assert_eq!(Call::of("Internal"), None);
+    assert_eq!(Call::from_name("Internal"), None);
 }
 
 /// The documentation has the same table: a role, its calls, and those that also need access to all namespaces.
@@ -80,7 +80,7 @@ fn the_documentation_names_the_calls_of_each_role() {
     for (role, calls) in rows {
         for (column, names) in calls.into_iter().enumerate() {
             for name in names.split([' ', ',']).filter(|name| !name.is_empty()) {
-                let call = Call::of(name).unwrap_or_else(|| panic!("{name:?} is not a call"));
+                let call = Call::from_name(name).unwrap_or_else(|| panic!("{name:?} is not a call"));
                 assert!(documented.insert((call, role, column == 1)), "{name} is named twice");
             }
         }
@@ -141,7 +141,11 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
     assert!(state.one(KEY, trigger).is_ok());
     let mut counts = BTreeMap::new();
     for role in [Role::Viewer, Role::Submitter, Role::Operator, Role::Admin, Role::Worker] {
-        for namespaces in [AllowList::ANY, AllowList::of(["shop"]), AllowList::of(["office"])] {
+        for namespaces in [
+            AllowList::ANY,
+            AllowList::from_names(["shop"]),
+            AllowList::from_names(["office"]),
+        ] {
             if role == Role::Admin && !namespaces.is_any() {
                 continue;
             }
@@ -152,8 +156,8 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                 let has_role = needed.is_some_and(|needed| role.includes(needed.role));
                 let is_allowed = has_role && (namespaces.is_any() || needed.is_some_and(|needed| !needed.everywhere));
                 let context = format!("{call:?} by {role} in {namespaces}");
-                assert_eq!(access.allows(call, None).is_ok(), is_allowed, "{context}");
-                let in_shop = access.allows(call, Some("shop")).is_ok();
+                assert_eq!(access.check_call(call, None).is_ok(), is_allowed, "{context}");
+                let in_shop = access.check_call(call, Some("shop")).is_ok();
                 assert_eq!(in_shop, is_allowed && namespaces.allows("shop"), "{context}");
                 let Some(asked) = command(call, "shop", 1) else {
                     continue;

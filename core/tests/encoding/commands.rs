@@ -236,7 +236,7 @@ pub(super) fn commands() -> Vec<Command> {
         },
         Command::Burst { has_more: true },
         Command::AssignSubmitted {
-            session: SessionId(Token { index: 3, position: 1 }),
+            session: SessionId(AttemptToken { index: 3, position: 1 }),
         },
     ]
     .into_iter()

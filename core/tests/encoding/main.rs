@@ -12,29 +12,29 @@ mod commands;
 
 use commands::commands;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken, Principal, Refusal,
-    Rights, Role, SealedValue, Secret, Trust,
+    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, ExchangeTerms, Namespace, NamespaceRules,
+    NewToken, Principal, Refusal, Rights, Role, SealedValue, Secret,
 };
 use sched_core::call::Call;
 use sched_core::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::command::{
-    AccessChange, AssignItem, ClosedRange, DrainItem, FireItem, MissedRange, Remembered, Reply, Resolution,
-    SpoolAction, SpoolOp,
+    AccessChange, AssignItem, ClosedRange, DrainItem, FireItem, MissedRange, Reply, Resolution, SpoolAction, SpoolOp,
+    StoredReply,
 };
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
-use sched_core::minute::Minute;
+use sched_core::minute::MinuteTotals;
 use sched_core::notice::{Alarm, Event, Notice};
-use sched_core::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Occurrence, Run, RunResult, RunState, Verdict};
-use sched_core::schedule::{Bounds, DstPolicy, Ending, Jitter, OnClosed, Schedule};
-use sched_core::session::{Disposition, Drained, JournalPosition, Session};
+use sched_core::run::{Attempt, AttemptEnd, LedgerFact, LedgerLine, Run, RunOrigin, RunResult, RunState, Verdict};
+use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
+use sched_core::session::{Disposition, DrainedWorker, JournalPosition, Session};
 use sched_core::tables::{AuditHead, Burst, ClockReset, GroupCapacity, Meta};
 use sched_core::task::{
-    Delivery, EncodedAction, Mark, NextRun, NotifyOn, NotifyTo, Pause, Policy, PolicySpec, Recent, ScheduleKind, Site,
-    Strip, Task, TaskSpec, TaskState, TaskStatus,
+    Delivery, EncodedAction, ExecutionSite, NextRun, NotifyEvent, NotifyTarget, OccurrenceOutcome, Pause, Policy,
+    PolicySpec, Recent, ScheduleKind, Strip, Task, TaskSpec, TaskState, TaskStatus,
 };
 use sched_core::trace::TraceContext;
-use sched_core::{Command, Entry, Item, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp, Token};
+use sched_core::{AttemptToken, Command, Entry, Item, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,11 +49,11 @@ const RUN: RunId = RunId {
     task: TaskId(42),
     number: 3,
 };
-const TOKEN: Token = Token {
+const TOKEN: AttemptToken = AttemptToken {
     index: 1000,
     position: 7,
 };
-const SESSION: SessionId = SessionId(Token {
+const SESSION: SessionId = SessionId(AttemptToken {
     index: 900,
     position: 1,
 });
@@ -87,7 +87,7 @@ fn spec() -> TaskSpec {
     let action = EncodedAction {
         queue: Some("images".into()),
         delivery: Delivery::AtMostOnce,
-        site: Site::Machine,
+        site: ExecutionSite::Machine,
         bytes: vec![1, 2],
     };
     let schedule = Schedule::Cron {
@@ -100,14 +100,14 @@ fn spec() -> TaskSpec {
         labels: BTreeMap::from([("app".into(), "db".into())]),
         owner: "ops".into(),
         description: "nightly".into(),
-        policy: PolicySpec::read(pairs).expect("acceptable"),
+        policy: PolicySpec::parse(pairs).expect("acceptable"),
         bounds: bounds(),
         ..TaskSpec::new(schedule, action)
     }
 }
 
 fn policy() -> Policy {
-    spec().settle(&Policy::default()).expect("acceptable")
+    spec().resolve_policy(&Policy::default()).expect("acceptable")
 }
 
 fn bounds() -> Bounds {
@@ -118,7 +118,7 @@ fn bounds() -> Bounds {
         count: Some(4),
         jitter: Some(Jitter { ms: 5, seed: 6 }),
         calendars: vec!["holidays".into()],
-        on_closed: OnClosed::Before,
+        on_closed: ClosedTimePolicy::Before,
     }
 }
 
@@ -132,7 +132,7 @@ fn status() -> TaskStatus {
         namespace: "default".into(),
         occurrences: 5,
         waits_for: vec![TaskId(3)],
-        waits_on: Ending::Any,
+        waits_on: RequiredOutcome::Any,
         fail_reason: Some("d".into()),
         to_follow: 1,
         dependents: 2,
@@ -169,7 +169,7 @@ fn status() -> TaskStatus {
 
 fn recent() -> Recent {
     let mut strip = Strip::default();
-    Mark::ALL.into_iter().for_each(|mark| strip.push(mark));
+    OccurrenceOutcome::ALL.into_iter().for_each(|mark| strip.push(mark));
     Recent {
         strip,
         finished_at: Some(t(1)),
@@ -184,7 +184,7 @@ fn run() -> Run {
     Run {
         id: RUN,
         generation: 9,
-        occurrence: Occurrence::Manual(Some(RequestKey::Caller {
+        occurrence: RunOrigin::Manual(Some(RequestKey::Caller {
             namespace: "default".into(),
             key: "k".into(),
         })),
@@ -232,8 +232,8 @@ fn run() -> Run {
     }
 }
 
-fn minute() -> Minute {
-    Minute {
+fn minute() -> MinuteTotals {
+    MinuteTotals {
         started: std::array::from_fn(|n| n as u32),
         finished: 1,
         failed: 2,
@@ -284,7 +284,7 @@ fn alarm() -> Alarm {
     }
 }
 
-const EXCHANGE: Exchange = Exchange {
+const EXCHANGE: ExchangeTerms = ExchangeTerms {
     uses_left: 1,
     lifetime_ms: Some(2),
 };
@@ -292,22 +292,22 @@ const EXCHANGE: Exchange = Exchange {
 fn rights() -> Rights {
     Rights {
         role: Role::Worker,
-        namespaces: AllowList::of(["default"]),
-        workers: AllowList::of(["img-"]),
-        queues: AllowList::of(["images"]),
-        labels: AllowList::of(["gpu"]),
+        namespaces: AllowList::from_names(["default"]),
+        workers: AllowList::from_names(["img-"]),
+        queues: AllowList::from_names(["images"]),
+        labels: AllowList::from_names(["gpu"]),
     }
 }
 
 fn rules() -> NamespaceRules {
     NamespaceRules {
-        actions: AllowList::of(["http"]),
-        users: AllowList::of(["www"]),
+        actions: AllowList::from_names(["http"]),
+        users: AllowList::from_names(["www"]),
         programs: AllowList::ANY,
         http: Some("public, 10.0.0.0/8, fc00::/7".parse().expect("a rule")),
-        mail_domains: AllowList::of(["example.org"]),
+        mail_domains: AllowList::from_names(["example.org"]),
         tasks_max: Some(100),
-        images: AllowList::of(["ghcr.io/acme/"]),
+        images: AllowList::from_names(["ghcr.io/acme/"]),
     }
 }
 
@@ -407,12 +407,12 @@ fn encodings_match_the_golden_files() {
             position: Some(POSITION),
             opening: 8,
             principal: Principal::Token(7),
-            namespaces: AllowList::of(["default"]),
+            namespaces: AllowList::from_names(["default"]),
         },
     );
     golden(
         Kind::Reply,
-        &Remembered {
+        &StoredReply {
             call: Call::Move,
             content: 5,
             reply: Reply::Session {
@@ -474,7 +474,7 @@ fn encodings_match_the_golden_files() {
     golden(Kind::NameEntry, &TaskId(7));
     golden(Kind::WorkerEntry, &SESSION);
     golden(Kind::JournalEntry, &SESSION);
-    let drained = Drained {
+    let drained = DrainedWorker {
         worker: "w".into(),
         since: t(1),
         by: "ops".into(),
@@ -482,7 +482,7 @@ fn encodings_match_the_golden_files() {
     };
     golden(Kind::Drained, &drained);
     let event = Event::Run {
-        on: NotifyOn::Failure,
+        on: NotifyEvent::Failure,
         run: RUN,
         state: RunState::Failed,
         reason: "r".into(),
@@ -492,7 +492,7 @@ fn encodings_match_the_golden_files() {
         ended_at: Some(t(2)),
     };
     let notice = Notice {
-        to: NotifyTo::Webhook { url: "http://x".into() },
+        to: NotifyTarget::Webhook { url: "http://x".into() },
         namespace: "default".into(),
         at: t(3),
         event,
@@ -524,12 +524,12 @@ fn encodings_of_access_records_match_the_golden_files() {
     let secret = Secret {
         version: 2,
         value: sealed(),
-        hosts: AllowList::of(["api.example.org"]),
+        hosts: AllowList::from_names(["api.example.org"]),
         changed_at: t(7),
         by: "ann".into(),
     };
     golden(Kind::Secret, &secret);
-    let trust = Trust {
+    let trust = ClusterKeyRecord {
         keys: BTreeMap::from([(0, [1; 16]), (1, [2; 16])]),
         stored_by: BTreeSet::from([NodeId(7)]),
         invalid: vec![[3; 16]],

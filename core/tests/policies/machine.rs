@@ -7,8 +7,8 @@ use sched_core::plan::plan_fire;
 use sched_core::run::{LedgerFact, LedgerLine, Run, RunResult, RunState, Verdict};
 use sched_core::schedule::{Calendars, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::tables::{Key, MemTables, Table, View, read_record};
-use sched_core::task::{EncodedAction, Missed, NextRun, Overlap, Policy, TaskSpec, TaskStatus};
-use sched_core::{Command, Effect, Item, Reply, RunId, SessionId, TaskId, Timestamp, Token};
+use sched_core::task::{EncodedAction, MissedRunPolicy, NextRun, Overlap, Policy, TaskSpec, TaskStatus};
+use sched_core::{AttemptToken, Command, Effect, Item, Reply, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 const TASK: TaskId = TaskId(1);
@@ -27,13 +27,13 @@ pub(crate) struct Machine {
     length: i64,
     session: SessionId,
     /// End time and token of each run on the worker.
-    running: BTreeMap<RunId, (i64, Token)>,
+    running: BTreeMap<RunId, (i64, AttemptToken)>,
     started: BTreeMap<i64, i64>,
-    killed: Vec<(RunId, Token)>,
+    killed: Vec<(RunId, AttemptToken)>,
 }
 
 impl Machine {
-    pub(crate) fn new(missed: Missed, overlap: Overlap, length: i64) -> Self {
+    pub(crate) fn new(missed: MissedRunPolicy, overlap: Overlap, length: i64) -> Self {
         let schedule = Schedule::Every {
             every_ms: INTERVAL as u64,
             anchor: Timestamp::EPOCH,
@@ -96,7 +96,7 @@ impl Machine {
         outcome.reply.expect("accepted")
     }
 
-    fn complete(&mut self, now: i64, run: RunId, token: Token, verdict: Verdict) {
+    fn complete(&mut self, now: i64, run: RunId, token: AttemptToken, verdict: Verdict) {
         self.running.remove(&run);
         let at = Timestamp::from_millis(now);
         let result = RunResult {
@@ -119,7 +119,7 @@ impl Machine {
     }
 
     fn runs(&self) -> Vec<Run> {
-        let (from, to) = Key::runs_of(TASK, 0);
+        let (from, to) = Key::task_runs_range(TASK, 0);
         let rows = self.tables.scan(Table::Runs, &from, &to, 100_000).expect("readable");
         rows.iter()
             .map(|(_, value)| decode(Kind::Run, value).expect("a run"))
@@ -164,7 +164,7 @@ impl Machine {
 
 impl World for Machine {
     fn step(&mut self, now: i64, leader_since: i64) {
-        let over: Vec<(RunId, Token)> = self
+        let over: Vec<(RunId, AttemptToken)> = self
             .running
             .iter()
             .filter(|(_, (end, _))| *end <= now)
@@ -186,7 +186,7 @@ impl World for Machine {
             let at = run.scheduled_at.as_millis();
             outcome.runs.insert(at, self.started.get(&at).copied());
         }
-        let (from, to) = Key::ledger_of(TASK, 0);
+        let (from, to) = Key::ledger_range(TASK, 0);
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 100_000).expect("readable") {
             let line: LedgerLine = decode(Kind::LedgerLine, &value).expect("a line");
             match line.fact {

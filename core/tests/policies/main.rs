@@ -12,7 +12,7 @@ mod model;
 
 use machine::Machine;
 use model::Model;
-use sched_core::task::{Missed, Overlap};
+use sched_core::task::{MissedRunPolicy, Overlap};
 use std::collections::BTreeMap;
 
 /// Time between occurrences, in milliseconds like all times here.
@@ -60,10 +60,10 @@ fn live(mut world: impl World, outage: i64) -> Outcome {
 #[test]
 fn every_combination_is_as_the_model_says() {
     let missed = [
-        Missed::Skip,
-        Missed::Latest,
-        Missed::All { max: 1 },
-        Missed::All { max: 3 },
+        MissedRunPolicy::Skip,
+        MissedRunPolicy::Latest,
+        MissedRunPolicy::All { max: 1 },
+        MissedRunPolicy::All { max: 3 },
     ];
     let overlaps = [
         Overlap::Allow,

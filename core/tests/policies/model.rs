@@ -1,14 +1,14 @@
 //! The expected outcome, as documented.
 
 use crate::{GRACE, INTERVAL, Outcome, World};
-use sched_core::task::{Missed, Overlap};
+use sched_core::task::{MissedRunPolicy, Overlap};
 use std::collections::VecDeque;
 
 /// Below this age, an occurrence is late, not missed.
 const LATE: i64 = 15_000;
 
 pub(crate) struct Model {
-    missed: Missed,
+    missed: MissedRunPolicy,
     overlap: Overlap,
     length: i64,
     /// End time of each live run.
@@ -24,7 +24,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    pub(crate) fn new(missed: Missed, overlap: Overlap, length: i64) -> Self {
+    pub(crate) fn new(missed: MissedRunPolicy, overlap: Overlap, length: i64) -> Self {
         Self {
             missed,
             overlap,
@@ -48,9 +48,9 @@ impl Model {
     fn caught_up(&self, old: &[i64], none_is_fresh: bool, now: i64) -> Vec<i64> {
         let in_grace: Vec<i64> = old.iter().copied().filter(|at| now - at <= GRACE).collect();
         let want = match self.missed {
-            Missed::Skip => 0,
-            Missed::Latest => usize::from(none_is_fresh),
-            Missed::All { max } => max as usize,
+            MissedRunPolicy::Skip => 0,
+            MissedRunPolicy::Latest => usize::from(none_is_fresh),
+            MissedRunPolicy::All { max } => max as usize,
         };
         in_grace[in_grace.len().saturating_sub(want)..].to_vec()
     }

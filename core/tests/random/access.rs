@@ -2,7 +2,7 @@
 
 use super::World;
 use sched_core::access::{
-    AllowList, Exchange, NamespaceRules, NewToken, Principal, Refusal, Rights, Role, SealedValue, Trust,
+    AllowList, ClusterKeyRecord, ExchangeTerms, NamespaceRules, NewToken, Principal, Refusal, Rights, Role, SealedValue,
 };
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -12,7 +12,7 @@ use sched_core::{Command, Item, NodeId, Outcome, Reject};
 
 impl World {
     fn epoch(&self) -> u32 {
-        let trust: Option<Trust> = read_record(&self.tables, &Key::Trust, Kind::Trust).expect("readable");
+        let trust: Option<ClusterKeyRecord> = read_record(&self.tables, &Key::Trust, Kind::Trust).expect("readable");
         trust.unwrap_or_default().epoch()
     }
 
@@ -30,23 +30,23 @@ impl World {
     fn namespaces(&mut self) -> AllowList {
         let lists = [
             AllowList::ANY,
-            AllowList::of(["default"]),
-            AllowList::of(["default", "shop"]),
+            AllowList::from_names(["default"]),
+            AllowList::from_names(["default", "shop"]),
         ];
         self.rng.pick(&lists).expect("not empty")
     }
 
     fn token(&mut self) -> NewToken {
-        let mut rights = Rights::of(self.rng.pick(&Role::ALL).expect("not empty"));
+        let mut rights = Rights::from_role(self.rng.pick(&Role::ALL).expect("not empty"));
         rights.namespaces = self.namespaces();
         if self.rng.one_in(4) {
-            rights.queues = AllowList::of(["q0"]);
+            rights.queues = AllowList::from_names(["q0"]);
         }
         NewToken {
             name: "ann".into(),
             hash: [0; 32],
             rights,
-            exchange: self.rng.one_in(3).then_some(Exchange {
+            exchange: self.rng.one_in(3).then_some(ExchangeTerms {
                 uses_left: 1,
                 lifetime_ms: Some(5000),
             }),

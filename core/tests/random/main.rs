@@ -21,9 +21,11 @@ use sched_core::command::{AssignItem, ClosedRange, DrainItem, FireItem, MissedRa
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::run::Run;
-use sched_core::schedule::{Bounds, Ending, Schedule, parse_duration};
-use sched_core::tables::{Key, MemTables, Meta, Staged, Table, View, decode_run, decode_task, decode_u64, read_record};
-use sched_core::task::{EncodedAction, NextRun, POLICIES, Policy, PolicySpec, Site, TaskSpec, TaskStatus};
+use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
+use sched_core::tables::{
+    Key, MemTables, Meta, StagedView, Table, View, decode_run, decode_task, decode_u64, read_record,
+};
+use sched_core::task::{EncodedAction, ExecutionSite, NextRun, POLICIES, Policy, PolicySpec, TaskSpec, TaskStatus};
 use sched_core::{Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +43,7 @@ struct World {
 const END: [u8; 64] = [0xff; 64];
 
 fn settled(spec: &TaskSpec) -> Box<Policy> {
-    Box::new(spec.settle(&Policy::default()).expect("acceptable"))
+    Box::new(spec.resolve_policy(&Policy::default()).expect("acceptable"))
 }
 
 impl World {
@@ -100,7 +102,7 @@ impl World {
                 parents: (0..=parents).map(|_| self.task_ref()).collect(),
                 on: self
                     .rng
-                    .pick(&[Ending::Success, Ending::Failure, Ending::Any])
+                    .pick(&[RequiredOutcome::Success, RequiredOutcome::Failure, RequiredOutcome::Any])
                     .expect("not empty"),
             },
             0 => Schedule::Now,
@@ -145,7 +147,7 @@ impl World {
         };
         let action = EncodedAction {
             queue: Some(format!("q{}", self.rng.below(2))),
-            site: [Site::Worker, Site::Machine, Site::Remote][self.rng.below(3) as usize],
+            site: [ExecutionSite::Worker, ExecutionSite::Machine, ExecutionSite::Remote][self.rng.below(3) as usize],
             ..EncodedAction::default()
         };
         TaskSpec {
@@ -494,14 +496,14 @@ impl World {
 }
 
 fn step(tables: &mut MemTables, checker: &mut Checker, entries: &[(Position, Entry)]) -> Vec<sched_core::Outcome> {
-    let mut staged = Staged::new(&*tables);
+    let mut staged = StagedView::new(&*tables);
     let mut outcomes = Vec::new();
     for (position, entry) in entries {
         outcomes.extend(apply_entry(&mut staged, *position, entry).expect("no fault in memory"));
     }
     let changes = staged.into_changes();
     for change in changes {
-        checker.take(tables, &change).expect("readable");
+        checker.apply_change(tables, &change).expect("readable");
         tables.write(vec![change]);
     }
     outcomes

@@ -7,22 +7,22 @@ use sched_core::command::Command;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::{JournalPosition, Session};
 use sched_core::tables::{Key, read_record};
-use sched_core::{RunId, SessionId, Timestamp, Token};
+use sched_core::{AttemptToken, RunId, SessionId, Timestamp};
 use std::collections::BTreeMap;
 
 impl World {
     /// Returns a current attempt most of the time, sometimes an old or invented one.
-    pub(super) fn attempt(&mut self) -> (RunId, Token, SessionId) {
+    pub(super) fn attempt(&mut self) -> (RunId, AttemptToken, SessionId) {
         let runs = self.runs();
-        let held: Vec<(RunId, Token, SessionId)> = runs
+        let held: Vec<(RunId, AttemptToken, SessionId)> = runs
             .iter()
             .filter_map(|run| run.state.holder().map(|(t, s)| (run.id, t, s)))
             .collect();
-        let old: Vec<(RunId, Token)> = runs
+        let old: Vec<(RunId, AttemptToken)> = runs
             .iter()
             .flat_map(|run| run.attempts.iter().map(|a| (run.id, a.token)))
             .collect();
-        let invented = SessionId(Token {
+        let invented = SessionId(AttemptToken {
             index: self.rng.below(50),
             position: 0,
         });
@@ -65,7 +65,7 @@ impl World {
     }
 
     /// Returns a session and its newest opening.
-    pub(super) fn opening(&mut self) -> (SessionId, Token) {
+    pub(super) fn opening(&mut self) -> (SessionId, AttemptToken) {
         let session = self.session();
         let record: Option<Session> =
             read_record(&self.tables, &Key::Session(session), Kind::Session).expect("readable");

@@ -2,7 +2,7 @@
 
 use crate::support::{after, at_second, compile, compiled, cron, cron_in, second, shown, t};
 use chrono::DateTime;
-use sched_core::schedule::{DstPolicy, Next};
+use sched_core::schedule::{DstPolicy, NextOccurrence};
 use std::str::FromStr as _;
 
 #[test]
@@ -185,11 +185,15 @@ fn years_end() {
     for dst in DstPolicy::ALL.map(|(dst, _)| dst) {
         let recurrence = compiled(&cron_in("0 */30 * * * ? 2026", "Europe/Zurich", dst));
         let last = t("2026-12-31T22:30:00Z");
-        assert_eq!(recurrence.next_after(last.plus_millis(-1)), Next::At(last), "{dst:?}");
-        assert_eq!(recurrence.next_after(last), Next::Exhausted, "{dst:?}");
+        assert_eq!(
+            recurrence.next_after(last.plus_millis(-1)),
+            NextOccurrence::At(last),
+            "{dst:?}"
+        );
+        assert_eq!(recurrence.next_after(last), NextOccurrence::Exhausted, "{dst:?}");
         assert_eq!(
             recurrence.next_after(t("2500-01-01T00:00:00Z")),
-            Next::Exhausted,
+            NextOccurrence::Exhausted,
             "{dst:?}"
         );
     }

@@ -2,7 +2,7 @@
 
 use crate::support::{Bundled, Rng, after, at_second, compiled, cron_in, rrule_in, second, seeds, shown, stride, t};
 use jiff::tz::TimeZone;
-use sched_core::schedule::{DstPolicy, Fold, Gap, Next, Recurrence, Zones as _};
+use sched_core::schedule::{DstPolicy, Fold, Gap, NextOccurrence, Recurrence, Zones as _};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ZONES: [&str; 44] = [
@@ -273,7 +273,7 @@ fn rules_in_gaps_and_folds() {
             if rule.contains("UNTIL") || rule.contains("COUNT") {
                 assert_eq!(
                     recurrence.next_after(found[found.len() - 1]),
-                    Next::Exhausted,
+                    NextOccurrence::Exhausted,
                     "{rule} {dst:?}"
                 );
             }
@@ -359,7 +359,7 @@ fn changes(zone: &TimeZone) -> Vec<i64> {
 fn walk(recurrence: &Recurrence, from: i64, to: i64) -> Vec<i64> {
     let mut found = Vec::new();
     let mut at = at_second(from * 60);
-    while let Next::At(next) = recurrence.next_after(at) {
+    while let NextOccurrence::At(next) = recurrence.next_after(at) {
         assert!(next > at, "{next} is not after {at}");
         if second(next) > to * 60 {
             break;
@@ -498,7 +498,7 @@ fn every_day_from_1970_to_2100() {
         let recurrence = compiled(&cron_in("30 2 * * *", name, DstPolicy::Shift));
         let (mut days, mut shifted) = (0, 0);
         let mut at = at_second(0);
-        while let Next::At(next) = recurrence.next_after(at)
+        while let NextOccurrence::At(next) = recurrence.next_after(at)
             && second(next) < 4_102_444_800
         {
             assert!(next > at, "{name}: {next} is not after {at}");

@@ -3,7 +3,9 @@
 use crate::support::{Bundled, compile, compiled, cron, cron_in, rrule, rrule_in, t};
 use sched_core::Timestamp;
 use sched_core::ids::{TaskId, TaskRef};
-use sched_core::schedule::{Clock, DstPolicy, Ending, Fold, Gap, Schedule, explain, skipped_months};
+use sched_core::schedule::{
+    ClockBehavior, DstPolicy, Fold, Gap, RequiredOutcome, Schedule, describe_skipped_months, explain,
+};
 
 /// A Thursday.
 const START: &str = "2026-01-15T10:30:40Z";
@@ -227,7 +229,7 @@ fn other_forms_in_words() {
         (
             Schedule::After {
                 parents: vec![TaskRef::Id(TaskId(42)), TaskRef::Id(TaskId(7))],
-                on: Ending::Failure,
+                on: RequiredOutcome::Failure,
                 each: false,
             },
             "once, when all of these have failed: task 42, task 7",
@@ -235,7 +237,7 @@ fn other_forms_in_words() {
         (
             Schedule::After {
                 parents: vec![TaskRef::Id(TaskId(42)), TaskRef::Id(TaskId(7))],
-                on: Ending::Success,
+                on: RequiredOutcome::Success,
                 each: true,
             },
             "after each run of task 42 or task 7 that succeeds",
@@ -287,7 +289,7 @@ fn skipped_months_and_years_are_named() {
         (rrule("FREQ=MONTHLY", START), None),
         (Schedule::Manual, None),
     ] {
-        let found = skipped_months(&schedule, "", &Bundled::new());
+        let found = describe_skipped_months(&schedule, "", &Bundled::new());
         assert_eq!(found.as_deref(), expected, "{schedule}");
     }
     assert_eq!(
@@ -418,13 +420,13 @@ fn searches_match_the_described_clock_changes() {
 #[test]
 fn effects_of_clock_changes() {
     for (expr, zone, expected) in [
-        ("30 2 * * *", "Europe/Berlin", Clock::Wall),
-        ("30 * * * *", "Europe/Berlin", Clock::Absolute),
-        ("@every 1h", "Europe/Berlin", Clock::Untouched),
-        ("30 2 * * *", "UTC", Clock::Untouched),
-        ("30 2 * * *", "Asia/Tokyo", Clock::Untouched),
+        ("30 2 * * *", "Europe/Berlin", ClockBehavior::Wall),
+        ("30 * * * *", "Europe/Berlin", ClockBehavior::Absolute),
+        ("@every 1h", "Europe/Berlin", ClockBehavior::Untouched),
+        ("30 2 * * *", "UTC", ClockBehavior::Untouched),
+        ("30 2 * * *", "Asia/Tokyo", ClockBehavior::Untouched),
     ] {
         let recurrence = compiled(&cron_in(expr, zone, DstPolicy::Shift));
-        assert_eq!(recurrence.clock(t(FROM), t(TO)), expected, "{expr} {zone}");
+        assert_eq!(recurrence.clock_behavior(t(FROM), t(TO)), expected, "{expr} {zone}");
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::support::{after, compile, compiled, cron_in, rrule, rrule_in, shown, t};
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, Next, Schedule};
+use sched_core::schedule::{DstPolicy, NextOccurrence, Schedule};
 
 fn every(every_ms: u64, anchor: Timestamp) -> Schedule {
     Schedule::Every { every_ms, anchor }
@@ -59,11 +59,15 @@ fn one_shots() {
     let now = t("2026-01-01T00:00:00Z");
     let late = t("2025-01-01T00:00:00Z");
     let table = [
-        (Schedule::Now, Next::At(now), false),
-        (Schedule::In { delay_ms: 1500 }, Next::At(now.plus_millis(1500)), false),
-        (Schedule::At(late), Next::At(late), false),
-        (Schedule::Manual, Next::Exhausted, false),
-        (every(60_000, Timestamp::EPOCH), Next::At(now), true),
+        (Schedule::Now, NextOccurrence::At(now), false),
+        (
+            Schedule::In { delay_ms: 1500 },
+            NextOccurrence::At(now.plus_millis(1500)),
+            false,
+        ),
+        (Schedule::At(late), NextOccurrence::At(late), false),
+        (Schedule::Manual, NextOccurrence::Exhausted, false),
+        (every(60_000, Timestamp::EPOCH), NextOccurrence::At(now), true),
     ];
     for (schedule, first, periodic) in table {
         let recurrence = compiled(&schedule);
@@ -71,23 +75,29 @@ fn one_shots() {
         assert_eq!(recurrence.is_periodic(), periodic, "{schedule}");
         assert_eq!(schedule.is_periodic(), periodic, "{schedule}");
     }
-    assert_eq!(compiled(&Schedule::At(now)).next_after(now), Next::Exhausted);
-    assert_eq!(compiled(&Schedule::At(now)).next_after(late), Next::At(now));
+    assert_eq!(compiled(&Schedule::At(now)).next_after(now), NextOccurrence::Exhausted);
+    assert_eq!(compiled(&Schedule::At(now)).next_after(late), NextOccurrence::At(now));
     let alarm = Schedule::Before {
         event: now,
         before_ms: 1500,
     };
-    assert_eq!(compiled(&alarm).first_from(now), Next::At(now.plus_millis(-1500)));
-    assert_eq!(compiled(&alarm).next_after(now.plus_millis(-1500)), Next::Exhausted);
     assert_eq!(
-        Schedule::In { delay_ms: 5 }.resolved(now),
+        compiled(&alarm).first_from(now),
+        NextOccurrence::At(now.plus_millis(-1500))
+    );
+    assert_eq!(
+        compiled(&alarm).next_after(now.plus_millis(-1500)),
+        NextOccurrence::Exhausted
+    );
+    assert_eq!(
+        Schedule::In { delay_ms: 5 }.resolve_delay(now),
         Schedule::At(now.plus_millis(5))
     );
-    assert_eq!(Schedule::Now.resolved(now), Schedule::Now);
-    assert_eq!(Schedule::Manual.resolved(now), Schedule::Manual);
+    assert_eq!(Schedule::Now.resolve_delay(now), Schedule::Now);
+    assert_eq!(Schedule::Manual.resolve_delay(now), Schedule::Manual);
     assert_eq!(
         compiled(&Schedule::In { delay_ms: u64::MAX }).first_from(now),
-        Next::At(Timestamp::MAX)
+        NextOccurrence::At(Timestamp::MAX)
     );
 }
 
@@ -95,13 +105,16 @@ fn one_shots() {
 fn every_counts_from_its_anchor() {
     let anchor = t("2026-01-01T00:00:07.500Z");
     let recurrence = compiled(&every(60_000, anchor));
-    assert_eq!(recurrence.next_after(Timestamp::MIN), Next::At(anchor));
-    assert_eq!(recurrence.next_after(anchor), Next::At(anchor.plus_millis(60_000)));
+    assert_eq!(recurrence.next_after(Timestamp::MIN), NextOccurrence::At(anchor));
+    assert_eq!(
+        recurrence.next_after(anchor),
+        NextOccurrence::At(anchor.plus_millis(60_000))
+    );
     assert_eq!(
         recurrence.next_after(anchor.plus_millis(59_999)),
-        Next::At(anchor.plus_millis(60_000))
+        NextOccurrence::At(anchor.plus_millis(60_000))
     );
-    assert_eq!(recurrence.next_after(Timestamp::MAX), Next::Exhausted);
+    assert_eq!(recurrence.next_after(Timestamp::MAX), NextOccurrence::Exhausted);
     for wrong in [0, 9, u64::MAX, 101 * 366 * 86_400_000] {
         let error = compile(&every(wrong, anchor)).expect_err("out of bounds").to_string();
         assert!(error.contains("for example 5m"), "{error}");
@@ -243,10 +256,10 @@ fn large_counts_are_counted_by_arithmetic() {
         let recurrence = compiled(&rrule(rule, "2026-01-01T00:00:00Z"));
         assert_eq!(
             recurrence.next_after(t(last).plus_millis(-1)),
-            Next::At(t(last)),
+            NextOccurrence::At(t(last)),
             "{rule}"
         );
-        assert_eq!(recurrence.next_after(t(last)), Next::Exhausted, "{rule}");
+        assert_eq!(recurrence.next_after(t(last)), NextOccurrence::Exhausted, "{rule}");
     }
     let plain = compiled(&rrule_in(
         "FREQ=HOURLY;COUNT=100000",
@@ -254,10 +267,10 @@ fn large_counts_are_counted_by_arithmetic() {
         "Europe/Zurich",
         DstPolicy::Shift,
     ));
-    assert_eq!(plain.next_after(t("2037-05-29T15:00:00Z")), Next::Exhausted);
+    assert_eq!(plain.next_after(t("2037-05-29T15:00:00Z")), NextOccurrence::Exhausted);
     assert_eq!(
         plain.next_after(t("2037-05-29T14:59:59Z")),
-        Next::At(t("2037-05-29T15:00:00Z"))
+        NextOccurrence::At(t("2037-05-29T15:00:00Z"))
     );
 }
 

@@ -2,7 +2,7 @@
 
 use crate::support::{Rng, compile, cron, cron_in, rrule, rrule_in, second, seeds, stride, t};
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, Fold, Gap, Next, Schedule, ScheduleError, parse_duration};
+use sched_core::schedule::{DstPolicy, Fold, Gap, NextOccurrence, Schedule, ScheduleError, parse_duration};
 use std::time::Duration;
 
 /// Time limit for any rule. Measures the CPU time of the thread and takes the best of several attempts, so that other load on the machine
@@ -34,12 +34,12 @@ fn cost(schedule: &Schedule) -> Duration {
             let mut at = t(from);
             for _ in 0..2 {
                 match recurrence.next_after(at) {
-                    Next::At(next) => {
+                    NextOccurrence::At(next) => {
                         assert!(next > at, "{schedule}: {next} is not after {at}");
                         at = next;
                     }
-                    Next::GaveUp { searched_until } => assert!(searched_until >= at, "{schedule}"),
-                    Next::Exhausted => {}
+                    NextOccurrence::GaveUp { searched_until } => assert!(searched_until >= at, "{schedule}"),
+                    NextOccurrence::Exhausted => {}
                 }
             }
             longest = longest.max((cpu_time() - start) / 2);
@@ -309,22 +309,26 @@ fn first_and_last_supported_years_work() {
             let Ok(recurrence) = compile(&rrule_in(rule, "9999-12-20T00:00:00Z", zone, DstPolicy::Shift)) else {
                 panic!("{rule} {zone}");
             };
-            assert_eq!(recurrence.next_after(Timestamp::MAX), Next::Exhausted, "{rule} {zone}");
+            assert_eq!(
+                recurrence.next_after(Timestamp::MAX),
+                NextOccurrence::Exhausted,
+                "{rule} {zone}"
+            );
             assert_eq!(
                 recurrence.next_after(Timestamp::MIN),
-                Next::At(t("9999-12-20T00:00:00Z")),
+                NextOccurrence::At(t("9999-12-20T00:00:00Z")),
                 "{rule} {zone}"
             );
             let early = compile(&rrule_in(rule, "0001-01-03T00:00:00Z", zone, DstPolicy::Shift)).expect("compiles");
             assert_eq!(
                 early.next_after(Timestamp::MIN),
-                Next::At(t("0001-01-03T00:00:00Z")),
+                NextOccurrence::At(t("0001-01-03T00:00:00Z")),
                 "{rule} {zone}"
             );
         }
         let cron = compile(&crate::support::cron_in("@hourly", zone, DstPolicy::Shift)).expect("compiles");
         assert!(cron.next_after(Timestamp::MIN).at().is_some());
-        assert_eq!(cron.next_after(Timestamp::MAX), Next::Exhausted);
+        assert_eq!(cron.next_after(Timestamp::MAX), NextOccurrence::Exhausted);
     }
 }
 
@@ -468,7 +472,7 @@ fn random_text_never_panics() {
                 let Ok(recurrence) = compile(&schedule) else { continue };
                 compiled += 1;
                 let at = Timestamp::from_millis(rng.within(0, 4_000_000_000_000));
-                if let Next::At(next) = recurrence.next_after(at) {
+                if let NextOccurrence::At(next) = recurrence.next_after(at) {
                     assert!(next > at, "{schedule}");
                     assert!(
                         matches!(schedule, Schedule::Cron { .. }) || second(next) >= second(t(START)),

@@ -3,7 +3,7 @@
 
 use crate::support::{Rng, at_second, compile, second, seeds, stride};
 use chrono::{DateTime, Datelike, Days, NaiveDate, NaiveDateTime, NaiveTime, Timelike};
-use sched_core::schedule::{DstPolicy, Next, Recurrence, Schedule, ScheduleError};
+use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, ScheduleError};
 use std::collections::BTreeSet;
 
 const FREQS: [&str; 7] = ["YEARLY", "MONTHLY", "WEEKLY", "DAILY", "HOURLY", "MINUTELY", "SECONDLY"];
@@ -414,7 +414,7 @@ fn check_occurrences(
         let from = rng.within(start - 1000, end.min(start + 400_000_000) - 1);
         let next = ours.next_after(at_second(from));
         assert!(
-            !matches!(next, Next::GaveUp { .. }),
+            !matches!(next, NextOccurrence::GaveUp { .. }),
             "{schedule} after {}",
             at_second(from)
         );

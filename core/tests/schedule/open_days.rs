@@ -4,7 +4,7 @@ use crate::support::Bundled;
 use sched_core::Timestamp;
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{
-    Bounds, Calendars, ClosedTimes, DstPolicy, Next, Occurrences, OnClosed, Recurrence, Schedule,
+    Bounds, Calendars, ClosedTimePolicy, ClosedTimes, DstPolicy, NextOccurrence, Occurrences, Recurrence, Schedule,
 };
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ const fn march(day: i32) -> i32 {
 }
 
 /// Returns the local times of the occurrences in March 2027, with a calendar that closes these days.
-fn occurrences(cron: &str, on_closed: OnClosed, closed: &[i32]) -> String {
+fn occurrences(cron: &str, on_closed: ClosedTimePolicy, closed: &[i32]) -> String {
     let zones = Bundled::new();
     let schedule = Schedule::Cron {
         expr: cron.to_owned(),
@@ -32,7 +32,7 @@ fn occurrences(cron: &str, on_closed: OnClosed, closed: &[i32]) -> String {
     let calendars = Calendars::new(vec![("holidays".to_owned(), Arc::new(calendar))], 1);
     let recurrence = Recurrence::compile(&schedule, "", &zones)
         .expect("compiles")
-        .within(&bounds);
+        .with_bounds(&bounds);
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let zone = jiff::tz::TimeZone::get("Europe/Zurich").expect("known");
     let mut at: Timestamp = "2027-03-01T00:00:00+01:00"
@@ -40,7 +40,7 @@ fn occurrences(cron: &str, on_closed: OnClosed, closed: &[i32]) -> String {
         .map(|at| Timestamp::from_millis(at.as_millisecond() - 1))
         .expect("an instant");
     let mut found = Vec::new();
-    while let Next::At(next) = occurrences.next_after(at) {
+    while let NextOccurrence::At(next) = occurrences.next_after(at) {
         let local = jiff::Timestamp::from_millisecond(next.as_millis())
             .expect("in range")
             .to_zoned(zone.clone());
@@ -56,7 +56,7 @@ fn occurrences(cron: &str, on_closed: OnClosed, closed: &[i32]) -> String {
 /// March 2027 starts on a Monday; on the 28th, clocks jump from 02:00 to 03:00.
 #[test]
 fn a_closed_occurrence_moves_to_the_nearest_open_day() {
-    use OnClosed::{After, Before};
+    use ClosedTimePolicy::{After, Before};
     for (cron, on_closed, closed, expected) in [
         ("0 9 5 * *", Before, &[5][..], "04 09:00"),
         ("0 9 5 * *", After, &[5], "06 09:00"),

@@ -4,7 +4,7 @@
 
 use crate::support::{Bundled, after};
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, Next, Recurrence, Schedule, ScheduleError};
+use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, ScheduleError};
 use serde_json::Value;
 use std::io::Read;
 
@@ -34,8 +34,8 @@ fn schedule(case: &Value) -> Schedule {
 }
 
 /// Returns the occurrence, unless it is after the corpus's horizon.
-fn within(next: Next) -> Option<Timestamp> {
-    assert!(!matches!(next, Next::GaveUp { .. }), "gave up");
+fn within(next: NextOccurrence) -> Option<Timestamp> {
+    assert!(!matches!(next, NextOccurrence::GaveUp { .. }), "gave up");
     next.at().filter(|at| *at <= HORIZON.parse().expect("an instant"))
 }
 

@@ -1,7 +1,7 @@
 //! Shared helpers of the recurrence tests.
 
 use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, Next, Recurrence, Schedule, ScheduleError, Zones};
+use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, ScheduleError, Zones};
 use std::io::Write as _;
 
 /// Bundled zone data, independent of the machine.
@@ -146,13 +146,13 @@ pub(crate) fn after(recurrence: &Recurrence, after: Timestamp, most: usize) -> V
     let mut at = after;
     while found.len() < most {
         match recurrence.next_after(at) {
-            Next::At(next) => {
+            NextOccurrence::At(next) => {
                 assert!(next > at, "{next} is not after {at}");
                 found.push(next);
                 at = next;
             }
-            Next::Exhausted => break,
-            Next::GaveUp { searched_until } => panic!("gave up at {searched_until}"),
+            NextOccurrence::Exhausted => break,
+            NextOccurrence::GaveUp { searched_until } => panic!("gave up at {searched_until}"),
         }
     }
     found

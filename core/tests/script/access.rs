@@ -2,8 +2,8 @@
 
 use super::words::Line;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken, Principal, Refusal,
-    Rights, Role, SealedValue, Secret, Trust,
+    AccessToken, AllowList, AuditLine, AuditOutcome, ClusterKeyRecord, ExchangeTerms, Namespace, NamespaceRules,
+    NewToken, Principal, Refusal, Rights, Role, SealedValue, Secret,
 };
 use sched_core::call::Call;
 use sched_core::codec::{Kind, decode};
@@ -28,7 +28,7 @@ pub(super) fn principal(line: &Line<'_>, command: &Command) -> Principal {
 fn list(line: &Line<'_>, key: &str) -> AllowList {
     let names = line.options.get(key).map(|names| names.split(','));
     names.map_or(AllowList::ANY, |names| {
-        AllowList::of(names.filter(|name| !name.is_empty()))
+        AllowList::from_names(names.filter(|name| !name.is_empty()))
     })
 }
 
@@ -109,7 +109,7 @@ pub(super) fn change(line: &Line<'_>) -> Option<AccessChange> {
         "refused" => AccessChange::CallsRefused(vec![Refusal {
             principal: line.number("as").map(Principal::Token),
             address: Some([10, 0, 0, 9].into()),
-            call: Call::of(word(0)).expect("a call"),
+            call: Call::from_name(word(0)).expect("a call"),
             times: number(1),
         }]),
         _ => return None,
@@ -123,7 +123,7 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
         .unwrap_or(&"submitter")
         .parse()
         .expect("a role");
-    let exchange = line.number("uses").map(|uses| Exchange {
+    let exchange = line.number("uses").map(|uses| ExchangeTerms {
         uses_left: u32::try_from(uses).expect("a number of uses"),
         lifetime_ms: line.number("then"),
     });
@@ -146,7 +146,7 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
 /// Shows every access record.
 pub(super) fn show(tables: &MemTables, out: &mut String) {
     let scan = |(from, to): (Vec<u8>, Vec<u8>)| tables.scan(Table::Access, &from, &to, 1000).expect("readable");
-    for (key, value) in scan(Key::access_tokens(0)) {
+    for (key, value) in scan(Key::access_tokens_range(0)) {
         let id = decode_access_token(&key).expect("a token");
         let token: AccessToken = decode(Kind::AccessToken, &value).expect("a token");
         let _ = write!(
@@ -165,7 +165,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
         }
         let _ = writeln!(out, " by {}", token.by);
     }
-    for (key, value) in scan(Key::namespaces()) {
+    for (key, value) in scan(Key::namespaces_range()) {
         let namespace: Namespace = decode(Kind::Namespace, &value).expect("a namespace");
         let (name, rules) = (decode_namespace(&key).expect("a name"), namespace.rules);
         let _ = writeln!(
@@ -173,17 +173,17 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
             "  namespace {name} gen={} actions={} http={} tasks_max={:?}",
             namespace.generation,
             rules.actions,
-            rules.reach(),
+            rules.egress_rule(),
             rules.tasks_max
         );
     }
-    for (key, value) in scan(Key::secrets_all()) {
+    for (key, value) in scan(Key::all_secrets_range()) {
         let (namespace, name) = decode_secret(&key).expect("a name");
         let secret: Secret = decode(Kind::Secret, &value).expect("a secret");
         let (version, key, by) = (secret.version, secret.value.epoch, secret.by);
         let _ = writeln!(out, "  secret {namespace}/{name} version={version} key={key} by {by}");
     }
-    let trust: Option<Trust> = read_record(tables, &Key::Trust, Kind::Trust).expect("readable");
+    let trust: Option<ClusterKeyRecord> = read_record(tables, &Key::Trust, Kind::Trust).expect("readable");
     if let Some(trust) = trust {
         let epochs: Vec<&u32> = trust.keys.keys().collect();
         let _ = writeln!(out, "  keys {epochs:?} stored by {:?}", trust.stored_by);
@@ -193,7 +193,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
 /// Shows both parts of the audit log.
 pub(super) fn show_audit(tables: &MemTables, out: &mut String) {
     for log in AuditLog::ALL {
-        let (from, to) = Key::audit_from(log, 0);
+        let (from, to) = Key::audit_range_from(log, 0);
         for (_, value) in tables.scan(Table::Audit, &from, &to, 1000).expect("readable") {
             let line: AuditLine = decode(Kind::AuditLine, &value).expect("a line");
             let who = line

@@ -11,14 +11,14 @@ use sched_core::apply::{Position, apply_entry};
 use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::{AssignItem, Resolution};
-use sched_core::config::{Config, settings};
+use sched_core::config::{Config, setting_keys};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::tables::{
-    Key, MemTables, Meta, ReadyPlace, Staged, Table, View, decode_ready, decode_run, decode_source_status, decode_task,
-    read_record,
+    Key, MemTables, Meta, ReadyPosition, StagedView, Table, View, decode_ready, decode_run, decode_source_status,
+    decode_task, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
-use sched_core::{Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp, Token};
+use sched_core::{AttemptToken, Command, Entry, Item, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
 use show::{show_effect, show_next, show_reply, show_state};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -101,7 +101,7 @@ impl Machine {
             now: self.now,
             items,
         };
-        let mut staged = Staged::new(&self.tables);
+        let mut staged = StagedView::new(&self.tables);
         let position = Position {
             index: self.index,
             term: self.term,
@@ -133,7 +133,7 @@ impl Machine {
     }
 
     /// Returns the session of a worker, and the opening in the line or else the latest one.
-    fn opening(&self, line: &Line<'_>, worker: &str) -> (SessionId, Token) {
+    fn opening(&self, line: &Line<'_>, worker: &str) -> (SessionId, AttemptToken) {
         let session = self.session(worker);
         if let Some(word) = line.options.get("bound") {
             return (session, token(word));
@@ -144,7 +144,7 @@ impl Machine {
     }
 
     /// Returns the token in the line, or the run's current one.
-    fn token_of(&self, line: &Line<'_>, run: RunId) -> Token {
+    fn token_of(&self, line: &Line<'_>, run: RunId) -> AttemptToken {
         if let Some(word) = line.options.get("token") {
             return token(word);
         }
@@ -478,7 +478,7 @@ impl Machine {
 
     /// Shows the status of each calendar's source.
     fn sources(&self, out: &mut String) {
-        let (from, to) = Key::source_statuses();
+        let (from, to) = Key::source_statuses_range();
         for (key, value) in self.tables.scan(Table::Calendars, &from, &to, 1000).expect("readable") {
             let (_, name) = decode_source_status(&key).expect("a calendar");
             let status: SourceStatus = sched_core::codec::decode(Kind::SourceStatus, &value).expect("status");
@@ -541,7 +541,7 @@ impl Machine {
         let _ = writeln!(
             out,
             "  spooled={} waiting={} ready={} delayed={} running={} lost={} finished={} failed={} missed={} skipped={} stale={}",
-            meta.spooled(),
+            meta.spool_len(),
             meta.waiting,
             meta.ready,
             meta.delayed,
@@ -559,7 +559,7 @@ impl Machine {
     fn ready(&self, out: &mut String) {
         let ready = self.tables.scan(Table::Ready, &[], &[0xff; 34], 1000);
         for (key, _) in ready.expect("readable") {
-            let ReadyPlace {
+            let ReadyPosition {
                 priority, due: at, run, ..
             } = decode_ready(&key).expect("ready key");
             let _ = writeln!(out, "  {run} priority={priority} at={}", at.as_millis());
@@ -569,7 +569,7 @@ impl Machine {
     /// Shows every setting that is set.
     fn settings(&self, out: &mut String) {
         let config = Config::read(&self.tables).expect("readable");
-        for key in settings().filter(|key| config.is_set(key)) {
+        for key in setting_keys().filter(|key| config.is_set(key)) {
             let _ = writeln!(out, "  {key} = {}", config.value(key));
         }
         let meta: Meta = read_record(&self.tables, &Key::Meta, Kind::Meta)
@@ -587,7 +587,7 @@ impl Machine {
         let lines = match what.parse::<RunId>() {
             Ok(run) => sched_core::explain::run(&self.tables, run),
             Err(_) => {
-                let ahead = sched_core::explain::Ahead::default();
+                let ahead = sched_core::explain::NextRunOutlook::default();
                 sched_core::explain::task(&self.tables, TaskId(what.parse().expect("task id")), &ahead)
             }
         };
@@ -597,7 +597,7 @@ impl Machine {
     }
 
     fn ledger(&self, out: &mut String, id: &str) {
-        let (from, to) = Key::ledger_of(TaskId(id.parse().expect("task id")), 0);
+        let (from, to) = Key::ledger_range(TaskId(id.parse().expect("task id")), 0);
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 1000).expect("readable") {
             let line: sched_core::run::LedgerLine =
                 sched_core::codec::decode(Kind::LedgerLine, &value).expect("ledger line");

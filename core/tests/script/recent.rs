@@ -1,19 +1,19 @@
 //! Shows what lists and charts read: lists of tasks, their recent past, and totals per minute.
 
 use sched_core::codec::{Kind, decode};
-use sched_core::minute::Minute;
-use sched_core::tables::{Key, MemTables, Table, TaskList, View, decode_listed, decode_minute, decode_task};
-use sched_core::task::{Mark, TaskStatus};
+use sched_core::minute::MinuteTotals;
+use sched_core::tables::{Key, MemTables, Table, TaskList, View, decode_minute, decode_task, decode_task_list_entry};
+use sched_core::task::{OccurrenceOutcome, TaskStatus};
 use sched_core::{TaskId, Timestamp};
 use std::fmt::Write;
 
 /// Shows every list that is not empty, and the recent past of each task.
 pub(super) fn show(tables: &MemTables, out: &mut String) {
     for list in TaskList::ALL {
-        let (from, to) = Key::task_list(list, None);
+        let (from, to) = Key::task_list_range(list, None);
         let entries = tables.scan(Table::Lists, &from, &to, 1000).expect("readable");
         let entry = |key: &[u8]| {
-            let (at, TaskId(id)) = decode_listed(key).expect("an entry");
+            let (at, TaskId(id)) = decode_task_list_entry(key).expect("an entry");
             format!("{id}@{}", at.as_millis())
         };
         if !entries.is_empty() {
@@ -24,7 +24,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
     for (key, value) in tables.scan(Table::Status, &[], &[0xff; 32], 1000).expect("readable") {
         let id = decode_task(&key).expect("task key");
         let status: TaskStatus = decode(Kind::TaskStatus, &value).expect("status");
-        let marks: Vec<&str> = status.recent.strip.marks().map(Mark::as_str).collect();
+        let marks: Vec<&str> = status.recent.strip.outcomes().map(OccurrenceOutcome::as_str).collect();
         let _ = writeln!(
             out,
             "  task {id} [{}] usual={:?}",
@@ -36,10 +36,10 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
 
 /// Shows the totals of all minutes that have passed.
 pub(super) fn show_minutes(tables: &MemTables, out: &mut String) {
-    let (from, to) = Key::minutes(Timestamp::MIN, Timestamp::MAX);
+    let (from, to) = Key::minutes_range(Timestamp::MIN, Timestamp::MAX);
     for (key, value) in tables.scan(Table::Meta, &from, &to, 1000).expect("readable") {
         let begins = decode_minute(&key).expect("a minute");
-        let minute: Minute = decode(Kind::Minute, &value).expect("totals");
+        let minute: MinuteTotals = decode(Kind::Minute, &value).expect("totals");
         let _ = writeln!(
             out,
             "  {} started={} finished={} failed={} cancelled={} missed={} skipped={}",

@@ -4,10 +4,10 @@ use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::command::{ClosedRange, DrainItem, FireItem, MissedRange};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
-use sched_core::schedule::{Bounds, Ending, Interval, Schedule};
+use sched_core::schedule::{Bounds, Interval, RequiredOutcome, Schedule};
 use sched_core::session::JournalPosition;
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicyField, PolicySpec, TaskSpec};
-use sched_core::{Command, RunId, TaskId, Timestamp, Token};
+use sched_core::{AttemptToken, Command, RunId, TaskId, Timestamp};
 use std::collections::BTreeMap;
 
 pub(super) struct Line<'a> {
@@ -76,11 +76,11 @@ pub(super) fn run_id(word: &str) -> RunId {
     word.parse().unwrap_or_else(|e| panic!("{e}"))
 }
 
-pub(super) fn token(word: &str) -> Token {
+pub(super) fn token(word: &str) -> AttemptToken {
     let (index, position) = word
         .split_once('.')
         .unwrap_or_else(|| panic!("{word:?} is not a token"));
-    Token {
+    AttemptToken {
         index: index.parse().expect("index"),
         position: position.parse().expect("position"),
     }
@@ -131,9 +131,9 @@ pub(super) fn schedule(line: &Line<'_>) -> Schedule {
         .find_map(|(word, each)| Some((line.options.get(word)?, each)))
     {
         let on = match line.options.get("on") {
-            None | Some(&"success") => Ending::Success,
-            Some(&"failure") => Ending::Failure,
-            Some(_) => Ending::Any,
+            None | Some(&"success") => RequiredOutcome::Success,
+            Some(&"failure") => RequiredOutcome::Failure,
+            Some(_) => RequiredOutcome::Any,
         };
         Schedule::After {
             parents: parents.split(',').map(task_ref).collect(),
@@ -149,8 +149,11 @@ pub(super) fn schedule(line: &Line<'_>) -> Schedule {
 
 /// Policies are given by their names: `tries=3`.
 fn policy(line: &Line<'_>) -> PolicySpec {
-    let given = line.options.iter().filter(|(name, _)| PolicyField::of(name).is_ok());
-    PolicySpec::read(given).unwrap_or_else(|e| panic!("{e}"))
+    let given = line
+        .options
+        .iter()
+        .filter(|(name, _)| PolicyField::from_name(name).is_ok());
+    PolicySpec::parse(given).unwrap_or_else(|e| panic!("{e}"))
 }
 
 pub(super) fn labels(line: &Line<'_>, key: &str) -> BTreeMap<String, String> {
@@ -221,16 +224,17 @@ pub(super) fn configure(line: &Line<'_>) -> Command {
 }
 
 fn settled(spec: &TaskSpec) -> Policy {
-    spec.settle(&Policy::default()).unwrap_or_else(|e| panic!("{e}"))
+    spec.resolve_policy(&Policy::default())
+        .unwrap_or_else(|e| panic!("{e}"))
 }
 
 fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
     let action = EncodedAction {
         queue: line.options.get("queue").map(|queue| (*queue).to_owned()),
         site: match line.options.get("site") {
-            Some(&"machine") => sched_core::task::Site::Machine,
-            Some(&"remote") => sched_core::task::Site::Remote,
-            _ => sched_core::task::Site::Worker,
+            Some(&"machine") => sched_core::task::ExecutionSite::Machine,
+            Some(&"remote") => sched_core::task::ExecutionSite::Remote,
+            _ => sched_core::task::ExecutionSite::Worker,
         },
         ..EncodedAction::default()
     };

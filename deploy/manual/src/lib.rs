@@ -18,7 +18,7 @@ const SHELLS: [(Shell, &str); 3] = [
 ];
 
 /// Writes the manual if this program was started with `write-manual FOLDER`. Returns `None` if it was not.
-pub fn write_if_asked(command: impl FnOnce() -> Command) -> Option<io::Result<()>> {
+pub fn write_if_requested(command: impl FnOnce() -> Command) -> Option<io::Result<()>> {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next()? != ARGUMENT {
         return None;

@@ -19,7 +19,7 @@ impl Time {
     /// # Errors
     /// It is no instant, or a local time without a zone. The error names `field`.
     pub fn unix_ms(&self, field: &str, scope: &Scope<'_>) -> Result<i64, Reject> {
-        let instant = crate::instant(&self.0, scope.zone.as_ref());
+        let instant = crate::parse_instant(&self.0, scope.zone.as_ref());
         Ok(instant.map_err(|problem| Reject::invalid(field, problem))?.as_millis())
     }
 

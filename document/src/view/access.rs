@@ -1,6 +1,6 @@
 //! Tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
-use super::{Instant, instant, instant_or_none, word};
+use super::{Instant, format_instant, instant_or_none, word};
 use sched_core::text::hex;
 use sched_proto::v1;
 use schemars::JsonSchema;
@@ -45,7 +45,7 @@ impl From<v1::AccessToken> for TokenView {
             labels: names(token.labels),
             uses_left: token.uses_left,
             expires_at: instant_or_none(token.expires_at_unix_ms),
-            created_at: instant(token.created_at_unix_ms),
+            created_at: format_instant(token.created_at_unix_ms),
             by: token.by,
             last_used_at: instant_or_none(token.last_used_unix_ms),
             calls_per_second_max: token.calls_per_second_max,
@@ -107,7 +107,7 @@ impl From<v1::SecretInfo> for SecretView {
             name: secret.name,
             version: secret.version,
             hosts: names(secret.hosts),
-            changed_at: instant(secret.changed_at_unix_ms),
+            changed_at: format_instant(secret.changed_at_unix_ms),
             by: secret.by,
             locked: secret.locked,
         }
@@ -173,7 +173,7 @@ impl From<v1::AuditLine> for AuditLineView {
         Self {
             part: word(line.part().as_str_name(), "AUDIT_PART_"),
             number: line.number,
-            at: instant(line.at_unix_ms),
+            at: format_instant(line.at_unix_ms),
             log_index: line.log_index,
             principal: line.principal,
             name: line.name,

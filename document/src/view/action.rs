@@ -1,6 +1,6 @@
 //! An action in one line.
 
-use sched_core::text::{shortened_to, without_passwords};
+use sched_core::text::{mask_passwords, shortened_to};
 use sched_proto::action::Action;
 
 /// Longest text within a line.
@@ -21,7 +21,7 @@ pub(super) fn action_line(action: &Action) -> String {
                 .trim_end()
                 .to_owned()
         }
-        Action::Http(http) => format!("{} {}", http.method, without_passwords(&http.url)),
+        Action::Http(http) => format!("{} {}", http.method, mask_passwords(&http.url)),
         Action::Sample(sample) => {
             let word = if sample.succeed { "ok" } else { "fail" };
             format!("sample {word},{}", sample.duration_ms)
@@ -44,7 +44,7 @@ pub(super) fn action_line(action: &Action) -> String {
 
 /// Writes a program and its arguments.
 fn words(words: &[String]) -> String {
-    let words = words.iter().map(|word| quoted(&without_passwords(word)));
+    let words = words.iter().map(|word| quoted(&mask_passwords(word)));
     words.collect::<Vec<_>>().join(" ")
 }
 

@@ -1,6 +1,6 @@
 //! Calendars.
 
-use super::{Instant, instant};
+use super::{Instant, format_instant};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -75,8 +75,8 @@ impl From<v1::CalendarSource> for SourceView {
             open: source.open,
             invert: source.invert,
             strict: source.strict,
-            read_at: instant(source.read_at_unix_ms),
-            next_at: instant(source.next_at_unix_ms),
+            read_at: format_instant(source.read_at_unix_ms),
+            next_at: format_instant(source.next_at_unix_ms),
             failures: source.failures,
             problem: given(source.problem),
         }
@@ -98,14 +98,14 @@ impl CalendarView {
             generation: reply.generation,
             description: calendar.description,
             tz: calendar.zone,
-            changed_at: instant(reply.changed_at_unix_ms),
+            changed_at: format_instant(reply.changed_at_unix_ms),
             days: calendar.days.iter().map(|day| date_of(*day)).collect(),
             intervals: calendar
                 .intervals
                 .iter()
                 .map(|interval| IntervalView {
-                    from: instant(interval.from_unix_ms),
-                    to: instant(interval.to_unix_ms),
+                    from: format_instant(interval.from_unix_ms),
+                    to: format_instant(interval.to_unix_ms),
                 })
                 .collect(),
             source: calendar.source.map(SourceView::from),
@@ -135,7 +135,7 @@ impl From<v1::CalendarSummary> for CalendarSummary {
             generation: summary.generation,
             description: summary.description,
             tz: summary.zone,
-            changed_at: instant(summary.changed_at_unix_ms),
+            changed_at: format_instant(summary.changed_at_unix_ms),
             days: summary.days,
             intervals: summary.intervals,
             source: summary.source.map(SourceView::from),
@@ -146,7 +146,7 @@ impl From<v1::CalendarSummary> for CalendarSummary {
 const EPOCH: jiff::civil::Date = jiff::civil::date(1970, 1, 1);
 
 /// Reads a date, for example `2027-12-24`, as a number of days since 1970.
-pub fn day_of(date: &str) -> Option<i32> {
+pub fn parse_epoch_day(date: &str) -> Option<i32> {
     let date: jiff::civil::Date = date.parse().ok()?;
     Some(date.since(EPOCH).ok()?.get_days())
 }

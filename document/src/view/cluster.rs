@@ -1,6 +1,6 @@
 //! The cluster as a whole.
 
-use super::{Instant, State, instant, word};
+use super::{Instant, State, format_instant, word};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -184,7 +184,7 @@ impl StatusView {
             node: node.to_string(),
             version,
             zone_data,
-            now: instant(now_unix_ms),
+            now: format_instant(now_unix_ms),
         }
     }
 }
@@ -207,7 +207,7 @@ impl SpoolView {
             kind: op.kind,
             task: op.task,
             name: op.task_name,
-            accepted_at: instant(op.accepted_at_unix_ms),
+            accepted_at: format_instant(op.accepted_at_unix_ms),
             principal: op.principal,
         }
     }

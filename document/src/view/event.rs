@@ -1,7 +1,7 @@
 //! Changes as they happen.
 
 use super::ledger::{LedgerView, ledger_line};
-use super::{RunView, TaskView, run_id};
+use super::{RunView, TaskView, format_run_id};
 use sched_proto::v1::{self, watch_event::Event};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -52,7 +52,7 @@ impl EventView {
                 ("missed", Self::Missed(view))
             }
             Event::Gone(v1::WatchGone { task, run }) => {
-                let run = (run > 0).then(|| run_id(v1::RunId { task, number: run }));
+                let run = (run > 0).then(|| format_run_id(v1::RunId { task, number: run }));
                 ("gone", Self::Gone(GoneView { task, run }))
             }
             Event::Reset(_) => ("reset", Self::Reset {}),

@@ -1,6 +1,6 @@
 //! A task's ledger: its lines, and the outcomes of all its occurrences.
 
-use super::{Instant, RunView, State, instant, instant_or_none, run_id};
+use super::{Instant, RunView, State, format_instant, format_run_id, instant_or_none};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -34,7 +34,7 @@ pub(super) fn ledger_line(line: v1::LedgerLine) -> LedgerView {
             ("skipped", at, at, 1, skipped.reason)
         }
         Some(Fact::StaleReport(report)) => {
-            let run = run_id(report.run.unwrap_or_default());
+            let run = format_run_id(report.run.unwrap_or_default());
             let reason = format!(
                 "worker {} reported {} of run {run}, which it was to have given up",
                 report.worker, report.verdict
@@ -42,7 +42,7 @@ pub(super) fn ledger_line(line: v1::LedgerLine) -> LedgerView {
             ("stale_report", None, None, 1, reason)
         }
         Some(Fact::Resolved(resolved)) => {
-            let run = run_id(resolved.run.unwrap_or_default());
+            let run = format_run_id(resolved.run.unwrap_or_default());
             let by = match resolved.principal.as_str() {
                 "" => "by hand".to_owned(),
                 principal => format!("by {principal}"),
@@ -61,7 +61,7 @@ pub(super) fn ledger_line(line: v1::LedgerLine) -> LedgerView {
         None => ("unknown", None, None, 0, String::new()),
     };
     LedgerView {
-        at: instant(line.at_unix_ms),
+        at: format_instant(line.at_unix_ms),
         fact,
         first: instant_or_none(first),
         last: instant_or_none(last),

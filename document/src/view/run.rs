@@ -1,6 +1,6 @@
 //! Runs.
 
-use super::{Instant, State, instant, instant_or_none, run_id, word};
+use super::{Instant, State, format_instant, format_run_id, instant_or_none, word};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -17,7 +17,7 @@ pub struct RunHandle {
 impl From<v1::RunReply> for RunHandle {
     fn from(reply: v1::RunReply) -> Self {
         Self {
-            run: reply.run.map(run_id),
+            run: reply.run.map(format_run_id),
             task: reply.task,
         }
     }
@@ -26,7 +26,7 @@ impl From<v1::RunReply> for RunHandle {
 impl From<v1::RunId> for RunHandle {
     fn from(run: v1::RunId) -> Self {
         Self {
-            run: Some(run_id(run)),
+            run: Some(format_run_id(run)),
             task: run.task,
         }
     }
@@ -89,7 +89,7 @@ impl ProgressView {
     fn new(progress: v1::Progress) -> Self {
         Self {
             percent: progress.percent,
-            reported_at: instant(progress.reported_at_unix_ms),
+            reported_at: format_instant(progress.reported_at_unix_ms),
             message: progress.message,
         }
     }
@@ -145,13 +145,13 @@ impl RunView {
             pending => Some(word(pending.as_str_name(), "PENDING_").to_ascii_lowercase()),
         };
         Self {
-            run: run_id(id),
+            run: format_run_id(id),
             task: id.task,
             state: State(state),
             pending,
             delayed_until: instant_or_none(delayed_until_unix_ms),
             manual,
-            scheduled_at: instant(scheduled_at_unix_ms),
+            scheduled_at: format_instant(scheduled_at_unix_ms),
             assigned_at: instant_or_none(assigned_at_unix_ms),
             started_at: instant_or_none(started),
             time_zone: Some(zone)
@@ -211,7 +211,7 @@ impl RunDetails {
         let attempt = |attempt: &v1::Attempt| AttemptView {
             token: format!("{}.{}", attempt.token_index, attempt.token_position),
             worker: attempt.worker.clone(),
-            assigned_at: instant(attempt.assigned_at_unix_ms),
+            assigned_at: format_instant(attempt.assigned_at_unix_ms),
             ended: match attempt.ended() {
                 v1::AttemptEnd::Unspecified => None,
                 ended => Some(word(ended.as_str_name(), "ATTEMPT_END_").to_ascii_lowercase()),

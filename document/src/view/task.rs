@@ -2,7 +2,7 @@
 
 use super::action::action_line;
 use super::ledger::{LedgerView, ledger_line};
-use super::{Instant, State, instant, instant_or_none, next_run};
+use super::{Instant, State, format_instant, instant_or_none, next_run};
 use crate::Document;
 use sched_core::Timestamp;
 use sched_core::task::TaskSpec;
@@ -130,14 +130,14 @@ pub struct PauseView {
 }
 
 /// Returns the task's definition; `None` when this release does not understand it.
-pub fn spec_of(task: &v1::Task) -> Option<TaskSpec> {
+pub fn decode_task_spec(task: &v1::Task) -> Option<TaskSpec> {
     from_wire::task_spec(task.spec.clone()?, Timestamp::from_millis(task.created_at_unix_ms)).ok()
 }
 
 impl TaskView {
     pub fn new(task: v1::Task) -> Self {
         let state = task.state();
-        let known = spec_of(&task);
+        let known = decode_task_spec(&task);
         let v1::Task {
             id,
             spec,
@@ -173,7 +173,7 @@ impl TaskView {
         let wire = spec.unwrap_or_default();
         let runs = |numbers: &[u64]| numbers.iter().map(|number| format!("{id}:{number}")).collect();
         let again = match next_run.and_then(|next| next.next) {
-            Some(v1::next_run::Next::GaveUp(gave_up)) => Some(instant(gave_up.retry_at_unix_ms)),
+            Some(v1::next_run::Next::GaveUp(gave_up)) => Some(format_instant(gave_up.retry_at_unix_ms)),
             _ => None,
         };
         Self {
@@ -195,7 +195,7 @@ impl TaskView {
                 .unwrap_or_default(),
             generation,
             periodic,
-            created_at: instant(created_at_unix_ms),
+            created_at: format_instant(created_at_unix_ms),
             last_scheduled_at: instant_or_none(last_scheduled_at_unix_ms),
             ended_at: instant_or_none(ended_at_unix_ms),
             runs_created,
@@ -206,7 +206,7 @@ impl TaskView {
             pause: pause.map(|pause| PauseView {
                 note: pause.note,
                 until: instant_or_none(pause.until_unix_ms),
-                since: instant(pause.since_unix_ms),
+                since: format_instant(pause.since_unix_ms),
             }),
             name: wire.name,
             namespace: wire.namespace,
@@ -236,7 +236,7 @@ impl TaskDetails {
         let task = reply.task.unwrap_or_default();
         let defaults = task.policy_defaults.iter();
         Self {
-            document: spec_of(&task).map(|spec| Document::of(&spec)),
+            document: decode_task_spec(&task).map(|spec| Document::from_spec(&spec)),
             policy_defaults: defaults.map(|param| (param.key.clone(), param.value.clone())).collect(),
             task: TaskView::new(task),
             ledger: reply.ledger.into_iter().map(ledger_line).collect(),

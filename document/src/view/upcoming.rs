@@ -1,6 +1,6 @@
 //! Upcoming runs, and runs that wait for capacity.
 
-use super::{Instant, instant};
+use super::{Instant, format_instant};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -28,7 +28,7 @@ impl From<v1::TimelineTask> for UpcomingView {
             time_zone: Some(task.zone)
                 .filter(|zone| !zone.is_empty())
                 .unwrap_or_else(|| "UTC".to_owned()),
-            times: task.ahead_unix_ms.into_iter().map(instant).collect(),
+            times: task.ahead_unix_ms.into_iter().map(format_instant).collect(),
             more: task.more_ahead,
         }
     }
@@ -77,7 +77,7 @@ pub struct MinuteView {
 impl From<v1::Minute> for MinuteView {
     fn from(minute: v1::Minute) -> Self {
         Self {
-            at: instant(minute.begins_unix_ms),
+            at: format_instant(minute.begins_unix_ms),
             expected: 0,
             started: minute.started.into_iter().map(u64::from).sum(),
             finished: minute.finished,
@@ -92,7 +92,7 @@ impl From<v1::Minute> for MinuteView {
 impl From<v1::ExpectedMinute> for MinuteView {
     fn from(minute: v1::ExpectedMinute) -> Self {
         Self {
-            at: instant(minute.begins_unix_ms),
+            at: format_instant(minute.begins_unix_ms),
             expected: minute.starts,
             ..Self::default()
         }

@@ -1,6 +1,6 @@
 //! Workers.
 
-use super::{Instant, State, instant};
+use super::{Instant, State, format_instant};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -46,7 +46,7 @@ impl WorkerView {
         Self {
             state: State(state),
             drained: drain.is_some(),
-            drained_since: drain.map(|drain| instant(drain.since_unix_ms)),
+            drained_since: drain.map(|drain| format_instant(drain.since_unix_ms)),
             drain_note: drain.map(|drain| drain.note.clone()).filter(|note| !note.is_empty()),
             name,
             slots,

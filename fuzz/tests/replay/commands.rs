@@ -6,9 +6,9 @@ use sched_core::command::{AssignItem, DrainItem, FireItem, MissedRange, Resoluti
 use sched_core::ids::TaskRef;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::schedule::{Interval, Schedule};
-use sched_core::tables::{MemTables, Staged};
+use sched_core::tables::{MemTables, StagedView};
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
-use sched_core::{Command, Entry, Item, RunId, SessionId, TaskId, Timestamp, Token};
+use sched_core::{AttemptToken, Command, Entry, Item, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time at which the state was created.
@@ -19,8 +19,8 @@ fn t(ms: i64) -> Timestamp {
     Timestamp::from_millis(ms)
 }
 
-fn token(index: u64) -> Token {
-    Token { index, position: 0 }
+fn token(index: u64) -> AttemptToken {
+    AttemptToken { index, position: 0 }
 }
 
 fn run(task: u64) -> RunId {
@@ -36,10 +36,10 @@ fn task(name: &str, schedule: Schedule, delivery: &str) -> (Box<TaskSpec>, Box<P
     let spec = TaskSpec {
         name: Some(name.into()),
         labels: BTreeMap::from([("app".into(), "db".into())]),
-        policy: PolicySpec::read(policy).expect("valid"),
+        policy: PolicySpec::parse(policy).expect("valid"),
         ..TaskSpec::new(schedule, EncodedAction::default())
     };
-    let policy = spec.settle(&Policy::default()).expect("valid");
+    let policy = spec.resolve_policy(&Policy::default()).expect("valid");
     (Box::new(spec), Box::new(policy))
 }
 
@@ -296,7 +296,7 @@ pub(crate) fn entry(command: Command) -> Entry {
 pub(crate) fn state() -> MemTables {
     let mut tables = MemTables::new();
     for (index, command) in (1..).zip(history()) {
-        let mut staged = Staged::new(&tables);
+        let mut staged = StagedView::new(&tables);
         let position = Position { index, term: TERM };
         let outcomes = apply_entry(&mut staged, position, &entry(command.clone())).expect("no fault");
         assert!(outcomes[0].reply.is_ok(), "{command:?}: {:?}", outcomes[0].reply);

@@ -8,11 +8,13 @@ use prost::Message;
 use sched_core::apply::{Position, apply_entry};
 use sched_core::calendar::Calendar;
 use sched_core::codec::{self, Kind};
-use sched_core::command::{Remembered, SpoolOp};
+use sched_core::command::{SpoolOp, StoredReply};
 use sched_core::run::{LedgerLine, Run};
-use sched_core::schedule::{DstPolicy, Next, Recurrence, Schedule, Zones, explain, format_duration, parse_duration};
+use sched_core::schedule::{
+    DstPolicy, NextOccurrence, Recurrence, Schedule, Zones, explain, format_duration, parse_duration,
+};
 use sched_core::session::Session;
-use sched_core::tables::{GroupCapacity, Meta, Staged};
+use sched_core::tables::{GroupCapacity, Meta, StagedView};
 use sched_core::task::{Policy, Task, TaskStatus};
 use sched_core::{Entry, RunId, Timestamp, validate};
 use sched_proto::convert::from_wire;
@@ -47,11 +49,11 @@ fn ask(schedule: &Schedule, zones: &Bundled) -> String {
         let mut at = from;
         for _ in 0..3 {
             match recurrence.next_after(at) {
-                Next::At(next) => {
+                NextOccurrence::At(next) => {
                     assert!(next > at, "{schedule}: {next} is not after {at}");
                     at = next;
                 }
-                Next::GaveUp { searched_until } => {
+                NextOccurrence::GaveUp { searched_until } => {
                     assert!(
                         searched_until >= at,
                         "{schedule}: searched until {searched_until} from {at}"
@@ -59,7 +61,7 @@ fn ask(schedule: &Schedule, zones: &Bundled) -> String {
                     words.push_str(", gave up");
                     break;
                 }
-                Next::Exhausted => {
+                NextOccurrence::Exhausted => {
                     words.push_str(", exhausted");
                     break;
                 }
@@ -301,7 +303,7 @@ fn fuzz_record() {
             2 => decoded::<Run>(Kind::Run, body),
             3 => decoded::<SpoolOp>(Kind::SpoolOp, body),
             4 => decoded::<Session>(Kind::Session, body),
-            5 => decoded::<Remembered>(Kind::Reply, body),
+            5 => decoded::<StoredReply>(Kind::Reply, body),
             6 => decoded::<Meta>(Kind::Meta, body),
             7 => decoded::<LedgerLine>(Kind::LedgerLine, body),
             8 => decoded::<GroupCapacity>(Kind::GroupCapacity, body),
@@ -332,7 +334,7 @@ fn fuzz_command() {
             index: 700,
             term: entry.term,
         };
-        let mut staged = Staged::new(&before);
+        let mut staged = StagedView::new(&before);
         let outcomes = apply_entry(&mut staged, position, &entry).unwrap_or_else(|fault| panic!("{entry:?}: {fault}"));
         let words: Vec<String> = outcomes
             .iter()

@@ -24,7 +24,7 @@ impl Events {
     /// # Errors
     ///
     /// When the zone is unknown, or more is closed than a calendar can hold.
-    pub fn calendar(&self, effect: Effect, open: &[Interval], zones: &dyn Zones) -> Result<CalendarSpec, String> {
+    pub fn to_calendar(&self, effect: Effect, open: &[Interval], zones: &dyn Zones) -> Result<CalendarSpec, String> {
         let bounds = |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
         // Days of open times become intervals, and so do those that an exception touches.
         let (mut days, mut edges) = (Vec::new(), Vec::new());
@@ -65,7 +65,7 @@ impl Events {
         };
         let closed = closed.into_iter().map(|interval| self.cut(interval)).collect();
         let calendar = CalendarSpec::new(String::new(), self.zone.clone(), whole, closed);
-        match calendar.entries() {
+        match calendar.entry_count() {
             entries if entries > CALENDAR_ENTRIES_MAX => Err(self.too_many(entries)),
             _ => Ok(calendar),
         }

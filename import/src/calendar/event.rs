@@ -2,8 +2,8 @@
 
 use super::line::{Line, Problem, decoded, is_timed, lines};
 use super::zone::{Definition, Observance};
-use super::{LeftOut, Options};
-use sched_core::text::{shortened, without_mark};
+use super::{Options, SkippedEntry};
+use sched_core::text::{decode_bom, truncate_for_message};
 use std::collections::BTreeMap;
 
 /// Events of one file: the meetings of a lifetime.
@@ -70,7 +70,7 @@ impl Event {
                     self.text.push('\n');
                 }
                 if line.name == "SUMMARY" {
-                    self.summary = shortened(text.trim());
+                    self.summary = truncate_for_message(text.trim());
                 }
                 return;
             }
@@ -107,7 +107,7 @@ pub(super) struct File {
     pub(super) definitions: BTreeMap<String, Definition>,
     /// The zone that the file names for all of it (X-WR-TIMEZONE).
     pub(super) zone: Option<String>,
-    pub(super) left_out: Vec<LeftOut>,
+    pub(super) left_out: Vec<SkippedEntry>,
     /// The event, the definition and its part that are being read.
     event: Option<Event>,
     definition: (String, Definition),
@@ -121,7 +121,7 @@ impl File {
     ///
     /// When it is not a calendar, incomplete or too large. Everything else concerns single events.
     pub(super) fn read(bytes: &[u8], options: &Options<'_>) -> Result<Self, Problem> {
-        let bytes = without_mark(bytes);
+        let bytes = decode_bom(bytes);
         let mut file = Self::default();
         let mut open: Vec<(String, usize)> = Vec::new();
         let (mut is_calendar, mut events) = (false, 0);
@@ -129,7 +129,7 @@ impl File {
             let line = Line::new(number, &bytes);
             let begins = |line: &Line| line.name == "BEGIN" && line.value.eq_ignore_ascii_case("VCALENDAR");
             if !is_calendar && !line.as_ref().is_some_and(begins) {
-                let found = shortened(&decoded(&bytes));
+                let found = truncate_for_message(&decoded(&bytes));
                 return Err(Problem::new(
                     number,
                     format!("expected BEGIN:VCALENDAR, found {found:?}"),
@@ -139,7 +139,7 @@ impl File {
             let Some(line) = line else {
                 // Mostly the rest of a description whose lines are not folded.
                 if let Some(event) = file.event.as_mut().filter(|_| is_timed(&bytes)) {
-                    let found = shortened(&decoded(&bytes));
+                    let found = truncate_for_message(&decoded(&bytes));
                     event.problem = Some(Problem::new(number, format!("{found:?} is not NAME:VALUE")));
                 }
                 continue;
@@ -212,7 +212,7 @@ impl File {
                 self.definition = (String::new(), definition);
             }
             "STANDARD" | "DAYLIGHT" => self.observance = Observance::default(),
-            "VFREEBUSY" | "VAVAILABILITY" => self.left_out.push(LeftOut {
+            "VFREEBUSY" | "VAVAILABILITY" => self.left_out.push(SkippedEntry {
                 line,
                 summary: String::new(),
                 reason: format!("{name} is not supported; only VEVENTs close time"),

@@ -1,7 +1,7 @@
 //! Content lines: unfolded, decoded, and split into name, parameters and value.
 
 use jiff::civil::{Date, DateTime, Time};
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use std::borrow::Cow;
 use std::fmt;
 
@@ -150,7 +150,7 @@ impl Line {
     /// Reads a date or a time of this line. Dates are recognized with and without `VALUE=DATE`.
     pub(super) fn moment(&self, text: &str) -> Result<Moment, Problem> {
         let bad = || {
-            let shown = shortened(text);
+            let shown = truncate_for_message(text);
             self.problem(format!(
                 "{shown:?} is not a date or a time; expected for example 20270101 or 20270101T090000Z"
             ))

@@ -5,7 +5,7 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::schedule::{
-    Calendars, DstPolicy, Fold, Gap, Next, Occurrences, Recurrence, Schedule, ScheduleError, Zones,
+    Calendars, DstPolicy, Fold, Gap, NextOccurrence, Occurrences, Recurrence, Schedule, ScheduleError, Zones,
 };
 use std::cell::Cell;
 
@@ -198,7 +198,7 @@ impl Work {
         };
         let calendars = Calendars::default();
         let mut occurrences = Occurrences::new(&recurrence, &calendars);
-        occurrences.end(until.min(rule.until));
+        occurrences.set_end(until.min(rule.until));
         // Compiling has searched for the first time. The same search again measures its cost.
         occurrences.next_after(series.first.plus_millis(-1));
         // COUNT includes the times that are over.
@@ -213,14 +213,14 @@ impl Work {
             self.spend(line, u64::from(steps - taken))?;
             taken = steps;
             match next {
-                Next::At(at) => {
+                NextOccurrence::At(at) => {
                     after = at;
                     if at >= from {
                         times.push(at);
                     }
                 }
-                Next::Exhausted => break,
-                Next::GaveUp { searched_until } => {
+                NextOccurrence::Exhausted => break,
+                NextOccurrence::GaveUp { searched_until } => {
                     return Err(line
                         .problem(format!("takes too long to evaluate after {searched_until}"))
                         .into());

@@ -5,7 +5,7 @@ use super::times::{Failure, Series, Work, instant};
 use jiff::tz::{Offset, TimeZone};
 use sched_core::Timestamp;
 use sched_core::schedule::Zones;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use windows_timezones::WindowsTimezone;
@@ -135,7 +135,7 @@ impl Definition {
     /// Computes the changes of the clock, as far as events can need them.
     fn compile(&self, name: &str, work: &Work, until: Timestamp) -> Result<TimeZone, Failure> {
         let incomplete = || {
-            let name = shortened(name);
+            let name = truncate_for_message(name);
             let what = format!("time zone {name:?} has no complete definition; expected for example Europe/Zurich");
             Problem::new(self.line, what)
         };
@@ -200,7 +200,7 @@ fn offset(line: &Line) -> Result<Offset, Problem> {
         Offset::from_seconds(sign * (number(0)? * 3600 + number(2)? * 60 + number(4)?)).ok()
     };
     read().ok_or_else(|| {
-        let text = shortened(&line.value);
+        let text = truncate_for_message(&line.value);
         line.problem(format!(
             "{text:?} is not an offset from UTC; expected for example +0100"
         ))

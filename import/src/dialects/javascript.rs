@@ -2,7 +2,7 @@
 
 use super::{WORDS, expanded, split};
 use crate::clock::{self, next_fold};
-use crate::expression::{Answers, Context, Problem, Translated, by_clock};
+use crate::expression::{Answers, Context, Translated, TranslationError, by_clock};
 use crate::fields::{
     Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY, WEEKDAY_TO_7,
 };
@@ -33,7 +33,7 @@ const WITH_END: Forms = Forms {
 
 impl Library {
     /// Reads five fields, or six with the second first. Returns the texts of the day fields too.
-    fn read(&self, text: &str) -> Result<(Fields, String, String), Problem> {
+    fn read(&self, text: &str) -> Result<(Fields, String, String), TranslationError> {
         let text = expanded(text, &WORDS);
         let with_second = match text.split_ascii_whitespace().count() {
             5 => format!("0 {text}"),
@@ -54,7 +54,7 @@ impl Library {
         Ok((fields, day.to_owned(), weekday.to_owned()))
     }
 
-    fn field(&self, unit: &Unit, text: &str) -> Result<Field, Problem> {
+    fn field(&self, unit: &Unit, text: &str) -> Result<Field, TranslationError> {
         let mut field = unit.of("", 0);
         for item in text.split(',') {
             let size = u32::from(unit.end.min(unit.least + 59) - unit.least) + u32::from(*unit != WEEKDAY_TO_7);
@@ -68,7 +68,7 @@ impl Library {
             };
             if !self.repeats && field.numbers & item.numbers != 0 {
                 let what = format!("{} {text:?} names a value twice, which it refuses", unit.name);
-                return Err(Problem::Refused(what));
+                return Err(TranslationError::Refused(what));
             }
             field.add(item);
         }
@@ -76,7 +76,7 @@ impl Library {
     }
 
     /// Reads a day that is not a fixed number.
-    fn special(&self, unit: &Unit, item: &str) -> Result<Option<String>, Problem> {
+    fn special(&self, unit: &Unit, item: &str) -> Result<Option<String>, TranslationError> {
         let upper = item.to_ascii_uppercase();
         let number = |text: &str| Ok(unit.number(text)? % if *unit == MONTH_DAY { 32 } else { 7 });
         Ok(match (*unit, upper.as_str()) {
@@ -103,7 +103,7 @@ fn is_open(text: &str) -> bool {
 }
 
 /// Reads an expression of cron-parser.
-pub(super) fn cron_parser(text: &str) -> Result<Translated, Problem> {
+pub(super) fn cron_parser(text: &str) -> Result<Translated, TranslationError> {
     let library = Library {
         forms: TO_END,
         last: true,
@@ -113,7 +113,9 @@ pub(super) fn cron_parser(text: &str) -> Result<Translated, Problem> {
     };
     let (mut fields, day, weekday) = library.read(text)?;
     if weekday.contains('#') && weekday.contains([',', '-', '/', 'L']) {
-        return Err(Problem::Refused(format!("weekday {weekday:?}: `#` stands alone there")));
+        return Err(TranslationError::Refused(format!(
+            "weekday {weekday:?}: `#` stands alone there"
+        )));
     }
     fields.both = is_open(&day) || is_open(&weekday);
     let fold = match fields.hours.numbers == HOUR.all() {
@@ -124,7 +126,7 @@ pub(super) fn cron_parser(text: &str) -> Result<Translated, Problem> {
 }
 
 /// Reads an expression of the package `cron`.
-pub(super) fn npm_cron(text: &str, context: &Context<'_>) -> Result<Translated, Problem> {
+pub(super) fn npm_cron(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
     let library = Library {
         forms: TO_END,
         last: false,
@@ -155,7 +157,7 @@ pub(super) fn npm_cron(text: &str, context: &Context<'_>) -> Result<Translated, 
 }
 
 /// Reads an expression of croner.
-pub(super) fn croner(text: &str) -> Result<Translated, Problem> {
+pub(super) fn croner(text: &str) -> Result<Translated, TranslationError> {
     let library = Library {
         forms: WITH_END,
         last: true,
@@ -187,7 +189,7 @@ pub(super) fn croner(text: &str) -> Result<Translated, Problem> {
 }
 
 /// Reads an expression of node-cron.
-pub(super) fn node_cron(text: &str, context: &Context<'_>) -> Result<Translated, Problem> {
+pub(super) fn node_cron(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
     let library = Library {
         forms: Forms {
             reversed: Reversed::Round,

@@ -1,7 +1,7 @@
 //! Quartz and Spring.
 
 use super::split;
-use crate::expression::{Answers, Form, Problem, Translated, by_clock};
+use crate::expression::{Answers, Form, Translated, TranslationError, by_clock};
 use crate::fields::{
     Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY, WEEKDAY_TO_7,
 };
@@ -16,16 +16,17 @@ const QUARTZ: Forms = Forms {
 };
 
 /// Reads an expression of Quartz: six fields from the second on, and possibly a year.
-pub(super) fn quartz(text: &str) -> Result<Translated, Problem> {
+pub(super) fn quartz(text: &str) -> Result<Translated, TranslationError> {
     let text = text.to_ascii_uppercase();
     let count = text.split_ascii_whitespace().count();
     let with_year = if count == 6 { format!("{text} *") } else { text };
     let [second, minute, hour, day, month, weekday, year] = split(&with_year)?;
     if (day == "?") == (weekday == "?") {
         let what = "exactly one of the day of the month and the weekday must be `?` there";
-        return Err(Problem::Refused(what.to_owned()));
+        return Err(TranslationError::Refused(what.to_owned()));
     }
-    let field = |unit: &Unit, text: &str| -> Result<Field, Problem> { Ok(unit.of(text, quartz_list(unit, text)?)) };
+    let field =
+        |unit: &Unit, text: &str| -> Result<Field, TranslationError> { Ok(unit.of(text, quartz_list(unit, text)?)) };
     let mut fields = Fields {
         seconds: field(&SECOND, second)?,
         years: quartz_years(year)?,
@@ -61,13 +62,13 @@ pub(super) fn quartz(text: &str) -> Result<Translated, Problem> {
     })
 }
 
-fn quartz_list(unit: &Unit, text: &str) -> Result<u64, Problem> {
+fn quartz_list(unit: &Unit, text: &str) -> Result<u64, TranslationError> {
     let mut items = text.split(',').map(|item| quartz_item(unit, item));
     items.try_fold(0, |bits, item| Ok(bits | item?))
 }
 
 /// Reads an item of a list. Text after a name, or a range of names, is ignored. A range has two names or two numbers.
-fn quartz_item(unit: &Unit, item: &str) -> Result<u64, Problem> {
+fn quartz_item(unit: &Unit, item: &str) -> Result<u64, TranslationError> {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
         let names: Vec<&str> = item.splitn(3, |c: char| !is_letter(c)).collect();
@@ -87,7 +88,7 @@ fn quartz_item(unit: &Unit, item: &str) -> Result<u64, Problem> {
     }
 }
 
-fn quartz_days(text: &str) -> Result<Field, Problem> {
+fn quartz_days(text: &str) -> Result<Field, TranslationError> {
     if let Some(back) = text.strip_prefix('L') {
         let back = back.trim_end_matches('W').strip_prefix('-');
         let valid = match back {
@@ -109,7 +110,7 @@ fn quartz_days(text: &str) -> Result<Field, Problem> {
 }
 
 /// Reads the weekdays. They count from 1, which is Sunday.
-fn quartz_weekdays(text: &str) -> Result<Field, Problem> {
+fn quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     let weekdays = Unit {
         least: 1,
         most: 7,
@@ -140,19 +141,19 @@ fn quartz_weekdays(text: &str) -> Result<Field, Problem> {
 }
 
 /// Checks the year field, which means the same here.
-fn quartz_years(text: &str) -> Result<Option<String>, Problem> {
+fn quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
     let valid = text
         .split([',', '-', '/'])
         .all(|year| year == "*" || year.parse::<u16>().is_ok());
     match text {
         "*" | "?" => Ok(None),
         _ if valid => Ok(Some(text.to_owned())),
-        _ => Err(Problem::Refused(format!("year {text:?} is not valid there"))),
+        _ => Err(TranslationError::Refused(format!("year {text:?} is not valid there"))),
     }
 }
 
 /// Reads an expression of Spring: six fields from the second on.
-pub(super) fn spring(text: &str) -> Result<Translated, Problem> {
+pub(super) fn spring(text: &str) -> Result<Translated, TranslationError> {
     const FORMS: Forms = Forms {
         open: "*",
         start: Start::ToEnd,

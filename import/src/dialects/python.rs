@@ -2,21 +2,21 @@
 
 use super::apscheduler::Trigger;
 use super::{WORDS, expanded, split};
-use crate::expression::{Answers, Problem, Translated, by_clock};
+use crate::expression::{Answers, Translated, TranslationError, by_clock};
 use crate::fields::{
     Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY, WEEKDAY_7, stepped,
 };
 use sched_core::schedule::{Fold, Gap};
 
 /// Reads what `CronTrigger.from_crontab` takes.
-pub(super) fn apscheduler(text: &str) -> Result<Translated, Problem> {
+pub(super) fn apscheduler(text: &str) -> Result<Translated, TranslationError> {
     let [minute, hour, day, month, weekday] = split(text)?;
     // Monday is 0.
     let monday = Unit {
         names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"],
         ..WEEKDAY
     };
-    let field = |unit: &Unit, text: &str| -> Result<Field, Problem> {
+    let field = |unit: &Unit, text: &str| -> Result<Field, TranslationError> {
         let items = text.split(',').map(|item| apscheduler_item(unit, item));
         let numbers = items.into_iter().try_fold(0, |bits, item| Ok(bits | item?))?;
         Ok(unit.of(text, numbers))
@@ -62,7 +62,7 @@ pub(super) fn apscheduler(text: &str) -> Result<Translated, Problem> {
 }
 
 /// Reads an item of a list. Text after a range of names is ignored, and any step must fit its range.
-fn apscheduler_item(unit: &Unit, item: &str) -> Result<u64, Problem> {
+fn apscheduler_item(unit: &Unit, item: &str) -> Result<u64, TranslationError> {
     const FORMS: Forms = Forms {
         open: "*",
         start: Start::ToEnd,
@@ -92,7 +92,7 @@ fn apscheduler_item(unit: &Unit, item: &str) -> Result<u64, Problem> {
 }
 
 /// Reads the arguments of `crontab(…)`, such as `crontab(minute=0, hour='*/3')`. Those left out are `*`.
-pub(super) fn celery(text: &str) -> Result<Translated, Problem> {
+pub(super) fn celery(text: &str) -> Result<Translated, TranslationError> {
     const FORMS: Forms = Forms {
         open: "*",
         start: Start::Refused,
@@ -114,7 +114,7 @@ pub(super) fn celery(text: &str) -> Result<Translated, Problem> {
             "month_of_year" => fields.months = MONTH.field(value, FORMS)?,
             "day_of_week" => fields.weekdays = WEEKDAY.field(&short_names(value), FORMS)?,
             _ => {
-                return Err(Problem::Refused(format!(
+                return Err(TranslationError::Refused(format!(
                     "{name:?} is not an argument of crontab() there"
                 )));
             }
@@ -124,8 +124,8 @@ pub(super) fn celery(text: &str) -> Result<Translated, Problem> {
 }
 
 /// Splits `a=1, b='2,3'`.
-fn arguments(text: &str) -> Result<Vec<(&str, &str)>, Problem> {
-    let bad = || Problem::Refused(format!("{text:?}: expected arguments such as minute=0, hour='*/3'"));
+fn arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationError> {
+    let bad = || TranslationError::Refused(format!("{text:?}: expected arguments such as minute=0, hour='*/3'"));
     let mut rest = text.trim();
     let mut found = Vec::new();
     while !rest.is_empty() {
@@ -160,7 +160,7 @@ fn short_names(text: &str) -> String {
 }
 
 /// Reads an expression of croniter. A sixth field is the second, a seventh one the year.
-pub(super) fn croniter(text: &str) -> Result<Translated, Problem> {
+pub(super) fn croniter(text: &str) -> Result<Translated, TranslationError> {
     let text = expanded(text, &WORDS).to_ascii_lowercase();
     let complete = match text.split_ascii_whitespace().count() {
         5 => format!("{text} 0 *"),
@@ -168,7 +168,7 @@ pub(super) fn croniter(text: &str) -> Result<Translated, Problem> {
         _ => text,
     };
     let [minute, hour, day, month, weekday, second, year] = split(&complete)?;
-    let field = |unit: &Unit, text: &str| -> Result<Field, Problem> {
+    let field = |unit: &Unit, text: &str| -> Result<Field, TranslationError> {
         let mut field = unit.of("", 0);
         for item in text.split(',') {
             field.add(croniter_item(unit, item, text)?);
@@ -195,7 +195,7 @@ pub(super) fn croniter(text: &str) -> Result<Translated, Problem> {
     Ok(by_clock(fields.write()?, (gap, Fold::Both)))
 }
 
-fn croniter_item(unit: &Unit, item: &str, list: &str) -> Result<Field, Problem> {
+fn croniter_item(unit: &Unit, item: &str, list: &str) -> Result<Field, TranslationError> {
     // Sunday is 0, also when it is written as 7.
     let number = |text: &str| match *unit {
         WEEKDAY => Ok(WEEKDAY_7.number(text)? % 7),

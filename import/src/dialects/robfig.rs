@@ -1,7 +1,7 @@
 //! robfig/cron for Go: Kubernetes and Dkron.
 
 use super::{WORDS, expanded, split};
-use crate::expression::{Context, Problem, Translated, by_clock, other};
+use crate::expression::{Context, Translated, TranslationError, by_clock, other};
 use crate::fields::{Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, WEEKDAY};
 use sched_core::schedule::{Fold, Gap, Schedule, parse_duration};
 
@@ -12,7 +12,7 @@ const FORMS: Forms = Forms {
 };
 
 /// Reads an expression of five fields, or of Dkron's six, whose first one is the second.
-pub(super) fn read(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translated, Problem> {
+pub(super) fn read(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translated, TranslationError> {
     for prefix in ["CRON_TZ=", "TZ="] {
         if let Some(rest) = text.strip_prefix(prefix) {
             let (zone, rest) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -31,7 +31,7 @@ pub(super) fn read(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<
             ("@at", at) => {
                 let at = at
                     .parse()
-                    .map_err(|_| Problem::Refused(format!("{at:?} is not a time")))?;
+                    .map_err(|_| TranslationError::Refused(format!("{at:?} is not a time")))?;
                 return Ok(other(Schedule::At(at)));
             }
             ("@manually", "") => return Ok(other(Schedule::Manual)),
@@ -67,10 +67,10 @@ pub(super) fn read(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<
 }
 
 /// Reads the duration of `@every`, in whole seconds. It counts from the last run, or from now on.
-fn interval(text: &str, context: &Context<'_>) -> Result<Translated, Problem> {
+fn interval(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
     let every_ms = match parse_duration(text) {
         Ok(ms) if !text.contains(['d', 'w', 'P', 'p']) => (ms / 1000).max(1) * 1000,
-        _ => return Err(Problem::Refused(format!("{text:?} is not a duration there"))),
+        _ => return Err(TranslationError::Refused(format!("{text:?} is not a duration there"))),
     };
     Ok(other(Schedule::Every {
         every_ms,

@@ -2,7 +2,7 @@
 
 use super::{WORDS, expanded, split};
 use crate::clock::{next_fold, next_gap};
-use crate::expression::{Answers, Context, FIRST_WEEK, Form, Problem, Translated, Weeks, by_clock};
+use crate::expression::{Answers, Context, FIRST_WEEK, Form, Translated, TranslationError, Weeks, by_clock};
 use crate::fields::{
     Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY, WEEKDAY_7,
     WEEKDAY_TO_7, stepped,
@@ -17,7 +17,7 @@ const FUGIT: Forms = Forms {
 };
 
 /// Reads an expression of fugit: five fields, or six with the second first, and possibly a zone.
-pub(super) fn fugit(text: &str, context: &Context<'_>) -> Result<Translated, Problem> {
+pub(super) fn fugit(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
     let text = expanded(
         text,
         &[
@@ -60,7 +60,7 @@ pub(super) fn fugit(text: &str, context: &Context<'_>) -> Result<Translated, Pro
     let kept = (1..=12).filter(has_day).fold(0, |bits, month| bits | 1 << month);
     let months = MONTH.of(month, months.numbers & kept);
     if months.is_empty() {
-        return Err(Problem::Refused("no month has the day there".to_owned()));
+        return Err(TranslationError::Refused("no month has the day there".to_owned()));
     }
     // Hour 24 is hour 0.
     let mut hours = fugit_field(&Unit { most: 24, ..HOUR }, hour)?;
@@ -114,7 +114,7 @@ pub(super) fn fugit(text: &str, context: &Context<'_>) -> Result<Translated, Pro
     })
 }
 
-fn fugit_field(unit: &Unit, text: &str) -> Result<Field, Problem> {
+fn fugit_field(unit: &Unit, text: &str) -> Result<Field, TranslationError> {
     // A step of 1 after a start has no effect.
     let items = text.split(',').map(|item| match item.strip_suffix("/1") {
         Some(start) if start.bytes().all(|byte| byte.is_ascii_alphanumeric()) => start,
@@ -124,7 +124,7 @@ fn fugit_field(unit: &Unit, text: &str) -> Result<Field, Problem> {
 }
 
 /// Reads a day of the month: `-1` and `L` are the last one.
-fn fugit_day(item: &str) -> Result<Field, Problem> {
+fn fugit_day(item: &str) -> Result<Field, TranslationError> {
     let back = match item.to_ascii_lowercase().as_str() {
         "l" | "last" => Some(1),
         day => day.strip_prefix('-').map(|day| MONTH_DAY.number(day)).transpose()?,
@@ -145,7 +145,7 @@ struct Weekdays {
     weeks: Option<Weeks>,
 }
 
-fn fugit_weekdays(text: &str) -> Result<Weekdays, Problem> {
+fn fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
     let mut field = WEEKDAY.of("", 0);
     let mut nths: Vec<(u8, i8)> = Vec::new();
     let mut weeks = Vec::new();
@@ -191,7 +191,7 @@ fn fugit_weekdays(text: &str) -> Result<Weekdays, Problem> {
     }
     let first = weeks.first().copied().flatten();
     if weeks.iter().any(|weeks| *weeks != first) {
-        return Err(Problem::Unsupported(
+        return Err(TranslationError::Unsupported(
             "weekdays in different weeks have no counterpart here".to_owned(),
         ));
     }
@@ -240,11 +240,11 @@ fn every_nth_week(
     fold: Fold,
     zone: Option<&str>,
     context: &Context<'_>,
-) -> Result<Schedule, Problem> {
+) -> Result<Schedule, TranslationError> {
     const DAYS: [&str; 7] = ["SU", "MO", "TU", "WE", "TH", "FR", "SA"];
     if !fields.days.special.is_empty() {
         let what = "every nth week together with the last days of the month has no counterpart here";
-        return Err(Problem::Unsupported(what.to_owned()));
+        return Err(TranslationError::Unsupported(what.to_owned()));
     }
     let numbers = |bits: u64| (0..60u8).filter(move |number| bits >> number & 1 == 1);
     let list = |bits: u64| {
@@ -278,7 +278,7 @@ fn every_nth_week(
     let first = (-1 - weeks.plus).rem_euclid(weeks.every);
     let start = FIRST_WEEK.checked_add(jiff::Span::new().weeks(first)).ok();
     let start = start.and_then(|start| start.to_zoned(context.zones.zone(name)?).ok());
-    let start = start.ok_or_else(|| Problem::Refused(format!("{name:?} is not a known time zone")))?;
+    let start = start.ok_or_else(|| TranslationError::Refused(format!("{name:?} is not a known time zone")))?;
     Ok(Schedule::Rrule {
         rules,
         dtstart: Timestamp::from_millis(start.timestamp().as_millisecond()),
@@ -290,7 +290,7 @@ fn every_nth_week(
 }
 
 /// Reads an expression of cron-expression, which is asked every minute whether it is due.
-pub(super) fn php(text: &str, context: &Context<'_>) -> Result<Translated, Problem> {
+pub(super) fn php(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
     let text = expanded(text, &WORDS);
     let [minute, hour, day, month, weekday] = split(&text)?;
     if day.contains(',') && day.contains(['L', 'W']) {
@@ -340,7 +340,7 @@ const PHP_WEEKDAY: Unit = Unit {
 };
 
 /// Reads a field. The library fails when it looks at some items, and finds nothing behind them; also returns whether there is one.
-fn php_field(unit: &Unit, text: &str) -> Result<(Field, bool), Problem> {
+fn php_field(unit: &Unit, text: &str) -> Result<(Field, bool), TranslationError> {
     let (mut numbers, mut special, mut fails) = (0, Vec::new(), false);
     for item in text.split(',') {
         if let Some(form) = php_special(unit, item)? {
@@ -361,7 +361,7 @@ fn php_field(unit: &Unit, text: &str) -> Result<(Field, bool), Problem> {
 }
 
 /// Reads a day that is not a fixed number.
-fn php_special(unit: &Unit, item: &str) -> Result<Option<String>, Problem> {
+fn php_special(unit: &Unit, item: &str) -> Result<Option<String>, TranslationError> {
     let weekday = |day: &str| Ok(PHP_WEEKDAY.number(day)? % 7);
     Ok(match (*unit, item.split_once('#')) {
         (PHP_WEEKDAY, Some((day, nth @ ("1" | "2" | "3" | "4" | "5")))) => Some(format!("{}#{nth}", weekday(day)?)),
@@ -373,7 +373,7 @@ fn php_special(unit: &Unit, item: &str) -> Result<Option<String>, Problem> {
 }
 
 /// Reads an item; `None` if the library fails whenever it looks at it.
-fn php_numbers(unit: &Unit, item: &str) -> Result<Option<u64>, Problem> {
+fn php_numbers(unit: &Unit, item: &str) -> Result<Option<u64>, TranslationError> {
     let is_weekday = *unit == PHP_WEEKDAY;
     if item == "*" || item == "?" && (is_weekday || *unit == MONTH_DAY) {
         return Ok(Some(unit.all() & if is_weekday { WEEKDAY.all() } else { u64::MAX }));
@@ -396,7 +396,7 @@ fn php_numbers(unit: &Unit, item: &str) -> Result<Option<u64>, Problem> {
     Ok(Some(numbers & 0b111_1110 | sunday))
 }
 
-fn php_range(unit: &Unit, text: &str) -> Result<Option<u64>, Problem> {
+fn php_range(unit: &Unit, text: &str) -> Result<Option<u64>, TranslationError> {
     let (range, step) = match text.split_once('/') {
         Some((range, step)) => (range, Some(step)),
         None => (text, None),

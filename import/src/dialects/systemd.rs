@@ -1,6 +1,6 @@
 //! Calendar events of systemd: the `OnCalendar` of a timer.
 
-use crate::expression::{Answers, Context, Problem, Translated, by_clock};
+use crate::expression::{Answers, Context, Translated, TranslationError, by_clock};
 use crate::fields::{Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY};
 use sched_core::schedule::{Fold, Gap};
 
@@ -28,8 +28,8 @@ const WORDS: [(&str, &str); 13] = [
 ];
 
 /// Reads `[weekdays] [[year-]month-day] [hour:minute[:second]] [zone]`.
-pub(crate) fn calendar(text: &str, context: &Context<'_>) -> Result<Translated, Problem> {
-    let refused = |what: &str| Problem::Refused(format!("{text:?} is not valid there: {what}"));
+pub(crate) fn calendar(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
+    let refused = |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
     let zone = words
         .last()
@@ -67,7 +67,7 @@ pub(crate) fn calendar(text: &str, context: &Context<'_>) -> Result<Translated, 
     };
     if second.replace("..", "").contains('.') {
         let what = "fractions of a second have no counterpart here";
-        return Err(Problem::Unsupported(what.to_owned()));
+        return Err(TranslationError::Unsupported(what.to_owned()));
     }
     let fields = Fields {
         seconds: component(&SECOND, second)?,
@@ -112,7 +112,7 @@ fn simplified(mut fields: Fields) -> Fields {
     fields
 }
 
-fn read_weekdays(text: &str) -> Result<Field, Problem> {
+fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
     const FULL: [&str; 7] = [
         "monday",
         "tuesday",
@@ -141,7 +141,7 @@ fn read_weekdays(text: &str) -> Result<Field, Problem> {
 }
 
 /// Reads a part of a date or a time.
-fn component(unit: &Unit, text: &str) -> Result<Field, Problem> {
+fn component(unit: &Unit, text: &str) -> Result<Field, TranslationError> {
     if text == "*" {
         return Ok(unit.of(text, unit.all()));
     }
@@ -162,7 +162,7 @@ fn component(unit: &Unit, text: &str) -> Result<Field, Problem> {
 }
 
 /// Reads days that count from the end of the month: `1` is the last one. A step without an end goes on to the last day.
-fn days_back(text: &str) -> Result<Field, Problem> {
+fn days_back(text: &str) -> Result<Field, TranslationError> {
     // Every month has 28 days.
     let back = Unit {
         most: 28,
@@ -195,11 +195,11 @@ fn days_back(text: &str) -> Result<Field, Problem> {
 }
 
 /// Writes the years as they are written here; those of two digits are complete.
-fn years(text: &str) -> Result<Option<String>, Problem> {
+fn years(text: &str) -> Result<Option<String>, TranslationError> {
     if text == "*" {
         return Ok(None);
     }
-    let refused = || Problem::Refused(format!("year {text:?} is not valid there"));
+    let refused = || TranslationError::Refused(format!("year {text:?} is not valid there"));
     let year = |text: &str| match text.parse::<u32>() {
         Ok(year @ ..70) => Ok((2000 + year).to_string()),
         Ok(year @ ..100) => Ok((1900 + year).to_string()),
@@ -216,5 +216,5 @@ fn years(text: &str) -> Result<Option<String>, Problem> {
         };
         Ok(range + &step)
     });
-    Ok(Some(items.collect::<Result<Vec<_>, Problem>>()?.join(",")))
+    Ok(Some(items.collect::<Result<Vec<_>, TranslationError>>()?.join(",")))
 }

@@ -1,12 +1,12 @@
 //! The crons of Unix: Debian's, cronie, BusyBox.
 
 use super::{WORDS, expanded, split};
-use crate::expression::{Form, Problem, Translated, by_clock};
+use crate::expression::{Form, Translated, TranslationError, by_clock};
 use crate::fields::{Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, Start, Unit, WEEKDAY, WEEKDAY_7};
 use sched_core::schedule::{Fold, Gap};
 
 /// Reads an expression of Debian's cron or cronie. cronie takes `CRON_TZ=Zone` before it, for the variable of the lines above.
-pub(super) fn vixie(text: &str, is_debian: bool) -> Result<Translated, Problem> {
+pub(super) fn vixie(text: &str, is_debian: bool) -> Result<Translated, TranslationError> {
     if let Some((zone, rest)) = text.strip_prefix("CRON_TZ=").and_then(|rest| rest.split_once(' '))
         && !is_debian
     {
@@ -53,7 +53,7 @@ pub(super) fn vixie(text: &str, is_debian: bool) -> Result<Translated, Problem> 
     Ok(by_clock(fields.write()?, clock))
 }
 
-fn vixie_item(unit: &Unit, item: &str, is_debian: bool) -> Result<Field, Problem> {
+fn vixie_item(unit: &Unit, item: &str, is_debian: bool) -> Result<Field, TranslationError> {
     const FORMS: Forms = Forms {
         open: "*",
         start: Start::Refused,
@@ -75,12 +75,12 @@ fn vixie_item(unit: &Unit, item: &str, is_debian: bool) -> Result<Field, Problem
 }
 
 /// Reads an expression of BusyBox. Its fields are rings: a range that ends before it starts goes round.
-pub(super) fn busybox(text: &str) -> Result<Translated, Problem> {
+pub(super) fn busybox(text: &str) -> Result<Translated, TranslationError> {
     let text = expanded(text, &WORDS);
     let [minute, hour, day, month, weekday] = split(&text)?;
     // Days count from 0, which no month has.
     let days = Unit { least: 0, ..MONTH_DAY };
-    let field = |unit: &Unit, text: &str| -> Result<Field, Problem> {
+    let field = |unit: &Unit, text: &str| -> Result<Field, TranslationError> {
         let mut items = text.split(',').map(|item| busybox_item(unit, item));
         let numbers = items.try_fold(0, |bits, item| item.map(|item| bits | item))?;
         Ok(unit.of(text, numbers))
@@ -101,7 +101,7 @@ pub(super) fn busybox(text: &str) -> Result<Translated, Problem> {
     Ok(by_clock(fields.write()?, (Gap::Skip, Fold::Both)))
 }
 
-fn busybox_item(unit: &Unit, item: &str) -> Result<u64, Problem> {
+fn busybox_item(unit: &Unit, item: &str) -> Result<u64, TranslationError> {
     // A start without an end stands alone, whatever its step.
     const FORMS: Forms = Forms {
         open: "*",

@@ -16,10 +16,10 @@ use sched_core::apply::{Position, apply_entry};
 use sched_core::call::Call;
 use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
 use sched_core::schedule::Schedule;
-use sched_core::tables::{Staged, View};
+use sched_core::tables::{StagedView, View};
 use sched_core::task::{TaskSpec, TaskState};
 use sched_core::{Command, Entry, Item, Reject, Reply, TaskId, Timestamp};
-use sched_document::{Context, Document, Task, differences, parse_field, patched};
+use sched_document::{Context, Document, Task, apply_merge_patch, differences, parse_field};
 use sched_proto::convert::{self, from_wire};
 use sched_proto::v1::apply_request::Definition;
 use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
@@ -41,7 +41,7 @@ pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequ
         // Before any precondition: the first request has changed their subject.
         if let Some(stored) = stored_reply(&api.replica.view(), &asked).filter(|_| !call.dry_run) {
             let first_call = stored.call;
-            let reply = stored.for_request(first_call, asked.content)?;
+            let reply = stored.into_matching_reply(first_call, asked.content)?;
             return describe(api, caller, &reply, first_call == Call::Submit, Vec::new()).await;
         }
         let now = api.leader_time().await?;
@@ -132,9 +132,9 @@ async fn wanted_and_stored(
     let read = move || match (definition, base) {
         (Definition::Spec(spec), _) => Task::from_message(spec, now),
         (Definition::Document(document), _) => {
-            Document::from_message(&document)?.task(&Context::remote(&*zones, now, DEFAULT_NAMESPACE))
+            Document::from_message(&document)?.to_task(&Context::remote(&*zones, now, DEFAULT_NAMESPACE))
         }
-        (Definition::Patch(patch), Some(base)) => patched(
+        (Definition::Patch(patch), Some(base)) => apply_merge_patch(
             &base,
             &parse_field("patch", &patch)?,
             &Context::remote(&*zones, now, &base.namespace),
@@ -168,7 +168,7 @@ fn check_preconditions(call: &ApplyRequest, stored: Option<&Seen>) -> Result<(),
         Some(stored) => format!("task {} has generation {generation} now; read it again", stored.id),
         None => "the task does not exist".to_owned(),
     };
-    Err(convert::status(&v1::Failure {
+    Err(convert::status_from_failure(&v1::Failure {
         existing_task: stored.map(|stored| stored.id.0),
         ..convert::failure(FailureKind::Conflict, problem)
     })
@@ -302,7 +302,7 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) 
     let Plan { result, changed, items } = plan;
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
     let work = move || {
-        let mut tables = Staged::new(&view);
+        let mut tables = StagedView::new(&view);
         let id = apply_staged(&mut tables, now, items)?;
         reads::task_on_wire(&tables, &zones, &access, id)
     };
@@ -319,7 +319,7 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: Plan, now: Timestamp) 
 }
 
 /// Applies items without their request keys, and returns the task of the last one.
-fn apply_staged(tables: &mut Staged<impl View>, now: Timestamp, items: Vec<Item>) -> Result<TaskId, ApiError> {
+fn apply_staged(tables: &mut StagedView<impl View>, now: Timestamp, items: Vec<Item>) -> Result<TaskId, ApiError> {
     let items = items.into_iter().map(|item| Item { request: None, ..item }).collect();
     // Any position will do: it only names attempts and lines of the audit log.
     let outcomes = apply_entry(tables, Position { index: 1, term: 0 }, &Entry { term: 0, now, items });

@@ -19,7 +19,7 @@ use sched_core::codec::Kind;
 use sched_core::command::{Command, Reply};
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
-use sched_core::tables::{Key, Table, View, decode_calendar, decode_label_task, decode_record, read_record};
+use sched_core::tables::{Key, Table, View, decode_calendar, decode_record, decode_trailing_task_id, read_record};
 use sched_core::{Reject, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::{
@@ -91,15 +91,15 @@ async fn follow(
     namespace: &str,
     (calendar, source): (CalendarSpec, CalendarSource),
 ) -> Result<Reading, ApiError> {
-    if calendar.entries() > 0 {
+    if calendar.entry_count() > 0 {
         let problem = "come from the address; leave them out, or leave out the address";
         return Err(Reject::invalid("days", format!("days and intervals {problem}")).into());
     }
     let rules = {
         let view = api.replica.view();
         let access = caller.on(&view, Call::SetCalendar)?;
-        access.allows(Call::SetCalendar, Some(namespace))?;
-        access.allows_source(&source)?;
+        access.check_call(Call::SetCalendar, Some(namespace))?;
+        access.check_calendar_source(&source)?;
         NamespaceRules::read(&view, namespace).or_stop()
     };
     let now = api.leader_time().await?;
@@ -151,11 +151,11 @@ pub(super) async fn get(
     barrier(api).await?;
     let view = api.replica.view();
     let access = caller.on(&view, Call::GetCalendar)?;
-    access.allows(Call::GetCalendar, Some(&namespace))?;
+    access.check_call(Call::GetCalendar, Some(&namespace))?;
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key, Kind::Calendar).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
-    let (from, to) = Key::calendar_uses(&namespace, &name);
+    let (from, to) = Key::calendar_uses_range(&namespace, &name);
     let users = view.scan(Table::Calendars, &from, &to, USERS_MAX).or_stop();
     let source = source_of(&view, &access, (&namespace, &name), &calendar.spec);
     Ok(GetCalendarReply {
@@ -167,7 +167,7 @@ pub(super) async fn get(
         changed_at_unix_ms: calendar.changed_at.as_millis(),
         used_by: users
             .iter()
-            .filter_map(|(key, _)| decode_label_task(key))
+            .filter_map(|(key, _)| decode_trailing_task_id(key))
             .map(|id| id.0)
             .collect(),
     })
@@ -183,8 +183,8 @@ pub(super) async fn list(
     barrier(api).await?;
     let view = api.replica.view();
     let access = caller.on(&view, Call::ListCalendars)?;
-    access.allows(Call::ListCalendars, Some(&namespace))?;
-    let (from, to) = Key::calendars_of(&namespace);
+    access.check_call(Call::ListCalendars, Some(&namespace))?;
+    let (from, to) = Key::calendars_range(&namespace);
     let most = usize::try_from(CALENDARS_MAX).unwrap_or(usize::MAX);
     let mut calendars = Vec::new();
     for (key, value) in view.scan(Table::Calendars, &from, &to, most).or_stop() {

@@ -12,15 +12,15 @@ use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::command::{Command, Remembered, Reply};
+use sched_core::command::{Command, Reply, StoredReply};
 use sched_core::ids::{TaskId, TaskRef};
-use sched_core::plan::{first_run, paused_range, plan_backfill, run_time_anew};
+use sched_core::plan::{first_run, missed_during_pause, plan_backfill, run_time_on_resume};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::{NextRun, Task, TaskStatus, compile_schedule};
 use sched_core::{Reject, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
-use sched_proto::redact::refuse_in_params;
+use sched_proto::redact::check_params_not_redacted;
 use sched_proto::v1::{
     BackfillReply, BackfillRequest, CancelAllReply, CancelAllRequest, CancelRequest, ClearSpoolReply,
     ClearSpoolRequest, DequeueRequest, DrainWorkerReply, DrainWorkerRequest, MoveRequest, PauseRequest,
@@ -45,7 +45,7 @@ pub(super) async fn change(api: &ApiContext, asked: &Asked, command: Command) ->
 }
 
 /// Returns the stored reply to an earlier call with the same request key.
-pub(super) fn stored_reply(view: &impl View, asked: &Asked) -> Option<Remembered> {
+pub(super) fn stored_reply(view: &impl View, asked: &Asked) -> Option<StoredReply> {
     let key = Key::Request(asked.key.as_ref()?, asked.principal.request_owner());
     read_record(view, &key, Kind::Reply).or_stop()
 }
@@ -56,7 +56,7 @@ pub(super) fn stored_reply(view: &impl View, asked: &Asked) -> Option<Remembered
 /// The key was used for another call, or for other content.
 pub(super) fn remembered(view: &impl View, asked: &Asked, call: Call) -> Result<Option<Reply>, ApiError> {
     Ok(stored_reply(view, asked)
-        .map(|known| known.for_request(call, asked.content))
+        .map(|known| known.into_matching_reply(call, asked.content))
         .transpose()?)
 }
 
@@ -88,7 +88,7 @@ pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: Trigger
     let asked = Asked::read(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::params(call.params);
-    validate::params(&params).and_then(|()| refuse_in_params(&params))?;
+    validate::params(&params).and_then(|()| check_params_not_redacted(&params))?;
     run_reply(&change(api, &asked, Command::Trigger { task, params }).await?)
 }
 
@@ -299,7 +299,7 @@ pub(super) async fn move_task(api: &ApiContext, caller: &Caller, mut call: MoveR
                 move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
                 move_request::Start::InMs(ms) => {
                     let delay = Schedule::In { delay_ms: ms };
-                    match delay.resolved(now) {
+                    match delay.resolve_delay(now) {
                         Schedule::At(at) => at,
                         _ => now,
                     }
@@ -339,7 +339,7 @@ fn moved(
             dst,
             ..
         } => {
-            let dtstart = from_wire::whole_second(at);
+            let dtstart = from_wire::floor_to_second(at);
             Schedule::Rrule {
                 rules,
                 dtstart,
@@ -383,8 +383,8 @@ pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRe
         |zones, seen, now| {
             let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
                 Ok(recurrence) => (
-                    run_time_anew(&seen.task.spec.schedule, &recurrence, now),
-                    paused_range(&seen.status, &mut Occurrences::new(&recurrence, &seen.calendars), now),
+                    run_time_on_resume(&seen.task.spec.schedule, &recurrence, now),
+                    missed_during_pause(&seen.status, &mut Occurrences::new(&recurrence, &seen.calendars), now),
                 ),
                 // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
                 Err(_) => {

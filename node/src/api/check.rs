@@ -9,17 +9,19 @@ use crate::shared::{OrStop, offload};
 use crate::state::{self, END};
 use crate::status;
 use sched_core::access::Access;
-use sched_core::calendar::{CALENDAR_ENDS_MS, Calendar};
+use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::explain::demands;
-use sched_core::schedule::roughly;
-use sched_core::tables::{Key, Meta, ReadyPlace, Table, View, Waiting, decode_label_task, decode_waiting, read_record};
+use sched_core::explain::describe_worker_requirements;
+use sched_core::schedule::format_approx_duration;
+use sched_core::tables::{
+    Key, Meta, ReadyPosition, Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting, read_record,
+};
 use sched_core::task::NextRun;
 use sched_core::{Fault, Timestamp};
 use sched_proto::metadata::is_forwarded;
 use sched_proto::v1::{CheckReply, CheckRequest, Finding, Severity};
-use sched_raft::Bootstrap;
+use sched_raft::BootstrapState;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -116,7 +118,7 @@ pub(super) async fn check(
     let counts = format!(
         "{} tasks, {kept} runs, {} operations in the spool, ",
         meta.tasks,
-        meta.spooled()
+        meta.spool_len()
     );
     let summary = format!("{}{nodes} nodes", if sees_all { counts.as_str() } else { "" });
     Ok(CheckReply {
@@ -155,8 +157,8 @@ impl Findings {
 
 async fn quorum(api: &ApiContext, findings: &mut Findings) {
     match &*api.replica.bootstrap().borrow() {
-        Bootstrap::Done { .. } => {}
-        Bootstrap::Waiting { waiting } => {
+        BootstrapState::Done { .. } => {}
+        BootstrapState::Waiting { waiting } => {
             let text = format!("the cluster is not formed yet: {}", waiting.join("; "));
             findings.error(
                 "quorum",
@@ -164,7 +166,7 @@ async fn quorum(api: &ApiContext, findings: &mut Findings) {
                 "start every initial member with the same --initial-cluster",
             );
         }
-        Bootstrap::Failed { reason } => {
+        BootstrapState::Failed { reason } => {
             findings.error(
                 "quorum",
                 format!("the cluster is not formed: {reason}"),
@@ -203,7 +205,7 @@ fn members(api: &ApiContext, findings: &mut Findings) {
             );
         }
     }
-    for (node, address) in api.replica.returned() {
+    for (node, address) in api.replica.restarted_removed_nodes() {
         let text = format!(
             "node {node} at {address} was removed from the cluster, and was started again within the last hour"
         );
@@ -260,7 +262,7 @@ async fn clock_differences(api: &ApiContext, findings: &mut Findings) {
                 "the clock of node {} at {} is {} {}",
                 difference.node,
                 difference.address,
-                roughly(ms.unsigned_abs()),
+                format_approx_duration(ms.unsigned_abs()),
                 ahead(ms)
             );
             let severity = if ms.saturating_abs() > 5 * CLOCK_MS_NOTE {
@@ -362,12 +364,12 @@ fn runs(
         let mut oldest = state::first_ready(view)?;
         oldest.sort_by_key(|place| (place.class, place.due));
         oldest.dedup_by_key(|place| place.class);
-        for ReadyPlace { due, run: id, .. } in oldest {
+        for ReadyPosition { due, run: id, .. } in oldest {
             let late = now.millis_since(due);
             if late > READY_MS_MAX {
                 waiting.extend(
                     state::run(view, id)?
-                        .filter(|run| access.sees(&run.namespace))
+                        .filter(|run| access.can_access_namespace(&run.namespace))
                         .map(|run| (late, run)),
                 );
             }
@@ -378,8 +380,8 @@ fn runs(
             let id = run.id;
             let text = format!(
                 "run {id} has been ready for {}; it needs a worker{}",
-                roughly(late.unsigned_abs()),
-                demands(&run)
+                format_approx_duration(late.unsigned_abs()),
+                describe_worker_requirements(&run)
             );
             findings.warn("runs", text, "`schedcli workers` shows free slots and labels");
         }
@@ -406,13 +408,13 @@ fn runs(
             "these attempts may have overlapped with others; see stale_reports of the runs",
         );
     }
-    let (from, to) = Key::running_all();
+    let (from, to) = Key::running_runs_range();
     let running = view.scan(Table::Running, &from, &to, RUNNING_READ_MAX)?;
     let complete = running.len() < RUNNING_READ_MAX;
     let mut stuck = 0;
     for (key, _) in running {
         let id = state::run_in(&key)?;
-        let run = state::run(view, id)?.filter(|run| access.sees(&run.namespace));
+        let run = state::run(view, id)?.filter(|run| access.can_access_namespace(&run.namespace));
         let (Some(run), Some(status)) = (run, state::status(view, id.task)?) else {
             continue;
         };
@@ -437,7 +439,7 @@ fn runs(
                     .unwrap_or_default();
                 let text = format!(
                     "run {id} on {worker} is {} over its time limit",
-                    roughly(over.unsigned_abs())
+                    format_approx_duration(over.unsigned_abs())
                 );
                 findings.error("runs", text, "check the worker; cancel the run");
             }
@@ -463,10 +465,10 @@ fn searches((view, access): (&impl View, &Access), meta: &Meta, findings: &mut F
     let limit = usize::try_from(waiting).unwrap_or(usize::MAX);
     let mut given_up = 0;
     for (key, _) in view.scan(Table::Waiting, &[], &END, limit)? {
-        let Some((_, Waiting::Task(id))) = decode_waiting(&key) else {
+        let Some((_, WaitingEntry::Task(id))) = decode_waiting(&key) else {
             continue;
         };
-        let status = state::status(view, id)?.filter(|status| access.sees(&status.namespace));
+        let status = state::status(view, id)?.filter(|status| access.can_access_namespace(&status.namespace));
         let Some(NextRun::GaveUp { retry_at, .. }) = status.map(|status| status.next) else {
             continue;
         };
@@ -493,7 +495,7 @@ fn searches((view, access): (&impl View, &Access), meta: &Meta, findings: &mut F
 fn sources((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), Fault> {
     let failing = state::sources(view)?
         .into_iter()
-        .filter(|(namespace, _, status)| status.is_failing() && access.sees(namespace));
+        .filter(|(namespace, _, status)| status.is_failing() && access.can_access_namespace(namespace));
     for (namespace, name, status) in failing.take(FINDINGS_PER_AREA_MAX) {
         let text = leader::alarms::unread(&namespace, &name, &status);
         findings.warn("calendars", text, leader::alarms::UNREAD_ADVICE);
@@ -503,12 +505,12 @@ fn sources((view, access): (&impl View, &Access), findings: &mut Findings) -> Re
 
 /// Checks for calendars without future closed days. Most likely the next year was not added yet.
 fn calendars((view, access): (&impl View, &Access), now: Timestamp, findings: &mut Findings) -> Result<(), Fault> {
-    let (mut from, to) = Key::calendar_uses_all();
+    let (mut from, to) = Key::all_calendar_uses_range();
     let mut used = BTreeSet::new();
     while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
         // One use of each calendar is enough. Keys end with the task.
         from = [&key[..key.len().saturating_sub(size_of::<u64>())], &[0xff; 9]].concat();
-        if let Some(status) = decode_label_task(&key)
+        if let Some(status) = decode_trailing_task_id(&key)
             .map(|id| state::status(view, id))
             .transpose()?
             .flatten()
@@ -517,7 +519,7 @@ fn calendars((view, access): (&impl View, &Access), now: Timestamp, findings: &m
             used.extend(names.map(|name| (status.namespace.clone(), name)));
         }
     }
-    used.retain(|(namespace, _)| access.sees(namespace));
+    used.retain(|(namespace, _)| access.can_access_namespace(namespace));
     for (namespace, name) in used {
         let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name), Kind::Calendar)?;
         let Some(spec) = calendar.map(|calendar| calendar.spec) else {
@@ -537,7 +539,7 @@ fn calendars((view, access): (&impl View, &Access), now: Timestamp, findings: &m
         if end < now {
             let text = format!("calendar {name:?} in namespace {namespace:?} has had no closed days since {end}");
             findings.error("calendars", text, advice);
-        } else if end.millis_since(now) < CALENDAR_ENDS_MS {
+        } else if end.millis_since(now) < CALENDAR_END_WARNING_MS {
             let text = format!("calendar {name:?} in namespace {namespace:?} has no closed days after {end}");
             findings.warn("calendars", text, advice);
         }

@@ -20,7 +20,7 @@ use sched_core::limits::{ROUND_ITEMS_MAX, TASK_CALENDARS_MAX};
 use sched_core::plan::first_run;
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Key, Table, View, decode_u64};
-use sched_core::task::{Policy, TaskOutcome, TaskSpec, compile_schedule};
+use sched_core::task::{Policy, RunOutcome, TaskSpec, compile_schedule};
 use sched_core::{Fault, Reject, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::HIDDEN;
@@ -69,7 +69,7 @@ impl Basis {
         // The name is a placeholder; only the namespace is used.
         let namespace = spec.map(|spec| spec.namespace.clone()).unwrap_or_default();
         let (namespace, _) = from_wire::calendar_name(namespace, "any".to_owned())?;
-        caller.access.allows(Call::Update, Some(&namespace))?;
+        caller.access.check_call(Call::Update, Some(&namespace))?;
         let bounds = spec.and_then(|spec| spec.bounds.as_ref());
         let names = bounds.map_or(&[][..], |bounds| &bounds.calendars);
         let names = &names[..names.len().min(TASK_CALENDARS_MAX)];
@@ -108,7 +108,7 @@ impl Basis {
                 next: None,
             });
         }
-        let policy = validate::task_spec(&spec, &stored.defaults_after(&seen.status.policy, &self.defaults))?;
+        let policy = validate::task_spec(&spec, &stored.defaults_for_update(&seen.status.policy, &self.defaults))?;
         check_task(&self.rules, &spec, &policy)?;
         // `H` in a cron expression depends on the name.
         let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
@@ -117,7 +117,7 @@ impl Basis {
         } else {
             let recurrence = compile_schedule(&spec, zones)?;
             if matches!(spec.schedule, Schedule::In { .. }) {
-                spec.schedule = spec.schedule.resolved(now);
+                spec.schedule = spec.schedule.resolve_delay(now);
             }
             let occurrences = Occurrences::new(&recurrence, &self.calendars);
             Some(first_run(&spec.schedule, &occurrences, &policy, call.late_ok, now)?)
@@ -198,11 +198,11 @@ pub(super) async fn delete_history(
     }
 }
 
-fn outcomes(state: i32) -> Result<Vec<TaskOutcome>, ApiError> {
+fn outcomes(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
     match RunState::try_from(state) {
-        Ok(RunState::Unspecified) => Ok(vec![TaskOutcome::Finished, TaskOutcome::Failed]),
-        Ok(RunState::Finished) => Ok(vec![TaskOutcome::Finished]),
-        Ok(RunState::Failed) => Ok(vec![TaskOutcome::Failed]),
+        Ok(RunState::Unspecified) => Ok(vec![RunOutcome::Finished, RunOutcome::Failed]),
+        Ok(RunState::Finished) => Ok(vec![RunOutcome::Finished]),
+        Ok(RunState::Failed) => Ok(vec![RunOutcome::Failed]),
         _ => Err(Reject::invalid(
             "state",
             format!("{state} is not an end state; expected FINISHED, or FAILED, which includes TERMINATED"),
@@ -215,7 +215,7 @@ fn outcomes(state: i32) -> Result<Vec<TaskOutcome>, ApiError> {
 struct Scan {
     task: TaskId,
     /// Outcomes still to scan, starting with the last.
-    outcomes: Vec<TaskOutcome>,
+    outcomes: Vec<RunOutcome>,
     before: Timestamp,
     /// Position in the current outcome's index.
     from: Option<Vec<u8>>,
@@ -227,7 +227,7 @@ impl Scan {
         let Some(outcome) = self.outcomes.last().copied() else {
             return Ok(Vec::new());
         };
-        let (first, to) = Key::ended_of_task(self.task, outcome);
+        let (first, to) = Key::task_ended_runs_range(self.task, outcome);
         let from = self.from.take().unwrap_or(first);
         let (mut numbers, mut read, mut last) = (Vec::new(), 0, None);
         for (key, _) in view.scan(Table::Ended, &from, &to, READ_MAX)? {
@@ -263,7 +263,7 @@ pub(super) async fn get_config(
     let view = api.replica.view();
     let access = caller.on(&view, Call::GetConfig)?;
     let mut reply = to_wire::config(&Config::read(&view).or_stop());
-    if access.allows(Call::SetConfig, None).is_err() {
+    if access.check_call(Call::SetConfig, None).is_err() {
         for setting in reply
             .settings
             .iter_mut()

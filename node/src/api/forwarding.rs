@@ -10,7 +10,7 @@ use crate::status;
 use http::{HeaderValue, Request, Response};
 use sched_core::call::{AnsweredBy, Call, Length};
 use sched_proto::convert;
-use sched_proto::metadata::{FORWARDED_FOR, HERE, LEADER, ORIGIN, UNCONFIRMED};
+use sched_proto::metadata::{FORWARDED_FOR, LEADER, LOCAL_READ, ORIGIN, UNCONFIRMED_READ};
 use sched_proto::v1::FailureKind;
 use sched_raft::{Leader, Origin, Role};
 use std::convert::Infallible;
@@ -30,7 +30,7 @@ const RETRY_AFTER_MS: u64 = 250;
 
 /// Whether the request of a call is a single message.
 pub(crate) fn has_one_message(path: &str) -> bool {
-    let call = path.rsplit('/').next().and_then(Call::of);
+    let call = path.rsplit('/').next().and_then(Call::from_name);
     call.is_none_or(|call| call.length() != Length::Stream)
 }
 
@@ -64,10 +64,10 @@ async fn handle(
         return Err(status::internal("a call that has not passed the gate"));
     };
     let mut place = call.answered_by();
-    if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(HERE) {
+    if matches!(call, Call::GetRun | Call::ListRuns | Call::Workers) && request.headers().contains_key(LOCAL_READ) {
         place = AnsweredBy::AnyNode;
     }
-    let unconfirmed = request.headers().contains_key(UNCONFIRMED);
+    let unconfirmed = request.headers().contains_key(UNCONFIRMED_READ);
     let source = Source::of(request.headers(), request.extensions().get());
     let source = source.of_flow(api.auth.flows.flow(caller));
     let origin = source.origin();
@@ -108,7 +108,10 @@ async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>
         Ok(Err(_)) => return Err(status::stopping()),
         Err(_) => {
             let text = "no leader is known: the cluster has no quorum, or an election is in progress";
-            return Err(convert::status(&convert::failure(FailureKind::NoQuorum, text)));
+            return Err(convert::status_from_failure(&convert::failure(
+                FailureKind::NoQuorum,
+                text,
+            )));
         }
     };
     if role.leading {
@@ -116,7 +119,7 @@ async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>
     }
     if forwarded {
         let address = role.leader.as_ref().map(|leader| leader.client_address.as_str());
-        return Err(convert::status(&convert::not_leader(address)));
+        return Err(convert::status_from_failure(&convert::not_leader(address)));
     }
     Ok(role.leader)
 }
@@ -128,7 +131,7 @@ async fn forward(
     origin: Origin,
 ) -> Result<Response<Body>, Status> {
     api.counters.forwarded.add(1);
-    let unknown = |text: String| convert::status(&convert::failure(FailureKind::OutcomeUnknown, text));
+    let unknown = |text: String| convert::status_from_failure(&convert::failure(FailureKind::OutcomeUnknown, text));
     let address = leader.client_address;
     let channel = match request.extensions().get::<Call>() {
         // Streams of workers last, and would use up those of the shared connection.

@@ -30,7 +30,7 @@ pub(super) async fn list(
 
 /// Returns the groups after a key, which is empty in the beginning.
 fn page(view: &impl View, access: &Access, mut after: Vec<u8>, limit: usize) -> Result<ListGroupsReply, Fault> {
-    let (first, to) = Key::groups();
+    let (first, to) = Key::groups_range();
     let mut page = Page::new(limit);
     loop {
         let from = first.clone().max([after.as_slice(), &[0]].concat());
@@ -46,7 +46,7 @@ fn page(view: &impl View, access: &Access, mut after: Vec<u8>, limit: usize) -> 
             page.count_read();
             let capacity: GroupCapacity = decode_record(Table::Groups, &key, Kind::GroupCapacity, &value)?;
             let (namespace, name) = decode_group(&key).unwrap_or_default();
-            if access.sees(namespace) {
+            if access.can_access_namespace(namespace) {
                 page.push(Group {
                     namespace: namespace.to_owned(),
                     name: name.to_owned(),
@@ -87,12 +87,12 @@ mod tests {
         for (index, (namespace, group)) in (1..).zip(groups) {
             let spec = TaskSpec {
                 namespace: namespace.to_owned(),
-                policy: PolicySpec::read([("group", format!("{group}:1"))]).unwrap(),
+                policy: PolicySpec::parse([("group", format!("{group}:1"))]).unwrap(),
                 ..TaskSpec::new(Schedule::Now, EncodedAction::default())
             };
             apply(&mut tables, index, 1, submit(spec));
         }
-        let shop = access(AllowList::of(["shop"]));
+        let shop = access(AllowList::from_names(["shop"]));
         let (mut pages, mut cursor) = (Vec::new(), String::new());
         loop {
             let (_, after) = position_in(&cursor).unwrap();

@@ -35,7 +35,7 @@ impl Asked {
             trace: caller.trace,
             key: Some(key),
             // Equal messages have equal encodings, because their maps are sorted.
-            content: hash::stable(&request.encode_to_vec()),
+            content: hash::stable_hash(&request.encode_to_vec()),
         })
     }
 

@@ -13,9 +13,9 @@ use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::Run;
 use sched_core::tables::{Key, Table, View};
-use sched_core::task::TaskOutcome;
+use sched_core::task::RunOutcome;
 use sched_core::{Fault, Timestamp};
-use sched_proto::convert::to_wire::OfTask;
+use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{CURSOR_BYTES_MAX, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX};
 use sched_proto::v1::{self, ListRunsReply, ListRunsRequest, RunState, ShowSpoolReply, ShowSpoolRequest};
@@ -177,7 +177,7 @@ impl RunFilter {
 
 /// Returns the position of the first run that is due at an instant.
 pub(super) fn position_at(due: Timestamp) -> Position {
-    let (prefix, _) = Key::unfinished_all();
+    let (prefix, _) = Key::unfinished_runs_range();
     let first = RunId::new(TaskId(0), 0);
     Key::Unfinished(due, first).encode().split_off(prefix.len())
 }
@@ -203,16 +203,20 @@ fn latest(
         false => Vec::new(),
     };
     for (is_wanted, table, (prefix, end)) in [
-        (wants(&[Finished]), Table::Ended, Key::ended_all(TaskOutcome::Finished)),
+        (
+            wants(&[Finished]),
+            Table::Ended,
+            Key::ended_runs_range(RunOutcome::Finished),
+        ),
         (
             wants(&[Failed, Terminated]),
             Table::Ended,
-            Key::ended_all(TaskOutcome::Failed),
+            Key::ended_runs_range(RunOutcome::Failed),
         ),
         (
             wants(&[Pending, Assigned, Running, Lost]) && !only_held,
             Table::Running,
-            Key::unfinished_all(),
+            Key::unfinished_runs_range(),
         ),
     ] {
         if !is_wanted {
@@ -236,9 +240,9 @@ fn latest(
 
 /// Returns the runs between two positions that a worker has, or had when it was lost.
 fn held(view: &impl View, (oldest, below): (&[u8], &[u8])) -> Result<Vec<(Position, RunId)>, Fault> {
-    let (prefix, _) = Key::unfinished_all();
+    let (prefix, _) = Key::unfinished_runs_range();
     let mut found = Vec::new();
-    for (from, to) in [Key::running_all(), Key::lost_all()] {
+    for (from, to) in [Key::running_runs_range(), Key::lost_runs_range()] {
         for (key, _) in view.scan(Table::Running, &from, &to, READ_MAX)? {
             let id = run_in(&key)?;
             if let Some(run) = state::run(view, id)? {
@@ -283,12 +287,14 @@ pub(super) async fn runs(api: &ApiContext, caller: &Caller, call: ListRunsReques
     let task = task.map(|task| resolve(&view, &access, &task)).transpose()?;
     let term = api.leadership.term();
     let sessions = api.replica.view();
-    let shown = move |run: &Run, task: &OfTask| {
+    let shown = move |run: &Run, task: &RunTaskInfo| {
         let shown = v1::Run {
             progress: progress(term.as_deref(), run),
             ..super::reads::with_contact(&sessions, run, task)
         };
-        access.sees(&run.namespace).then(|| redact::run(&access, shown))
+        access
+            .can_access_namespace(&run.namespace)
+            .then(|| redact::run(&access, shown))
     };
     match task {
         Some(id) => {
@@ -314,13 +320,13 @@ fn runs_of_task(
     filter: &RunFilter,
     below: u64,
     limit: usize,
-    shown: impl Fn(&Run, &OfTask) -> Option<v1::Run>,
+    shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
 ) -> Result<ListRunsReply, Fault> {
     let mut tasks = HashMap::new();
     let of_task = of_task(view, &mut tasks, task, &filter.tasks)?;
     let mut page = Page::new(limit);
     let (mut below, mut cursor) = (below, String::new());
-    let (from, _) = Key::runs_of(task, 0);
+    let (from, _) = Key::task_runs_range(task, 0);
     'pages: loop {
         let to = Key::Run(RunId::new(task, below)).encode();
         let pairs = view.scan_back(Table::Runs, &from, &to, limit + 1)?;
@@ -356,7 +362,7 @@ fn runs_of_all(
     filter: &RunFilter,
     mut below: Position,
     limit: usize,
-    shown: impl Fn(&Run, &OfTask) -> Option<v1::Run>,
+    shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
 ) -> Result<ListRunsReply, Fault> {
     let mut tasks = HashMap::new();
     let oldest = filter.since.map(position_at).unwrap_or_default();
@@ -392,16 +398,16 @@ fn runs_of_all(
 /// Returns what runs show of their task, unless the filter leaves it out. Of a deleted task, nothing is known.
 fn of_task<'a>(
     view: &impl View,
-    known: &'a mut HashMap<TaskId, Option<OfTask>>,
+    known: &'a mut HashMap<TaskId, Option<RunTaskInfo>>,
     id: TaskId,
     filter: &Filter,
-) -> Result<Option<&'a OfTask>, Fault> {
+) -> Result<Option<&'a RunTaskInfo>, Fault> {
     let of_task = match known.entry(id) {
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(new) => new.insert(match state::task(view, id)? {
             Some(task) if !filter.takes(&task) => None,
-            Some(task) => Some(OfTask::from(&task.spec).with_usual(state::status(view, id)?.as_ref())),
-            None => filter.is_any().then(OfTask::default),
+            Some(task) => Some(RunTaskInfo::from(&task.spec).with_usual_duration(state::status(view, id)?.as_ref())),
+            None => filter.is_any().then(RunTaskInfo::default),
         }),
     };
     Ok(of_task.as_ref())
@@ -434,10 +440,9 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
         };
         let spec = state::task(view, op.action.task())?.map(|task| task.spec);
         // The namespace of a deleted task is unknown.
-        if spec
-            .as_ref()
-            .map_or(access.rights.namespaces.is_any(), |spec| access.sees(&spec.namespace))
-        {
+        if spec.as_ref().map_or(access.rights.namespaces.is_any(), |spec| {
+            access.can_access_namespace(&spec.namespace)
+        }) {
             let name = spec.and_then(|spec| spec.name);
             page.push(to_wire::spool_op(seq, &op, name.as_deref()));
         }
@@ -457,7 +462,7 @@ pub(super) mod tests {
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
-    use sched_core::{Item, SessionId, Timestamp, Token};
+    use sched_core::{AttemptToken, Item, SessionId, Timestamp};
 
     /// Returns a limit that is over as soon as possible.
     pub(in crate::api) fn no_time() -> SearchLimit {
@@ -475,7 +480,7 @@ pub(super) mod tests {
     }
 
     /// Shows all runs, as an admin sees them.
-    fn all(run: &Run, task: &OfTask) -> Option<v1::Run> {
+    fn all(run: &Run, task: &RunTaskInfo) -> Option<v1::Run> {
         Some(to_wire::run(run, task))
     }
 
@@ -489,7 +494,7 @@ pub(super) mod tests {
 
     pub(crate) fn submit(spec: TaskSpec) -> Command {
         Command::Submit {
-            policy: Box::new(spec.settle(&Policy::default()).unwrap()),
+            policy: Box::new(spec.resolve_policy(&Policy::default()).unwrap()),
             first: spec.schedule.instant().map_or(NextRun::Never, NextRun::At),
             spec: Box::new(spec),
         }
@@ -502,7 +507,7 @@ pub(super) mod tests {
             name: "ann".to_owned(),
             rights: Rights {
                 namespaces,
-                ..Rights::of(Role::Viewer)
+                ..Rights::from_role(Role::Viewer)
             },
             is_exchange_only: false,
         }
@@ -516,11 +521,11 @@ pub(super) mod tests {
     #[test]
     fn a_run_in_two_indexes_is_listed_once() {
         let spec = TaskSpec {
-            policy: PolicySpec::read([("delivery", "at-most-once")]).unwrap(),
+            policy: PolicySpec::parse([("delivery", "at-most-once")]).unwrap(),
             ..TaskSpec::new(Schedule::Now, EncodedAction::default())
         };
         let run = first(1);
-        let token = |index| Token { index, position: 0 };
+        let token = |index| AttemptToken { index, position: 0 };
         let session = SessionId(token(2));
         let commands = [
             submit(spec),
@@ -647,8 +652,8 @@ pub(super) mod tests {
         }
         for (namespaces, expected) in [
             (AllowList::ANY, &[1, 2, 3, 4][..]),
-            (AllowList::of(["shop"]), &[1, 3]),
-            (AllowList::of(["garden"]), &[]),
+            (AllowList::from_names(["shop"]), &[1, 3]),
+            (AllowList::from_names(["garden"]), &[]),
         ] {
             let access = access(namespaces);
             let page = spool_page(&tables, &access, 0, 10).unwrap();

@@ -245,7 +245,10 @@ impl Reader {
                     OutputStatus::Busy => sleep(ASK_AGAIN).await,
                     OutputStatus::Failed | OutputStatus::Unspecified => {
                         let text = format!("the worker cannot read the output of run {}: {}", self.id, chunk.reason);
-                        return Err(convert::status(&convert::failure(FailureKind::WorkerUnreachable, text)));
+                        return Err(convert::status_from_failure(&convert::failure(
+                            FailureKind::WorkerUnreachable,
+                            text,
+                        )));
                     }
                 },
                 Err(OutputError::Busy) => sleep(ASK_AGAIN).await,
@@ -270,7 +273,7 @@ impl Reader {
                 self.id
             ),
         };
-        convert::status(&convert::failure(FailureKind::WorkerUnreachable, text))
+        convert::status_from_failure(&convert::failure(FailureKind::WorkerUnreachable, text))
     }
 
     /// Waits briefly for a change of the task. New output does not cause one.

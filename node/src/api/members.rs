@@ -48,7 +48,7 @@ pub(super) async fn change(api: &ApiContext, caller: &Caller, call: ChangeMember
     let members = replica.members();
     // In joint consensus both nodes vote, and the repeated call completes the change.
     if let Change::Replace(nodes) = change
-        && !replica.is_joint()
+        && !replica.is_joint_consensus()
     {
         check_roles(&members, nodes).map_err(|reject| status::rejected(&reject))?;
     }
@@ -56,13 +56,16 @@ pub(super) async fn change(api: &ApiContext, caller: &Caller, call: ChangeMember
     tracing::info!(?change, ?steps, by = caller.access.name, "changing the membership");
     let only_hand_over = matches!(change, Change::HandOver(_));
     if steps.hand_over {
-        replica.hand_over(HAND_OVER_TIMEOUT).await.map_err(|e| refused(&e))?;
+        replica
+            .transfer_leadership(HAND_OVER_TIMEOUT)
+            .await
+            .map_err(|e| refused(&e))?;
         if only_hand_over {
             return Ok(());
         }
         // The new leader does the rest. The client repeats the call there.
         let leader = api.leader_elsewhere();
-        return Err(convert::status(&convert::not_leader(leader.as_deref())));
+        return Err(convert::status_from_failure(&convert::not_leader(leader.as_deref())));
     }
     if let Some(voters) = steps.voters {
         let voters = voters.into_iter().collect();
@@ -104,13 +107,13 @@ fn refused(error: &RaftError) -> Status {
     let kind = match error {
         RaftError::NotLeader { leader } => {
             let address = leader.as_ref().map(|leader| leader.client_address.as_str());
-            return convert::status(&convert::not_leader(address));
+            return convert::status_from_failure(&convert::not_leader(address));
         }
         RaftError::Timeout { .. } => FailureKind::OutcomeUnknown,
         RaftError::Stopped(_) => FailureKind::Stopping,
         _ => FailureKind::WrongState,
     };
-    convert::status(&convert::failure(kind, error.to_string()))
+    convert::status_from_failure(&convert::failure(kind, error.to_string()))
 }
 
 /// Plans the steps, given the members as the leader `this` sees them.

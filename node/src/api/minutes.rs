@@ -14,7 +14,7 @@ use crate::zones::SystemZones;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::ids::TaskId;
-use sched_core::minute::{KEPT_MS, LATENESS_MS, MINUTE_MS, Minute, minute_of};
+use sched_core::minute::{LATENESS_BOUNDS_MS, MINUTE_MS, MinuteTotals, RETENTION_MS, start_of_minute};
 use sched_core::tables::{Key, Table, View, decode_minute, decode_record, decode_task};
 use sched_core::task::{NextRun, TaskStatus};
 use sched_core::{Fault, Timestamp};
@@ -25,7 +25,7 @@ use tokio::sync::Mutex;
 use tonic::Status;
 
 /// Records of past minutes that there can be.
-const PAST_MAX: usize = (KEPT_MS / MINUTE_MS) as usize + 2;
+const PAST_MAX: usize = (RETENTION_MS / MINUTE_MS) as usize + 2;
 /// Up to this number, all tasks are looked at.
 const ALL_MAX: u64 = 10_000;
 /// Tasks looked at when there are more.
@@ -70,7 +70,7 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: MinutesRequest
     } else {
         Ahead::default()
     };
-    let starts = ahead.starts.range(minute_of(from.max(now))..to);
+    let starts = ahead.starts.range(start_of_minute(from.max(now))..to);
     Ok(MinutesReply {
         past,
         ahead: starts
@@ -80,13 +80,13 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: MinutesRequest
             })
             .collect(),
         estimated: ahead.estimated,
-        late_ms_max: LATENESS_MS.to_vec(),
+        late_ms_max: LATENESS_BOUNDS_MS.to_vec(),
     })
 }
 
 /// Returns the totals of the minutes that have begun.
 fn past(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minute>, Fault> {
-    let (first, end) = Key::minutes(minute_of(from), to);
+    let (first, end) = Key::minutes_range(start_of_minute(from), to);
     let mut minutes = Vec::new();
     for (key, value) in view.scan(Table::Meta, &first, &end, PAST_MAX)? {
         let begins = decode_minute(&key).ok_or_else(|| Fault::Inconsistent("key of a minute".into()))?;
@@ -96,13 +96,13 @@ fn past(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minu
         ));
     }
     let meta = state::meta(view)?;
-    if meta.minute_began >= minute_of(from) && meta.minute_began < to {
+    if meta.minute_began >= start_of_minute(from) && meta.minute_began < to {
         minutes.push(on_wire(meta.minute_began, &meta.minute));
     }
     Ok(minutes)
 }
 
-fn on_wire(begins: Timestamp, minute: &Minute) -> v1::Minute {
+fn on_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
     v1::Minute {
         begins_unix_ms: begins.as_millis(),
         started: minute.started.to_vec(),
@@ -156,7 +156,7 @@ fn expected(
             let closed = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
             let (found, more) = occurrences(zones, &closed, (&task, status), (now, to), STARTS_MAX);
             for at in &found {
-                *starts.entry(minute_of(*at)).or_default() += 1;
+                *starts.entry(start_of_minute(*at)).or_default() += 1;
             }
             if let (true, Some(last)) = (more, found.last()) {
                 go_on(&mut starts, now, *last, to);
@@ -177,7 +177,7 @@ fn expected(
 fn go_on(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, last: Timestamp, to: Timestamp) {
     let counted_ms = last.millis_since(now).max(1);
     let per_minute = (STARTS_MAX as i64 * MINUTE_MS / counted_ms).max(1).unsigned_abs();
-    let mut begins = minute_of(last).plus_millis(MINUTE_MS);
+    let mut begins = start_of_minute(last).plus_millis(MINUTE_MS);
     while begins < to {
         *starts.entry(begins).or_default() += per_minute;
         begins = begins.plus_millis(MINUTE_MS);

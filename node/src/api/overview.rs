@@ -121,7 +121,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         now,
         ..
     } = state::meta(view).or_stop();
-    let spooled = state::meta(view).or_stop().spooled();
+    let spooled = state::meta(view).or_stop().spool_len();
     let state = if shutdown.is_some() {
         SchedulerState::Shutdown
     } else {

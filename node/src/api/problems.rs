@@ -1,6 +1,6 @@
 //! What is wrong with the scheduler itself. `status`, `top` and the dashboard print this list.
 
-use sched_core::schedule::roughly;
+use sched_core::schedule::format_approx_duration;
 use sched_proto::v1::{SchedulerState, StatusReply};
 
 /// A clock that is further from leader time than this cannot confirm it.
@@ -42,7 +42,10 @@ pub(super) fn find_problems(status: &StatusReply) -> Vec<String> {
             problems.push(format!("Free some space: low disk on node {id}."));
         }
         if let Some(ms) = node.clock_ahead_ms.filter(|ms| ms.unsigned_abs() > CLOCK_MS_MAX) {
-            let (length, direction) = (roughly(ms.unsigned_abs()), if ms > 0 { "ahead" } else { "behind" });
+            let (length, direction) = (
+                format_approx_duration(ms.unsigned_abs()),
+                if ms > 0 { "ahead" } else { "behind" },
+            );
             problems.push(format!("Set the time: the clock of node {id} is {length} {direction}."));
         }
         if let Some(fault) = &node.worker_fault {

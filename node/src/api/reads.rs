@@ -13,7 +13,7 @@ use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::explain::{self, Ahead};
+use sched_core::explain::{self, NextRunOutlook};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::LEDGER_LINES_MAX;
 use sched_core::run::{LedgerLine, Run};
@@ -21,7 +21,7 @@ use sched_core::schedule::Occurrences;
 use sched_core::tables::{Key, Table, View, decode_record};
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Fault, Reject};
-use sched_proto::convert::to_wire::OfTask;
+use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::WAIT_MS_MAX;
 use sched_proto::v1::{
@@ -48,13 +48,13 @@ pub(super) async fn barrier(api: &ApiContext) -> Result<(), Status> {
 pub(super) fn resolve(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
     if let TaskRef::Name { namespace, .. } = task {
         access
-            .allows(Call::GetTask, Some(namespace))
+            .check_call(Call::GetTask, Some(namespace))
             .map_err(|e| status::rejected(&e))?;
     }
     let found = state::resolve(view, task).or_stop();
     let sees = |id: &TaskId| {
         let status = state::status(view, *id).or_stop();
-        status.is_some_and(|status| access.sees(&status.namespace))
+        status.is_some_and(|status| access.can_access_namespace(&status.namespace))
     };
     found
         .filter(sees)
@@ -88,25 +88,28 @@ pub(super) fn on_wire(
 /// Returns a run, or a "not found" error.
 pub(super) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<Run, Status> {
     let run = state::run(view, id).or_stop();
-    run.filter(|run| access.sees(&run.namespace))
+    run.filter(|run| access.can_access_namespace(&run.namespace))
         .ok_or_else(|| status::not_found(format!("run {id}")))
 }
 
 pub(super) fn run_on_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
     let task = state::task(view, run.id.task).or_stop();
     let status = state::status(view, run.id.task).or_stop();
-    let task = task.map(|task| OfTask::from(&task.spec)).unwrap_or_default();
-    redact::run(access, with_contact(view, run, &task.with_usual(status.as_ref())))
+    let task = task.map(|task| RunTaskInfo::from(&task.spec)).unwrap_or_default();
+    redact::run(
+        access,
+        with_contact(view, run, &task.with_usual_duration(status.as_ref())),
+    )
 }
 
 /// Returns a run in wire form. If its worker is silent, its reason says since when.
-pub(super) fn with_contact(view: &impl View, run: &Run, task: &OfTask) -> v1::Run {
+pub(super) fn with_contact(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
     let session = run
         .state
         .holder()
         .and_then(|(_, id)| state::session(view, id).or_stop());
-    if let Some(no_contact) = session.and_then(|session| session.no_contact()) {
+    if let Some(no_contact) = session.and_then(|session| session.no_contact_message()) {
         let separator = if shown.reason.is_empty() { "" } else { "; " };
         shown.reason = format!("{no_contact}{separator}{}", shown.reason);
     }
@@ -126,7 +129,7 @@ pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskReq
     let access = caller.on(&view, Call::GetTask)?;
     let id = resolve(&view, &access, &task)?;
     let (task, status) = task_and_status(&view, id)?;
-    let (from, to) = Key::ledger_of(id, 0);
+    let (from, to) = Key::ledger_range(id, 0);
     let lines = usize::try_from(LEDGER_LINES_MAX).unwrap_or(usize::MAX);
     let mut ledger = Vec::new();
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, lines).or_stop() {
@@ -196,14 +199,17 @@ pub(super) fn look_ahead(
     calendars: &mut Compiled,
     task: &Task,
     status: &TaskStatus,
-) -> Result<Ahead, Fault> {
+) -> Result<NextRunOutlook, Fault> {
     if status.state.is_ended() || status.pause.is_none() && status.bounds.calendars.is_empty() {
-        return Ok(Ahead::default());
+        return Ok(NextRunOutlook::default());
     }
     let calendars = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
     let look = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
-        Some(Ahead::of(status, &mut Occurrences::new(&recurrence, &calendars)))
+        Some(NextRunOutlook::compute(
+            status,
+            &mut Occurrences::new(&recurrence, &calendars),
+        ))
     };
     // If the time zone is missing, the answer omits this part.
     Ok(catch_panic(look).flatten().unwrap_or_default())
@@ -221,14 +227,14 @@ pub(super) fn task_on_wire(
     Ok(with_ahead(on_wire(view, access, id, (&task, &status)).or_stop(), ahead))
 }
 
-async fn ahead(api: &ApiContext, id: TaskId) -> Result<Ahead, Status> {
+async fn ahead(api: &ApiContext, id: TaskId) -> Result<NextRunOutlook, Status> {
     let (view, zones) = (api.replica.view(), api.zones.clone());
     let (task, status) = task_and_status(&view, id)?;
     offload(move || look_ahead(&view, &zones, &mut Compiled::default(), &task, &status).or_stop()).await
 }
 
 /// Adds to a task what its pause and calendars make of its next occurrence.
-pub(super) fn with_ahead(mut task: v1::Task, ahead: Ahead) -> v1::Task {
+pub(super) fn with_ahead(mut task: v1::Task, ahead: NextRunOutlook) -> v1::Task {
     if let Some(next) = ahead.after_pause {
         task.next_run = Some(to_wire::next_run(next));
     }
@@ -321,7 +327,7 @@ fn look(view: &impl View, caller: &Caller, subject: Subject) -> Result<WaitReply
             Ok(WaitReply {
                 ended: status.state.is_ended(),
                 task: Some(on_wire(view, &access, id, (&task, &status)).or_stop()),
-                run: run.map(|run| redact::run(&access, to_wire::run(&run, &OfTask::from(&task.spec)))),
+                run: run.map(|run| redact::run(&access, to_wire::run(&run, &RunTaskInfo::from(&task.spec)))),
             })
         }
     }

@@ -1,31 +1,31 @@
 //! Hides from viewers the secret values of tasks, runs and calendars.
 
 use sched_core::access::Access;
-use sched_proto::redact::{hide, hide_text};
+use sched_proto::redact::{redact, redact_text};
 use sched_proto::v1;
 
 /// Returns a task as the caller may see it.
 pub(super) fn task(access: &Access, mut task: v1::Task) -> v1::Task {
-    if !access.rights.role.reads_values()
+    if !access.rights.role.can_read_sensitive_values()
         && let Some(spec) = &mut task.spec
     {
-        hide(spec);
+        redact(spec);
     }
     task
 }
 
 /// Returns a run as the caller may see it. Its parameters are inputs, too.
 pub(super) fn run(access: &Access, mut run: v1::Run) -> v1::Run {
-    if !access.rights.role.reads_values() {
-        run.params.iter_mut().for_each(|param| hide_text(&mut param.value));
+    if !access.rights.role.can_read_sensitive_values() {
+        run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
     }
     run
 }
 
 /// Returns the source of a calendar as the caller may see it. The address of a private calendar is enough to read it.
 pub(super) fn source(access: &Access, mut source: v1::CalendarSource) -> v1::CalendarSource {
-    if !access.rights.role.reads_values() {
-        hide_text(&mut source.url);
+    if !access.rights.role.can_read_sensitive_values() {
+        redact_text(&mut source.url);
     }
     source
 }
@@ -76,7 +76,7 @@ mod tests {
             let access = Access {
                 principal: Principal::Token(1),
                 name: "ann".to_owned(),
-                rights: Rights::of(role),
+                rights: Rights::from_role(role),
                 is_exchange_only: false,
             };
             for action in &actions {
@@ -121,7 +121,7 @@ mod tests {
             );
             assert_eq!(shown[1].value, policy[1].1);
             // A viewer's command line reads it like any other.
-            assert!(PolicySpec::read(shown.iter().map(|param| (&param.key, &param.value))).is_ok());
+            assert!(PolicySpec::parse(shown.iter().map(|param| (&param.key, &param.value))).is_ok());
             let params = vec![v1::Param::new("key", "canary")];
             let shown = run(
                 &access,

@@ -15,7 +15,7 @@ use sched_core::call::Call;
 use sched_core::command::{Command, Item, Reply};
 use sched_core::config::Config;
 use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey};
-use sched_core::plan::{Demands, first_run};
+use sched_core::plan::{WorkerRequirements, first_run};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::View;
 use sched_core::task::{Policy, compile_schedule};
@@ -50,7 +50,7 @@ enum Assign {
 pub(super) async fn one(api: &ApiContext, caller: &Caller, request: SubmitRequest) -> Result<SubmitReply, Status> {
     match batch(api, caller, vec![request], Assign::Now).await.pop() {
         Some(Ok(reply)) => Ok(reply),
-        Some(Err(failure)) => Err(convert::status(&failure)),
+        Some(Err(failure)) => Err(convert::status_from_failure(&failure)),
         None => Err(status::internal("a submit without a result")),
     }
 }
@@ -144,7 +144,7 @@ async fn batch(
 ) -> Vec<Result<SubmitReply, Failure>> {
     let count = requests.len();
     if let Err(full) = disk_guard::check(&api.leadership) {
-        return vec![Err(convert::reject(&full)); count];
+        return vec![Err(convert::failure_from_reject(&full)); count];
     }
     let Ok(requests) = read_documents(api, caller, requests).await else {
         return vec![Err(unprepared()); count];
@@ -152,7 +152,7 @@ async fn batch(
     let now = if requests.iter().flatten().any(depends_on_time) {
         match api.leader_time().await {
             Ok(now) => now,
-            Err(reject) => return vec![Err(convert::reject(&reject)); count],
+            Err(reject) => return vec![Err(convert::failure_from_reject(&reject)); count],
         }
     } else {
         api.clock.now()
@@ -177,7 +177,7 @@ async fn batch(
                 items.push(item);
                 None
             }
-            Err(reject) => Some(convert::reject(&reject)),
+            Err(reject) => Some(convert::failure_from_reject(&reject)),
         });
     }
     let term = api.leadership.term().filter(|_| assign == Assign::Now);
@@ -220,7 +220,7 @@ async fn read_documents(
                     "is given beside `task`; expected one of them",
                 ));
             }
-            let task = Document::from_message(&document)?.task(&Context::remote(&*zones, now, DEFAULT_NAMESPACE))?;
+            let task = Document::from_message(&document)?.to_task(&Context::remote(&*zones, now, DEFAULT_NAMESPACE))?;
             request.task = Some(task.to_message());
             request.late_ok |= task.late_ok;
         }
@@ -230,12 +230,13 @@ async fn read_documents(
 }
 
 /// Returns the demands of a task whose run is ready as soon as it is accepted.
-fn demands_now(item: &Item) -> Option<Demands> {
+fn demands_now(item: &Item) -> Option<WorkerRequirements> {
     let Command::Submit { spec, policy, .. } = &item.command else {
         return None;
     };
     let is_ready = spec.schedule == Schedule::Now && policy.run.group.is_none();
-    is_ready.then(|| Demands::of_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
+    is_ready
+        .then(|| WorkerRequirements::for_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
 }
 
 fn accepted(api: &ApiContext, result: Option<Result<Reply, sched_raft::ProposeError>>) -> Result<SubmitReply, Failure> {
@@ -321,7 +322,7 @@ impl<V: View> Basis<V> {
     ) -> Result<Command, Reject> {
         let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
         // Before anything of the namespace is read.
-        self.caller.access.allows(Call::Submit, Some(&spec.namespace))?;
+        self.caller.access.check_call(Call::Submit, Some(&spec.namespace))?;
         let policy = validate::task_spec(&spec, &self.defaults)?;
         let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();
         check_task(&rules, &spec, &policy)?;
@@ -331,7 +332,7 @@ impl<V: View> Basis<V> {
         let recurrence = compile_schedule(&spec, &*self.zones)?;
         // `Now` stays as it is: such a task becomes ready in the log entry that accepts it.
         if matches!(spec.schedule, Schedule::In { .. }) {
-            spec.schedule = spec.schedule.resolved(self.now);
+            spec.schedule = spec.schedule.resolve_delay(self.now);
         }
         let calendars = calendars.of(&self.view, &*self.zones, &spec.namespace, &spec.bounds.calendars);
         let calendars = calendars.or_stop();
@@ -353,7 +354,7 @@ pub(super) fn seed(name: Option<&str>, asked: &Asked) -> u64 {
         (None, Some(RequestKey::Caller { key, .. })) => key.as_bytes().to_vec(),
         (None, None) => Vec::new(),
     };
-    sched_core::hash::stable(&bytes)
+    sched_core::hash::stable_hash(&bytes)
 }
 
 #[cfg(test)]

@@ -17,16 +17,16 @@ use sched_core::codec::Kind;
 use sched_core::command::{SpoolAction, SpoolOp};
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::NAME_BYTES_MAX;
-use sched_core::plan::paused_range;
+use sched_core::plan::missed_during_pause;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{
-    Key, Pair, Table, TaskList, View, Waiting, decode_label_task, decode_listed, decode_record, decode_task,
-    decode_u64, decode_waiting, scan_waiting,
+    Key, Pair, Table, TaskList, View, WaitingEntry, decode_record, decode_task, decode_task_list_entry,
+    decode_trailing_task_id, decode_u64, decode_waiting, scan_waiting,
 };
-use sched_core::task::{NextRun, Task, TaskOutcome, TaskState, TaskStatus, catch_panic, compile_schedule};
+use sched_core::task::{NextRun, RunOutcome, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Fault, Timestamp};
-use sched_proto::convert::to_wire::OfTask;
+use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{self, ListTasksReply, ListTasksRequest, TaskOrder};
@@ -97,7 +97,7 @@ impl Filter {
     pub(super) fn check(&self, access: &Access, call: Call) -> Result<(), Status> {
         match &self.namespace {
             Some(namespace) => access
-                .allows(call, Some(namespace))
+                .check_call(call, Some(namespace))
                 .map_err(|refusal| status::rejected(&refusal)),
             None => Ok(()),
         }
@@ -157,12 +157,12 @@ impl Index {
         let damaged = || Fault::Inconsistent(format!("key of a task in table {}", self.table().name()));
         let task = match self {
             Index::Tasks => decode_task(key).ok_or_else(damaged)?,
-            Index::Labels | Index::Ended => decode_label_task(key).ok_or_else(damaged)?,
+            Index::Labels | Index::Ended => decode_trailing_task_id(key).ok_or_else(damaged)?,
             Index::Names => decode_record(Table::Names, key, Kind::NameEntry, value)?,
-            Index::List => decode_listed(key).ok_or_else(damaged)?.1,
+            Index::List => decode_task_list_entry(key).ok_or_else(damaged)?.1,
             Index::Due => match decode_waiting(key).ok_or_else(damaged)?.1 {
-                Waiting::Task(task) => task,
-                Waiting::Run(_) => return Ok(None),
+                WaitingEntry::Task(task) => task,
+                WaitingEntry::Run(_) => return Ok(None),
             },
             Index::Unfinished => {
                 let run = run_in(key)?;
@@ -236,12 +236,12 @@ impl Walk {
             let mut from = Vec::new();
             if !after.is_empty() {
                 let namespace = namespace_in(&after);
-                let (first, end) = Key::names_of(&namespace, &self.prefix);
+                let (first, end) = Key::task_names_range(&namespace, &self.prefix);
                 let next = first.max([after.as_slice(), &[0]].concat());
                 if next < end {
                     found.extend(view.scan(Table::Names, &next, &end, STEP - found.len())?);
                 }
-                (_, from) = Key::names_of(&namespace, "");
+                (_, from) = Key::task_names_range(&namespace, "");
             }
             if found.len() == STEP {
                 break;
@@ -267,7 +267,7 @@ fn walks(access: &Access, wanted: &Wanted) -> Vec<Walk> {
     let (filter, states) = (&wanted.filter, &wanted.states);
     let scopes = filter.scopes(access);
     let list = |list: TaskList| {
-        let range = |namespace: &Option<String>| Key::task_list(list, namespace.as_deref());
+        let range = |namespace: &Option<String>| Key::task_list_range(list, namespace.as_deref());
         let walk = |namespace| Walk::new(Index::List, range(namespace));
         scopes.iter().map(walk).collect::<Vec<Walk>>()
     };
@@ -275,7 +275,7 @@ fn walks(access: &Access, wanted: &Wanted) -> Vec<Walk> {
     match wanted.order() {
         TaskOrder::Name => {
             let walk = |namespace: &Option<String>| match namespace {
-                Some(namespace) => Walk::new(Index::Names, Key::names_of(namespace, &wanted.prefix)),
+                Some(namespace) => Walk::new(Index::Names, Key::task_names_range(namespace, &wanted.prefix)),
                 None => Walk {
                     prefix: wanted.prefix.clone(),
                     ..Walk::new(Index::Names, (Vec::new(), END.to_vec()))
@@ -288,12 +288,15 @@ fn walks(access: &Access, wanted: &Wanted) -> Vec<Walk> {
         TaskOrder::Paused => return list(TaskList::Paused),
         TaskOrder::Due => {
             let until = wanted.due_before.unwrap_or(Timestamp::MAX).plus_millis(-1);
-            return vec![Walk::new(Index::Due, Key::waiting_until(until))];
+            return vec![Walk::new(Index::Due, Key::waiting_range_until(until))];
         }
         TaskOrder::Unspecified => {}
     }
     if let (Some(namespace), Some((label, value))) = (&filter.namespace, filter.labels.iter().next()) {
-        return vec![Walk::new(Index::Labels, Key::label(namespace, label, value, TaskId(0)))];
+        return vec![Walk::new(
+            Index::Labels,
+            Key::label_value_range(namespace, label, value, TaskId(0)),
+        )];
     }
     if states.is_empty() {
         return vec![all()];
@@ -302,9 +305,9 @@ fn walks(access: &Access, wanted: &Wanted) -> Vec<Walk> {
         let walks = match state {
             TaskState::Spooled => vec![Walk::new(Index::Spool, (Vec::new(), END.to_vec()))],
             TaskState::Queued => vec![all()],
-            TaskState::Running => vec![Walk::new(Index::Unfinished, Key::unfinished_all())],
+            TaskState::Running => vec![Walk::new(Index::Unfinished, Key::unfinished_runs_range())],
             TaskState::Failed => list(TaskList::Failed),
-            TaskState::Finished => vec![Walk::new(Index::Ended, Key::ended_tasks_until(Timestamp::MAX))],
+            TaskState::Finished => vec![Walk::new(Index::Ended, Key::ended_tasks_range_until(Timestamp::MAX))],
             TaskState::Terminated => list(TaskList::Terminated),
         };
         let state = *state;
@@ -443,7 +446,10 @@ fn page(
             let (Some(status), Some(task)) = (state::status(view, entry.task)?, state::task(view, entry.task)?) else {
                 continue;
             };
-            if access.sees(&status.namespace) && walk.has(&entry, &status) && wanted.takes(&task, &status) {
+            if access.can_access_namespace(&status.namespace)
+                && walk.has(&entry, &status)
+                && wanted.takes(&task, &status)
+            {
                 let ahead = look_ahead(view, zones, &mut calendars, &task, &status)?;
                 let mut shown = with_ahead(on_wire(view, access, entry.task, (&task, &status))?, ahead);
                 if order == TaskOrder::Failing {
@@ -519,7 +525,7 @@ fn last_failure(
     id: TaskId,
     (task, status): (&Task, &TaskStatus),
 ) -> Result<Option<v1::Run>, Fault> {
-    let (from, to) = Key::ended_of_task(id, TaskOutcome::Failed);
+    let (from, to) = Key::task_ended_runs_range(id, RunOutcome::Failed);
     let ended = view.scan_back(Table::Ended, &from, &to, FAILURES_READ_MAX)?;
     let ended = ended.iter().filter_map(|(key, _)| decode_u64(key.get(10..)?));
     let mut numbers: Vec<u64> = ended.chain(status.lost.last().copied()).collect();
@@ -527,7 +533,7 @@ fn last_failure(
     let failed = |run: &Run| matches!(run.state, RunState::Failed | RunState::Lost { .. });
     for number in numbers {
         if let Some(run) = state::run(view, RunId::new(id, number))?.filter(failed) {
-            let of_task = OfTask::from(&task.spec).with_usual(Some(status));
+            let of_task = RunTaskInfo::from(&task.spec).with_usual_duration(Some(status));
             return Ok(Some(redact::run(access, to_wire::run(&run, &of_task))));
         }
     }
@@ -545,7 +551,7 @@ fn missed_in_pause(
     let calendars = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
     let search = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
-        paused_range(status, &mut Occurrences::new(&recurrence, &calendars), now)
+        missed_during_pause(status, &mut Occurrences::new(&recurrence, &calendars), now)
     };
     Ok(catch_panic(search).flatten().map(|range| v1::LedgerMissed {
         first_unix_ms: range.first.as_millis(),
@@ -667,7 +673,7 @@ mod tests {
                 assert_eq!(listed, expected, "{order:?} {states:?} {name:?}, {limit} a page");
             }
         }
-        let shop = access(AllowList::of(["shop"]));
+        let shop = access(AllowList::from_names(["shop"]));
         for (order, expected) in [
             (TaskOrder::Unspecified, &[1, 2, 3][..]),
             (TaskOrder::Name, &[2, 1]),

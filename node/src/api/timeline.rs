@@ -15,11 +15,12 @@ use sched_core::codec::Kind;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::next_after_pause;
 use sched_core::run::{self, Run};
-use sched_core::schedule::{Calendars, Next, Occurrences, Recurrence};
+use sched_core::schedule::{Calendars, NextOccurrence, Occurrences, Recurrence};
 use sched_core::tables::{
-    Key, Table, View, Waiting, decode_due, decode_ended, decode_record, decode_run, decode_waiting, scan_waiting,
+    Key, Table, View, WaitingEntry, decode_due_time, decode_ended, decode_record, decode_run, decode_waiting,
+    scan_waiting,
 };
-use sched_core::task::{NextRun, ScheduleKind, Task, TaskOutcome, TaskStatus, catch_panic, compile_schedule};
+use sched_core::task::{NextRun, RunOutcome, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Fault, Timestamp};
 use sched_proto::convert::from_wire;
 use sched_proto::v1::{RunState, TimelineReply, TimelineRequest, TimelineRun, TimelineTask};
@@ -123,7 +124,7 @@ impl Past {
         let mut past = Self::default();
         past.order.push((task, None));
         past.rows.insert(task, Row::default());
-        let (first, end) = Key::runs_of(task, 0);
+        let (first, end) = Key::task_runs_range(task, 0);
         for (key, value) in view.scan_back(Table::Runs, &first, &end, MARKS_MAX)? {
             let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
             if run.scheduled_at < from || run.scheduled_at >= to {
@@ -143,9 +144,17 @@ impl Past {
     fn of_all(view: &impl View, (from, to): (Timestamp, Timestamp), search: &SearchLimit) -> Result<Self, Fault> {
         let mut past = Self::default();
         for (state, table, (prefix, _)) in [
-            (RunState::Failed, Table::Ended, Key::ended_all(TaskOutcome::Failed)),
-            (RunState::Pending, Table::Running, Key::unfinished_all()),
-            (RunState::Finished, Table::Ended, Key::ended_all(TaskOutcome::Finished)),
+            (
+                RunState::Failed,
+                Table::Ended,
+                Key::ended_runs_range(RunOutcome::Failed),
+            ),
+            (RunState::Pending, Table::Running, Key::unfinished_runs_range()),
+            (
+                RunState::Finished,
+                Table::Ended,
+                Key::ended_runs_range(RunOutcome::Finished),
+            ),
         ] {
             let at = |at: Timestamp| [prefix.as_slice(), &position_at(at)].concat();
             let (first, mut below, mut read) = (at(from), at(to), 0);
@@ -155,7 +164,7 @@ impl Past {
                 let is_last = keys.len() < STEP;
                 for (key, _) in keys {
                     let damaged = || Fault::Inconsistent("key of a run in a list".into());
-                    let due = decode_due(&key).ok_or_else(damaged)?;
+                    let due = decode_due_time(&key).ok_or_else(damaged)?;
                     let (ended_at, run) = match state {
                         RunState::Pending => (None, decode_run(&key).ok_or_else(damaged)?),
                         _ => decode_ended(&key)
@@ -187,7 +196,7 @@ impl Past {
 
     /// Adds the tasks that are due before an instant, from behind a key of the waiting queue on.
     fn with_waiting(mut self, view: &impl View, to: Timestamp, after: &[u8]) -> Result<Self, Fault> {
-        let (mut first, end) = Key::waiting_until(to.plus_millis(-1));
+        let (mut first, end) = Key::waiting_range_until(to.plus_millis(-1));
         if !after.is_empty() {
             first = [after, &[0]].concat();
         }
@@ -200,7 +209,7 @@ impl Past {
             self.last = waiting.last().map(|(key, _)| key.clone());
         }
         for (key, _) in waiting {
-            if let Some((_, Waiting::Task(task))) = decode_waiting(&key)
+            if let Some((_, WaitingEntry::Task(task))) = decode_waiting(&key)
                 && !self.rows.contains_key(&task)
             {
                 self.order.push((task, Some(key)));
@@ -232,7 +241,7 @@ fn tasks(
         let (Some(status), Some(task)) = (state::status(view, id)?, state::task(view, id)?) else {
             continue;
         };
-        if !access.sees(&status.namespace) || !filter.takes(&task) {
+        if !access.can_access_namespace(&status.namespace) || !filter.takes(&task) {
             continue;
         }
         let closed = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
@@ -296,7 +305,7 @@ fn search(
         return (Vec::new(), false);
     };
     let recurs = status.kind == ScheduleKind::Periodic;
-    let is_open = calendars.covering(first).is_none();
+    let is_open = calendars.closed_interval_at(first).is_none();
     if !recurs {
         let is_within = is_open && first >= from && first < to;
         return (is_within.then_some(first).into_iter().collect(), false);
@@ -307,12 +316,12 @@ fn search(
         .map(|count| count.saturating_sub(status.occurrences));
     let left = left.map_or(usize::MAX, |left| usize::try_from(left).unwrap_or(usize::MAX));
     let mut next = if is_open && first >= from {
-        Next::At(first)
+        NextOccurrence::At(first)
     } else {
         due.next_open(first.max(from).plus_millis(-1))
     };
     let mut found = Vec::new();
-    while let Next::At(at) = next {
+    while let NextOccurrence::At(at) = next {
         if at >= to || found.len() == left {
             break;
         }

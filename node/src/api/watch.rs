@@ -16,7 +16,7 @@ use sched_core::codec::Kind;
 use sched_core::ids::TaskId;
 use sched_core::run::LedgerLine;
 use sched_core::tables::{Key, View, read_record};
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::watch_event::Event;
 use sched_proto::v1::{WatchEvent, WatchGone, WatchKind, WatchMissed, WatchRequest, WatchReset};
@@ -63,7 +63,10 @@ pub(super) async fn stream(
     let place = match call.after.as_str() {
         "" => None,
         text => Some(text.parse::<Place>().map_err(|_| {
-            let problem = format!("{:?} is not the id of an event; omit it to begin now", shortened(text));
+            let problem = format!(
+                "{:?} is not the id of an event; omit it to begin now",
+                truncate_for_message(text)
+            );
             status::invalid("after", problem)
         })?),
     };
@@ -196,7 +199,7 @@ impl Filter {
             };
             return gone(run);
         };
-        if !access.sees(&status.namespace) || !self.tasks.takes(&task) {
+        if !access.can_access_namespace(&status.namespace) || !self.tasks.takes(&task) {
             return None;
         }
         match change {

@@ -9,7 +9,7 @@ use crate::shared::OrStop;
 use crate::{state, status};
 use sched_core::call::Call;
 use sched_core::ids::SessionId;
-use sched_core::session::{Drained, NODE_QUEUE, Session};
+use sched_core::session::{DrainedWorker, NODE_QUEUE, Session};
 use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{Drain, Worker, WorkerFault, WorkerState, WorkersReply, WorkersRequest};
 use std::collections::BTreeMap;
@@ -107,7 +107,7 @@ fn worker(id: SessionId, session: Session, contact: Option<SessionContact>) -> W
     }
 }
 
-fn drain(drained: Drained) -> Drain {
+fn drain(drained: DrainedWorker) -> Drain {
     Drain {
         since_unix_ms: drained.since.as_millis(),
         principal: drained.by,

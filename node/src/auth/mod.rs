@@ -82,7 +82,7 @@ impl Caller {
 
 fn allowed(view: &impl View, principal: Principal, call: Call) -> Result<Access, Reject> {
     let access = Access::read(view, principal).or_stop()?;
-    access.allows(call, None)?;
+    access.check_call(call, None)?;
     Ok(access)
 }
 
@@ -193,7 +193,7 @@ pub(crate) async fn recognize(auth: &Gate, request: &Parts, calls: &[Call]) -> R
         return Ok(access);
     }
     for call in calls {
-        let allowed = access.allows(*call, None);
+        let allowed = access.check_call(*call, None);
         allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal))?;
     }
     if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
@@ -252,7 +252,7 @@ fn admin(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Reje
         return Err(unauthenticated(problem));
     };
     let (trust, fingerprint) = (state::trust(view).or_stop(), key.fingerprint().0);
-    match trust.epoch_of(&fingerprint) {
+    match trust.find_epoch(&fingerprint) {
         Some(epoch) => Ok(Principal::Key { epoch }),
         // The first leader has not recorded the key yet.
         None if trust.keys.is_empty() => Ok(Principal::Key { epoch: 0 }),
@@ -321,7 +321,7 @@ fn key_holder(view: &impl View) -> Result<Access, Reject> {
 fn call_of(path: &str) -> Option<Call> {
     match path {
         "/metrics" => Some(Call::Metrics),
-        _ => Call::of(path.rsplit('/').next()?),
+        _ => Call::from_name(path.rsplit('/').next()?),
     }
 }
 
@@ -428,7 +428,7 @@ async fn admit(
     let Known { access, token } = known(&auth.shared, &token, sender).await.map_err(nobody)?;
     let principal = access.principal;
     let refused = |refusal| (Some(principal), refusal);
-    access.allows(call, None).map_err(refused)?;
+    access.check_call(call, None).map_err(refused)?;
     if let (Principal::Token(id), Some(token)) = (principal, token) {
         auth.notes().used(id, &token, auth.shared.clock.now());
         let is_limited = auth.shared.replica.roles().borrow().leading;

@@ -78,7 +78,7 @@ impl Connection {
     /// Returns what stands for all connections of a token. Its origin is the same on each node.
     pub(crate) fn of_token(id: u64) -> Self {
         Self {
-            origin: Origin(hash::stable(&id.to_be_bytes())),
+            origin: Origin(hash::stable_hash(&id.to_be_bytes())),
             ..Self::default()
         }
     }

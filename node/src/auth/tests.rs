@@ -51,9 +51,9 @@ impl State {
 #[test]
 fn only_the_holder_of_a_valid_token_is_authenticated() {
     let mut state = State::default();
-    let valid = state.token(Rights::of(Role::Viewer), None);
-    let expiring = state.token(Rights::of(Role::Viewer), Some(1000));
-    let revoked = state.token(Rights::of(Role::Viewer), None);
+    let valid = state.token(Rights::from_role(Role::Viewer), None);
+    let expiring = state.token(Rights::from_role(Role::Viewer), Some(1000));
+    let revoked = state.token(Rights::from_role(Role::Viewer), None);
     state.change(AccessChange::RevokeToken { id: revoked.id });
     let known = holder(&state.tables, &valid).unwrap();
     assert_eq!(known.access.principal, Principal::Token(valid.id));
@@ -144,8 +144,8 @@ fn reads_are_decided_on_the_tables_that_they_read() {
     let mut state = State::default();
     for role in [Role::Viewer, Role::Submitter, Role::Operator, Role::Worker] {
         let rights = Rights {
-            namespaces: AllowList::of(["shop"]),
-            ..Rights::of(role)
+            namespaces: AllowList::from_names(["shop"]),
+            ..Rights::from_role(role)
         };
         let token = state.token(rights, None);
         let access = holder(&state.tables, &token).unwrap().access;
@@ -156,7 +156,7 @@ fn reads_are_decided_on_the_tables_that_they_read() {
             trace: None,
         };
         for call in Call::ALL {
-            let expected = caller.access.allows(*call, None).is_ok();
+            let expected = caller.access.check_call(*call, None).is_ok();
             assert_eq!(caller.on(&state.tables, *call).is_ok(), expected, "{call:?} by {role}");
         }
         state.change(AccessChange::RevokeToken { id: token.id });
@@ -196,7 +196,7 @@ fn refused_calls_and_used_tokens_are_reported_once() {
     let mut notes = Notes::default();
     let now = Timestamp::from_millis(86_400_000);
     let mut state = State::default();
-    let token = state.token(Rights::of(Role::Viewer), None);
+    let token = state.token(Rights::from_role(Role::Viewer), None);
     let record = crate::state::access_token(&state.tables, token.id).unwrap().unwrap();
     notes.used(token.id, &record, now);
     notes.used(token.id, &record, now);

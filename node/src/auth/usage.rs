@@ -1,7 +1,7 @@
 //! What callers did on a node, for the leader's records: refused calls, and tokens that were used.
 
 use sched_core::Timestamp;
-use sched_core::access::{AccessToken, Principal, Refusal, Refusals};
+use sched_core::access::{AccessToken, Principal, Refusal, RefusalCounter};
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
 use sched_core::limits::ROUND_ITEMS_MAX;
@@ -13,14 +13,14 @@ const DAY_MS: i64 = 86_400_000;
 /// Notes since the last report.
 #[derive(Default)]
 pub(crate) struct Notes {
-    refusals: Refusals,
+    refusals: RefusalCounter,
     tokens_used: BTreeSet<u64>,
 }
 
 impl Notes {
     /// Counts a refused call.
     pub(crate) fn refuse(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
-        self.refusals.note(principal, address, call);
+        self.refusals.record(principal, address, call);
     }
 
     /// Notes the use of a token, unless one is recorded today. So each token costs at most one write a day.

@@ -62,7 +62,7 @@ impl Executor for NodeTasks {
                     return Outcome::failure(format!("payload: {error}; {example}"));
                 }
             };
-            output.report_start();
+            output.keep_head_for_report();
             tokio::select! {
                 done = back_up(&shared, &order) => match done {
                     Ok(text) => {
@@ -71,7 +71,7 @@ impl Executor for NodeTasks {
                     }
                     Err(problem) => Outcome::failure(problem),
                 },
-                () = stop.reached(Urgency::Terminate) => Outcome::stopped(),
+                () = stop.wait_for_urgency(Urgency::Terminate) => Outcome::stopped(),
             }
         })
     }

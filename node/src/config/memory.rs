@@ -1,6 +1,6 @@
 //! `memory`: how much the caches and write buffers of a node may take.
 
-use super::{ConfigError, bad};
+use super::{ConfigError, invalid_setting};
 use sched_storage::StorageOptions;
 use serde::Serializer;
 use std::fs;
@@ -21,11 +21,11 @@ pub(super) fn resolve(value: Option<String>) -> Result<u64, ConfigError> {
         let share = available().map_or(most, |bytes| bytes / SHARE);
         return Ok(whole_mib(share.clamp(least, most)));
     };
-    let bytes = sched_document::size(&value)
-        .map_err(|_| bad("memory", &value, "is not a size; expected for example 512M or 2G"))?;
+    let bytes = sched_document::parse_size(&value)
+        .map_err(|_| invalid_setting("memory", &value, "is not a size; expected for example 512M or 2G"))?;
     if !(least..=MIB_MAX << 20).contains(&bytes) {
         let problem = format!("must be from {}M to {MIB_MAX}M", least >> 20);
-        return Err(bad("memory", &value, problem));
+        return Err(invalid_setting("memory", &value, problem));
     }
     Ok(whole_mib(bytes))
 }

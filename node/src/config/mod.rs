@@ -16,8 +16,9 @@ use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::text::is_http_url;
 use sched_trust::{WebFiles, is_loopback};
 use sched_worker::config::{
-    ADDRESS_BYTES_MAX, Mail, OwnerRules, SLOTS_DEFAULT, at_least_1, at_most, bad, check_name, labels, log_filter,
-    member_address, members, print, read_toml, web_address,
+    ADDRESS_BYTES_MAX, MailConfig, OwnerRules, SLOTS_DEFAULT, check_at_most, check_http_url, check_log_filter,
+    check_member_address, check_member_addresses, check_name, check_nonzero, invalid_setting, parse_labels, print,
+    read_toml,
 };
 use sched_worker::supervisor::Containment;
 use serde::Serialize;
@@ -104,7 +105,7 @@ pub struct Config {
     pub calls_max: u32,
     /// See [`CommonSettings::smtp_relay`] and what follows it.
     #[serde(flatten)]
-    pub mail: Mail,
+    pub mail: MailConfig,
     /// See [`Settings::heartbeat_url`]; empty for none. Anyone who knows it could silence the alarm, so it is not printed.
     #[serde(skip)]
     pub heartbeat_url: String,
@@ -130,7 +131,7 @@ fn documented() -> clap::Command {
 
 /// Returns the configuration as TOML that can be used as a file, each setting below its documentation.
 pub fn to_toml(config: &Config) -> String {
-    print::toml_of(&documented(), config)
+    print::to_documented_toml(&documented(), config)
 }
 
 /// Returns the configuration as JSON, one line.
@@ -140,7 +141,7 @@ pub fn to_json(config: &Config) -> String {
 
 /// Returns the environment variables that look like a setting but are unknown. Otherwise a typing error would have no message.
 pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
-    print::unknown_of(&documented(), names)
+    print::find_unknown_variables(&documented(), names)
 }
 
 impl Config {
@@ -150,7 +151,7 @@ impl Config {
     /// Names the first setting that is missing or not acceptable, and says what would be accepted.
     pub fn resolve(settings: Settings) -> Result<Self, ConfigError> {
         let common = settings.common;
-        let mail = Mail::resolve(&common)?;
+        let mail = MailConfig::resolve(&common)?;
         let data_dir = settings
             .data_dir
             .filter(|d| !d.as_os_str().is_empty())
@@ -158,11 +159,11 @@ impl Config {
                 setting: "data_dir",
                 hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
             })?;
-        let join = members("join", settings.join)?;
+        let join = check_member_addresses("join", settings.join)?;
         let listen = bind_address("listen", settings.listen, &join, PORT_DEFAULT)?;
         let peer_listen = bind_address("peer_listen", settings.peer_listen, &join, PEER_PORT_DEFAULT)?;
         if listen == peer_listen && listen.port() != 0 {
-            return Err(bad(
+            return Err(invalid_setting(
                 "peer_listen",
                 &peer_listen,
                 "is the same as listen; each needs a port of its own",
@@ -170,14 +171,14 @@ impl Config {
         }
         let advertise = advertised("advertise", settings.advertise, listen)?;
         let peer_advertise = advertised("peer_advertise", settings.peer_advertise, peer_listen)?;
-        let initial_cluster = members("initial_cluster", settings.initial_cluster)?;
+        let initial_cluster = check_member_addresses("initial_cluster", settings.initial_cluster)?;
         if !initial_cluster.is_empty() && !join.is_empty() {
             let problem = "excludes initial_cluster: a new node either forms a cluster or joins one";
-            return Err(bad("join", &join.join(","), problem));
+            return Err(invalid_setting("join", &join.join(","), problem));
         }
         if !initial_cluster.is_empty() && peer_listen.port() != 0 && !initial_cluster.contains(&peer_advertise) {
             let problem = format!("does not contain this node, which is {peer_advertise} (peer_advertise)");
-            return Err(bad("initial_cluster", &initial_cluster.join(","), problem));
+            return Err(invalid_setting("initial_cluster", &initial_cluster.join(","), problem));
         }
         let (tls_cert, tls_key) = tls_files(settings.tls_cert, settings.tls_key)?;
         let config = Self {
@@ -196,8 +197,8 @@ impl Config {
             token: join_token(settings.token)?,
             tls_cert,
             tls_key,
-            slots: at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?,
-            labels: labels(settings.labels.unwrap_or_default())?,
+            slots: check_at_most("slots", settings.slots.unwrap_or(SLOTS_DEFAULT), WORKER_SLOTS_MAX)?,
+            labels: parse_labels(settings.labels.unwrap_or_default())?,
             containment: common.containment.unwrap_or_default(),
             drain_ms: common.drain_ms()?,
             owner: OwnerRules::resolve(common.clone())?,
@@ -211,15 +212,15 @@ impl Config {
             snapshot_entries: settings.snapshot_entries.unwrap_or(20_000),
             disk_reserve_mib: disk_reserve(settings.disk_reserve_mib.unwrap_or(DISK_RESERVE_MIB_DEFAULT))?,
             memory: memory::resolve(settings.memory)?,
-            connections_max: at_least_1(
+            connections_max: check_nonzero(
                 "connections_max",
                 settings.connections_max.unwrap_or(CONNECTIONS_DEFAULT),
             )?,
-            calls_max: at_least_1("calls_max", settings.calls_max.unwrap_or(CALLS_DEFAULT))?,
+            calls_max: check_nonzero("calls_max", settings.calls_max.unwrap_or(CALLS_DEFAULT))?,
             mail,
-            heartbeat_url: web_address("heartbeat_url", settings.heartbeat_url)?,
-            otlp_endpoint: web_address("otlp_endpoint", common.otlp_endpoint)?,
-            log: log_filter(common.log.unwrap_or_else(|| LOG_DEFAULT.to_owned()))?,
+            heartbeat_url: check_http_url("heartbeat_url", settings.heartbeat_url)?,
+            otlp_endpoint: check_http_url("otlp_endpoint", common.otlp_endpoint)?,
+            log: check_log_filter(common.log.unwrap_or_else(|| LOG_DEFAULT.to_owned()))?,
             log_format: common.log_format.unwrap_or_default(),
         };
         config.check_timing()?;
@@ -240,26 +241,42 @@ impl Config {
         } else {
             return Ok(());
         };
-        Err(bad("stateful_set", set, problem))
+        Err(invalid_setting("stateful_set", set, problem))
     }
 
     fn check_timing(&self) -> Result<(), ConfigError> {
         if !(10..=10_000).contains(&self.heartbeat_ms) {
-            return Err(bad("heartbeat_ms", &self.heartbeat_ms, "must be from 10 to 10000"));
+            return Err(invalid_setting(
+                "heartbeat_ms",
+                &self.heartbeat_ms,
+                "must be from 10 to 10000",
+            ));
         }
         if self.election_timeout_ms_min < 3 * self.heartbeat_ms || self.election_timeout_ms_min > 60_000 {
             let problem = format!("must be from {} (three heartbeats) to 60000", 3 * self.heartbeat_ms);
-            return Err(bad("election_timeout_ms_min", &self.election_timeout_ms_min, problem));
+            return Err(invalid_setting(
+                "election_timeout_ms_min",
+                &self.election_timeout_ms_min,
+                problem,
+            ));
         }
         if self.election_timeout_ms_max <= self.election_timeout_ms_min || self.election_timeout_ms_max > 120_000 {
             let problem = format!(
                 "must be more than {} (the shortest) and at most 120000",
                 self.election_timeout_ms_min
             );
-            return Err(bad("election_timeout_ms_max", &self.election_timeout_ms_max, problem));
+            return Err(invalid_setting(
+                "election_timeout_ms_max",
+                &self.election_timeout_ms_max,
+                problem,
+            ));
         }
         if self.snapshot_entries == 0 {
-            return Err(bad("snapshot_entries", &self.snapshot_entries, "must be at least 1"));
+            return Err(invalid_setting(
+                "snapshot_entries",
+                &self.snapshot_entries,
+                "must be at least 1",
+            ));
         }
         Ok(())
     }
@@ -324,9 +341,9 @@ fn bind_address(
     let expected = "expected host:port, for example 127.0.0.1:7400";
     let found = value
         .to_socket_addrs()
-        .map_err(|e| bad(setting, &value, format!("{e}; {expected}")))?
+        .map_err(|e| invalid_setting(setting, &value, format!("{e}; {expected}")))?
         .next();
-    found.ok_or_else(|| bad(setting, &value, format!("resolves to no address; {expected}")))
+    found.ok_or_else(|| invalid_setting(setting, &value, format!("resolves to no address; {expected}")))
 }
 
 /// Returns the address from which this machine reaches the first of these nodes, or loopback. Nothing is sent.
@@ -348,7 +365,7 @@ fn join_token(value: Option<JoinToken>) -> Result<Option<JoinToken>, ConfigError
     let token = value.filter(|token| !token.is_empty());
     match token.as_ref().map(JoinToken::parse) {
         // The message does not repeat the token.
-        Some(Err(error)) => Err(bad("token", &"…", error.to_string())),
+        Some(Err(error)) => Err(invalid_setting("token", &"…", error.to_string())),
         _ => Ok(token),
     }
 }
@@ -359,12 +376,12 @@ fn tls_files(certificate: Option<PathBuf>, key: Option<PathBuf>) -> Result<(Path
         return Ok(files);
     }
     let problem = "needs tls_cert and tls_key: the certificate, and its private key";
-    Err(bad("tls_cert", &files.0.display(), problem))
+    Err(invalid_setting("tls_cert", &files.0.display(), problem))
 }
 
 fn advertised(setting: &'static str, value: Option<String>, bound: SocketAddr) -> Result<String, ConfigError> {
     match value {
-        Some(value) => member_address(setting, value),
+        Some(value) => check_member_address(setting, value),
         None if bound.ip().is_unspecified() => Err(ConfigError::Missing {
             setting,
             hint: "the node listens on every address, so it cannot know by which name the others reach it; give host:port",
@@ -381,7 +398,7 @@ fn web_names(values: Vec<String>) -> Result<Vec<String>, ConfigError> {
     let given = values.filter(|value| !value.is_empty());
     let checked = given.map(|name| match is_name(&name) {
         true => Ok(name),
-        false => Err(bad(
+        false => Err(invalid_setting(
             "web_names",
             &name,
             "expected a name without a port, for example sched.example.org",
@@ -396,7 +413,7 @@ fn web_url(value: String) -> Result<String, ConfigError> {
     if url.is_empty() || (is_http_url(url) && !url.contains(['?', '#', ';'])) {
         return Ok(url.to_owned());
     }
-    Err(bad(
+    Err(invalid_setting(
         "web_url",
         &value,
         "expected an address such as https://sched.example.org",
@@ -413,7 +430,7 @@ fn disk_reserve(mib: u64) -> Result<u64, ConfigError> {
     if mib <= DISK_RESERVE_MIB_MAX {
         Ok(mib)
     } else {
-        Err(bad(
+        Err(invalid_setting(
             "disk_reserve_mib",
             &mib,
             format!("must be at most {DISK_RESERVE_MIB_MAX}"),

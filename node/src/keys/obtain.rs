@@ -4,8 +4,8 @@ use super::ByEpoch;
 use super::files::Folder;
 use crate::config::Config;
 use crate::stateful_set::StatefulSet;
-use sched_raft::{EnterError, enter};
-use sched_trust::{ClusterKey, NodeCertificate, Token, TokenError, TrustError, Trusted, paths};
+use sched_raft::{EnrollError, enroll};
+use sched_trust::{ClusterKey, NodeCertificate, Token, TokenError, TrustAnchor, TrustError, paths};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -41,7 +41,7 @@ pub enum KeyError {
     Token(#[from] TokenError),
     /// The cluster gives this node no key.
     #[error("the cluster key was refused: {0}")]
-    Refused(#[from] EnterError),
+    Refused(#[from] EnrollError),
     /// A file or key cannot be used.
     #[error(transparent)]
     Trust(#[from] TrustError),
@@ -91,9 +91,9 @@ async fn from_members(config: &Config, folder: &Folder, itself: &NodeCertificate
     loop {
         let (mut unavailable, mut refused) = (None, None);
         for (address, key) in &members {
-            match enter(address, Trusted::Node(*key), itself, "").await {
+            match enroll(address, TrustAnchor::Node(*key), itself, "").await {
                 Ok(keys) => return parse(keys).map(Some),
-                Err(error @ EnterError::Unavailable { .. }) => unavailable = Some(error),
+                Err(error @ EnrollError::Unavailable { .. }) => unavailable = Some(error),
                 Err(error) => refused = Some(error),
             }
         }
@@ -111,13 +111,13 @@ async fn from_members(config: &Config, folder: &Folder, itself: &NodeCertificate
 
 /// Exchanges the join token for the keys. The token contains the fingerprint that identifies the cluster.
 async fn from_cluster(config: &Config, token: &Token, itself: &NodeCertificate) -> Result<ByEpoch, KeyError> {
-    let (trusted, text) = (Trusted::Cluster(token.cluster), token.to_text());
+    let (trusted, text) = (TrustAnchor::Cluster(token.cluster), token.to_text());
     let mut round = 0;
     loop {
         for address in &config.join {
-            match enter(address, trusted, itself, &text).await {
+            match enroll(address, trusted, itself, &text).await {
                 Ok(keys) => return parse(keys),
-                Err(error @ EnterError::Unavailable { .. }) => report(round, &error),
+                Err(error @ EnrollError::Unavailable { .. }) => report(round, &error),
                 Err(refused) => return Err(refused.into()),
             }
         }
@@ -134,7 +134,7 @@ fn parse(keys: Vec<(u32, String)>) -> Result<ByEpoch, KeyError> {
     Ok(parsed)
 }
 
-fn report(round: u32, error: &EnterError) {
+fn report(round: u32, error: &EnrollError) {
     if round.is_multiple_of(ROUNDS_PER_LOG_LINE) {
         tracing::warn!(%error, "waiting for the cluster key; --cluster-key-file FILE can also provide it");
     }

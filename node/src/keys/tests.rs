@@ -14,10 +14,10 @@ fn copy(key: &ClusterKey) -> ClusterKey {
     ClusterKey::from_pem(&key.to_pem()).unwrap()
 }
 
-fn trust(keys: &[(u32, &ClusterKey)]) -> Trust {
-    Trust {
+fn trust(keys: &[(u32, &ClusterKey)]) -> ClusterKeyRecord {
+    ClusterKeyRecord {
         keys: keys.iter().map(|(epoch, key)| (*epoch, key.fingerprint().0)).collect(),
-        ..Trust::default()
+        ..ClusterKeyRecord::default()
     }
 }
 
@@ -97,7 +97,7 @@ async fn replaced_keys_stay_until_they_are_invalid() {
     let keys = Keys::load(&config, NODE, false).await.unwrap();
     keys.add(1, copy(&new)).unwrap();
     assert_eq!(keys.fingerprint(), new.fingerprint());
-    assert_eq!(keys.trusted(), Trusted::Cluster(old.fingerprint()));
+    assert_eq!(keys.trusted(), TrustAnchor::Cluster(old.fingerprint()));
     assert_eq!(keys.token().cluster, old.fingerprint());
     let both = vec![(0, old.fingerprint()), (1, new.fingerprint())];
     assert_eq!(epochs(&keys), both);
@@ -128,7 +128,7 @@ fn old_key_certifies_the_node_until_it_is_invalid() {
     assert_eq!(keys.issuer().fingerprint(), old.fingerprint());
     keys.follow(&trust(&[(1, &new)])).unwrap();
     assert_eq!(keys.issuer().fingerprint(), new.fingerprint());
-    assert_eq!(keys.trusted(), Trusted::Cluster(new.fingerprint()));
+    assert_eq!(keys.trusted(), TrustAnchor::Cluster(new.fingerprint()));
 }
 
 #[test]

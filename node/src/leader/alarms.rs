@@ -10,12 +10,12 @@ use sched_core::calendar::SourceStatus;
 use sched_core::codec::Kind;
 use sched_core::command::Command;
 use sched_core::config::Config;
-use sched_core::explain::demands;
+use sched_core::explain::describe_worker_requirements;
 use sched_core::limits::{ALARMS_MAX, ROUND_ITEMS_MAX};
 use sched_core::notice::Alarm;
-use sched_core::plan::Demands;
-use sched_core::schedule::roughly;
-use sched_core::tables::{Key, ReadyPlace, Table, View, decode_record};
+use sched_core::plan::WorkerRequirements;
+use sched_core::schedule::format_approx_duration;
+use sched_core::tables::{Key, ReadyPosition, Table, View, decode_record};
 use sched_core::{Fault, Timestamp};
 use sched_proto::v1::ComparePoint;
 use sched_raft::Member;
@@ -139,7 +139,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 
 /// Returns the current alarms.
 pub(crate) fn current(view: &impl View) -> Result<Vec<Alarm>, Fault> {
-    let (from, to) = Key::alarms();
+    let (from, to) = Key::alarms_range();
     let pairs = view.scan(
         Table::Notices,
         &from,
@@ -282,16 +282,16 @@ fn waiting(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Probl
     if state::meta(view)?.shutdown.is_some() {
         return Ok(None);
     }
-    for ReadyPlace { due, run: id, .. } in state::first_ready(view)? {
+    for ReadyPosition { due, run: id, .. } in state::first_ready(view)? {
         let waited = now.millis_since(due);
         if waited > WAITING_MS_MAX
             && let Some(run) = state::run(view, id)?
-            && !term.registry.could_take(&Demands::of(&run))
+            && !term.registry.could_take(&WorkerRequirements::from_run(&run))
         {
             let text = format!(
                 "run {id} has waited for {} for a worker{}, and none is connected",
-                roughly(waited.unsigned_abs()),
-                demands(&run)
+                format_approx_duration(waited.unsigned_abs()),
+                describe_worker_requirements(&run)
             );
             let advice = "start such a worker, or correct the task; `schedcli workers` shows those that there are";
             return Ok(Some(Problem::new("waiting", Duration::ZERO, text, advice)));

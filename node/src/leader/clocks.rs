@@ -87,7 +87,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             Verdict::Apart { ms } => {
                 shared.clock.confirm(false);
                 apart(&term, "this leader's clock differs from the majority's", ms);
-                if let Err(e) = shared.replica.hand_over(HAND_OVER_TIMEOUT).await {
+                if let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                     tracing::warn!(error = %e, term = term.number, "leadership not handed over");
                 }
                 PERIOD
@@ -95,7 +95,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             Verdict::Unsettled { ms, make_way } => {
                 shared.clock.confirm(false);
                 apart(&term, "no majority of the voters' clocks agrees on any time", ms);
-                if make_way && let Err(e) = shared.replica.hand_over(HAND_OVER_TIMEOUT).await {
+                if make_way && let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                     tracing::warn!(error = %e, term = term.number, "leadership not handed over");
                 }
                 PERIOD

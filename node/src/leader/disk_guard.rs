@@ -52,7 +52,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
                 term = term.number,
                 "low disk space on this leader, handing over leadership"
             );
-            if let Err(e) = shared.replica.hand_over(HAND_OVER_TIMEOUT).await {
+            if let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                 tracing::warn!(error = %e, term = term.number, "leadership not handed over");
             }
         }

@@ -6,7 +6,7 @@ use super::starts::Assigned;
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use prost::Message as _;
-use sched_core::ids::{RunId, SessionId, Token};
+use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::RunState;
 use sched_core::tables::View;
 use sched_core::{Effect, Fault};
@@ -133,7 +133,7 @@ pub(super) fn held_message(
     term: &Term,
     view: &impl View,
     session: SessionId,
-    knows: impl Fn(RunId, Token) -> bool,
+    knows: impl Fn(RunId, AttemptToken) -> bool,
 ) -> Result<ToWorker, Fault> {
     let mut message = ToWorker::default();
     for id in state::held_by(view, session)? {

@@ -9,7 +9,7 @@ use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
 use sched_core::ids::TaskId;
 use sched_core::limits::ROUND_ITEMS_MAX;
-use sched_core::tables::{Key, Table, View, decode_label_task};
+use sched_core::tables::{Key, Table, View, decode_trailing_task_id};
 use sched_core::{Fault, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,12 +69,15 @@ pub(super) async fn run(shared: Arc<Shared>) {
 
 /// Returns the expired and the excess tasks of the next round, or `None` if it has nothing to do.
 fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[Vec<TaskId>; 2]>, Fault> {
-    let (from, to) = Key::expiries_until(now);
+    let (from, to) = Key::task_expiries_range_until(now);
     let keys = view.scan(Table::Ended, &from, &to, ROUND_ITEMS_MAX)?;
     let expired: Vec<_> = keys.iter().map(|(key, _)| task_in(key)).collect::<Result<_, _>>()?;
     let oldest = excess(view, now, ROUND_ITEMS_MAX - expired.len())?;
     let mut has_work = !expired.is_empty() || !oldest.is_empty();
-    for (from, to) in [Key::client_requests_until(now), Key::caller_expiries_until(now)] {
+    for (from, to) in [
+        Key::client_requests_range_until(now),
+        Key::caller_expiries_range_until(now),
+    ] {
         has_work |= with_replies && !view.scan(Table::Requests, &from, &to, 1)?.is_empty();
     }
     Ok(has_work.then_some([expired, oldest]))
@@ -91,7 +94,7 @@ fn excess(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>,
     };
     let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
     let mut tasks = Vec::new();
-    let (mut from, to) = Key::ended_tasks_until(now);
+    let (mut from, to) = Key::ended_tasks_range_until(now);
     // A task dequeued during a run stays until the run ends, and a newer one is deleted in its place. The slots of workers limit their number.
     while tasks.len() < size {
         let page = view.scan(Table::Ended, &from, &to, size - tasks.len())?;
@@ -108,5 +111,5 @@ fn excess(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>,
 }
 
 fn task_in(key: &[u8]) -> Result<TaskId, Fault> {
-    decode_label_task(key).ok_or_else(|| Fault::Inconsistent("key of the index of ended tasks".into()))
+    decode_trailing_task_id(key).ok_or_else(|| Fault::Inconsistent("key of the index of ended tasks".into()))
 }

@@ -13,8 +13,8 @@ use sched_core::access::{SealedValue, Secret};
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command, Item};
 use sched_core::tables::{Key, Table, View, decode_record, decode_secret};
-use sched_raft::{ProposeError, enter};
-use sched_trust::{ClusterKey, Trusted};
+use sched_raft::{ProposeError, enroll};
+use sched_trust::{ClusterKey, TrustAnchor};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ async fn get_newest(shared: &Shared) {
     let certificate = shared.keys.certificate();
     for (address, key) in shared.replica.peers() {
         // Some members may be off, and others may lack the key, too.
-        let Ok(keys) = enter(&address, Trusted::Node(key), &certificate, "").await else {
+        let Ok(keys) = enroll(&address, TrustAnchor::Node(key), &certificate, "").await else {
             continue;
         };
         let (owner, epoch, newest) = (shared.keys.clone(), *epoch, *newest);
@@ -89,7 +89,7 @@ async fn record_key(shared: &Shared, term: &Term) {
     let trust = state::trust(&shared.replica.view()).or_stop();
     let fingerprint = shared.keys.fingerprint();
     // A node that was off during a rotation has an invalid key until it gets the newest one.
-    if trust.epoch_of(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
+    if trust.find_epoch(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
         return;
     }
     let change = AccessChange::AddKey {
@@ -107,7 +107,7 @@ async fn record_key(shared: &Shared, term: &Term) {
 /// # Errors
 /// The leader does not have the newest key yet, or a change was not committed.
 pub(crate) async fn seal_again(shared: &Shared) -> Result<(), ProposeError> {
-    let (mut from, _) = Key::secrets_all();
+    let (mut from, _) = Key::all_secrets_range();
     loop {
         let (items, next) = {
             let view = shared.replica.view();
@@ -140,7 +140,7 @@ fn page(
     seal_anew: impl Fn(Place<'_>, &Secret) -> Option<SealedValue>,
 ) -> Result<(Vec<Item>, Option<Vec<u8>>), Fault> {
     let newest = state::trust(view)?.epoch();
-    let (_, to) = Key::secrets_all();
+    let (_, to) = Key::all_secrets_range();
     let pairs = view.scan(Table::Access, from, &to, PAGE)?;
     let mut items = Vec::new();
     for (key, value) in &pairs {
@@ -171,7 +171,7 @@ fn page(
 mod tests {
     use super::*;
     use sched_core::Timestamp;
-    use sched_core::access::{AllowList, Trust};
+    use sched_core::access::{AllowList, ClusterKeyRecord};
     use sched_core::codec::encode;
     use sched_core::tables::{Change, MemTables};
     use std::collections::BTreeMap;
@@ -183,9 +183,9 @@ mod tests {
             key: key.encode(),
             value,
         };
-        let trust = Trust {
+        let trust = ClusterKeyRecord {
             keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
-            ..Trust::default()
+            ..ClusterKeyRecord::default()
         };
         let sealed = |epoch| SealedValue {
             epoch,
@@ -209,7 +209,7 @@ mod tests {
         }
         let mut tables = MemTables::new();
         tables.write(changes);
-        let (mut from, _) = Key::secrets_all();
+        let (mut from, _) = Key::all_secrets_range();
         let mut names = Vec::new();
         loop {
             let (items, next) = page(&tables, &from, |_, _| Some(sealed(1))).unwrap();

@@ -62,14 +62,14 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             members: &replica.members(),
             leader: replica.node(),
             set: set.filter(|(_, replicas)| *replicas > 0),
-            is_joint: replica.is_joint(),
+            is_joint: replica.is_joint_consensus(),
         };
         let Some(step) = situation.plan() else { continue };
         tracing::info!(?step, term = term.number, "changing the membership");
         let done = match step {
             Step::Voters(voters) => replica.replace_voters(voters.into_iter().collect()).await,
             Step::Remove(node) => replica.remove(node).await,
-            Step::HandOver => replica.hand_over(HAND_OVER_TIMEOUT).await,
+            Step::HandOver => replica.transfer_leadership(HAND_OVER_TIMEOUT).await,
         };
         if let Err(error) = done {
             tracing::warn!(%error, term = term.number, "membership not changed, retrying");

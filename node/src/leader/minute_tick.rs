@@ -3,7 +3,7 @@
 use super::{RETRY, propose_one};
 use crate::shared::Shared;
 use sched_core::command::Command;
-use sched_core::minute::{MINUTE_MS, minute_of};
+use sched_core::minute::{MINUTE_MS, start_of_minute};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             continue;
         }
         let now = shared.clock.now();
-        let left = minute_of(now).plus_millis(MINUTE_MS).millis_since(now);
+        let left = start_of_minute(now).plus_millis(MINUTE_MS).millis_since(now);
         tokio::time::sleep(Duration::from_millis(left.unsigned_abs())).await;
     }
 }

@@ -11,9 +11,9 @@ use super::Term;
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use sched_core::tables::{Key, View, scan_waiting};
-use sched_core::text::chain;
+use sched_core::text::format_error_chain;
 use sched_core::{Effect, Fault, Timestamp};
-use sched_worker::executors::guarded_client;
+use sched_worker::executors::egress_client;
 use signal::{Lines, Signal, of_run};
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +81,7 @@ async fn obstacle(shared: &Shared, term: &Term) -> Option<String> {
 }
 
 fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, Fault> {
-    let (from, to) = Key::waiting_until(now.plus_millis(-OVERDUE_MS));
+    let (from, to) = Key::waiting_range_until(now.plus_millis(-OVERDUE_MS));
     Ok(!scan_waiting(view, &from, &to, 1)?.is_empty())
 }
 
@@ -175,9 +175,9 @@ async fn post(signal: &Signal) -> Result<(), String> {
             .map_err(|e| e.to_string())?;
     }
     // It dials only addresses that the rules allow, whatever the name resolves to.
-    let client = guarded_client(&signal.reach())?;
+    let client = egress_client(&signal.reach())?;
     let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
-    let answer = request.send().await.map_err(|e| chain(&e.without_url()))?;
+    let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;
     if answer.status().is_success() {
         Ok(())
     } else {

@@ -37,7 +37,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let sender = Arc::new(Sender::new(&shared));
     let (mut queue, mut in_flight, mut done) = (Queue::default(), JoinSet::new(), Vec::new());
     loop {
-        let dropped = fill(&shared.replica.view(), &mut queue).or_stop();
+        let dropped = fill_queue(&shared.replica.view(), &mut queue).or_stop();
         shared.counters.notices_dropped.add(dropped);
         if !done.is_empty() {
             done = forget(&shared, done).await;
@@ -114,7 +114,7 @@ async fn until(due: Option<Instant>) {
 }
 
 /// Adds new notifications to the queue, and returns how many it forgot. There are none before a restored cluster is started.
-fn fill(view: &impl View, queue: &mut Queue) -> Result<u64, Fault> {
+fn fill_queue(view: &impl View, queue: &mut Queue) -> Result<u64, Fault> {
     let meta = state::meta(view)?;
     if meta.restored_from.is_some() {
         return Ok(0);

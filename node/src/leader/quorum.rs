@@ -7,7 +7,7 @@ use crate::shared::{OrStop, Shared};
 use crate::state;
 use sched_core::config::Config;
 use sched_core::notice::Alarm;
-use sched_raft::Bootstrap;
+use sched_raft::BootstrapState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -24,7 +24,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let (mut since, mut told, mut next_try) = (None, None::<Alarm>, Instant::now());
     loop {
         sleep(PERIOD).await;
-        let belongs = matches!(&*shared.replica.bootstrap().borrow(), Bootstrap::Done { .. });
+        let belongs = matches!(&*shared.replica.bootstrap().borrow(), BootstrapState::Done { .. });
         if !belongs || shared.replica.read_barrier().await.is_ok() {
             since = None;
             if let Some(alarm) = told.take() {

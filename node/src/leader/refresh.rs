@@ -12,9 +12,11 @@ use sched_core::Fault;
 use sched_core::command::Command;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::ROUND_ITEMS_MAX;
-use sched_core::plan::{next_after_reset, next_anew};
-use sched_core::schedule::{Occurrences, OnClosed, Schedule};
-use sched_core::tables::{Key, Table, View, Waiting, decode_label_task, decode_task, decode_waiting, scan_waiting};
+use sched_core::plan::{next_after_reset, recompute_next_run};
+use sched_core::schedule::{ClosedTimePolicy, Occurrences, Schedule};
+use sched_core::tables::{
+    Key, Table, View, WaitingEntry, decode_task, decode_trailing_task_id, decode_waiting, scan_waiting,
+};
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,8 +134,8 @@ fn delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option
     let keys = scan_waiting(view, from, &END, PAGE)?;
     let mut runs = Vec::new();
     for (key, _) in &keys {
-        if let Some((_, Waiting::Run(id))) = decode_waiting(key)
-            && state::run(view, id)?.is_some_and(|run| run.is_delayed_from_after(now))
+        if let Some((_, WaitingEntry::Run(id))) = decode_waiting(key)
+            && state::run(view, id)?.is_some_and(|run| run.is_delayed_before_clock_reset(now))
         {
             runs.push(id);
         }
@@ -164,7 +166,7 @@ fn page(
 ) -> Result<(Vec<Change>, Option<Vec<u8>>), Fault> {
     let (table, (first, end)) = match which {
         Which::All | Which::Zoned => (Table::Status, (Vec::new(), END.to_vec())),
-        Which::Moving => (Table::Calendars, Key::calendar_uses_all()),
+        Which::Moving => (Table::Calendars, Key::all_calendar_uses_range()),
     };
     let from = if from.is_empty() { &first } else { from };
     let keys = view.scan(table, from, &end, PAGE)?;
@@ -174,14 +176,14 @@ fn page(
     for (key, _) in &keys {
         let id = match which {
             Which::All | Which::Zoned => decode_task(key),
-            Which::Moving => decode_label_task(key),
+            Which::Moving => decode_trailing_task_id(key),
         };
         let id = id.ok_or_else(|| Fault::Inconsistent("key of a task".into()))?;
         let Some(status) = state::status(view, id)? else {
             continue;
         };
         let is_one_shot = status.kind != ScheduleKind::Periodic;
-        let concerned = which != Which::Moving || status.bounds.on_closed != OnClosed::Skip;
+        let concerned = which != Which::Moving || status.bounds.on_closed != ClosedTimePolicy::Skip;
         if !concerned || is_one_shot && which != Which::All || status.state.is_ended() {
             continue;
         }
@@ -206,7 +208,7 @@ fn page(
             if which == Which::All {
                 next_after_reset(&status, &occurrences, now)
             } else {
-                next_anew(&status, &occurrences)
+                recompute_next_run(&status, &occurrences)
             }
         });
         if let Some(next) = next.flatten() {

@@ -11,8 +11,8 @@ use crate::clock::Clock;
 use crate::state;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::access::AllowList;
-use sched_core::ids::{RunId, SessionId, Token};
-use sched_core::plan::Demands;
+use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_core::plan::WorkerRequirements;
 use sched_core::session::Silence;
 use sched_core::tables::View;
 use sched_core::{Fault, lease};
@@ -28,7 +28,7 @@ pub(crate) const LEASE: Duration = Duration::from_millis(lease::SESSION_MS);
 /// Heartbeat interval of workers.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 /// Lease as the leader counts it: longer, to allow for clocks that differ in rate by up to 1 %, plus a margin.
-const LEASE_COUNTED: Duration = Duration::from_millis(lease::counted_ms(lease::SESSION_MS));
+const LEASE_COUNTED: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_MS));
 /// Time for each session that is added to all leases when all workers connect at once. A leader needs about half of it for a connection.
 const RECONNECT: Duration = Duration::from_millis(2);
 /// A worker has missed a heartbeat after this time.
@@ -71,7 +71,7 @@ pub(crate) struct Opened {
     /// Takes no new runs.
     pub(crate) draining: bool,
     /// Log position of the opening.
-    pub(crate) bound: Token,
+    pub(crate) bound: AttemptToken,
 }
 
 struct Entry {
@@ -81,15 +81,15 @@ struct Entry {
     queues: BTreeSet<String>,
     namespaces: AllowList,
     /// Log position of the latest opening. An expiry command names it.
-    bound: Token,
+    bound: AttemptToken,
     slots: u32,
     prefetch: u32,
     /// Runs that have a slot, with their attempts. Those without one are being assigned.
-    held: HashMap<RunId, Option<Token>>,
+    held: HashMap<RunId, Option<AttemptToken>>,
     /// Slots of [`Reservation`]s.
     reserved: u32,
     /// Latest progress of those runs' attempts.
-    progress: HashMap<RunId, (Token, Progress)>,
+    progress: HashMap<RunId, (AttemptToken, Progress)>,
     /// Takes no new runs.
     draining: bool,
     /// An operator has drained it.
@@ -163,7 +163,7 @@ impl Lease {
 /// A `SessionExpire` that is due.
 pub(super) struct Expiry {
     pub(super) session: SessionId,
-    pub(super) bound: Token,
+    pub(super) bound: AttemptToken,
     pub(super) worker: String,
     pub(super) silence: Duration,
     /// The session's own lease has just expired.
@@ -311,7 +311,7 @@ impl Registry {
     }
 
     /// Restarts the lease of a session that was opened again while it was being expired.
-    pub(super) fn opened_again(&self, id: SessionId, bound: Token) {
+    pub(super) fn opened_again(&self, id: SessionId, bound: AttemptToken) {
         if let Some(entry) = self.lock().sessions.get_mut(&id)
             && entry.bound <= bound
         {
@@ -321,7 +321,7 @@ impl Registry {
     }
 
     /// Plans the next expiry of a session that stays for attempts with longer leases. Its worker must open it again.
-    pub(super) fn stays_silent(&self, id: SessionId, bound: Token, silence: Silence) {
+    pub(super) fn stays_silent(&self, id: SessionId, bound: AttemptToken, silence: Silence) {
         if let Some(entry) = self.lock().sessions.get_mut(&id)
             && entry.bound == bound
             && entry.lease.expired
@@ -388,7 +388,7 @@ impl Registry {
     }
 
     /// Whether any connected worker could take such a run, if it had a free slot.
-    pub(crate) fn could_take(&self, demands: &Demands) -> bool {
+    pub(crate) fn could_take(&self, demands: &WorkerRequirements) -> bool {
         let could = |entry: &Entry| entry.link.is_some() && !entry.is_drained && entry.fits(demands);
         self.lock().sessions.values().any(could)
     }
@@ -399,7 +399,7 @@ impl Registry {
     }
 
     /// Reserves a slot for a run that is about to be submitted, if one is free and no ready run waits for it.
-    pub(crate) fn reserve(&self, demands: &Demands) -> Option<Reservation<'_>> {
+    pub(crate) fn reserve(&self, demands: &WorkerRequirements) -> Option<Reservation<'_>> {
         let mut slots = self.slots();
         let session = slots.choose_for_new_run(demands)?;
         slots.0.change(session, |entry| entry.reserved += 1);
@@ -412,7 +412,7 @@ impl Registry {
     /// Stores an attempt's progress, if the run may have a slot of this session. That bounds memory.
     ///
     /// The worker can report before the dispatcher has seen the assignment. The slot is still a [`Reservation`] then.
-    pub(crate) fn note_progress(&self, id: SessionId, run: RunId, token: Token, progress: Progress) {
+    pub(crate) fn note_progress(&self, id: SessionId, run: RunId, token: AttemptToken, progress: Progress) {
         let mut state = self.lock();
         let Some(entry) = state.sessions.get_mut(&id) else {
             return;
@@ -424,7 +424,7 @@ impl Registry {
     }
 
     /// Returns the latest progress of an attempt.
-    pub(crate) fn progress(&self, run: RunId, token: Token, id: SessionId) -> Option<Progress> {
+    pub(crate) fn progress(&self, run: RunId, token: AttemptToken, id: SessionId) -> Option<Progress> {
         let state = self.lock();
         let (said_by, progress) = state.sessions.get(&id)?.progress.get(&run)?;
         (*said_by == token).then(|| progress.clone())

@@ -7,7 +7,7 @@ use crate::shared::Shared;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::Reject;
 use sched_core::command::{Item, Reply};
-use sched_core::ids::{RunId, SessionId, Token};
+use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_proto::convert::worker::attempt_to_wire;
 use sched_proto::worker::ToWorker;
 use sched_raft::ProposeError;
@@ -40,12 +40,12 @@ pub(super) struct Report {
     pub(super) session: SessionId,
     pub(super) link: Arc<Link>,
     pub(super) run: RunId,
-    pub(super) token: Token,
+    pub(super) token: AttemptToken,
     /// Report as it is proposed.
     pub(super) item: Item,
 }
 
-type Id = (Kind, RunId, Token);
+type Id = (Kind, RunId, AttemptToken);
 
 /// Queue of reports from all connections.
 pub(super) struct Queue {

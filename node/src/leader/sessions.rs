@@ -14,9 +14,9 @@ use crate::state;
 use sched_core::access::Principal;
 use sched_core::call::Call;
 use sched_core::command::{Command, Item, Reply};
-use sched_core::ids::{RunId, SessionId, Token};
+use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::HELD_TOKENS_MAX;
-use sched_core::run::cut;
+use sched_core::run::truncate_reason;
 use sched_core::session::{Disposition, JournalPosition};
 use sched_core::{NodeId, Reject, validate};
 use sched_proto::convert::worker::{
@@ -113,7 +113,7 @@ struct Connected {
     caller: Caller,
     session: SessionId,
     /// Log position of its opening.
-    bound: Token,
+    bound: AttemptToken,
     worker: String,
     link: Arc<Link>,
 }
@@ -155,7 +155,7 @@ fn refuse_other_cluster(shared: &Shared, hello: &pb::Hello) -> Option<ToWorker> 
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
     }
-    let (worker, theirs) = (cut(&hello.worker), cut(&hello.cluster));
+    let (worker, theirs) = (truncate_reason(&hello.worker), truncate_reason(&hello.cluster));
     shared.counters.workers_refused.add(1);
     tracing::warn!(worker, cluster = theirs, "worker of another cluster refused");
     let reason = format!(
@@ -271,7 +271,7 @@ async fn open(
     }
     // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
     let view = shared.replica.view();
-    let known: HashSet<(RunId, Token)> = dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
+    let known: HashSet<(RunId, AttemptToken)> = dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
     let held = held_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
     send_in_parts(link, held);
     tracing::info!(session = %id, worker, slots, held = known.len(), term = term.number, "worker connected");
@@ -285,7 +285,12 @@ async fn open(
 }
 
 /// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name continue.
-fn welcome(term: &Term, id: SessionId, dispositions: &[(RunId, Token, Disposition)], cluster: String) -> ToWorker {
+fn welcome(
+    term: &Term,
+    id: SessionId,
+    dispositions: &[(RunId, AttemptToken, Disposition)],
+    cluster: String,
+) -> ToWorker {
     let with = |kinds: &[Disposition]| {
         let named = dispositions
             .iter()
@@ -348,13 +353,13 @@ impl Connected {
         }
     }
 
-    fn attempt(&self, attempt: Option<&Attempt>) -> Option<(RunId, Token)> {
+    fn attempt(&self, attempt: Option<&Attempt>) -> Option<(RunId, AttemptToken)> {
         let read = attempt_from_wire(attempt);
         read.inspect_err(|e| tracing::warn!(worker = self.worker, error = %e, "invalid attempt id from worker"))
             .ok()
     }
 
-    fn report(&self, term: &Term, kind: Kind, run: RunId, token: Token, command: Command) {
+    fn report(&self, term: &Term, kind: Kind, run: RunId, token: AttemptToken, command: Command) {
         let (session, link) = (self.session, self.link.clone());
         term.reports.push(Report {
             kind,
@@ -391,7 +396,7 @@ impl Connected {
         let Some((run, token)) = self.attempt(nack.attempt.as_ref()) else {
             return;
         };
-        let reason = cut(&nack.reason).to_owned();
+        let reason = truncate_reason(&nack.reason).to_owned();
         let session = self.session;
         let command = if position.is_some() {
             Command::NotStarted {
@@ -418,7 +423,7 @@ impl Connected {
         };
         let progress = v1::Progress {
             percent: progress.percent.map(|percent| percent.min(100)),
-            message: cut(&progress.message).to_owned(),
+            message: truncate_reason(&progress.message).to_owned(),
             reported_at_unix_ms: shared.clock.now().as_millis(),
         };
         term.registry.note_progress(self.session, run, token, progress);

@@ -7,7 +7,7 @@ use crate::state;
 use crate::zones::SystemZones;
 use sched_core::command::{Command, DrainItem, SpoolAction};
 use sched_core::ids::TaskId;
-use sched_core::plan::run_time_anew;
+use sched_core::plan::run_time_on_resume;
 use sched_core::tables::View;
 use sched_core::task::{NextRun, catch_panic, compile_schedule};
 use sched_core::{Fault, Timestamp};
@@ -72,6 +72,6 @@ fn run_time(view: &impl View, zones: &SystemZones, id: TaskId, now: Timestamp) -
     }
     let next = compiled
         .ok()
-        .and_then(|compiled| catch_panic(|| run_time_anew(&task.spec.schedule, &compiled, now)));
+        .and_then(|compiled| catch_panic(|| run_time_on_resume(&task.spec.schedule, &compiled, now)));
     Ok((status.generation, next.unwrap_or_else(|| later(now, now))))
 }

@@ -10,14 +10,14 @@ use crate::shared::Shared;
 use crate::state;
 use bytes::Bytes;
 use sched_core::Fault;
-use sched_core::access::{Activity, NamespaceRules, Secret};
+use sched_core::access::{ActionSummary, NamespaceRules, Secret};
 use sched_core::codec::Kind as Record;
 use sched_core::command::{Command, Item};
-use sched_core::ids::{RunId, SessionId, Token};
+use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::tables::{Key, View, read_record};
 use sched_core::task::Delivery;
-use sched_proto::action::{Action, activity, secrets};
+use sched_proto::action::{Action, secret_names, with_activity};
 use sched_proto::convert::access::rules_to_wire;
 use sched_proto::convert::to_wire::params;
 use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, traceparent};
@@ -28,7 +28,7 @@ use std::collections::HashMap;
 #[derive(Clone, Copy)]
 pub(super) struct Assigned {
     pub(super) run: RunId,
-    pub(super) token: Token,
+    pub(super) token: AttemptToken,
     pub(super) session: SessionId,
 }
 
@@ -132,11 +132,11 @@ fn permit(
         // Only a newer release knows it. Its worker checks the rules.
         return Ok(Ok(Values::new()));
     };
-    if let Err(refusal) = activity(&action, |activity| rules.check(activity)) {
+    if let Err(refusal) = with_activity(&action, |activity| rules.check(activity)) {
         return Ok(Err(refusal.to_string()));
     }
     let mut values = Values::new();
-    for name in secrets(&action) {
+    for name in secret_names(&action) {
         match value(shared, view, (namespace, name), |secret| may_get(secret, &action))? {
             Ok(value) => drop(values.insert(name.to_owned(), value)),
             Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
@@ -176,8 +176,8 @@ pub(super) fn value(
 
 /// Whether the action may get a secret that is only for some hosts.
 fn may_get(secret: &Secret, action: &Action) -> bool {
-    activity(action, |activity| match activity {
-        Activity::Http { host } => secret.hosts.allows(host),
+    with_activity(action, |activity| match activity {
+        ActionSummary::Http { host } => secret.hosts.allows(host),
         _ => secret.hosts.is_any(),
     })
 }

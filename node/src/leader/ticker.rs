@@ -16,10 +16,12 @@ use crate::zones::SystemZones;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::command::{AssignItem, Command, FireItem, Item, MissedRange, Reply};
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_core::limits::{LATE_NOT_MISSED_MS, ROUND_ITEMS_MAX};
-use sched_core::plan::{Demands, decision_time, next_run, paused_range, plan_fire, plan_fire_alone, run_time_anew};
+use sched_core::limits::{MISSED_THRESHOLD_MS, ROUND_ITEMS_MAX};
+use sched_core::plan::{
+    WorkerRequirements, decision_time, missed_during_pause, next_run, plan_fire, plan_fire_single, run_time_on_resume,
+};
 use sched_core::schedule::{Calendars, DECISION_STEPS_MAX, Occurrences, Recurrence};
-use sched_core::tables::{Key, Table, View, Waiting, decode_waiting};
+use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting};
 use sched_core::task::{NextRun, Overlap, ScheduleKind, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Fault, Reject, Timestamp};
 use sched_raft::ProposeError;
@@ -102,7 +104,7 @@ impl Wake {
 struct Round {
     fires: Vec<FireItem>,
     /// Runs that the fires create and that can start immediately.
-    first_runs: Vec<(RunId, Demands)>,
+    first_runs: Vec<(RunId, WorkerRequirements)>,
     dues: Vec<RunId>,
     /// Ends of pauses, and repeated searches.
     others: Vec<Command>,
@@ -283,9 +285,9 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
 }
 
 /// Reserves slots for the runs that fit free ones.
-fn place(term: &Term, runs: &[(RunId, Demands)]) -> Vec<AssignItem> {
+fn place(term: &Term, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
     let mut slots = term.registry.slots();
-    let place = |(run, demands): &(RunId, Demands)| {
+    let place = |(run, demands): &(RunId, WorkerRequirements)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
         // A run that was started by hand meanwhile has this id.
         if slots.holds(session, run) {
@@ -356,9 +358,14 @@ impl Planner {
         if round.shut_down {
             return Ok(round);
         }
-        let firing_since = meta.firing_since(now);
+        let firing_since = meta.burst_start_or_now(now);
         for (priority, head) in heads.into_iter().rev() {
-            let head = self.plan_part(view, Key::waiting_from(priority, head), (firing_since, now), &mut round)?;
+            let head = self.plan_part(
+                view,
+                Key::waiting_range_from(priority, head),
+                (firing_since, now),
+                &mut round,
+            )?;
             round.heads.extend(head.map(|head| (priority, head)));
         }
         Ok(round)
@@ -386,8 +393,8 @@ impl Planner {
                     return Ok(Some(due));
                 }
                 match what {
-                    Waiting::Run(run) => round.dues.push(run),
-                    Waiting::Task(task) => self.plan_task(view, task, firing_since, now, round)?,
+                    WaitingEntry::Run(run) => round.dues.push(run),
+                    WaitingEntry::Task(task) => self.plan_task(view, task, firing_since, now, round)?,
                 }
             }
             match page.last() {
@@ -432,10 +439,10 @@ impl Planner {
             tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
             // Later occurrences are found once the search works again.
             let NextRun::At(cursor) = status.next else { return None };
-            plan_fire_alone(id, &status, &calendars, later(cursor, now), as_of)
+            plan_fire_single(id, &status, &calendars, later(cursor, now), as_of)
         };
         let item = if status.kind != ScheduleKind::Periodic {
-            plan_fire_alone(id, &status, &calendars, NextRun::Never, as_of)
+            plan_fire_single(id, &status, &calendars, NextRun::Never, as_of)
         } else {
             match self.recurrence(view, id, &status)? {
                 Ok(recurrence) => {
@@ -505,9 +512,9 @@ impl Planner {
         let compiled = self.recurrence(view, id, status)?.ok();
         let calendars = Calendars::default();
         let anew = |compiled: Recurrence| {
-            let next = run_time_anew(&task.spec.schedule, &compiled, now);
+            let next = run_time_on_resume(&task.spec.schedule, &compiled, now);
             // A pause is recorded as one range, regardless of calendars.
-            let paused = paused_range(status, &mut Occurrences::new(&compiled, &calendars), now);
+            let paused = missed_during_pause(status, &mut Occurrences::new(&compiled, &calendars), now);
             (next, paused)
         };
         let found = compiled.and_then(|compiled| catch_panic(|| anew(compiled)));
@@ -546,12 +553,16 @@ pub(super) fn later(searched_until: Timestamp, now: Timestamp) -> NextRun {
 }
 
 /// Returns the runs that a fire will create and that can be assigned in the same log entry. `apply` rejects wrong guesses.
-fn startable(status: &TaskStatus, item: &FireItem, firing_since: Timestamp) -> impl Iterator<Item = (RunId, Demands)> {
+fn startable(
+    status: &TaskStatus,
+    item: &FireItem,
+    firing_since: Timestamp,
+) -> impl Iterator<Item = (RunId, WorkerRequirements)> {
     let idle = status.live.is_empty() && status.deferred.is_empty();
     // The dispatcher handles runs that need group capacity, and runs that catch up on missed occurrences.
     let policy = &status.policy.run;
     let missed = |at: &&Timestamp| {
-        status.kind == ScheduleKind::Periodic && firing_since.millis_since(**at) >= LATE_NOT_MISSED_MS
+        status.kind == ScheduleKind::Periodic && firing_since.millis_since(**at) >= MISSED_THRESHOLD_MS
     };
     let caught_up = item.runs.iter().filter(missed).count();
     let count = match (status.policy.overlap, idle) {
@@ -561,7 +572,7 @@ fn startable(status: &TaskStatus, item: &FireItem, firing_since: Timestamp) -> i
         _ => 0,
     };
     let (task, created) = (item.task, status.runs_created);
-    let demands = || Demands::of_new_run(&status.namespace, status.queue.as_deref(), &policy.placement);
+    let demands = || WorkerRequirements::for_new_run(&status.namespace, status.queue.as_deref(), &policy.placement);
     (1..=count as u64).map(move |n| (RunId::new(task, created + n), demands()))
 }
 

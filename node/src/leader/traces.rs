@@ -27,7 +27,8 @@ struct Place {
 
 /// Returns the call to whose trace a run belongs.
 fn caller(run: &Run, task: &Task) -> Option<TraceContext> {
-    let is_only_run = ScheduleKind::of(&task.spec.schedule) == ScheduleKind::OneShot && run.occurrence.is_scheduled();
+    let is_only_run =
+        ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot && run.occurrence.is_scheduled();
     run.trace.or(task.trace.filter(|_| is_only_run))
 }
 
@@ -50,7 +51,7 @@ fn place(cluster: &str, run: &Run, task: &Task) -> Place {
 
 /// Returns the trace context for the attempts of a run. Without a collector, the caller's context is passed on as it is.
 pub(super) fn of_attempts(shared: &Shared, run: &Run, task: &Task) -> Option<TraceContext> {
-    if shared.tracer.is_on() {
+    if shared.tracer.is_enabled() {
         Some(place(&cluster_of(&shared.replica.bootstrap().borrow()), run, task).own)
     } else {
         caller(run, task)
@@ -59,7 +60,7 @@ pub(super) fn of_attempts(shared: &Shared, run: &Run, task: &Task) -> Option<Tra
 
 /// Records the spans of runs that end, until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Receiver<Arc<[Effect]>>) {
-    if !shared.tracer.is_on() {
+    if !shared.tracer.is_enabled() {
         drop(effects);
         return std::future::pending().await;
     }

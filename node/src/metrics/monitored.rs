@@ -52,12 +52,12 @@ fn labelled(view: &impl View, limit: usize) -> Result<Vec<(TaskId, String)>, Fau
         && let Some((key, _)) = view.scan(Table::Labels, &from, &END, 1)?.pop()
     {
         let (namespace, ..) = decode_label(&key).ok_or_else(damaged)?;
-        let (first, end) = Key::label_of(namespace, LABEL);
+        let (first, end) = Key::label_range(namespace, LABEL);
         for (key, _) in view.scan(Table::Labels, &first, &end, limit - found.len())? {
             let (_, _, value, task) = decode_label(&key).ok_or_else(damaged)?;
             found.push((task, value.to_owned()));
         }
-        from = Key::labels_after(namespace);
+        from = Key::namespace_labels_end(namespace);
     }
     Ok(found)
 }

@@ -2,22 +2,22 @@ use super::*;
 use crate::backup::beginning;
 use sched_core::check::check;
 use sched_core::command::AssignItem;
-use sched_core::ids::{RunId, SessionId, TaskId, Token};
+use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
 use sched_core::run::RunState;
 use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
-use sched_trust::{ClusterKey, Locked};
+use sched_trust::{ClusterKey, EncryptedValue};
 use std::fs;
 
 const PASSPHRASE: &[u8] = b"correct horse";
 
 fn submit(tables: &mut Tables<'_>, delivery: &str) -> TaskId {
     let spec = TaskSpec {
-        policy: PolicySpec::read([("delivery", delivery.to_owned())]).unwrap(),
+        policy: PolicySpec::parse([("delivery", delivery.to_owned())]).unwrap(),
         ..TaskSpec::new(Schedule::Now, EncodedAction::default())
     };
     let submit = Command::Submit {
-        policy: Box::new(spec.settle(&Policy::default()).unwrap()),
+        policy: Box::new(spec.resolve_policy(&Policy::default()).unwrap()),
         spec: Box::new(spec),
         first: NextRun::Never,
     };
@@ -34,7 +34,7 @@ fn start(tables: &mut Tables<'_>, task: TaskId, session: SessionId) {
     let Reply::Assigned(tokens) = tables.change(Command::Assign { items }).unwrap() else {
         panic!("not assigned");
     };
-    let token: Token = tokens[0].unwrap();
+    let token: AttemptToken = tokens[0].unwrap();
     // Only at-most-once runs need a grant.
     let _ = tables.change(Command::Grant {
         run,
@@ -171,7 +171,7 @@ async fn damaged_and_foreign_files_write_nothing() {
 #[tokio::test]
 async fn an_encrypted_key_needs_its_passphrase() {
     let folder = tempfile::tempdir().unwrap();
-    let locked = Locked::new(&cluster_keys(), PASSPHRASE).unwrap();
+    let locked = EncryptedValue::new(&cluster_keys(), PASSPHRASE).unwrap();
     let (file, _) = backup(folder.path(), StoredKeys::Locked(locked));
     let new = folder.path().join("new");
     for wrong in [None, Some(&b"correct horsf"[..])] {
@@ -223,7 +223,7 @@ fn the_head_of_backups_is_stable() {
     let StoredKeys::Locked(locked) = &read.keys else {
         panic!("{read:?}");
     };
-    assert_eq!(locked.open(PASSPHRASE).unwrap().as_slice(), b"canary");
+    assert_eq!(locked.decrypt(PASSPHRASE).unwrap().as_slice(), b"canary");
     assert_eq!(hex(&read), golden);
 }
 
@@ -234,7 +234,7 @@ fn fuzz_backup() {
     let path = folder.path().join("backup");
     let manifest = Manifest {
         id: "1-1-ab".into(),
-        applied: Applied::default(),
+        applied: AppliedState::default(),
         files: Vec::new(),
     };
     let nothing = Head {

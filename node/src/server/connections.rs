@@ -115,7 +115,10 @@ impl Incoming {
             seen: 0,
             timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)),
         };
-        let (peer, address) = (Peer::of(&io, self.shared.keys.fingerprint()), from.ip().to_canonical());
+        let (peer, address) = (
+            Peer::from_tls_stream(&io, self.shared.keys.fingerprint()),
+            from.ip().to_canonical(),
+        );
         let connection = Connection::next(&self.shared, peer, address);
         Some(Guarded {
             io,

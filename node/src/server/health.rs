@@ -8,8 +8,8 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use sched_raft::Bootstrap;
-use sched_trust::Plain;
+use sched_raft::BootstrapState;
+use sched_trust::PlaintextHandler;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -30,7 +30,7 @@ pub(super) async fn unknown_path(request: Request) -> Response {
         return tonic::Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
     }
     if request.uri().path().starts_with(sched_web::PREFIX) {
-        return sched_web::unknown_path(&request);
+        return sched_web::handle_unknown_path(&request);
     }
     let text = "not found: open /ui, use GET /livez, /readyz or /metrics, or call gRPC\n";
     (StatusCode::NOT_FOUND, text).into_response()
@@ -53,21 +53,21 @@ async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
 }
 
 /// Returns the answers to clients without TLS.
-pub(crate) fn plain(shared: &Arc<Shared>) -> Plain {
+pub(crate) fn plain(shared: &Arc<Shared>) -> PlaintextHandler {
     let (issuer, shared) = (shared.keys.issuer(), shared.clone());
-    Plain::new(&issuer, move || readiness(&shared))
+    PlaintextHandler::new(&issuer, move || readiness(&shared))
 }
 
 /// Ready if the node can answer calls and others reach it: it belongs to a cluster, knows a leader, has caught up, and the members have
 /// its current addresses. Otherwise a rolling restart could stop the next node too early. An error says what is missing.
 fn readiness(shared: &Shared) -> Result<String, String> {
-    if let Bootstrap::Waiting { waiting } = &*shared.replica.bootstrap().borrow() {
+    if let BootstrapState::Waiting { waiting } = &*shared.replica.bootstrap().borrow() {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
     }
     // A restarted node remembers its last leader, which may refuse it by now.
     let leader = shared.replica.roles().borrow().leader.clone();
     match leader.filter(|leader| !shared.is_refused_by(leader.node)) {
-        Some(_) if !shared.replica.is_reached_by_members() => {
+        Some(_) if !shared.replica.is_own_address_published() => {
             Err("the other members have an old name or address of this node; it is telling the leader\n".to_owned())
         }
         Some(_) if !shared.has_caught_up.load(Ordering::Relaxed) => {

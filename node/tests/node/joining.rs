@@ -36,7 +36,7 @@ async fn a_join_token_lets_one_node_in() {
     };
     let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let (node, _) = timeout(PATIENCE, try_start_in(&first, joining)).await.unwrap().unwrap();
-    timeout(PATIENCE, node.ready()).await.unwrap();
+    timeout(PATIENCE, node.wait_until_ready()).await.unwrap();
     let stored = ClusterKey::read(&paths::cluster_key(&node.config().data_dir)).unwrap();
     assert_eq!(stored.unwrap().fingerprint(), KEY.fingerprint());
 

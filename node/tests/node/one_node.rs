@@ -6,7 +6,7 @@ use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form, wait_request};
-use sched_trust::{CLUSTER_NAME, ClusterKey, Trusted};
+use sched_trust::{CLUSTER_NAME, ClusterKey, TrustAnchor};
 use schednode::config::{Config, Settings};
 use schednode::node::{Listeners, Node, StartError};
 use std::sync::{Arc, LazyLock};
@@ -110,7 +110,7 @@ impl One {
 }
 
 pub(crate) fn endpoint(address: &str) -> Endpoint {
-    let trusted = Trusted::Cluster(KEY.fingerprint());
+    let trusted = TrustAnchor::Cluster(KEY.fingerprint());
     sched_trust::endpoint(address, trusted, None, PATIENCE).unwrap()
 }
 
@@ -128,7 +128,7 @@ async fn connect(address: &str) -> SchedulerClient<Link> {
 pub(crate) async fn tls(address: &str) -> TlsStream<TcpStream> {
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().dangerous();
-    let trusted = Trusted::Cluster(KEY.fingerprint());
+    let trusted = TrustAnchor::Cluster(KEY.fingerprint());
     let config = config
         .with_custom_certificate_verifier(Arc::new(trusted))
         .with_no_client_auth();
@@ -142,7 +142,7 @@ pub(crate) async fn tls(address: &str) -> TlsStream<TcpStream> {
 
 async fn start_in(dir: &TempDir, more: impl FnOnce(&mut Settings)) -> (Node, String) {
     let (node, address) = try_start_in(dir, more).await.unwrap();
-    timeout(PATIENCE, node.ready()).await.unwrap();
+    timeout(PATIENCE, node.wait_until_ready()).await.unwrap();
     (node, address)
 }
 
@@ -489,7 +489,7 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
     ];
     for (spec, field) in cases {
         let e = one.submit(spec).await.unwrap_err();
-        let failure = sched_proto::convert::failure_of(&e).unwrap();
+        let failure = sched_proto::convert::failure_from_status(&e).unwrap();
         assert_eq!(
             (e.code(), failure.field.as_str()),
             (Code::InvalidArgument, field),

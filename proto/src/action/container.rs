@@ -1,7 +1,7 @@
 //! Checks of containers.
 
 use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, secret_refs, variable};
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use sched_core::{Reject, limits};
 
 /// The network of the worker's machine itself.
@@ -39,7 +39,10 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
             && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:".contains(&b))
     };
     if let Some(user) = action.user.as_ref().filter(|user| !is_plain(user)) {
-        let problem = format!("{:?} is not a user; expected for example 1000:1000", shortened(user));
+        let problem = format!(
+            "{:?} is not a user; expected for example 1000:1000",
+            truncate_for_message(user)
+        );
         return Err(Reject::invalid("action.user", problem));
     }
     // `container:NAME` would join the network of any other container.
@@ -47,7 +50,7 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
     if let Some(name) = action.network.as_ref().filter(|name| !is_network(name)) {
         let problem = format!(
             "{:?} is not a network; expected none, host, or the name of one that the engine has",
-            shortened(name)
+            truncate_for_message(name)
         );
         return Err(Reject::invalid("action.network", problem));
     }
@@ -76,7 +79,7 @@ pub(super) fn image(field: &str, name: &str) -> Result<(), Reject> {
     if is_name {
         return Ok(());
     }
-    let name = shortened(name);
+    let name = truncate_for_message(name);
     let problem = format!("{name:?} is not the name of an image; expected for example ghcr.io/acme/backup:1.4");
     Err(Reject::invalid(field, problem))
 }
@@ -99,7 +102,7 @@ fn volume(volume: &Volume) -> Result<(), Reject> {
     let given = format!("{source}:{}", volume.target);
     let problem = format!(
         "{:?} is not a volume; expected for example /srv/backup:/backup, cache:/var/cache or /etc/app:/etc/app:ro",
-        shortened(&given)
+        truncate_for_message(&given)
     );
     Err(Reject::invalid("action.volume", problem))
 }
@@ -196,7 +199,7 @@ mod tests {
                 "action.secret_env",
             ),
         ] {
-            match action.clone().encoded() {
+            match action.clone().check_and_encode() {
                 Ok(_) => assert_eq!(field, "", "{action:?}"),
                 Err(Reject::Invalid { field: named, .. }) => assert_eq!(named, field, "{action:?}"),
                 Err(other) => panic!("{action:?}: {other}"),
@@ -210,6 +213,6 @@ mod tests {
             container.set_pull(PullPolicy::Missing);
             container.limits = Some(ContainerLimits::default());
         });
-        assert_eq!(explicit.encoded(), container(|_| {}).encoded());
+        assert_eq!(explicit.check_and_encode(), container(|_| {}).check_and_encode());
     }
 }

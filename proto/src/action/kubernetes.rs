@@ -98,7 +98,7 @@ fn images_in(job: &Value) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
 mod tests {
-    use super::super::{Action, activity};
+    use super::super::{Action, with_activity};
     use super::*;
     use sched_core::access::{AllowList, NamespaceRules};
     use serde_json::json;
@@ -132,7 +132,7 @@ mod tests {
             ),
             (Action::Kubernetes(KubernetesAction { job: "{".into() }), "not JSON"),
         ] {
-            match action.clone().encoded() {
+            match action.clone().check_and_encode() {
                 Ok(_) => assert_eq!(part, "", "{action:?}"),
                 Err(error) => assert!(!part.is_empty() && error.to_string().contains(part), "{error}"),
             }
@@ -142,10 +142,10 @@ mod tests {
     #[test]
     fn rules_see_every_image() {
         let rules = NamespaceRules {
-            images: AllowList::of(["alpine"]),
+            images: AllowList::from_names(["alpine"]),
             ..NamespaceRules::default()
         };
-        let is_allowed = |action: &Action| activity(action, |activity| rules.check(activity)).is_ok();
+        let is_allowed = |action: &Action| with_activity(action, |activity| rules.check(activity)).is_ok();
         assert!(is_allowed(&job(|_| {})));
         for (list, entry) in [
             ("initContainers", json!({ "image": "evil" })),
@@ -185,6 +185,9 @@ mod tests {
     fn equal_templates_have_equal_bytes() {
         let text = r#"{"spec": {"template": {"spec": {"containers": [{"image": "alpine", "name": "a"}]}}}}"#;
         let spaced = Action::Kubernetes(KubernetesAction { job: text.into() });
-        assert_eq!(spaced.encoded().unwrap(), job(|_| {}).encoded().unwrap());
+        assert_eq!(
+            spaced.check_and_encode().unwrap(),
+            job(|_| {}).check_and_encode().unwrap()
+        );
     }
 }

@@ -3,11 +3,11 @@
 use crate::v1;
 use bytes::Bytes;
 use sched_core::access::{
-    AccessToken, AllowList, AuditLine, AuditOutcome, Exchange, Namespace, NamespaceRules, NewToken, Principal, Refusal,
-    Rights, Role, Secret,
+    AccessToken, AllowList, AuditLine, AuditOutcome, ExchangeTerms, Namespace, NamespaceRules, NewToken, Principal,
+    Refusal, Rights, Role, Secret,
 };
 use sched_core::call::Call;
-use sched_core::egress::Reach;
+use sched_core::egress::EgressRule;
 use sched_core::tables::AuditLog;
 use sched_core::{Reject, Timestamp, limits};
 
@@ -30,7 +30,7 @@ pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<
         let problem = format!("{} names given, at most {most}", names.len());
         return Err(Reject::invalid(field, problem));
     }
-    Ok(AllowList::of(names))
+    Ok(AllowList::from_names(names))
 }
 
 /// Returns the wire form of the rules of a namespace.
@@ -51,7 +51,7 @@ pub fn rules_to_wire(rules: &NamespaceRules) -> v1::NamespaceRules {
 /// # Errors
 /// A list has too many names, or `http` is not understood.
 pub fn rules_from_wire(rules: v1::NamespaceRules) -> Result<NamespaceRules, Reject> {
-    let http = rules.http.map(|text| text.parse::<Reach>()).transpose();
+    let http = rules.http.map(|text| text.parse::<EgressRule>()).transpose();
     Ok(NamespaceRules {
         actions: allow_list_from_wire("actions", rules.actions)?,
         users: allow_list_from_wire("users", rules.users)?,
@@ -88,7 +88,7 @@ pub fn secret_hash_from_wire(hash: &[u8]) -> Result<[u8; 32], Reject> {
 /// # Errors
 /// The role is unknown, the hash is invalid, or a list has too many names. `apply` checks the rest.
 pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, Reject> {
-    let exchange = request.uses.map(|uses_left| Exchange {
+    let exchange = request.uses.map(|uses_left| ExchangeTerms {
         uses_left,
         lifetime_ms: request.personal_lifetime_ms,
     });
@@ -197,7 +197,7 @@ pub fn refusal_from_wire(refused: &v1::RefusedCalls) -> Option<Refusal> {
     Some(Refusal {
         principal: refused.token.map(Principal::Token).or(key),
         address: refused.address.parse().ok(),
-        call: Call::of(&refused.call)?,
+        call: Call::from_name(&refused.call)?,
         times: refused.times,
     })
 }
@@ -222,10 +222,10 @@ mod tests {
     #[test]
     fn rules_round_trip() {
         let rules = NamespaceRules {
-            actions: AllowList::of(["http", "worker"]),
+            actions: AllowList::from_names(["http", "worker"]),
             http: Some("public, 10.1.0.0/16".parse().unwrap()),
             tasks_max: Some(7),
-            images: AllowList::of(["alpine"]),
+            images: AllowList::from_names(["alpine"]),
             ..NamespaceRules::default()
         };
         for rules in [rules, NamespaceRules::default()] {

@@ -3,10 +3,10 @@
 use crate::v1;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::command::Resolution;
-use sched_core::config::{Config, known};
+use sched_core::config::{Config, check_setting_key};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::limits::NAME_BYTES_MAX;
-use sched_core::schedule::{Bounds, DstPolicy, Ending, Interval, Jitter, OnClosed, Schedule};
+use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::{NextRun, PolicySpec, TaskSpec, TaskState};
 use sched_core::{Reject, Timestamp};
 
@@ -60,8 +60,8 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
         owner: wire.owner,
         description: wire.description,
         schedule: schedule(wire.schedule.unwrap_or_default(), accepted_at)?,
-        action: action.encoded()?,
-        policy: PolicySpec::read(wire.policy.iter().map(|param| (&param.key, &param.value)))?,
+        action: action.check_and_encode()?,
+        policy: PolicySpec::parse(wire.policy.iter().map(|param| (&param.key, &param.value)))?,
         bounds: bounds(wire.bounds.unwrap_or_default())?,
         zone: wire.zone.filter(|zone| !zone.is_empty()),
     })
@@ -82,9 +82,9 @@ pub fn bounds(wire: v1::Bounds) -> Result<Bounds, Reject> {
         jitter: wire.jitter_ms.map(|ms| Jitter { ms, seed: 0 }),
         calendars: wire.calendars,
         on_closed: match enumeration("schedule.on_closed", wire.on_closed)? {
-            v1::OnClosed::Unspecified | v1::OnClosed::Skip => OnClosed::Skip,
-            v1::OnClosed::Before => OnClosed::Before,
-            v1::OnClosed::After => OnClosed::After,
+            v1::OnClosed::Unspecified | v1::OnClosed::Skip => ClosedTimePolicy::Skip,
+            v1::OnClosed::Before => ClosedTimePolicy::Before,
+            v1::OnClosed::After => ClosedTimePolicy::After,
         },
     })
 }
@@ -181,9 +181,9 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
                 .map(|task| task_ref(Some(task)))
                 .collect::<Result<_, _>>()?,
             on: match enumeration("schedule.on", after.on)? {
-                v1::Ending::Unspecified | v1::Ending::Success => Ending::Success,
-                v1::Ending::Failure => Ending::Failure,
-                v1::Ending::Any => Ending::Any,
+                v1::Ending::Unspecified | v1::Ending::Success => RequiredOutcome::Success,
+                v1::Ending::Failure => RequiredOutcome::Failure,
+                v1::Ending::Any => RequiredOutcome::Any,
             },
         },
         Form::Before(before) => Schedule::Before {
@@ -205,7 +205,7 @@ fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Re
     }
     let dtstart = match wire.dtstart_unix_ms {
         Some(unix_ms) => instant("schedule.dtstart", unix_ms)?,
-        None => next_whole_second(accepted_at),
+        None => ceil_to_second(accepted_at),
     };
     Ok(Schedule::Rrule {
         rules: wire.rules,
@@ -218,12 +218,12 @@ fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Re
 }
 
 /// Returns the second an instant lies in.
-pub fn whole_second(at: Timestamp) -> Timestamp {
+pub fn floor_to_second(at: Timestamp) -> Timestamp {
     at.plus_millis(-at.as_millis().rem_euclid(1000))
 }
 
 /// Returns the first whole second at or after an instant.
-pub fn next_whole_second(at: Timestamp) -> Timestamp {
+pub fn ceil_to_second(at: Timestamp) -> Timestamp {
     at.plus_millis((-at.as_millis()).rem_euclid(1000))
 }
 
@@ -336,7 +336,7 @@ pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec
     let mut config = Config::default();
     let mut cleared = Vec::new();
     for key in unset {
-        known(key)?;
+        check_setting_key(key)?;
         if cleared.contains(key) {
             return Err(Reject::invalid(format!("config.{key}"), "is given twice"));
         }

@@ -8,7 +8,7 @@ use sched_core::Timestamp;
 use sched_core::calendar::{CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::Resolution;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
-use sched_core::schedule::{Bounds, DstPolicy, Ending, Interval, Jitter, OnClosed, Schedule};
+use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::{NextRun, POLICIES, Policy, PolicySpec, TaskSpec};
 use std::collections::BTreeMap;
 
@@ -25,8 +25,8 @@ fn full() -> TaskSpec {
         owner: "ann".into(),
         description: "closes the books".into(),
         schedule: schedules().remove(5),
-        action: actions().remove(0).encoded().expect("acceptable"),
-        policy: PolicySpec::read(POLICIES.iter().map(|policy| (policy.name, policy.example))).expect("acceptable"),
+        action: actions().remove(0).check_and_encode().expect("acceptable"),
+        policy: PolicySpec::parse(POLICIES.iter().map(|policy| (policy.name, policy.example))).expect("acceptable"),
         bounds: Bounds {
             not_before: Some(Timestamp::from_millis(1)),
             until: Some(Timestamp::from_millis(2)),
@@ -34,7 +34,7 @@ fn full() -> TaskSpec {
             count: Some(4),
             jitter: Some(Jitter { ms: 5, seed: 0 }),
             calendars: vec!["holidays".into(), "month ends".into()],
-            on_closed: OnClosed::After,
+            on_closed: ClosedTimePolicy::After,
         },
         zone: Some("Europe/Zurich".into()),
     }
@@ -72,7 +72,7 @@ fn schedules() -> Vec<Schedule> {
                     name: "a".into(),
                 },
             ],
-            on: Ending::Any,
+            on: RequiredOutcome::Any,
             each: true,
         },
         Schedule::Before {
@@ -168,7 +168,10 @@ fn a_task_comes_back_with_every_field() {
 
 #[test]
 fn a_task_of_defaults_comes_back() {
-    let spec = TaskSpec::new(Schedule::Now, actions().remove(2).encoded().expect("acceptable"));
+    let spec = TaskSpec::new(
+        Schedule::Now,
+        actions().remove(2).check_and_encode().expect("acceptable"),
+    );
     let wire = to_wire::task_spec(&spec);
     assert!(wire.policy.is_empty(), "{:?}", wire.policy);
     assert_eq!(from_wire::task_spec(wire, ACCEPTED), Ok(spec));
@@ -183,7 +186,7 @@ fn every_schedule_action_and_resolution_comes_back() {
         );
     }
     for action in actions() {
-        let encoded = action.clone().encoded().expect("acceptable");
+        let encoded = action.clone().check_and_encode().expect("acceptable");
         let task = to_wire::task_spec(&TaskSpec::new(Schedule::Now, encoded));
         assert_eq!(task.action, Some(v1::Action { kind: Some(action) }));
     }
@@ -280,7 +283,7 @@ fn an_absent_dtstart_is_the_first_second_from_acceptance_on() {
     assert_eq!((dtstart.as_millis(), zone.as_str()), (1_700_000_001_000, "UTC"));
     for (ms, expected) in [(-1, 0), (-1_000, -1_000), (0, 0), (1, 1_000)] {
         assert_eq!(
-            from_wire::next_whole_second(Timestamp::from_millis(ms)).as_millis(),
+            from_wire::ceil_to_second(Timestamp::from_millis(ms)).as_millis(),
             expected
         );
     }

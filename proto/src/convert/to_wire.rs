@@ -12,9 +12,11 @@ use sched_core::Timestamp;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::{Resolution, SpoolOp};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
-use sched_core::run::{Attempt, AttemptEnd, Occurrence, Run, RunState};
-use sched_core::schedule::{Bounds, DstPolicy, Ending, Fold, Gap, Interval, OnClosed, Schedule};
-use sched_core::task::{Mark, NextRun, Policy, PolicyField, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
+use sched_core::run::{Attempt, AttemptEnd, Run, RunOrigin, RunState};
+use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Fold, Gap, Interval, RequiredOutcome, Schedule};
+use sched_core::task::{
+    NextRun, OccurrenceOutcome, Policy, PolicyField, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
+};
 
 /// A task's definition. An action that only a newer release knows is left out.
 pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
@@ -40,7 +42,7 @@ pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
 
 /// Returns a task that a caller submits. With `starts_when_accepted`, the leader's clock decides where its rules begin, instead of their
 /// dtstart.
-pub fn submitted(spec: &TaskSpec, starts_when_accepted: bool) -> v1::TaskSpec {
+pub fn task_spec_for_submit(spec: &TaskSpec, starts_when_accepted: bool) -> v1::TaskSpec {
     let mut task = task_spec(spec);
     if starts_when_accepted
         && let Some(v1::Schedule {
@@ -54,8 +56,8 @@ pub fn submitted(spec: &TaskSpec, starts_when_accepted: bool) -> v1::TaskSpec {
 
 /// The policies that a task does not state, with their settled values.
 pub fn policy_defaults(spec: &TaskSpec, settled: &Policy) -> Vec<v1::Param> {
-    let texts = |field: &PolicyField| v1::Param::new(field.name, field.texts(settled).concat());
-    spec.policy.defaulted().map(texts).collect()
+    let texts = |field: &PolicyField| v1::Param::new(field.name, field.format_values(settled).concat());
+    spec.policy.fields_using_defaults().map(texts).collect()
 }
 
 /// The bounds of a task.
@@ -68,9 +70,9 @@ pub fn bounds(bounds: &Bounds) -> v1::Bounds {
         jitter_ms: bounds.jitter.map(|jitter| jitter.ms),
         calendars: bounds.calendars.clone(),
         on_closed: match bounds.on_closed {
-            OnClosed::Skip => v1::OnClosed::Skip,
-            OnClosed::Before => v1::OnClosed::Before,
-            OnClosed::After => v1::OnClosed::After,
+            ClosedTimePolicy::Skip => v1::OnClosed::Skip,
+            ClosedTimePolicy::Before => v1::OnClosed::Before,
+            ClosedTimePolicy::After => v1::OnClosed::After,
         }
         .into(),
     }
@@ -165,9 +167,9 @@ pub fn schedule(schedule: &Schedule) -> v1::Schedule {
             each: *each,
             tasks: parents.iter().map(task_ref).collect(),
             on: match on {
-                Ending::Success => v1::Ending::Success,
-                Ending::Failure => v1::Ending::Failure,
-                Ending::Any => v1::Ending::Any,
+                RequiredOutcome::Success => v1::Ending::Success,
+                RequiredOutcome::Failure => v1::Ending::Failure,
+                RequiredOutcome::Any => v1::Ending::Any,
             }
             .into(),
         }),
@@ -254,7 +256,12 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         next_open_unix_ms: None,
         policy_defaults: policy_defaults(&task.spec, &status.policy),
         by: task.by.clone(),
-        recent: status.recent.strip.marks().map(|marked| mark(marked).into()).collect(),
+        recent: status
+            .recent
+            .strip
+            .outcomes()
+            .map(|marked| mark(marked).into())
+            .collect(),
         finished_at_unix_ms: status.recent.finished_at.map(Timestamp::as_millis),
         failed_at_unix_ms: status.recent.failed_at.map(Timestamp::as_millis),
         missed_at_unix_ms: status.recent.missed_at.map(Timestamp::as_millis),
@@ -266,13 +273,13 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
 }
 
 /// Outcome of an occurrence.
-fn mark(mark: Mark) -> v1::Mark {
+fn mark(mark: OccurrenceOutcome) -> v1::Mark {
     match mark {
-        Mark::Finished => v1::Mark::Finished,
-        Mark::Failed => v1::Mark::Failed,
-        Mark::Cancelled => v1::Mark::Cancelled,
-        Mark::Missed => v1::Mark::Missed,
-        Mark::Skipped => v1::Mark::Skipped,
+        OccurrenceOutcome::Finished => v1::Mark::Finished,
+        OccurrenceOutcome::Failed => v1::Mark::Failed,
+        OccurrenceOutcome::Cancelled => v1::Mark::Cancelled,
+        OccurrenceOutcome::Missed => v1::Mark::Missed,
+        OccurrenceOutcome::Skipped => v1::Mark::Skipped,
     }
 }
 
@@ -310,13 +317,13 @@ pub fn run_state(state: RunState) -> v1::RunState {
 
 /// Data of a task that its runs show.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct OfTask {
+pub struct RunTaskInfo {
     name: Option<String>,
     zone: Option<String>,
     usual_ms: Option<u64>,
 }
 
-impl From<&TaskSpec> for OfTask {
+impl From<&TaskSpec> for RunTaskInfo {
     fn from(spec: &TaskSpec) -> Self {
         Self {
             name: spec.name.clone(),
@@ -326,17 +333,17 @@ impl From<&TaskSpec> for OfTask {
     }
 }
 
-impl OfTask {
+impl RunTaskInfo {
     /// Adds the usual duration of the task's runs.
     #[must_use]
-    pub fn with_usual(self, status: Option<&TaskStatus>) -> Self {
+    pub fn with_usual_duration(self, status: Option<&TaskStatus>) -> Self {
         let usual_ms = status.and_then(|status| status.recent.usual_ms);
         Self { usual_ms, ..self }
     }
 }
 
 /// A run, without its output.
-pub fn run(run: &Run, task: &OfTask) -> v1::Run {
+pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     let (pending, delayed_until) = match run.state {
         RunState::Ready => (v1::Pending::Ready, None),
         RunState::Delayed { until } => (v1::Pending::Delayed, Some(until)),
@@ -362,7 +369,7 @@ pub fn run(run: &Run, task: &OfTask) -> v1::Run {
         state: run_state(run.state).into(),
         pending: pending.into(),
         delayed_until_unix_ms: delayed_until.map(Timestamp::as_millis),
-        manual: matches!(run.occurrence, Occurrence::Manual(_)),
+        manual: matches!(run.occurrence, RunOrigin::Manual(_)),
         scheduled_at_unix_ms: run.scheduled_at.as_millis(),
         assigned_at_unix_ms: run.assigned_at.map(Timestamp::as_millis),
         started_at_unix_ms: started_at.map(Timestamp::as_millis),
@@ -380,9 +387,9 @@ pub fn run(run: &Run, task: &OfTask) -> v1::Run {
         losses: run.losses,
         stale_reports: run.stale_reports,
         generation: run.generation,
-        backfill: matches!(run.occurrence, Occurrence::Backfill(_)),
+        backfill: matches!(run.occurrence, RunOrigin::Backfill(_)),
         snoozes: run.snoozes,
-        catch_up: run.occurrence == Occurrence::CatchUp,
+        catch_up: run.occurrence == RunOrigin::CatchUp,
         // The leader adds it.
         progress: None,
         queue: run.queue.clone(),
@@ -405,7 +412,7 @@ fn last_line(output: &[u8]) -> String {
 
 /// Returns the reason for a run's state. The reason of a ready run is derived here, because nothing changes its record while it waits.
 fn reason(run: &Run) -> String {
-    let wanted = sched_core::explain::demands(run);
+    let wanted = sched_core::explain::describe_worker_requirements(run);
     if run.state == RunState::Ready && !wanted.is_empty() && run.reason.is_empty() {
         return format!("waiting for a worker{wanted}");
     }

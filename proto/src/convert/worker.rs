@@ -7,12 +7,14 @@ use crate::{v1, worker as pb};
 use bytes::Bytes;
 use sched_core::access::NamespaceRules;
 use sched_core::lease;
-use sched_core::limits::{HELD_TOKENS_MAX, OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
+use sched_core::limits::{
+    HELD_TOKENS_MAX, SESSION_OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX,
+};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::task::Delivery;
 use sched_core::trace::TraceContext;
-use sched_core::{Command, NodeId, RunId, SessionId, TaskId, Timestamp, Token};
+use sched_core::{AttemptToken, Command, NodeId, RunId, SessionId, TaskId, Timestamp};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -58,7 +60,7 @@ pub struct Job {
     /// The run.
     pub run: RunId,
     /// The attempt.
-    pub token: Token,
+    pub token: AttemptToken,
     /// The task's namespace.
     pub namespace: String,
     /// The task's name.
@@ -120,7 +122,7 @@ impl FromIterator<(String, Bytes)> for Secrets {
 }
 
 /// Returns the wire form of a token.
-pub fn token_to_wire(token: Token) -> pb::Token {
+pub fn token_to_wire(token: AttemptToken) -> pb::Token {
     pb::Token {
         index: token.index,
         position: token.position,
@@ -128,7 +130,7 @@ pub fn token_to_wire(token: Token) -> pb::Token {
 }
 
 /// Returns the wire form of an attempt.
-pub fn attempt_to_wire(run: RunId, token: Token) -> pb::Attempt {
+pub fn attempt_to_wire(run: RunId, token: AttemptToken) -> pb::Attempt {
     pb::Attempt {
         run: Some(run_id(run)),
         token: Some(token_to_wire(token)),
@@ -148,12 +150,12 @@ pub fn run_id_from_wire(run: Option<v1::RunId>) -> Result<RunId, WireError> {
 ///
 /// # Errors
 /// It, or a part of it, is missing.
-pub fn attempt_from_wire(attempt: Option<&pb::Attempt>) -> Result<(RunId, Token), WireError> {
+pub fn attempt_from_wire(attempt: Option<&pb::Attempt>) -> Result<(RunId, AttemptToken), WireError> {
     let attempt = attempt.ok_or(WireError::Missing("attempt"))?;
     let token = attempt.token.ok_or(WireError::Missing("attempt.token"))?;
     Ok((
         run_id_from_wire(attempt.run)?,
-        Token {
+        AttemptToken {
             index: token.index,
             position: token.position,
         },
@@ -168,7 +170,7 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         task_name: job.task_name.clone().unwrap_or_default(),
         scheduled_at_ms: job.scheduled_at.as_millis(),
         attempt_number: job.attempt_number,
-        action: job.action.clone().encoded().unwrap_or_default().bytes.into(),
+        action: job.action.clone().check_and_encode().unwrap_or_default().bytes.into(),
         time_limit_ms: job.time_limit.map(millis),
         params: params(&job.params),
         delivery: delivery_to_wire(job.delivery).into(),
@@ -197,7 +199,7 @@ pub fn delivery_to_wire(delivery: Delivery) -> pb::Delivery {
 }
 
 /// Returns the lease of an attempt.
-pub fn lease_of(run: &pb::Run) -> Duration {
+pub fn lease_from_wire(run: &pb::Run) -> Duration {
     Duration::from_millis(match run.lease_ms {
         0 => lease::SESSION_MS,
         ms => ms.min(lease::MAX_MS),
@@ -211,7 +213,7 @@ pub fn lease_of(run: &pb::Run) -> Duration {
 pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
     let (id, token) = attempt_from_wire(run.attempt.as_ref())?;
     Ok(Job {
-        lease: lease_of(&run),
+        lease: lease_from_wire(&run),
         only_follows: run.only_follows,
         run: id,
         token,
@@ -298,7 +300,7 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         output_tail: result.output_tail.into(),
         result: result.result.into(),
     };
-    Ok(result.bounded())
+    Ok(result.truncate_to_limits())
 }
 
 /// Reads a worker's introduction as the command that opens its session.
@@ -323,7 +325,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
         ("prefetch", hello.prefetch as usize, WORKER_PREFETCH_MAX as usize),
         ("held", hello.held.len(), HELD_TOKENS_MAX),
         ("queues", hello.queues.len(), WORKER_QUEUES_MAX),
-        ("openings", hello.openings.len(), OPENINGS_MAX),
+        ("openings", hello.openings.len(), SESSION_OPENINGS_MAX),
     ] {
         if given > most {
             return Err(out_of_range(field, given as u64, format!("at most {most}")));

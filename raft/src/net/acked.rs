@@ -16,7 +16,7 @@ pub(crate) struct Acked {
 
 impl Acked {
     /// Records that a member has acknowledged the log up to `matched` to the leader of `term`.
-    pub(crate) fn note(&self, member: u64, term: u64, matched: Option<LogId>) {
+    pub(crate) fn record(&self, member: u64, term: u64, matched: Option<LogId>) {
         let mut members = self.members.lock();
         let known = members.entry(member).or_insert((term, None));
         if known.0 < term {

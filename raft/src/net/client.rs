@@ -103,7 +103,7 @@ impl Net {
                     self.counters.refused_by_peers.add(1);
                     self.peers
                         .refusals
-                        .note(self.target, &self.addresses.peer_address, status.message());
+                        .record(self.target, &self.addresses.peer_address, status.message());
                 }
                 Err(error_of(&status))
             }
@@ -148,7 +148,7 @@ impl Peers {
         result: wire::StreamAppendResult,
     ) -> Result<wire::StreamAppendResult, RpcError> {
         match &result {
-            Ok(matched) => self.acked.note(member, term, *matched),
+            Ok(matched) => self.acked.record(member, term, *matched),
             Err(StreamAppendError::Conflict(lacking)) if self.acked.went_backwards(member, term, *lacking) => {
                 let index = lacking.index();
                 tracing::error!(

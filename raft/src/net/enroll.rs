@@ -3,7 +3,7 @@
 use super::service::not_leader;
 use crate::core::Core;
 use crate::enroll::KeyHolder;
-use crate::transport::Remote;
+use crate::transport::RemoteEnd;
 use sched_proto::peer::enter_reply::Outcome;
 use sched_proto::peer::{self, ClusterKeys, EnterReply, EnterRequest};
 use std::sync::{Arc, Weak};
@@ -44,12 +44,12 @@ impl peer::entrance_server::Entrance for Entrance {
                 "too many nodes enter at once; try again in a second",
             ));
         };
-        let remote = request.extensions().get::<Remote>().cloned();
+        let remote = request.extensions().get::<RemoteEnd>().cloned();
         let token = request.into_inner().token;
         match enter(&core, remote.as_ref(), &token).await {
             Ok(outcome) => Ok(Response::new(EnterReply { outcome: Some(outcome) })),
             Err(status) => {
-                let address = remote.as_ref().and_then(Remote::address);
+                let address = remote.as_ref().and_then(RemoteEnd::address);
                 if core.stranger_log.should_log(address) {
                     let from = address.map(tracing::field::display);
                     tracing::warn!(
@@ -69,10 +69,10 @@ impl peer::entrance_server::Entrance for Entrance {
     }
 }
 
-async fn enter(core: &Core, remote: Option<&Remote>, token: &str) -> Result<Outcome, Status> {
+async fn enter(core: &Core, remote: Option<&RemoteEnd>, token: &str) -> Result<Outcome, Status> {
     let holder = core.options.key_holder.as_deref();
     let holder = holder.ok_or_else(|| Status::unavailable("this node has no cluster key"))?;
-    let Some(node) = remote.and_then(Remote::peer) else {
+    let Some(node) = remote.and_then(RemoteEnd::peer) else {
         return Err(Status::unauthenticated("the sender has shown no node's certificate"));
     };
     let number = node.node;
@@ -93,7 +93,9 @@ async fn enter(core: &Core, remote: Option<&Remote>, token: &str) -> Result<Outc
     if !core.is_leader() {
         return Ok(Outcome::NotLeader(not_leader(core, core.leader())));
     }
-    holder.accept(token, node, remote.and_then(Remote::address)).await?;
+    holder
+        .redeem_join_token(token, node, remote.and_then(RemoteEnd::address))
+        .await?;
     tracing::info!(node = number, "a new node has got the cluster key");
     Ok(keys(holder))
 }

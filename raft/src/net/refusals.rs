@@ -28,7 +28,7 @@ impl Refusals {
     }
 
     /// Records that a member refused a message.
-    pub(crate) fn note(&self, member: u64, address: &str, why: &str) {
+    pub(crate) fn record(&self, member: u64, address: &str, why: &str) {
         self.known().insert(member, why.to_owned());
         if self.logged.should_log(member) {
             tracing::warn!(member, address, why, "a member refuses this node's messages");
@@ -59,7 +59,7 @@ const RETURNED_REMEMBERED: Duration = Duration::from_secs(3600);
 pub(crate) struct Returned(Mutex<BTreeMap<u64, (String, Instant)>>);
 
 impl Returned {
-    pub(crate) fn note(&self, node: u64, address: &str) {
+    pub(crate) fn record(&self, node: u64, address: &str) {
         let mut known = self.0.lock();
         known.retain(|_, (_, at)| at.elapsed() < RETURNED_REMEMBERED);
         if known.len() < SENDERS_MAX || known.contains_key(&node) {
@@ -118,22 +118,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn returned_nodes_are_remembered_for_an_hour_and_limited() {
         let returned = Returned::default();
-        returned.note(7, "a:1");
-        returned.note(7, "b:1");
+        returned.record(7, "a:1");
+        returned.record(7, "b:1");
         assert_eq!(returned.list(), [(NodeId(7), "b:1".to_owned())]);
-        (0..1000).for_each(|node| returned.note(node, "c:1"));
+        (0..1000).for_each(|node| returned.record(node, "c:1"));
         assert_eq!(returned.list().len(), SENDERS_MAX);
         tokio::time::advance(RETURNED_REMEMBERED).await;
         assert_eq!(returned.list(), []);
-        returned.note(8, "d:1");
+        returned.record(8, "d:1");
         assert_eq!(returned.list(), [(NodeId(8), "d:1".to_owned())]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn refusals_are_logged_rarely_and_kept_until_cleared() {
         let refusals = Refusals::default();
-        refusals.note(1, "a:1", "no");
-        refusals.note(2, "b:1", "neither");
+        refusals.record(1, "a:1", "no");
+        refusals.record(2, "b:1", "neither");
         assert_eq!(refusals.reason(1).as_deref(), Some("no"));
         assert!(!refusals.logged.should_log(1) && !refusals.logged.should_log(2) && refusals.logged.should_log(3));
         tokio::time::advance(LOG_INTERVAL).await;

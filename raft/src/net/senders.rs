@@ -7,7 +7,7 @@
 //! A removed member still has such a certificate. It can only ask whether it is a member.
 
 use crate::core::Core;
-use crate::transport::Remote;
+use crate::transport::RemoteEnd;
 use sched_trust::Peer;
 use std::sync::{Arc, Weak};
 use tonic::service::Interceptor;
@@ -29,7 +29,7 @@ impl Interceptor for Guard {
             .0
             .upgrade()
             .ok_or_else(|| Status::unavailable("the node is stopping"))?;
-        let remote = request.extensions().get::<Remote>();
+        let remote = request.extensions().get::<RemoteEnd>();
         match identify(&core, remote) {
             Ok(_) => Ok(request),
             Err(why) => Err(refuse(&core, remote, why)),
@@ -38,13 +38,13 @@ impl Interceptor for Guard {
 }
 
 /// Returns the node at the other end of a call that [`Guard`] has let through.
-pub(crate) fn remote<T>(request: &Request<T>) -> Result<Remote, Status> {
-    let remote = request.extensions().get::<Remote>().cloned();
+pub(crate) fn remote<T>(request: &Request<T>) -> Result<RemoteEnd, Status> {
+    let remote = request.extensions().get::<RemoteEnd>().cloned();
     remote.ok_or_else(|| Status::internal("the network does not say who sent the request"))
 }
 
 /// Checks that a message comes from the node that has opened the connection, and that this node still may send messages.
-pub(crate) fn check_member(core: &Core, remote: &Remote, from: u64) -> Result<(), Status> {
+pub(crate) fn check_member(core: &Core, remote: &RemoteEnd, from: u64) -> Result<(), Status> {
     let peer = check_sender(core, remote, from)?;
     if core.was_removed(peer.node) {
         let why = format!("node {} was removed from the cluster", peer.node);
@@ -54,7 +54,7 @@ pub(crate) fn check_member(core: &Core, remote: &Remote, from: u64) -> Result<()
 }
 
 /// As [`check_member`], also for removed members.
-pub(crate) fn check_sender(core: &Core, remote: &Remote, from: u64) -> Result<Peer, Status> {
+pub(crate) fn check_sender(core: &Core, remote: &RemoteEnd, from: u64) -> Result<Peer, Status> {
     let peer = identify(core, Some(remote)).map_err(|why| refuse(core, Some(remote), why))?;
     if peer.node != from {
         let why = format!(
@@ -68,8 +68,8 @@ pub(crate) fn check_sender(core: &Core, remote: &Remote, from: u64) -> Result<Pe
 }
 
 /// Returns the node that has opened a connection, or why it may not send messages.
-fn identify(core: &Core, remote: Option<&Remote>) -> Result<Peer, String> {
-    let Some(peer) = remote.and_then(Remote::peer) else {
+fn identify(core: &Core, remote: Option<&RemoteEnd>) -> Result<Peer, String> {
+    let Some(peer) = remote.and_then(RemoteEnd::peer) else {
         return Err("the sender has shown no node's certificate".to_owned());
     };
     let node = peer.node;
@@ -88,9 +88,9 @@ fn identify(core: &Core, remote: Option<&Remote>) -> Result<Peer, String> {
 }
 
 /// Returns the refusal of a message, and closes the connection.
-fn refuse(core: &Core, remote: Option<&Remote>, why: String) -> Status {
+fn refuse(core: &Core, remote: Option<&RemoteEnd>, why: String) -> Status {
     core.board.counters.peer_refused.add(1);
-    let address = remote.and_then(Remote::address);
+    let address = remote.and_then(RemoteEnd::address);
     if core.stranger_log.should_log(address) {
         let from = address.map(tracing::field::display);
         tracing::warn!(node = core.node, from, why, "a peer's connection was closed");

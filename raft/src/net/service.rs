@@ -7,7 +7,7 @@ use crate::core::Core;
 use crate::error::ProposeError;
 use crate::machine::{Snapshot, SnapshotData, meta_of};
 use crate::role::Leader;
-use crate::transport::Remote;
+use crate::transport::RemoteEnd;
 use crate::{election, join, reads};
 use futures::{Stream, StreamExt, future, stream};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -59,7 +59,7 @@ impl Service {
 }
 
 /// Checks that a message is for this node, and comes from a node that may send it.
-fn check(core: &Core, remote: &Remote, route: Option<&Route>) -> Result<(), Status> {
+fn check(core: &Core, remote: &RemoteEnd, route: Option<&Route>) -> Result<(), Status> {
     let route = check_receiver(core, route)?;
     check_member(core, remote, route.from)
 }
@@ -282,7 +282,7 @@ impl peer::peer_server::Peer for Service {
 }
 
 /// Passes a stream of appends to openraft and returns its replies. Ends at the first invalid message.
-async fn append_stream(core: Arc<Core>, remote: Remote, inbound: Streaming<AppendRequest>) -> Replies {
+async fn append_stream(core: Arc<Core>, remote: RemoteEnd, inbound: Streaming<AppendRequest>) -> Replies {
     let bad = Arc::new(Mutex::new(None));
     let appends = {
         let (core, bad) = (Arc::downgrade(&core), bad.clone());
@@ -313,7 +313,7 @@ async fn append_stream(core: Arc<Core>, remote: Remote, inbound: Streaming<Appen
 /// Returns the next append. The first message has the route, and names the `sender` of all.
 async fn next_append(
     core: &Weak<Core>,
-    remote: &Remote,
+    remote: &RemoteEnd,
     inbound: &mut Streaming<AppendRequest>,
     sender: &mut Option<u64>,
 ) -> Result<Option<openraft::raft::AppendEntriesRequest<crate::types::TypeConfig>>, Status> {
@@ -338,7 +338,7 @@ async fn next_append(
 
 async fn receive_snapshot(
     core: &Core,
-    remote: &Remote,
+    remote: &RemoteEnd,
     inbound: &mut Streaming<SnapshotPart>,
 ) -> Result<SnapshotReply, Status> {
     let Some(Part::Head(head)) = snapshot::next_part(inbound).await? else {

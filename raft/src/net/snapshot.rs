@@ -8,7 +8,7 @@ use openraft::errors::{NetworkError, RPCError};
 use sched_proto::peer::snapshot_part::Part;
 use sched_proto::peer::{Route, SnapshotChunk, SnapshotHead, SnapshotPart};
 use sched_storage::{
-    Manifest, Pace, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StorageError, offload,
+    Manifest, RateLimiter, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StorageError, offload,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,7 +88,7 @@ async fn feed(
     };
     put(Part::Head(head)).await?;
     let files = reader.manifest().files.clone();
-    let mut pace = Pace::new(BYTES_PER_SECOND);
+    let mut pace = RateLimiter::new(BYTES_PER_SECOND);
     for (number, file) in (0u32..).zip(files) {
         let mut offset = 0;
         while offset < file.size {

@@ -3,7 +3,7 @@
 use super::support::*;
 use crate::bootstrap::Agreement;
 use crate::types::Addresses;
-use crate::{Bootstrap, RaftError};
+use crate::{BootstrapState, RaftError};
 use sched_storage::{DataDir, Storage};
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         let mut cluster = Cluster::new(3, |_| {});
         cluster.start(order[0]).await;
         cluster.start(order[1]).await;
-        let waiting = |f: &Bootstrap| matches!(f, Bootstrap::Waiting { waiting } if waiting.len() == 1);
+        let waiting = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.len() == 1);
         for node in &order[..2] {
             let mut bootstrap = cluster.nodes[*node].replica().bootstrap();
             within("two of three to wait for the third", bootstrap.wait_for(waiting))
@@ -32,7 +32,7 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         assert!(
             results
                 .iter()
-                .all(|f| matches!(f, Bootstrap::Done { .. }) && *f == results[0]),
+                .all(|f| matches!(f, BootstrapState::Done { .. }) && *f == results[0]),
             "{results:?}"
         );
         for node in 0..3 {
@@ -118,7 +118,7 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
         .await;
     let replica = alone.start(|options| options.initial_cluster = list).await;
     let mut bootstrap = replica.bootstrap();
-    let waits = |f: &Bootstrap| matches!(f, Bootstrap::Waiting { waiting } if waiting.iter().any(|w| w.contains("other initial members")));
+    let waits = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.iter().any(|w| w.contains("other initial members")));
     within("the other list to be seen", bootstrap.wait_for(waits))
         .await
         .unwrap();
@@ -155,7 +155,7 @@ fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun
     let mut agreement = Agreement::new(member_addresses);
     agreement.begun = begun;
     for folder in &folders[..agreed] {
-        folder.save_formation(&agreement.encode()).unwrap();
+        folder.save_bootstrap_agreement(&agreement.encode()).unwrap();
     }
     for folder in &folders[..belong] {
         folder.set_cluster(agreement.cluster()).unwrap();
@@ -183,7 +183,8 @@ async fn node_that_lost_its_log_does_not_start_again() {
     crash_during_bootstrap(&cluster, 1, 1, true);
     let replica = cluster.start(0).await;
     let mut bootstrap = replica.bootstrap();
-    let refused = |f: &Bootstrap| matches!(f, Bootstrap::Failed { reason } if reason.contains("log is empty"));
+    let refused =
+        |f: &BootstrapState| matches!(f, BootstrapState::Failed { reason } if reason.contains("log is empty"));
     within("the refusal", bootstrap.wait_for(refused)).await.unwrap();
     drop((replica, bootstrap));
     cluster.stop_all().await;
@@ -199,7 +200,8 @@ async fn member_that_lost_its_log_neither_votes_nor_follows() {
     // The leader sends it messages all the time.
     let replica = cluster.start(lost).await;
     let mut bootstrap = replica.bootstrap();
-    let refused = |f: &Bootstrap| matches!(f, Bootstrap::Failed { reason } if reason.contains("log is empty"));
+    let refused =
+        |f: &BootstrapState| matches!(f, BootstrapState::Failed { reason } if reason.contains("log is empty"));
     within("the refusal", bootstrap.wait_for(refused)).await.unwrap();
     assert!(replica.core().log_store.vote().is_none());
     drop((replica, bootstrap));

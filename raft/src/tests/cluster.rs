@@ -177,7 +177,7 @@ async fn leadership_transfer_takes_less_than_a_second() {
         let begun = Instant::now();
         cluster.nodes[leader]
             .replica()
-            .hand_over(Duration::from_secs(5))
+            .transfer_leadership(Duration::from_secs(5))
             .await
             .unwrap();
         let next = cluster.leader().await;

@@ -113,11 +113,15 @@ async fn restarted_node_has_caught_up_only_after_the_leader_has_reached_it() {
     cluster.nodes[follower].listener = Some(bind().0);
     let unreached = cluster.start(follower).await;
     let patience = std::time::Duration::from_secs(1);
-    assert!(tokio::time::timeout(patience, unreached.caught_up()).await.is_err());
+    assert!(
+        tokio::time::timeout(patience, unreached.wait_caught_up())
+            .await
+            .is_err()
+    );
     drop(unreached);
     cluster.stop(follower).await;
     let reached = cluster.start(follower).await;
-    within("the node has caught up", reached.caught_up()).await;
+    within("the node has caught up", reached.wait_caught_up()).await;
     drop(reached);
     cluster.stop_all().await;
 }
@@ -133,7 +137,7 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
     (node.address, node.listener) = (address, Some(listener));
     let moved = cluster.start(0).await;
     within("the old address from the log; alone, it can tell no leader", async {
-        while moved.is_reached_by_members() {
+        while moved.is_own_address_published() {
             tokio::task::yield_now().await;
         }
     })
@@ -142,7 +146,7 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
         cluster.start(node).await;
     }
     within("the new address in the membership", async {
-        while !moved.is_reached_by_members() {
+        while !moved.is_own_address_published() {
             tokio::task::yield_now().await;
         }
     })

@@ -1,13 +1,13 @@
 //! Nodes that are not who they say they are, and nodes without the cluster key.
 
 use super::support::*;
-use crate::{Channel, EnterError, KeyHolder, Metrics, Replica, enter};
+use crate::{Channel, EnrollError, KeyHolder, Metrics, Replica, enroll};
 use parking_lot::Mutex;
 use sched_core::NodeId;
 use sched_proto::peer::join_reply::Outcome;
 use sched_proto::peer::peer_client::PeerClient;
 use sched_proto::peer::{Ballot, JoinRequest, Route, SnapshotHead, SnapshotPart, VoteRequest, snapshot_part};
-use sched_trust::{ClusterKey, NodeCertificate, NodeKey, Peer, Trusted};
+use sched_trust::{ClusterKey, NodeCertificate, NodeKey, Peer, TrustAnchor};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tower::ServiceExt;
 
 /// Returns a client that can have any certificate or none.
 fn client_with(certificate: Option<&NodeCertificate>, address: SocketAddr) -> PeerClient<Channel> {
-    let trusted = Trusted::Cluster(CLUSTER.fingerprint());
+    let trusted = TrustAnchor::Cluster(CLUSTER.fingerprint());
     let endpoint = sched_trust::endpoint(&address.to_string(), trusted, certificate, LONG).unwrap();
     let channel = endpoint.connect_lazy().map_err(|e| Status::from_error(e.into()));
     PeerClient::new(Channel::new(channel))
@@ -96,7 +96,7 @@ async fn strangers_do_not_reach_consensus() {
         ("no certificate", None, number(member), "no node's certificate"),
         (
             "a certificate of its own",
-            Some(unknown.certify_itself(4711).unwrap()),
+            Some(unknown.self_signed_certificate(4711).unwrap()),
             4711,
             "no certificate of this cluster",
         ),
@@ -249,7 +249,7 @@ struct OneToken(Mutex<Option<Peer>>);
 
 #[tonic::async_trait]
 impl KeyHolder for OneToken {
-    async fn accept(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
+    async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
         assert!(address.is_some_and(|address| address.is_loopback()));
         match (token, *self.0.lock().get_or_insert(node)) {
             ("token", by) if by == node => Ok(()),
@@ -270,11 +270,11 @@ async fn join_token_works_for_one_node() {
     let leader = cluster.leader().await;
     let follower = &cluster.nodes[cluster.follower(leader)];
     let address = follower.address.to_string();
-    let trusted = Trusted::Cluster(CLUSTER.fingerprint());
-    let [first, second] = [7, 8].map(|node| NodeKey::generate().unwrap().certify_itself(node).unwrap());
+    let trusted = TrustAnchor::Cluster(CLUSTER.fingerprint());
+    let [first, second] = [7, 8].map(|node| NodeKey::generate().unwrap().self_signed_certificate(node).unwrap());
     // The follower names the leader. A node that did not get the answer asks again.
     for _ in 0..2 {
-        let keys = enter(&address, trusted, &first, "token").await.unwrap();
+        let keys = enroll(&address, trusted, &first, "token").await.unwrap();
         let key = ClusterKey::from_pem(&keys[0].1).unwrap();
         assert_eq!(
             (keys.len(), keys[0].0, key.fingerprint()),
@@ -282,25 +282,25 @@ async fn join_token_works_for_one_node() {
         );
     }
     for (token, expected) in [("token", "already used"), ("", "use a join token")] {
-        let refused = enter(&address, trusted, &second, token).await.unwrap_err();
+        let refused = enroll(&address, trusted, &second, token).await.unwrap_err();
         assert!(
-            matches!(&refused, EnterError::Refused { problem, .. } if problem.contains(expected)),
+            matches!(&refused, EnrollError::Refused { problem, .. } if problem.contains(expected)),
             "{refused}"
         );
     }
-    let other = Trusted::Cluster(ClusterKey::generate().unwrap().fingerprint());
-    let refused = enter(&address, other, &second, "token").await.unwrap_err();
+    let other = TrustAnchor::Cluster(ClusterKey::generate().unwrap().fingerprint());
+    let refused = enroll(&address, other, &second, "token").await.unwrap_err();
     assert!(
-        matches!(&refused, EnterError::Refused { problem, .. } if problem.contains("does not belong")),
+        matches!(&refused, EnrollError::Refused { problem, .. } if problem.contains("does not belong")),
         "{refused}"
     );
 
     // A member that has lost the cluster key still has its own.
     let key = node_key(follower.dir.path());
-    let itself = key.certify_itself(follower.replica().node().0).unwrap();
+    let itself = key.self_signed_certificate(follower.replica().node().0).unwrap();
     let leader = &cluster.nodes[leader];
-    let trusted = Trusted::Node(node_key(leader.dir.path()).hash());
-    let keys = enter(&leader.address.to_string(), trusted, &itself, "").await.unwrap();
+    let trusted = TrustAnchor::Node(node_key(leader.dir.path()).hash());
+    let keys = enroll(&leader.address.to_string(), trusted, &itself, "").await.unwrap();
     assert_eq!(keys.len(), 1);
     cluster.stop_all().await;
 }
@@ -316,7 +316,7 @@ async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
     let leader = second.start(|options| options.join = join).await;
     leader.wait_bootstrapped(LONG).await.unwrap();
     first.change_voters(vec![first.node(), leader.node()]).await.unwrap();
-    first.hand_over(Duration::from_secs(30)).await.unwrap();
+    first.transfer_leadership(Duration::from_secs(30)).await.unwrap();
     let mut roles = leader.roles();
     within("the second node to lead", roles.wait_for(|role| role.leading))
         .await

@@ -1,6 +1,6 @@
 //! The accepted connections. Their number is limited, and that of strangers more so: everyone can do a handshake.
 
-use super::{Identity, Remote};
+use super::{Identity, RemoteEnd};
 use parking_lot::Mutex;
 use sched_trust::Peer;
 use std::future::Future;
@@ -30,7 +30,7 @@ const CLOSE_DELAY: Duration = Duration::from_millis(500);
 pub(super) struct Connections {
     places: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
-    open: Mutex<Vec<Remote>>,
+    open: Mutex<Vec<RemoteEnd>>,
 }
 
 impl Default for Connections {
@@ -51,7 +51,7 @@ impl Connections {
         from: SocketAddr,
         identity: &Identity,
     ) -> Option<Connection> {
-        let peer = Peer::of(&stream, identity.cluster());
+        let peer = Peer::from_tls_stream(&stream, identity.cluster());
         let is_known = peer.is_some_and(|peer| peer.is_certified);
         let place = self.places.clone().try_acquire_owned();
         let stranger = match is_known {
@@ -62,7 +62,7 @@ impl Connections {
             tracing::debug!(%from, is_known, "too many peer connections, closed a new one");
             return None;
         };
-        let remote = Remote::limited(peer, Some(from.ip().to_canonical()), stranger);
+        let remote = RemoteEnd::limited(peer, Some(from.ip().to_canonical()), stranger);
         let mut open = self.open.lock();
         open.retain(|remote| !remote.closed().is_cancelled());
         open.push(remote.clone());
@@ -78,13 +78,13 @@ impl Connections {
     /// Closes the connections of a node.
     pub(super) fn close(&self, node: u64) {
         let open = self.open.lock();
-        let of_node = |remote: &&Remote| remote.peer().is_some_and(|peer| peer.node == node);
-        open.iter().filter(of_node).for_each(Remote::close);
+        let of_node = |remote: &&RemoteEnd| remote.peer().is_some_and(|peer| peer.node == node);
+        open.iter().filter(of_node).for_each(RemoteEnd::close);
     }
 }
 
 /// Waits until a connection must be closed.
-async fn end(remote: Remote) {
+async fn end(remote: RemoteEnd) {
     let is_overdue = async {
         tokio::time::sleep(STRANGER_TIMEOUT).await;
         if !remote.is_stranger() {
@@ -102,7 +102,7 @@ pub(super) struct Connection {
     stream: TlsStream<TcpStream>,
     end: Pin<Box<dyn Future<Output = ()> + Send>>,
     is_ended: bool,
-    remote: Remote,
+    remote: RemoteEnd,
     _place: OwnedSemaphorePermit,
 }
 
@@ -113,9 +113,9 @@ impl Drop for Connection {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = Remote;
+    type ConnectInfo = RemoteEnd;
 
-    fn connect_info(&self) -> Remote {
+    fn connect_info(&self) -> RemoteEnd {
         self.remote.clone()
     }
 }

@@ -1,7 +1,9 @@
 //! What a node shows to its peers, and how it recognizes them.
 
 use parking_lot::RwLock;
-use sched_trust::{ClusterKey, Fingerprint, KeyHash, NodeCertificate, Plain, ServerTls, TrustError, Trusted};
+use sched_trust::{
+    ClusterKey, Fingerprint, KeyHash, NodeCertificate, PlaintextHandler, ServerTls, TrustAnchor, TrustError,
+};
 use std::sync::Arc;
 
 /// Text of `/readyz` on the peer port, which has no state of its own.
@@ -14,7 +16,7 @@ pub struct Identity(Arc<Inner>);
 struct Inner {
     key: KeyHash,
     tls: ServerTls,
-    plain: Plain,
+    plain: PlaintextHandler,
     current: RwLock<Current>,
 }
 
@@ -40,7 +42,7 @@ impl Identity {
         Ok(Self(Arc::new(Inner {
             key,
             tls: ServerTls::new(&certificate)?,
-            plain: Plain::new(cluster, || Err(READY.to_owned())),
+            plain: PlaintextHandler::new(cluster, || Err(READY.to_owned())),
             current: RwLock::new(Current {
                 cluster: trusted,
                 certificate,
@@ -71,7 +73,7 @@ impl Identity {
         self.0.key
     }
 
-    pub(super) fn tls(&self) -> (ServerTls, Plain) {
+    pub(super) fn tls(&self) -> (ServerTls, PlaintextHandler) {
         (self.0.tls.clone(), self.0.plain.clone())
     }
 
@@ -80,9 +82,12 @@ impl Identity {
     }
 
     /// Returns which server to trust, and the certificate to show to it.
-    pub(super) fn for_dial(&self, key: Option<KeyHash>) -> (Trusted, Arc<NodeCertificate>) {
+    pub(super) fn for_dial(&self, key: Option<KeyHash>) -> (TrustAnchor, Arc<NodeCertificate>) {
         let Current { cluster, certificate } = self.current();
-        (key.map_or(Trusted::Cluster(cluster), Trusted::Node), certificate)
+        (
+            key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node),
+            certificate,
+        )
     }
 
     fn current(&self) -> Current {

@@ -1,7 +1,7 @@
 //! The network between peers: where their messages leave and enter a node.
 //!
 //! A replica calls its peers and serves their calls through a [`Network`]. In production that is [`Tcp`]: it alone opens and accepts
-//! connections, so encryption belongs there. The simulation passes its own. Each says who sends a request ([`Remote`]); what the sender may
+//! connections, so encryption belongs there. The simulation passes its own. Each says who sends a request ([`RemoteEnd`]); what the sender may
 //! do is decided above, in `net/senders.rs`.
 
 mod connection;
@@ -10,7 +10,7 @@ mod remote;
 mod tcp;
 
 pub use identity::Identity;
-pub use remote::Remote;
+pub use remote::RemoteEnd;
 use sched_trust::KeyHash;
 pub use tcp::Tcp;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +38,7 @@ pub trait Network: Send + Sync {
     /// The address is invalid.
     fn connect(&self, address: &str, key: Option<KeyHash>) -> Result<Channel, Error>;
 
-    /// Serves the calls of peers until `stop`. Each request has the [`Remote`] among its extensions.
+    /// Serves the calls of peers until `stop`. Each request has the [`RemoteEnd`] among its extensions.
     async fn serve(&self, routes: Routes, stop: CancellationToken);
 
     /// Closes the connections of a node that was removed from the cluster.

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Who has opened a connection to this node. Clones share its state.
 #[derive(Clone, Debug)]
-pub struct Remote(Arc<Inner>);
+pub struct RemoteEnd(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -21,7 +21,7 @@ struct Inner {
     closed: CancellationToken,
 }
 
-impl Remote {
+impl RemoteEnd {
     /// Returns the other end of a connection: what it has proved by its certificate, and its address for the log.
     pub fn new(peer: Option<Peer>, address: Option<IpAddr>) -> Self {
         Self::limited(peer, address, None)

@@ -8,7 +8,7 @@ use crate::net::{
 };
 use futures::{Stream, stream};
 use parking_lot::Mutex;
-use sched_trust::{KeyHash, Listener, Untrusted};
+use sched_trust::{KeyHash, Listener, UntrustedServerError};
 use std::io;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -114,9 +114,9 @@ impl Network for Tcp {
 
 /// Returns the status for a failed connection. A server that is not the expected one counts as a refusal: an operator must act.
 fn failure(error: Error) -> Status {
-    match Untrusted::find(&error) {
+    match UntrustedServerError::find_in_error_chain(&error) {
         // The advice for clients, another token or fingerprint, does not help a node.
-        Some(Untrusted::Cluster { expected, found }) => Status::failed_precondition(format!(
+        Some(UntrustedServerError::Cluster { expected, found }) => Status::failed_precondition(format!(
             "has another cluster key: its fingerprint is {found}, that of this node {expected}; all nodes need the same key, so empty the data \
              folder of the node with the wrong one, and start it with the right --cluster-key-file"
         )),

@@ -8,21 +8,21 @@ use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use parking_lot::Mutex;
 use sched_client::worker::WorkerClock;
-use sched_client::worker::driver::{Host, drive, no_output};
-use sched_client::worker::link::{Connection, Dial, Link};
+use sched_client::worker::driver::{Host, drive, output_error_chunk};
+use sched_client::worker::link::{Connection, Dialer, Link};
 use sched_core::Timestamp;
-use sched_core::ids::{RunId, Token};
+use sched_core::ids::{AttemptToken, RunId};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::{ANY_QUEUE, JournalPosition};
 use sched_core::task::Delivery;
-use sched_engine::{Cause, Engine, Event, Identity, Journal, Order, Record, Recovered, stop_times};
+use sched_engine::{Engine, Event, Identity, Journal, Order, Record, RecoveredState, StopCause, stop_times};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{Job, job_from_wire};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_raft::Channel;
 use sched_sim::{Chance, Environment, Mutant, Port, env};
-use sched_worker::journal::{Book, extend};
+use sched_worker::journal::{JournalState, extend_chain};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -43,13 +43,13 @@ const SLOWNESS: u32 = 30;
 struct Disk {
     id: u128,
     position: JournalPosition,
-    book: Book,
+    book: JournalState,
 }
 
 impl Disk {
     fn append(&mut self, records: &[Record]) {
-        self.position = extend(self.position, records);
-        records.iter().for_each(|record| self.book.note(record));
+        self.position = extend_chain(self.position, records);
+        records.iter().for_each(|record| self.book.apply(record));
     }
 
     fn state(&self) -> Journal {
@@ -76,7 +76,7 @@ pub(crate) struct Actor {
     slots: u32,
     prefetch: u32,
     disk: Mutex<Disk>,
-    processes: Mutex<BTreeMap<Token, Process>>,
+    processes: Mutex<BTreeMap<AttemptToken, Process>>,
     /// Events for the newest life of the worker.
     tell: Mutex<Option<mpsc::UnboundedSender<Event>>>,
     /// When the last acknowledged heartbeat was sent, as the supervisors know it.
@@ -109,7 +109,7 @@ impl Actor {
                 length: 0,
                 head: [0; 16],
             },
-            book: Book::default(),
+            book: JournalState::default(),
         };
         Arc::new(Self {
             name,
@@ -166,7 +166,7 @@ impl Actor {
     }
 
     /// Whether the worker knows how an attempt ended, or will.
-    pub(crate) fn knows(&self, token: Token) -> bool {
+    pub(crate) fn knows(&self, token: AttemptToken) -> bool {
         let disk = self.disk.lock();
         let is_settled = disk.book.settled.contains(&token) && !self.recorder.is_interrupted(token);
         disk.book.open.contains_key(&token) || is_settled
@@ -232,11 +232,11 @@ impl Actor {
         }
     }
 
-    fn recover(&self) -> Recovered {
+    fn recover(&self) -> RecoveredState {
         if env().is(Mutant::JournalNotRead) {
-            return Recovered::nothing();
+            return RecoveredState::empty();
         }
-        let mut recovered = self.disk.lock().book.recovered(self.wall());
+        let mut recovered = self.disk.lock().book.to_recovered_state(self.wall());
         let processes = self.processes.lock();
         for record in &recovered.open {
             let Record::Started { token, .. } = record else {
@@ -332,14 +332,14 @@ async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken) {
     };
     let verdict = tokio::select! {
         biased;
-        () = kill.cancelled() => Cause::Cancelled.verdict(),
-        () = lease_over(actor.contact.subscribe(), job.lease), if job.delivery == Delivery::AtLeastOnce => Cause::ContactLost.verdict(),
+        () = kill.cancelled() => StopCause::Cancelled.verdict(),
+        () = lease_over(actor.contact.subscribe(), job.lease), if job.delivery == Delivery::AtLeastOnce => StopCause::ContactLost.verdict(),
         () = sleep(duration) => match success {
             true => Verdict::Success,
             false => Verdict::Failure { reason: "exit code 1".to_owned() },
         },
     };
-    let (run, token): (RunId, Token) = (job.run, job.token);
+    let (run, token): (RunId, AttemptToken) = (job.run, job.token);
     actor.recorder.ended(&env, run, token, verdict == Verdict::Success);
     // Nothing is left of it if the machine has died.
     if let Some(process) = actor.processes.lock().get_mut(&token) {
@@ -362,7 +362,7 @@ async fn lease_over(mut contact: watch::Receiver<Duration>, lease: Duration) {
 }
 
 impl Host for Machine {
-    fn obey(&mut self, order: Order) {
+    fn execute_order(&mut self, order: Order) {
         match order {
             Order::Write(record) => {
                 if let Record::Recorded { token } = &record {
@@ -393,7 +393,7 @@ impl Host for Machine {
                 let Some(process) = processes.get(&token).filter(|process| process.result.is_none()) else {
                     return;
                 };
-                if cause == Cause::Leaving {
+                if cause == StopCause::Leaving {
                     return self.actor.tell(Event::Detached(token));
                 }
                 self.actor.recorder.stopped(&self.env, token, cause);
@@ -403,18 +403,18 @@ impl Host for Machine {
         }
     }
 
-    async fn next(&mut self) -> Event {
+    async fn next_event(&mut self) -> Event {
         match self.events.recv().await {
             Some(event) => event,
             None => std::future::pending().await,
         }
     }
 
-    fn read(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
-        ready(no_output(&request, pb::OutputStatus::NotFound, String::new())).boxed()
+    fn read_output(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
+        ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())).boxed()
     }
 
-    fn look(&mut self, engine: &Engine) {
+    fn observe_engine(&mut self, engine: &Engine) {
         if let Some((sent, _)) = engine.lease()
             && sent > *self.actor.contact.borrow()
         {
@@ -437,7 +437,7 @@ struct Network(Port);
 
 struct Line(Channel);
 
-impl Dial for Network {
+impl Dialer for Network {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
         let line = Line(self.0.channel(address));
         ready(Ok(Box::new(line) as Box<dyn Connection>)).boxed()

@@ -187,8 +187,8 @@ impl Client {
                 Err(_) => None,
             };
             if let Some(status) = status
-                && let Some(failure) = convert::failure_of(&status)
-                && !convert::is_worth_another_try(failure.kind())
+                && let Some(failure) = convert::failure_from_status(&status)
+                && !convert::is_retryable(failure.kind())
             {
                 if let Some(first) = first {
                     let refusal = failure.message;

@@ -141,7 +141,7 @@ impl Targets {
             60..66 => self.slow_disk(chance),
             66..70 => self.fail_sync(chance),
             70..84 => self.worker(chance),
-            84..90 => self.hand_over(chance),
+            84..90 => self.transfer_leadership(chance),
             90..95 => self.snapshot(chance),
             _ => self.members(chance),
         }
@@ -352,10 +352,10 @@ impl Targets {
         });
     }
 
-    fn hand_over(&self, chance: &mut Chance) {
+    fn transfer_leadership(&self, chance: &mut Chance) {
         let wait = Duration::from_millis(chance.range(200, 2_000));
         let leader = self.hosts.iter().find(|host| host.leads());
-        if let Some(work) = leader.and_then(|host| host.hand_over(wait)) {
+        if let Some(work) = leader.and_then(|host| host.transfer_leadership(wait)) {
             self.env.note("the leadership is handed over");
             tokio::spawn(work);
         }

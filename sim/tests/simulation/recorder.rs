@@ -2,10 +2,10 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::codec::{self, Kind};
-use sched_core::ids::{RunId, Token};
+use sched_core::ids::{AttemptToken, RunId};
 use sched_core::run::{AttemptEnd, Run};
 use sched_core::tables::{Change, Key, Meta, Table};
-use sched_engine::Cause;
+use sched_engine::StopCause;
 use sched_sim::Environment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,14 +25,14 @@ pub(crate) struct Recorder {
 
 #[derive(Default)]
 struct Inner {
-    starts: BTreeMap<RunId, Vec<Token>>,
-    executing: BTreeMap<RunId, BTreeSet<Token>>,
+    starts: BTreeMap<RunId, Vec<AttemptToken>>,
+    executing: BTreeMap<RunId, BTreeSet<AttemptToken>>,
     /// Whether each ended attempt succeeded.
-    ended: BTreeMap<Token, bool>,
+    ended: BTreeMap<AttemptToken, bool>,
     /// Attempts whose worker crashed after it had recorded their start. They may never have started, and their end is unknown.
-    interrupted: BTreeSet<Token>,
+    interrupted: BTreeSet<AttemptToken>,
     /// Processes that are alive, and that the cluster has not given up.
-    alive: BTreeMap<Token, Start>,
+    alive: BTreeMap<AttemptToken, Start>,
     /// When each worker sent its last acknowledged heartbeat, in true time since boot.
     contacts: BTreeMap<String, Duration>,
     /// Runs that were told to stop, or have ended without their workers.
@@ -43,7 +43,7 @@ struct Inner {
 #[derive(Clone)]
 pub(crate) struct Start {
     pub(crate) run: RunId,
-    pub(crate) token: Token,
+    pub(crate) token: AttemptToken,
     pub(crate) worker: String,
     pub(crate) scheduled_at_ms: i64,
     pub(crate) at_most_once: bool,
@@ -86,7 +86,7 @@ impl Recorder {
     }
 
     /// Records the end of a process.
-    pub(crate) fn ended(&self, env: &Environment, run: RunId, token: Token, well: bool) {
+    pub(crate) fn ended(&self, env: &Environment, run: RunId, token: AttemptToken, well: bool) {
         env.note(format!(
             "{run} under {token} ends {}",
             if well { "well" } else { "badly" }
@@ -105,7 +105,7 @@ impl Recorder {
     }
 
     /// Returns a process that is alive, and how long its worker has been without contact.
-    fn silence(&self, env: &Environment, token: Token) -> Option<(Start, Duration)> {
+    fn silence(&self, env: &Environment, token: AttemptToken) -> Option<(Start, Duration)> {
         let inner = self.inner();
         let start = inner.alive.get(&token)?;
         let contact = inner.contacts.get(&start.worker).copied().unwrap_or_default();
@@ -113,11 +113,11 @@ impl Recorder {
     }
 
     /// Checks that a worker has a reason to end a process: a cancel, or an at-least-once lease that is about to end.
-    pub(crate) fn stopped(&self, env: &Environment, token: Token, cause: Cause) {
+    pub(crate) fn stopped(&self, env: &Environment, token: AttemptToken, cause: StopCause) {
         let Some((start, silence)) = self.silence(env, token) else {
             return;
         };
-        let is_expiring = cause == Cause::ContactLost && !start.at_most_once && silence >= start.lease * 3 / 5;
+        let is_expiring = cause == StopCause::ContactLost && !start.at_most_once && silence >= start.lease * 3 / 5;
         if !is_expiring && !self.inner().cancelled.contains(&start.run) {
             let run = start.run;
             env.finding(format!(
@@ -127,7 +127,7 @@ impl Recorder {
     }
 
     /// Checks that the cluster gives up a process that is alive only after its lease.
-    fn given_up(&self, env: &Environment, token: Token) {
+    fn given_up(&self, env: &Environment, token: AttemptToken) {
         let Some((Start { run, lease, .. }, silence)) = self.silence(env, token) else {
             return;
         };
@@ -140,17 +140,17 @@ impl Recorder {
     }
 
     /// Records that a restarted worker found the start of an attempt in its journal, and no end.
-    pub(crate) fn interrupted(&self, token: Token) {
+    pub(crate) fn interrupted(&self, token: AttemptToken) {
         self.inner().interrupted.insert(token);
     }
 
     /// Whether the worker of an attempt died before it had written down how the attempt ended.
-    pub(crate) fn is_interrupted(&self, token: Token) -> bool {
+    pub(crate) fn is_interrupted(&self, token: AttemptToken) -> bool {
         self.inner().interrupted.contains(&token)
     }
 
     /// Whether a process of this attempt runs.
-    pub(crate) fn executes(&self, run: RunId, token: Token) -> bool {
+    pub(crate) fn executes(&self, run: RunId, token: AttemptToken) -> bool {
         self.inner()
             .executing
             .get(&run)

@@ -7,7 +7,7 @@ use sched_core::codec::Kind;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::{LedgerFact, LedgerLine, Run, RunState};
 use sched_core::tables::{
-    Key, Meta, Pair, ReadyPlace, Table, View, decode_ready, decode_record, decode_task, decode_waiting, read_record,
+    Key, Meta, Pair, ReadyPosition, Table, View, decode_ready, decode_record, decode_task, decode_waiting, read_record,
     scan_waiting,
 };
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
@@ -66,16 +66,16 @@ fn waiting(env: &Environment, view: &impl View) -> Result<Option<String>, Fault>
     if state.shutdown.is_some() {
         return Ok(Some("the scheduler is shut down".into()));
     }
-    if state.spooled() > 0 {
-        return Ok(Some(format!("{} operations are in the spool", state.spooled())));
+    if state.spool_len() > 0 {
+        return Ok(Some(format!("{} operations are in the spool", state.spool_len())));
     }
     let late = Timestamp::from_millis(env.now_ms() - STEP_MS);
-    let due = scan_waiting(view, &[], &Key::waiting_until(late).1, 1)?;
+    let due = scan_waiting(view, &[], &Key::waiting_range_until(late).1, 1)?;
     if let Some((due, what)) = due.first().and_then(|(key, _)| decode_waiting(key)) {
         return Ok(Some(format!("{what:?} is due since {due}")));
     }
     for (key, _) in view.scan(Table::Ready, &[], &END, RECORDS_MAX)? {
-        if let Some(ReadyPlace { due, run: id, .. }) = decode_ready(&key)
+        if let Some(ReadyPosition { due, run: id, .. }) = decode_ready(&key)
             && due < late
         {
             return Ok(Some(format!("{id} is ready since {due}")));
@@ -218,12 +218,12 @@ fn times(env: &Environment, view: &impl View, told: &Told, id: TaskId, status: &
 }
 
 fn ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, Fault> {
-    let (from, to) = Key::ledger_of(id, 0);
+    let (from, to) = Key::ledger_range(id, 0);
     view.scan(Table::Ledger, &from, &to, RECORDS_MAX)
 }
 
 fn runs_of(view: &impl View, id: TaskId) -> Result<Vec<Run>, Fault> {
-    let (from, to) = Key::runs_of(id, 0);
+    let (from, to) = Key::task_runs_range(id, 0);
     let pairs = view.scan(Table::Runs, &from, &to, RECORDS_MAX)?;
     pairs
         .iter()

@@ -55,7 +55,7 @@ fn io<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) -> Acc
 ///
 /// # Errors
 /// The folder or a file in it belongs to another user or is a symbolic link.
-pub fn protect(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
+pub fn restrict_to_owner(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
     // The folder itself may be a symbolic link, if the operator chose so.
     let meta = fs::metadata(folder).map_err(io(folder, "read the owner"))?;
     // A volume mounted for this process's group belongs to root.
@@ -148,7 +148,7 @@ mod tests {
             fs::set_permissions(folder, Permissions::from_mode(0o2777)).unwrap();
         }
         symlink("/etc/passwd", work.join("link")).unwrap();
-        protect(dir.path(), std::slice::from_ref(&work)).unwrap();
+        restrict_to_owner(dir.path(), std::slice::from_ref(&work)).unwrap();
         assert_eq!([dir.path(), &inner, &work].map(mode), [0o2700; 3]);
         assert_eq!(mode(&file), 0o600);
         assert_eq!(mode(&work.join("theirs")), 0o644, "files of tasks keep their mode");
@@ -159,7 +159,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("IDENTITY");
         symlink("/etc/passwd", &link).unwrap();
-        let error = protect(dir.path(), &[]).unwrap_err().to_string();
+        let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();
         assert!(error.contains("IDENTITY: is a symbolic link"), "{error}");
         fs::remove_file(&link).unwrap();
         if !rustix::process::geteuid().is_root() {
@@ -167,12 +167,12 @@ mod tests {
         }
         fs::write(&link, "x").unwrap();
         chown(&link, Some(12), None).unwrap();
-        let error = protect(dir.path(), &[]).unwrap_err().to_string();
+        let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();
         assert!(error.contains("IDENTITY: belongs to user 12"), "{error}");
-        protect(dir.path(), std::slice::from_ref(&link)).expect("the folder of runs belongs to their user");
+        restrict_to_owner(dir.path(), std::slice::from_ref(&link)).expect("the folder of runs belongs to their user");
         fs::remove_file(&link).unwrap();
         chown(dir.path(), Some(12), None).unwrap();
-        let error = protect(dir.path(), &[]).unwrap_err().to_string();
+        let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();
         assert!(
             error.contains("belongs to user 12, but this process runs as user 0"),
             "{error}"

@@ -17,7 +17,7 @@ mod writer;
 use crate::dir::GroupContext;
 use crate::error::{REJOIN, Result, StorageError};
 use crate::files;
-use crate::interface::{Done, Durable, LogStats, LogStore};
+use crate::interface::{LogStats, LogStore, WriteCallback, WriteFuture};
 use crate::record::LogPosition;
 use bytes::Bytes;
 use disk::Disk;
@@ -161,7 +161,7 @@ impl RocksLog {
 }
 
 impl LogStore for RocksLog {
-    fn append(&self, entries: Vec<(u64, Bytes)>, done: Done) {
+    fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback) {
         let log = self.log();
         // Computed without the lock, so that readers and the writer thread can continue.
         let prints: Vec<u64> = entries
@@ -186,7 +186,7 @@ impl LogStore for RocksLog {
         log.issue(&mut state, Change::Append { first, entries: list }, done);
     }
 
-    fn save_vote(&self, vote: Bytes) -> Durable {
+    fn save_vote(&self, vote: Bytes) -> WriteFuture {
         let ticket = self.order(|state| {
             state.inventory.vote(vote.to_vec());
             Ok(Some(Change::Vote))
@@ -194,7 +194,7 @@ impl LogStore for RocksLog {
         Box::pin(ticket.wait())
     }
 
-    fn truncate_after(&self, last: Option<u64>) -> Durable {
+    fn truncate_after(&self, last: Option<u64>) -> WriteFuture {
         let folder = self.log().disk.folder.clone();
         let ticket = self.order(|state| {
             let from = last.map_or(0, |last| last.saturating_add(1));
@@ -221,7 +221,7 @@ impl LogStore for RocksLog {
         Box::pin(ticket.wait())
     }
 
-    fn purge(&self, upto: LogPosition) -> Durable {
+    fn purge(&self, upto: LogPosition) -> WriteFuture {
         let ticket = self.order(|state| {
             let standing = state.inventory.standing();
             if standing.purged.is_some_and(|purged| purged.index >= upto.index) {
@@ -290,7 +290,7 @@ impl LogStore for RocksLog {
         self.log().read(from, to, max_bytes)
     }
 
-    fn damaged_entry(&self, index: u64, problem: &str) -> StorageError {
+    fn damaged_entry_error(&self, index: u64, problem: &str) -> StorageError {
         StorageError::damaged(&self.log().disk.folder, format!("log entry {index}: {problem}"), REJOIN)
     }
 
@@ -307,7 +307,7 @@ impl LogStore for RocksLog {
 
 impl Log {
     /// Queues a write whose change is already visible to readers.
-    fn issue(&self, state: &mut LogState, change: Change, done: Done) {
+    fn issue(&self, state: &mut LogState, change: Change, done: WriteCallback) {
         debug_assert_eq!(
             state.tail.next(),
             state.inventory.standing().next,

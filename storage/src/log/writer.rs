@@ -2,7 +2,7 @@
 
 use super::disk::key;
 use super::inventory::Standing;
-use super::{Done, Log, Witness};
+use super::{Log, Witness, WriteCallback};
 use crate::error::{Result, StorageError};
 use crate::record::LogPosition;
 use crate::rocks::LOG_ENTRIES;
@@ -31,7 +31,7 @@ pub(super) struct Write {
     /// The log summary after this write.
     pub(super) standing: Standing,
     pub(super) change: Change,
-    pub(super) done: Done,
+    pub(super) done: WriteCallback,
 }
 
 pub(super) struct Writer {

@@ -2,7 +2,7 @@
 
 use super::SnapshotInfo;
 use crate::error::{Result, StorageError};
-use crate::record::Applied;
+use crate::record::AppliedState;
 use sched_core::codec::{self, Kind};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -35,7 +35,7 @@ pub struct Manifest {
     /// The snapshot's name.
     pub id: String,
     /// Log position of the tables.
-    pub applied: Applied,
+    pub applied: AppliedState,
     /// Files of the snapshot.
     pub files: Vec<ManifestFile>,
 }
@@ -163,7 +163,7 @@ mod tests {
         };
         Manifest {
             id: id.to_owned(),
-            applied: Applied::default(),
+            applied: AppliedState::default(),
             files: names.iter().map(file).collect(),
         }
     }
@@ -211,7 +211,7 @@ mod tests {
         };
         let manifest = Manifest {
             id: "42-7-ab".to_owned(),
-            applied: Applied {
+            applied: AppliedState {
                 last: Some(position),
                 membership: vec![1, 2],
             },

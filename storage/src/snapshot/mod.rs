@@ -14,7 +14,7 @@ use crate::error::{DROP_SNAPSHOT, Result, StorageError};
 use crate::files::{self, Scratch};
 use crate::interface::{SnapshotReader, SnapshotWriter, Snapshots};
 use crate::offload::background;
-use crate::record::Applied;
+use crate::record::AppliedState;
 use crate::state::RocksState;
 pub use manifest::{Manifest, ManifestFile};
 use receive::Incoming;
@@ -35,7 +35,7 @@ pub struct SnapshotInfo {
     /// Name, unique in the cluster.
     pub id: String,
     /// Log position of the tables.
-    pub applied: Applied,
+    pub applied: AppliedState,
     /// Total size of all files.
     pub total_bytes: u64,
 }
@@ -92,13 +92,13 @@ impl RocksSnapshots {
     }
 
     /// Returns a name that is unique in the cluster.
-    fn unique(&self, applied: &Applied) -> Result<String> {
+    fn unique(&self, applied: &AppliedState) -> Result<String> {
         let (index, term) = applied.last.map_or((0, 0), |last| (last.index, last.term));
         Ok(format!("{index}-{term}-{:016x}", random(&self.stored.folder())?))
     }
 
     /// Hashes, syncs and stores the files of a checkpoint. Files of the previous snapshot are already synced, and keep their hashes.
-    fn seal(&self, scratch: Scratch, applied: Applied) -> Result<StoredReader> {
+    fn seal(&self, scratch: Scratch, applied: AppliedState) -> Result<StoredReader> {
         let id = self.unique(&applied)?;
         let before = self.stored.newest();
         let (files, hashed) = background(scratch.path(), || {

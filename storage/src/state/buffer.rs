@@ -6,7 +6,7 @@
 //!
 //! The buffer keeps all versions, numbered by their batch, so that a view stays consistent while later batches are added.
 
-use crate::record::Applied;
+use crate::record::AppliedState;
 use sched_core::tables::{Change, Changes, InlineKey, Pair, Table};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -33,7 +33,7 @@ pub(super) struct Buffer {
     deletions: [usize; Table::ALL.len()],
     key_bytes: usize,
     batches: Batch,
-    applied: Applied,
+    applied: AppliedState,
 }
 
 struct Version {
@@ -76,7 +76,7 @@ pub(super) type Hidden<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 impl Buffer {
     /// Returns an empty buffer for the batches after a log position.
-    pub(super) fn after(applied: Applied) -> Self {
+    pub(super) fn after(applied: AppliedState) -> Self {
         Self {
             keys: Default::default(),
             versions: Vec::new(),
@@ -104,7 +104,7 @@ impl Buffer {
     }
 
     /// Returns the log position after the newest batch.
-    pub(super) fn applied(&self) -> &Applied {
+    pub(super) fn applied(&self) -> &AppliedState {
         &self.applied
     }
 
@@ -116,7 +116,7 @@ impl Buffer {
     }
 
     /// Adds a batch.
-    pub(super) fn add(&mut self, changes: Changes, applied: &Applied) {
+    pub(super) fn add(&mut self, changes: Changes, applied: &AppliedState) {
         self.batches += 1;
         self.applied.clone_from(applied);
         for change in changes {
@@ -271,9 +271,9 @@ mod tests {
             (&[None, Some(1), None], Outcome::Deleted),
         ];
         for (values, expected) in table {
-            let mut buffer = Buffer::after(Applied::default());
+            let mut buffer = Buffer::after(AppliedState::default());
             for value in values {
-                buffer.add(vec![change(7, *value)], &Applied::default());
+                buffer.add(vec![change(7, *value)], &AppliedState::default());
             }
             let outcomes: Vec<_> = buffer.outcomes(TABLE).map(|(_, outcome)| outcome).collect();
             assert_eq!(outcomes, [expected], "{values:?}");
@@ -292,9 +292,9 @@ mod tests {
             (change(7, None), usize::MAX, DELETIONS_MAX),
             (range, usize::MAX, RANGES_MAX),
         ] {
-            let mut buffer = Buffer::after(Applied::default());
+            let mut buffer = Buffer::after(AppliedState::default());
             while !buffer.is_full(bytes_max) && buffer.batches() <= expected {
-                buffer.add(vec![change.clone()], &Applied::default());
+                buffer.add(vec![change.clone()], &AppliedState::default());
             }
             assert_eq!(buffer.batches(), expected, "{change:?}");
         }

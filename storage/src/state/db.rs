@@ -5,7 +5,7 @@ use crate::dir::GroupContext;
 use crate::error::{REBUILD, Result, StorageError};
 use crate::files::{self, Scratch};
 use crate::interface::SnapshotReader;
-use crate::record::Applied;
+use crate::record::AppliedState;
 use crate::rocks;
 use crate::snapshot::StoredReader;
 use rocksdb::checkpoint::Checkpoint;
@@ -41,7 +41,7 @@ impl StateDb {
         let (number, folder) = current.next();
         let scratch = Scratch::new(folder.clone())?;
         let db = Self::new(ctx.shared.open_state(&folder, true, REBUILD)?, folder, ctx);
-        db.write(Self::batch(0, &Applied::default()))?;
+        db.write(Self::batch(0, &AppliedState::default()))?;
         // From here on, a missing `applied` record means damage.
         db.flush()?;
         scratch.keep();
@@ -99,7 +99,7 @@ impl StateDb {
     }
 
     /// Returns a batch with a log position, and with space for its changes, so that it is not copied while it grows.
-    pub(super) fn batch(bytes: usize, applied: &Applied) -> WriteBatch {
+    pub(super) fn batch(bytes: usize, applied: &AppliedState) -> WriteBatch {
         let mut batch = WriteBatch::with_capacity_bytes(BATCH_OVERHEAD + bytes);
         batch.put(KEY_APPLIED, codec::encode(Kind::Applied, applied));
         batch
@@ -116,7 +116,7 @@ impl StateDb {
         self.cf(table.name())
     }
 
-    pub(super) fn applied(&self) -> Result<Applied> {
+    pub(super) fn applied(&self) -> Result<AppliedState> {
         let bytes = self
             .db()?
             .get(KEY_APPLIED)
@@ -138,7 +138,7 @@ impl StateDb {
     }
 
     /// Creates a checkpoint in a new folder and returns its log position.
-    pub(crate) fn checkpoint(&self, ctx: &GroupContext, to: &Path) -> Result<Applied> {
+    pub(crate) fn checkpoint(&self, ctx: &GroupContext, to: &Path) -> Result<AppliedState> {
         let checkpoint = Checkpoint::new(self.db()?).map_err(|e| self.use_error("prepare a checkpoint", &e))?;
         checkpoint
             .create_checkpoint(to)
@@ -172,7 +172,7 @@ impl Drop for StateDb {
     }
 }
 
-fn decode_applied(folder: &Path, bytes: Option<Vec<u8>>, remedy: &'static str) -> Result<Applied> {
+fn decode_applied(folder: &Path, bytes: Option<Vec<u8>>, remedy: &'static str) -> Result<AppliedState> {
     let missing = || StorageError::damaged(folder, "the record of the tables' log position is missing", remedy);
     let bytes = bytes.ok_or_else(missing)?;
     let damaged = |e| StorageError::damaged(folder, format!("the record of the tables' log position: {e}"), remedy);

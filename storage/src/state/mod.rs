@@ -21,7 +21,7 @@ use crate::dir::GroupContext;
 use crate::error::{DROP_SNAPSHOT, REBUILD, REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{SnapshotReader, StateStore, StateView};
-use crate::record::{Applied, LogPosition};
+use crate::record::{AppliedState, LogPosition};
 use crate::snapshot::{StoredReader, StoredSnapshots};
 use arc_swap::ArcSwap;
 use base::Reach;
@@ -110,7 +110,7 @@ impl RocksState {
     }
 
     /// Creates a checkpoint with at least all batches so far, in a new folder, and returns its log position.
-    pub(crate) fn checkpoint(&self, to: &std::path::Path) -> Result<Applied> {
+    pub(crate) fn checkpoint(&self, to: &std::path::Path) -> Result<AppliedState> {
         self.inner.write_back()?.checkpoint(self.context(), to)
     }
 
@@ -135,7 +135,7 @@ impl RocksState {
 }
 
 impl StateStore for RocksState {
-    fn write(&self, changes: Changes, applied: &Applied) -> Result<()> {
+    fn write(&self, changes: Changes, applied: &AppliedState) -> Result<()> {
         let writer = &mut self.inner.writing.lock().0;
         if self.is_full(writer) {
             self.inner.seal(writer)?;
@@ -144,7 +144,7 @@ impl StateStore for RocksState {
         Ok(())
     }
 
-    fn applied(&self) -> Result<Applied> {
+    fn applied(&self) -> Result<AppliedState> {
         Ok(self.inner.layers.load().open.read().applied().clone())
     }
 
@@ -152,7 +152,7 @@ impl StateStore for RocksState {
         Box::new(LayeredView::new(self.inner.layers.load_full(), Reach::Disk))
     }
 
-    fn view_without_waiting(&self) -> Option<StateView> {
+    fn nonblocking_view(&self) -> Option<StateView> {
         let writer = &self.inner.writing.lock().0;
         let must_wait = writer.is_busy() && self.is_full(writer);
         (!must_wait).then(|| Box::new(LayeredView::new(writer.layers().clone(), Reach::Memory)) as StateView)
@@ -162,7 +162,7 @@ impl StateStore for RocksState {
 /// Returns the newest snapshot if it covers the gap between the tables and the log.
 fn newest_covering(
     folder: &std::path::Path,
-    applied: &Applied,
+    applied: &AppliedState,
     purged: Option<LogPosition>,
     snapshots: &StoredSnapshots,
 ) -> Result<StoredReader> {

@@ -18,7 +18,7 @@ const PURGED: u64 = 400;
 fn prepare(path: &Path) {
     let (dir, group) = open(path).unwrap();
     dir.set_cluster([3; 16]).unwrap();
-    dir.save_formation(b"members").unwrap();
+    dir.save_bootstrap_agreement(b"members").unwrap();
     wait(group.log.save_vote(Bytes::from_static(b"vote"))).unwrap();
     for from in (0..LAST).step_by(50) {
         append_now(&group.log, long(from..from + 50));
@@ -41,7 +41,7 @@ fn long(range: std::ops::Range<u64>) -> Vec<(u64, Bytes)> {
 fn use_everything(path: &Path) -> Result<(), StorageError> {
     let (dir, group) = open(path)?;
     assert_eq!(dir.identity().cluster, Some([3; 16]));
-    if let Some(formation) = dir.read_formation()? {
+    if let Some(formation) = dir.read_bootstrap_agreement()? {
         assert_eq!(formation, b"members");
     }
     assert_eq!(group.log.vote(), Some(Bytes::from_static(b"last vote")));

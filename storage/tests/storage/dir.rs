@@ -49,12 +49,12 @@ fn the_folder_stays_locked_while_anything_is_open() {
 fn the_newest_formation_is_stored() {
     let tmp = folder();
     let dir = DataDir::open(tmp.path()).unwrap();
-    assert_eq!(dir.read_formation().unwrap(), None);
-    dir.save_formation(b"one").unwrap();
-    dir.save_formation(b"two").unwrap();
+    assert_eq!(dir.read_bootstrap_agreement().unwrap(), None);
+    dir.save_bootstrap_agreement(b"one").unwrap();
+    dir.save_bootstrap_agreement(b"two").unwrap();
     drop(dir);
     let dir = DataDir::open(tmp.path()).unwrap();
-    assert_eq!(dir.read_formation().unwrap(), Some(b"two".to_vec()));
+    assert_eq!(dir.read_bootstrap_agreement().unwrap(), Some(b"two".to_vec()));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::support::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sched_core::tables::{Change, Changes, MemTables, Table, View};
-use sched_storage::{Applied, StateStore, StateView};
+use sched_storage::{AppliedState, StateStore, StateView};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -93,7 +93,7 @@ fn old_and_new_views_stay_consistent() {
     for _ in 0..1500 {
         let batch = batch(&mut rng, KEYS);
         model.write(batch.clone());
-        state.write(batch, &Applied::default()).unwrap();
+        state.write(batch, &AppliedState::default()).unwrap();
         assert_same(&state.view(), &model, &mut rng, KEYS);
         if rng.random_bool(0.2) {
             older.push_back((state.view(), model.clone()));
@@ -124,7 +124,7 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
             changes.push(put(round));
             changes.extend(round.checked_sub(1).map(delete));
         }
-        state.write(changes, &Applied::default()).unwrap();
+        state.write(changes, &AppliedState::default()).unwrap();
         let view = state.view();
         let looked = Instant::now();
         let head = view.scan(TABLE, &[], END, 10).unwrap();
@@ -157,16 +157,16 @@ fn reading_the_head_stays_fast_while_a_deep_queue_drains() {
     let keys = |round: u64| round * ROUND..(round + 1) * ROUND;
     for round in 0..=ROUNDS {
         state
-            .write(keys(round).map(put).collect(), &Applied::default())
+            .write(keys(round).map(put).collect(), &AppliedState::default())
             .unwrap();
     }
     for round in 0..ROUNDS {
         state
-            .write(keys(round).map(delete).collect(), &Applied::default())
+            .write(keys(round).map(delete).collect(), &AppliedState::default())
             .unwrap();
         // This view fails if it has to skip a thousand tombstones.
         let view = loop {
-            match state.view_without_waiting() {
+            match state.nonblocking_view() {
                 Some(view) => break view,
                 None => std::thread::yield_now(),
             }

@@ -3,7 +3,7 @@
 use crate::support::*;
 use sched_core::Fault;
 use sched_core::tables::{Changes, Table, View, conformance};
-use sched_storage::{Applied, DataDir, StateView};
+use sched_storage::{AppliedState, DataDir, StateView};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,7 +17,7 @@ impl conformance::Store for OnDisk {
 
     fn write(&mut self, changes: Changes) -> Result<(), Fault> {
         self.state
-            .write(changes, &Applied::default())
+            .write(changes, &AppliedState::default())
             .map_err(|e| Fault::Storage(e.to_string()))
     }
 
@@ -59,7 +59,7 @@ fn a_view_without_waiting_reads_only_memory() {
     apply(&open(tmp.path()).unwrap().1.state, 1..=10);
     let (_dir, group) = open(tmp.path()).unwrap();
     let get = |view: StateView, index: u64| view.get(Table::Tasks, &index.to_be_bytes());
-    let quick = || group.state.view_without_waiting().unwrap();
+    let quick = || group.state.nonblocking_view().unwrap();
     assert!(get(quick(), 5).is_err(), "the block is on disk only");
     assert!(quick().scan(Table::Tasks, b"", END, 1).is_err());
     let stored = get(group.state.view(), 5).unwrap();
@@ -108,7 +108,7 @@ fn missing_tables_are_rebuilt_from_an_unpurged_log() {
     let (_dir, group) = open(tmp.path()).unwrap();
     assert_eq!(
         group.state.applied().unwrap(),
-        Applied::default(),
+        AppliedState::default(),
         "all entries are to be applied again"
     );
     assert_eq!(group.log.read(0, 10, usize::MAX).unwrap(), entries(0..10));

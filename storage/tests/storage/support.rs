@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use sched_core::tables::{Change, Changes, Pair, Table, View};
-use sched_storage::{Applied, DataDir, Group, LogPosition, LogStore, StateStore, StorageError, StorageOptions};
+use sched_storage::{AppliedState, DataDir, Group, LogPosition, LogStore, StateStore, StorageError, StorageOptions};
 // Its methods are used in every file.
 pub(crate) use sched_storage::Storage;
 use std::path::Path;
@@ -90,8 +90,8 @@ pub(crate) fn position(index: u64) -> LogPosition {
     }
 }
 
-pub(crate) fn applied(index: u64) -> Applied {
-    Applied {
+pub(crate) fn applied(index: u64) -> AppliedState {
+    AppliedState {
         last: Some(position(index)),
         membership: b"members".to_vec(),
     }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use clap::Parser;
 use sched_tests::binaries;
 use sched_tests::soak::{self, Soaked};
-use sched_tests::wait::until_signal;
+use sched_tests::wait::run_until_signal;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ struct Flags {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<ExitCode> {
-    until_signal(run(Flags::parse())).await
+    run_until_signal(run(Flags::parse())).await
 }
 
 async fn run(flags: Flags) -> Result<ExitCode> {

@@ -147,7 +147,7 @@ impl World {
         for node in nodes {
             self.cluster.start(*node)?;
         }
-        self.cluster.ready().await?;
+        self.cluster.wait_until_ready().await?;
         self.healed(fault);
         Ok(())
     }
@@ -178,7 +178,7 @@ impl World {
     /// The node does not become ready.
     pub(super) async fn thaw(&mut self, fault: Begun, node: usize) -> Result<()> {
         self.cluster.sigcont(node)?;
-        self.cluster.ready().await?;
+        self.cluster.wait_until_ready().await?;
         self.healed(fault);
         Ok(())
     }
@@ -209,7 +209,7 @@ impl World {
             );
         }
         self.network.heal()?;
-        self.cluster.ready().await?;
+        self.cluster.wait_until_ready().await?;
         self.healed(fault);
         Ok(())
     }

@@ -98,7 +98,7 @@ async fn runs(node: &Node, tasks: &mut BTreeMap<u64, TaskFound>) -> Result<()> {
         };
         // Read this node's own state, not the leader's.
         let mut request = tonic::Request::new(request);
-        metadata::set_here(request.metadata_mut());
+        metadata::set_local_read(request.metadata_mut());
         let reply = node.api().list_runs(request).await?.into_inner();
         for run in reply.runs {
             let id = run.id.context("a run without an id")?;

@@ -48,7 +48,7 @@ async fn until_it_leads(mut api: SchedulerClient<Link>) {
 /// waits to hear from all members before it describes them.
 async fn leads(api: &mut SchedulerClient<Link>) -> Result<bool> {
     let mut request = Request::new(StatusRequest {});
-    request.metadata_mut().insert(metadata::UNCONFIRMED, "1".parse()?);
+    request.metadata_mut().insert(metadata::UNCONFIRMED_READ, "1".parse()?);
     let status = api.status(request).await?.into_inner();
     Ok(status.leader == Some(status.node) && api.get_config(v1::GetConfigRequest {}).await.is_ok())
 }

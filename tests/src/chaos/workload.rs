@@ -218,7 +218,7 @@ impl Shared {
     /// Submits a one-shot task.
     async fn one_shot(self: Arc<Self>, key: String, due_ms: i64, hold: Duration, delivery: Delivery) -> Result<()> {
         let asked_at_ms = self.clock.now_ms();
-        let mut task = self.witnessed(&key, tasks::at(due_ms), hold, delivery);
+        let mut task = self.witnessed(&key, tasks::schedule_at(due_ms), hold, delivery);
         // The task still runs if it is accepted late.
         task.policy.push(v1::Param::new("grace", "1h"));
         let answer = self.answer(&self.client.submit(tasks::submission(task)?).await);
@@ -269,7 +269,7 @@ fn asked(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan
 
 /// Tests for support with a task that is not part of the history.
 async fn offers_at_most_once(client: &Client) -> Result<bool> {
-    let mut task = tasks::task(tasks::at(tasks::now_ms() + FAR_MS), tasks::sample(0, 0));
+    let mut task = tasks::task(tasks::schedule_at(tasks::now_ms() + FAR_MS), tasks::sample(0, 0));
     task.name = Some(format!("{CALLS_PREFIX}at-most-once"));
     task.policy = vec![v1::Param::new("delivery", "at-most-once")];
     match client.submit(tasks::submission(task)?).await {
@@ -383,7 +383,7 @@ async fn submit_batch(shared: Arc<Shared>, numbers: std::ops::Range<u64>) -> Res
     let mut submissions = Vec::new();
     for number in numbers {
         let key = format!("kept-{number}");
-        let mut task = tasks::task(tasks::at(due_ms), tasks::sample(0, 16));
+        let mut task = tasks::task(tasks::schedule_at(due_ms), tasks::sample(0, 16));
         task.name = Some(key.clone());
         submissions.push(tasks::submission(task)?);
         keys.push(key);
@@ -471,7 +471,7 @@ async fn carry_out(client: &Client, key: &str, call: &Call) -> Result<Reply> {
     let changed = match call {
         Call::Submit { at_ms, .. } => {
             let form = match at_ms {
-                Some(at_ms) => tasks::at(*at_ms),
+                Some(at_ms) => tasks::schedule_at(*at_ms),
                 None => v1::schedule::Form::Manual(v1::ManualSchedule {}),
             };
             let mut spec = tasks::task(form, tasks::sample(0, 0));

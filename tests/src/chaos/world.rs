@@ -127,7 +127,7 @@ impl World {
         }
         let mut plan = Plan::empty();
         for argument in setting.arguments {
-            plan = plan.with(argument);
+            plan = plan.with_arg(argument);
         }
         let spares = sites.split_off(setting.nodes);
         let proxies = match setting.proxies {
@@ -138,7 +138,7 @@ impl World {
         for index in 0..setting.nodes {
             cluster.start(index)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         for site in spares {
             cluster.add_at(site, setting.arguments)?;
         }
@@ -234,7 +234,7 @@ impl World {
     /// # Errors
     /// A node does not run, or does not answer.
     pub(super) async fn finish(&mut self, label: &str, intended: &[FaultKind]) -> Result<(History, Measured)> {
-        self.cluster.ready().await?;
+        self.cluster.wait_until_ready().await?;
         let bounds = Bounds::default();
         tokio::time::sleep_until(self.load_ends).await;
         let workload = self.workload.take().context("finished twice")?;

@@ -26,7 +26,7 @@ const BACK_OFF: Duration = Duration::from_millis(5);
 
 /// Kind of calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum SubmitMode {
     /// One call per task.
     Unary,
     /// Calls with this many tasks.
@@ -59,7 +59,7 @@ pub struct Enqueue {
     /// Payload of each task in bytes.
     pub payload: usize,
     /// Kind of calls.
-    pub way: Way,
+    pub way: SubmitMode,
     /// Timing of calls.
     pub arrival: Arrival,
     /// Time before the measurement.
@@ -103,7 +103,10 @@ struct Course {
 
 impl Course {
     fn request(&self) -> v1::SubmitRequest {
-        tasks::submit(tasks::task(tasks::at(self.due_ms), tasks::sample(0, self.payload)))
+        tasks::submit_request(tasks::task(
+            tasks::schedule_at(self.due_ms),
+            tasks::sample(0, self.payload),
+        ))
     }
 
     fn over(&self) -> bool {
@@ -194,10 +197,10 @@ impl Enqueue {
         let (way, arrival, callers) = (self.way, self.arrival, self.callers);
         async move {
             match (way, arrival) {
-                (Way::Unary, Arrival::Open(rate)) => open(client, course, index, rate, callers).await,
-                (Way::Unary, Arrival::Closed) => unary(client, course).await,
-                (Way::Batch(size), _) => batch(client, course, size).await,
-                (Way::Stream(window), _) => stream(client, course, window).await,
+                (SubmitMode::Unary, Arrival::Open(rate)) => open(client, course, index, rate, callers).await,
+                (SubmitMode::Unary, Arrival::Closed) => unary(client, course).await,
+                (SubmitMode::Batch(size), _) => batch(client, course, size).await,
+                (SubmitMode::Stream(window), _) => stream(client, course, window).await,
             }
         }
     }

@@ -75,9 +75,9 @@ impl Lateness {
         for start in (0..count).step_by(BATCH) {
             let items = (start..count.min(start + BATCH)).map(|index| {
                 let due = first_ms + (index as f64 * 1000.0 / self.rate) as i64;
-                let mut task = tasks::task(tasks::at(due), tasks::sample(0, 0));
+                let mut task = tasks::task(tasks::schedule_at(due), tasks::sample(0, 0));
                 task.labels.insert(LABEL.to_owned(), label.clone());
-                tasks::submit(task)
+                tasks::submit_request(task)
             });
             let request = v1::SubmitManyRequest { items: items.collect() };
             let reply = client

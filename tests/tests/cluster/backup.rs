@@ -52,7 +52,7 @@ async fn restored(old: &Cluster, file: &Path) -> Result<Cluster> {
     // It is in the backup.
     new.nodes[0].without_key();
     new.start(0)?;
-    new.ready().await?;
+    new.wait_until_ready().await?;
     Ok(new)
 }
 

@@ -69,7 +69,7 @@ fn a_calendar_follows_its_address_under_every_leader() {
         for node in 0..3 {
             cluster.start(node)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let alarms = format!("alarms={}", hook.url);
         cluster.cli(&["config", "set", &alarms]).await?.done()?;
 
@@ -130,7 +130,7 @@ async fn pass(cluster: &mut Cluster, shim: &Shim, ahead_ms: i64) -> Result<()> {
     let leader = cluster.leader().await?;
     cluster.kill9(leader).await?;
     cluster.start(leader)?;
-    cluster.ready().await
+    cluster.wait_until_ready().await
 }
 
 /// Waits until the calendar has this day, and its source this number of failures. Returns the source.

@@ -57,7 +57,7 @@ fn corrected(nodes: usize) {
         for node in 0..nodes {
             cluster.start(node)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let recorder = Recorder::at(cluster.file("starts"))?;
         let every = recorder.argv("every");
         // The request ids of a client with a correct clock have expired by the cluster's time. An id set by the user does not expire.
@@ -151,7 +151,7 @@ fn far_off(ahead_ms: i64, way: &str) {
         );
 
         cluster.start(dead)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         recorder.hear("late", 1, COMPARED).await?;
         cluster.cli(&["wait", &id]).await?.done()?;
         for (note, starts) in recorder.by_note() {
@@ -176,7 +176,7 @@ async fn formed(cluster: &mut Cluster, ahead_ms: i64) -> Result<u64> {
     for node in 0..3 {
         cluster.start(node)?;
     }
-    cluster.ready().await?;
+    cluster.wait_until_ready().await?;
     ensure!(shim.clock_reads()? > 0, "the node does not read the other clock");
     Ok(cluster.nodes[OFF].status().await?.node)
 }

@@ -2,7 +2,7 @@
 
 use crate::LIMIT;
 use anyhow::{Context, Result, ensure};
-use sched_tests::load::Way;
+use sched_tests::load::SubmitMode;
 use sched_tests::{Cluster, Plan, Recorder, binaries, eventually, figures, scenario};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,13 @@ const REFUSE_LIMIT: Duration = Duration::from_secs(30);
 #[test]
 fn damaged_log_stops_only_its_node() {
     scenario(Plan::nodes(3), LIMIT, async |cluster| {
-        figures::enqueue(cluster, "something to damage", Way::Batch(32), Duration::from_secs(1)).await?;
+        figures::enqueue(
+            cluster,
+            "something to damage",
+            SubmitMode::Batch(32),
+            Duration::from_secs(1),
+        )
+        .await?;
         let damaged = cluster.follower().await?;
         cluster.kill9(damaged).await?;
         ensure!(check(cluster, damaged).await?.0, "an undamaged folder passes the check");
@@ -60,7 +66,7 @@ fn damaged_journal_stops_only_the_worker() {
             for node in 0..3 {
                 cluster.start(node)?;
             }
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
             let recorder = Recorder::at(cluster.file("starts"))?;
             let once = recorder.argv_then("once", "exec sleep 600");
             let line = ["--lease", "10s", "--require", "journal=damaged", "--"];
@@ -71,7 +77,7 @@ fn damaged_journal_stops_only_the_worker() {
             let journal = cluster.nodes[0].data.join("worker/journal");
             damage_journal(&journal)?;
             cluster.start(0)?;
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
 
             let log = cluster.nodes[0].log()?;
             ensure!(
@@ -118,7 +124,7 @@ fn damaged_journal_stops_only_the_worker() {
             cluster.sigterm(0).await?;
             std::fs::rename(&journal, cluster.file("journal.damaged"))?;
             cluster.start(0)?;
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
             eventually("its worker is back, as a new one", REFUSE_LIMIT, async || {
                 let worker = worker(cluster, "n1").await?;
                 ensure!(worker["state"] == "CONNECTED" && worker["fault"].is_null(), "{worker}");

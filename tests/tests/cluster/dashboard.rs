@@ -116,8 +116,8 @@ fn a_page_that_is_refused_because_of_too_many_calls_says_when_to_try_again() {
 #[test]
 fn behind_a_proxy_a_session_belongs_to_its_path() {
     let plan = Plan::nodes(1)
-        .with("--web-url=https://example.org/sched")
-        .with("--web-names=example.org");
+        .with_arg("--web-url=https://example.org/sched")
+        .with_arg("--web-names=example.org");
     scenario(plan, LIMIT, async |cluster| {
         for (host, name, path, first) in [
             ("example.org", "__Secure-sched=", "; Path=/sched/;", "/sched/ui/now"),

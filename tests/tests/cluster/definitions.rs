@@ -56,7 +56,7 @@ fn settings_are_replicated_and_keep_existing_tasks() {
             .await?
             .failed(USAGE, &["task_max_tries", "retry_delay"])?;
         cluster.start(leader)?;
-        cluster.ready().await
+        cluster.wait_until_ready().await
     });
 }
 

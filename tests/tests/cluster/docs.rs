@@ -358,7 +358,7 @@ fn shell(cluster: &Cluster, script: &str) -> Result<Command> {
     let path = std::env::var("PATH").unwrap_or_default();
     let mut bash = Command::new("bash");
     // The home folder of a user without keys and contexts. The first node creates a key there.
-    keys::settle(&mut bash, &cluster.file("reader"));
+    keys::isolate_environment(&mut bash, &cluster.file("reader"));
     bash.args(["-c", script])
         .current_dir(cluster.folder())
         .env("PATH", format!("{}:{path}", folder.display()));

@@ -20,7 +20,7 @@ fn cluster_forms_in_any_order_and_despite_a_restart() {
         cluster.start(1)?;
         forming(cluster, 1).await?;
         cluster.start(2)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         agree(cluster).await.map(drop)
     });
 }
@@ -37,7 +37,7 @@ fn cluster_forms_despite_kills_at_any_time() {
             cluster.kill9(victim).await?;
             cluster.start(victim)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         agree(cluster).await.map(drop)
     });
 }
@@ -56,7 +56,7 @@ fn initial_members_are_ignored_with_existing_data() {
         for index in 0..3 {
             cluster.start(index)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         ensure!(agree(cluster).await? == before, "another cluster was formed");
         cluster.cli(&["get", &id]).await?.done().map(drop)
     });
@@ -134,7 +134,7 @@ fn single_node_forms_a_cluster() {
             .done()?;
         cluster.kill9(0).await?;
         cluster.start(0)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let done = cluster.json(&["list", "--state", "FINISHED"]).await?;
         ensure!(crate::rows(&done)?.len() == 1, "the finished task is gone: {done}");
         Ok(())

@@ -91,7 +91,7 @@ async fn save_in_editor(cluster: &Cluster, path: &str, document: &str) -> Result
 
 #[test]
 fn every_front_end_gives_the_same_answer_to_a_document() {
-    scenario(Plan::nodes(1).with("--slots=0"), 2 * LIMIT, async |cluster| {
+    scenario(Plan::nodes(1).with_arg("--slots=0"), 2 * LIMIT, async |cluster| {
         for line in [
             "calendar set holidays --day 2037-12-25",
             "namespace set default --users nobody",
@@ -158,7 +158,7 @@ fn task_that_ended_with_its_parent_is_created_anew_by_every_front_end() {
 
 #[test]
 fn every_front_end_reports_a_cluster_without_workers() {
-    scenario(Plan::nodes(1).with("--slots=0"), LIMIT, async |cluster| {
+    scenario(Plan::nodes(1).with_arg("--slots=0"), LIMIT, async |cluster| {
         let node = &cluster.nodes[0];
         for answer in [
             cluster.cli(&["status"]).await?.done()?,

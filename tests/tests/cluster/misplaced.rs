@@ -25,7 +25,7 @@ fn node_with_folder_of_another_cluster_is_rejected() {
         for index in 0..3 {
             cluster.start(index)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let leader = cluster.leader().await?;
         let before = cluster.nodes[leader].status().await?;
         ensure!(before.cluster != former, "the same cluster again");
@@ -65,7 +65,7 @@ fn node_with_folder_of_another_cluster_is_rejected() {
         std::fs::rename(&cluster.nodes[stray].data, cluster.file("no-longer-needed"))?;
         std::fs::rename(&own, &cluster.nodes[stray].data)?;
         cluster.start(stray)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         eventually("nothing is refused any more", SOON, async || {
             let said = cluster.cli(&["check"]).await?.stdout;
             ensure!(!said.contains("refuses"), "{said}");

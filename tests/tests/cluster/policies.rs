@@ -49,38 +49,42 @@ fn group_limits_concurrent_runs() {
 #[test]
 fn runs_go_to_workers_with_the_required_labels() {
     // Fewer slots than runs without a matching worker.
-    scenario(Plan::nodes(3).with("--slots").with("2"), LIMIT, async |cluster| {
-        // Many runs without a matching worker must not delay others.
-        for _ in 0..20 {
-            cluster.enqueue(&["--require", "gpu=yes", "--sample", "ok"]).await?;
-        }
-        explained(
-            cluster,
-            "1:1",
-            "a worker with gpu=yes: none of the connected workers (3) matches",
-        )
-        .await?;
-        let pending = cluster.json(&["runs", "1"]).await?;
-        ensure!(text(&rows(&pending)?[0], "reason")?.contains("gpu=yes"), "{pending}");
-        cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
+    scenario(
+        Plan::nodes(3).with_arg("--slots").with_arg("2"),
+        LIMIT,
+        async |cluster| {
+            // Many runs without a matching worker must not delay others.
+            for _ in 0..20 {
+                cluster.enqueue(&["--require", "gpu=yes", "--sample", "ok"]).await?;
+            }
+            explained(
+                cluster,
+                "1:1",
+                "a worker with gpu=yes: none of the connected workers (3) matches",
+            )
+            .await?;
+            let pending = cluster.json(&["runs", "1"]).await?;
+            ensure!(text(&rows(&pending)?[0], "reason")?.contains("gpu=yes"), "{pending}");
+            cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
 
-        let with_gpu = cluster.follower().await?;
-        cluster.sigterm(with_gpu).await?;
-        let mut arguments = cluster.nodes[with_gpu].arguments().to_vec();
-        arguments.extend(["--labels".to_owned(), "gpu=yes".to_owned()]);
-        cluster.nodes[with_gpu].set_arguments(arguments);
-        cluster.start(with_gpu)?;
-        for id in 1..=20 {
-            cluster
-                .cli(&["wait", &format!("{id}:1"), "--timeout", "20s"])
-                .await?
-                .done()?;
-        }
-        let runs = cluster.json(&["runs", "1"]).await?;
-        let worker = text(&rows(&runs)?[0], "worker")?.to_owned();
-        ensure!(worker == cluster.nodes[with_gpu].name, "it ran on {worker}");
-        Ok(())
-    });
+            let with_gpu = cluster.follower().await?;
+            cluster.sigterm(with_gpu).await?;
+            let mut arguments = cluster.nodes[with_gpu].arguments().to_vec();
+            arguments.extend(["--labels".to_owned(), "gpu=yes".to_owned()]);
+            cluster.nodes[with_gpu].set_arguments(arguments);
+            cluster.start(with_gpu)?;
+            for id in 1..=20 {
+                cluster
+                    .cli(&["wait", &format!("{id}:1"), "--timeout", "20s"])
+                    .await?
+                    .done()?;
+            }
+            let runs = cluster.json(&["runs", "1"]).await?;
+            let worker = text(&rows(&runs)?[0], "worker")?.to_owned();
+            ensure!(worker == cluster.nodes[with_gpu].name, "it ran on {worker}");
+            Ok(())
+        },
+    );
 }
 
 #[test]

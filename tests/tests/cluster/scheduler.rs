@@ -104,7 +104,7 @@ fn operations_stay_spooled_until_start() {
         let leader = cluster.leader().await?;
         cluster.kill9(leader).await?;
         cluster.start(leader)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         ensure!(
             rows(&cluster.json(&["show", "spool"]).await?)?.len() == 1,
             "the spool has survived"
@@ -168,7 +168,7 @@ fn clean_stop_of_all_nodes_loses_nothing() {
         for index in [2, 0, 1] {
             cluster.start(index)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         ensure!(
             rows(&cluster.json(&["list"]).await?)?.len() == 20,
             "twenty tasks were acknowledged"

@@ -60,7 +60,11 @@ impl Sandbox {
     }
 
     /// Waits until `answers` is done. If the sandbox ends before, the error contains its log.
-    pub(crate) async fn ready(&mut self, answers: impl Future<Output = Result<()>>, log: &Path) -> Result<()> {
+    pub(crate) async fn wait_until_ready(
+        &mut self,
+        answers: impl Future<Output = Result<()>>,
+        log: &Path,
+    ) -> Result<()> {
         let started = tokio::select! {
             answer = answers => answer,
             status = self.guardian.wait() => Err(anyhow!("the sandbox ended: {status:?}")),

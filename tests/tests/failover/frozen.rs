@@ -84,7 +84,7 @@ fn acknowledged_tasks_survive_the_death_of_all_nodes() {
             for node in 0..3 {
                 cluster.start(node)?;
             }
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
         }
         recorder.hear("100", 1, SOON).await?;
         let accepted = feed.stop().await?;

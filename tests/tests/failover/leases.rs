@@ -93,7 +93,7 @@ fn worker(cluster: &mut Cluster, name: &str) -> Result<Worker> {
 }
 
 fn voters(nodes: usize) -> Plan {
-    Plan::nodes(nodes).with("--slots").with("0")
+    Plan::nodes(nodes).with_arg("--slots").with_arg("0")
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn time_without_a_quorum_does_not_count_against_a_worker() {
             (0..nodes).try_for_each(|node| cluster.sigstop(node))?;
             sleep(outage()).await;
             (0..nodes).try_for_each(|node| cluster.sigcont(node))?;
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
             commands.end_undisturbed(cluster, &runs).await
         });
     }

@@ -14,7 +14,10 @@ fn without_quorum_calls_fail_quickly_and_nodes_stay_live() {
         let recorder = Recorder::at(cluster.file("starts"))?;
         let survivor = cluster.leader().await?;
         // Accepted by three nodes, due when only one is left.
-        let due = tasks::task(tasks::at(tasks::now_ms() + 4000), tasks::command(recorder.argv("due")));
+        let due = tasks::task(
+            tasks::schedule_at(tasks::now_ms() + 4000),
+            tasks::command(recorder.argv("due")),
+        );
         cluster.client()?.submit(tasks::submission(due)?).await?;
         let others: Vec<usize> = (0..3).filter(|index| *index != survivor).collect();
         for other in &others {

@@ -45,7 +45,7 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
             killed.insert(cluster.nodes[node].name.clone());
             // At once, so that it keeps its session and attempts.
             cluster.start(node)?;
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
         }
         let account = Account::of(&feed.stop().await?, cluster, &recorder).await?;
         let mut lost = Vec::new();
@@ -122,7 +122,7 @@ fn clean_restart_loses_no_run() {
         let status = cluster.sigterm(follower).await?;
         ensure!(status.success(), "stopped with {status}");
         cluster.start(follower)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let account = Account::of(&feed.stop().await?, cluster, &recorder).await?;
         account.every_one_started()?;
         for id in ids {

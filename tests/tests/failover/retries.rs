@@ -49,7 +49,7 @@ fn call_repeated_across_an_election_is_carried_out_once() {
             cluster.kill9(leader).await?;
             progress(&course).await?;
             cluster.start(leader)?;
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
         }
         course.stop.store(true, Ordering::Relaxed);
         let mut accepted = BTreeMap::new();
@@ -85,7 +85,10 @@ async fn call(caller: usize, course: Arc<Course>) -> Result<Vec<(String, u64)>> 
     while !course.stop.load(Ordering::Relaxed) {
         let name = format!("{caller}-{number}");
         number += 1;
-        let mut task = tasks::task(tasks::at(tasks::now_ms() + 24 * 3600 * 1000), tasks::sample(0, 64));
+        let mut task = tasks::task(
+            tasks::schedule_at(tasks::now_ms() + 24 * 3600 * 1000),
+            tasks::sample(0, 64),
+        );
         task.labels.insert(LABEL.to_owned(), name.clone());
         match course.client.submit(tasks::submission(task)?).await {
             Ok(reply) => {

@@ -26,20 +26,24 @@ async fn counts(cluster: &Cluster, field: &str, expected: u64) -> Result<()> {
 
 #[test]
 fn runs_without_a_worker_delay_no_other_run() {
-    scenario(Plan::nodes(1).with("--slots").with("200"), LIMIT, async |cluster| {
-        let unserved =
-            |n| json!({ "action": { "sample": "ok" }, "policy": { "require": { "host": format!("h{n}") } } });
-        submit(cluster, (0..1000).map(unserved)).await?;
-        // Each namespace has a part of the ready list, at a place that depends on its name.
-        for namespace in ["b", "c", "d", "e"] {
-            let enqueue = ["enqueue", "--namespace", namespace, "--sample", "ok", "--wait"];
-            cluster.cli(&enqueue).await?.done()?;
-        }
-        // More runs than a round takes from one part, and none ends to wake the dispatcher.
-        let long = |_| json!({ "namespace": "b", "action": { "sample": "ok,3600000" } });
-        submit(cluster, (0..200).map(long)).await?;
-        counts(cluster, "running", 200).await
-    });
+    scenario(
+        Plan::nodes(1).with_arg("--slots").with_arg("200"),
+        LIMIT,
+        async |cluster| {
+            let unserved =
+                |n| json!({ "action": { "sample": "ok" }, "policy": { "require": { "host": format!("h{n}") } } });
+            submit(cluster, (0..1000).map(unserved)).await?;
+            // Each namespace has a part of the ready list, at a place that depends on its name.
+            for namespace in ["b", "c", "d", "e"] {
+                let enqueue = ["enqueue", "--namespace", namespace, "--sample", "ok", "--wait"];
+                cluster.cli(&enqueue).await?.done()?;
+            }
+            // More runs than a round takes from one part, and none ends to wake the dispatcher.
+            let long = |_| json!({ "namespace": "b", "action": { "sample": "ok,3600000" } });
+            submit(cluster, (0..200).map(long)).await?;
+            counts(cluster, "running", 200).await
+        },
+    );
 }
 
 #[test]
@@ -56,10 +60,10 @@ fn retention_goes_on_while_replies_expire() {
                 nonce_high: 1,
                 nonce_low: n.unsigned_abs(),
             });
-            let later = tasks::at(tasks::now_ms() + 3_600_000);
+            let later = tasks::schedule_at(tasks::now_ms() + 3_600_000);
             v1::SubmitRequest {
                 request: Some(v1::RequestKey { key: Some(key) }),
-                ..tasks::submit(tasks::task(later, tasks::sample(0, 0)))
+                ..tasks::submit_request(tasks::task(later, tasks::sample(0, 0)))
             }
         });
         let request = v1::SubmitManyRequest { items: items.collect() };
@@ -87,29 +91,33 @@ async fn costs(cluster: &Cluster, entries: f64, work: impl Future<Output = Resul
 
 #[test]
 fn a_run_costs_two_entries_alone_and_one_in_a_backlog() {
-    scenario(Plan::nodes(1).with("--slots").with("1"), LIMIT, async |cluster| {
-        let node = &cluster.nodes[0];
-        let finished = async |count| {
-            while node.status().await?.finished < count {}
-            Ok(())
-        };
-        let one_by_one = async {
-            for count in 1..=100 {
-                let now = v1::schedule::Form::Now(v1::NowSchedule {});
-                node.api()
-                    .submit(tasks::submit(tasks::task(now, tasks::sample(0, 0))))
-                    .await?;
-                finished(count).await?;
-            }
-            Ok(())
-        };
-        costs(cluster, 200.0, one_by_one).await?;
-        let backlog = async {
-            submit(cluster, (0..300).map(|_| json!({ "action": { "sample": "ok" } }))).await?;
-            finished(400).await
-        };
-        costs(cluster, 300.0, backlog).await
-    });
+    scenario(
+        Plan::nodes(1).with_arg("--slots").with_arg("1"),
+        LIMIT,
+        async |cluster| {
+            let node = &cluster.nodes[0];
+            let finished = async |count| {
+                while node.status().await?.finished < count {}
+                Ok(())
+            };
+            let one_by_one = async {
+                for count in 1..=100 {
+                    let now = v1::schedule::Form::Now(v1::NowSchedule {});
+                    node.api()
+                        .submit(tasks::submit_request(tasks::task(now, tasks::sample(0, 0))))
+                        .await?;
+                    finished(count).await?;
+                }
+                Ok(())
+            };
+            costs(cluster, 200.0, one_by_one).await?;
+            let backlog = async {
+                submit(cluster, (0..300).map(|_| json!({ "action": { "sample": "ok" } }))).await?;
+                finished(400).await
+            };
+            costs(cluster, 300.0, backlog).await
+        },
+    );
 }
 
 #[test]

@@ -17,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(15);
 async fn schednode(arguments: &[&str], environment: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
     let home = TempDir::new_in(binaries::scratch()?)?;
     let mut command = Command::new(binaries::path("schednode")?);
-    keys::settle(&mut command, home.path());
+    keys::isolate_environment(&mut command, home.path());
     command
         .args(arguments)
         .envs(environment.iter().copied())

@@ -75,7 +75,7 @@ fn node_files_are_private_whatever_the_umask() {
             .to_vec();
         cluster.describe(Plan::nodes(1).at(vec![site]).not_started())?;
         cluster.start(0)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let line = [
             "enqueue",
             "--wait",

@@ -53,5 +53,5 @@ async fn holds_and_serves(cluster: &mut Cluster, tasks: usize) -> Result<()> {
 
 /// Returns the details of an error status.
 fn failure(status: &tonic::Status) -> Result<v1::Failure> {
-    sched_proto::convert::failure_of(status).with_context(|| format!("an error without details: {status:?}"))
+    sched_proto::convert::failure_from_status(status).with_context(|| format!("an error without details: {status:?}"))
 }

@@ -217,8 +217,8 @@ fn key(request: &mut v1::SubmitRequest, key: Key) {
 }
 
 fn good() -> v1::SubmitRequest {
-    tasks::submit(tasks::task(
-        tasks::at(tasks::now_ms() + 3_600_000),
+    tasks::submit_request(tasks::task(
+        tasks::schedule_at(tasks::now_ms() + 3_600_000),
         tasks::sample(0, 16),
     ))
 }

@@ -182,7 +182,7 @@ fn copied_worker_folder_gets_a_new_worker() {
         std::fs::copy(&journal, &copy)?;
         std::fs::rename(&copy, &journal)?;
         cluster.start(0)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         cluster.cli(&["enqueue", "--sample", "ok", "--wait"]).await?.done()?;
         ensure!(folder.join("journal.refused").exists());
         ensure!(cluster.nodes[0].log()?.contains("was copied or restored"));
@@ -194,7 +194,7 @@ fn copied_worker_folder_gets_a_new_worker() {
         let file = std::fs::OpenOptions::new().write(true).open(&journal)?;
         std::os::unix::fs::FileExt::write_all_at(&file, &bytes, 0)?;
         cluster.start(0)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let log = cluster.nodes[0].log()?;
         ensure!(
             log.contains("is damaged at byte") && log.contains("move the file away"),
@@ -210,7 +210,7 @@ fn more_workers_connect_than_the_soft_limit_of_open_files() {
         let prefix = ["sh", "-c", "ulimit -Sn 128 && exec \"$@\"", "sh"];
         cluster.nodes[0].set_prefix(prefix.map(str::to_owned).to_vec());
         cluster.start(0)?;
-        cluster.ready().await?;
-        Fleet::start(cluster, 150, 1).all_connected(LIMIT / 2).await
+        cluster.wait_until_ready().await?;
+        Fleet::start(cluster, 150, 1).wait_until_connected(LIMIT / 2).await
     });
 }

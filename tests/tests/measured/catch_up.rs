@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 /// Small, for a snapshot every few seconds.
 const SNAPSHOT_ENTRIES: &str = "200";
 /// Large tasks, because the log keeps 64 MiB behind its snapshot for nodes that were briefly away.
-const PAYLOAD: usize = 56 * 1024;
+const PAYLOAD_BYTES: usize = 56 * 1024;
 const CALLERS: usize = 8;
 /// Longest time for the load, which normally ends when the node has caught up.
 const LIMIT: Duration = Duration::from_secs(120);

@@ -60,7 +60,7 @@ const CASES: [Case; 12] = [
 
 /// Returns a call that would create a task.
 fn submit() -> Vec<u8> {
-    let request = tasks::submit(tasks::task(Form::Now(v1::NowSchedule {}), tasks::sample(0, 0)));
+    let request = tasks::submit_request(tasks::task(Form::Now(v1::NowSchedule {}), tasks::sample(0, 0)));
     let message = request.encode_to_vec();
     let mut framed = vec![0];
     framed.extend(u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes());

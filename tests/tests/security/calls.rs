@@ -145,7 +145,7 @@ fn roles_limit_what_a_token_may_call() {
                 let link = cluster.nodes[0].dial(&token)?;
                 for path in paths()? {
                     let name = path.rsplit('/').next().unwrap_or_default();
-                    let needed = Call::of(name).and_then(Call::permission);
+                    let needed = Call::from_name(name).and_then(Call::permission);
                     let needed = needed.with_context(|| format!("{name} has no permission"))?;
                     let may = role.includes(needed.role) && !(needed.everywhere && is_limited);
                     let code = outcome(&link, &path).await?;

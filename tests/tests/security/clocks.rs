@@ -66,7 +66,7 @@ fn tokens_expire_by_the_time_of_the_cluster() {
         for node in 0..3 {
             cluster.start(node)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         works(cluster).await?;
         eventually("the token has expired", SOON, async || {
             ensure!(!is_valid(cluster, &short).await?);
@@ -94,7 +94,7 @@ async fn start(cluster: &mut Cluster, off_ms: i64) -> Result<Vec<Shim>> {
     for node in 0..3 {
         cluster.start(node)?;
     }
-    cluster.ready().await?;
+    cluster.wait_until_ready().await?;
     Ok(clocks)
 }
 

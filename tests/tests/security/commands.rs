@@ -95,9 +95,14 @@ async fn start(cluster: &mut Cluster) -> Result<()> {
     let ports = ports::free(2)?;
     let site = Site::new(format!("0.0.0.0:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let advertised = format!("127.0.0.1:{}", ports[0]);
-    cluster.describe(Plan::nodes(1).at(vec![site]).with("--advertise").with(&advertised))?;
+    cluster.describe(
+        Plan::nodes(1)
+            .at(vec![site])
+            .with_arg("--advertise")
+            .with_arg(&advertised),
+    )?;
     cluster.start(0)?;
-    cluster.ready().await
+    cluster.wait_until_ready().await
 }
 
 /// Runs a shell script in a namespace, and returns its output.

@@ -28,7 +28,7 @@ fn key_files_that_others_can_read_are_refused() {
         ensure!(fs::read_dir(&elsewhere)?.next().is_none(), "a key was written there");
         fs::remove_file(data.join("keys"))?;
         cluster.start(0)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         for file in [paths::cluster_key(&data), paths::node_key(&data)] {
             let mode = fs::metadata(&file)?.permissions().mode() & 0o777;
             ensure!(mode == 0o600, "{}: {mode:o}", file.display());
@@ -60,7 +60,7 @@ fn a_node_without_its_cluster_key_gets_it_from_the_leader() {
         fs::remove_file(&file)?;
         cluster.nodes[node].without_key();
         cluster.start(node)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let key = ClusterKey::read(&file)?.context("the node has no cluster key")?;
         ensure!(key.fingerprint() == cluster.keys.admin().cluster, "it has another key");
         cluster

@@ -182,13 +182,13 @@ fn clients_follow_no_redirect_to_a_stranger() {
         let attacker = Eavesdropper::start(Answer::Certificate(ServerTls::new(&other)?)).await?;
         cluster.describe(
             Plan::nodes(1)
-                .with("--slots")
-                .with("0")
-                .with("--advertise")
-                .with(&attacker.address),
+                .with_arg("--slots")
+                .with_arg("0")
+                .with_arg("--advertise")
+                .with_arg(&attacker.address),
         )?;
         cluster.start(0)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let client = cluster.client()?;
         for _ in 0..3 {
             let task = tasks::task(Form::Manual(v1::ManualSchedule {}), tasks::sample(0, 0));
@@ -212,7 +212,7 @@ fn forged_metadata_is_ignored() {
         let leader = follower.status().await?.leader.context("a leader")?;
         let mut api = SchedulerClient::new(follower.dial(&token)?);
         let task = tasks::task(Form::Manual(v1::ManualSchedule {}), tasks::sample(0, 0));
-        let mut request = Request::new(tasks::submit(task));
+        let mut request = Request::new(tasks::submit_request(task));
         // A follower refuses a call that another node has passed on.
         metadata::set_forwarded_for(request.metadata_mut(), leader, 1);
         request.metadata_mut().insert(metadata::ORIGIN, "7".parse()?);
@@ -220,7 +220,7 @@ fn forged_metadata_is_ignored() {
         api.submit(request).await.context("the follower believes it")?;
         // So does one that is really a node.
         let task = tasks::task(Form::Manual(v1::ManualSchedule {}), tasks::sample(0, 0));
-        let mut request = Request::new(tasks::submit(task));
+        let mut request = Request::new(tasks::submit_request(task));
         metadata::set_forwarded_for(request.metadata_mut(), leader, 1);
         let refused = follower.api_as_member()?.submit(request).await;
         ensure!(refused.is_err(), "members are not recognized");

@@ -40,7 +40,7 @@ fn strangers_have_no_voice_among_peers() {
             stranger("nobody", None),
             stranger(
                 "a node that certifies itself",
-                Some(NodeKey::generate()?.certify_itself(victim)?),
+                Some(NodeKey::generate()?.self_signed_certificate(victim)?),
             ),
             stranger(
                 "a node of another cluster",
@@ -89,7 +89,7 @@ fn strangers_have_no_voice_among_peers() {
 async fn removed_member(cluster: &mut Cluster) -> Result<Stranger> {
     let index = cluster.add(&[])?;
     cluster.start(index)?;
-    cluster.ready().await?;
+    cluster.wait_until_ready().await?;
     let (from, certificate) = (cluster.nodes[index].id()?, cluster.nodes[index].certificate()?);
     eventually("the new node is a member", SOON, async || {
         let (_, members) = state(cluster).await?;

@@ -122,7 +122,7 @@ fn forbidden_addresses_are_reached_in_no_spelling() {
             .into();
         cluster.describe(Plan::nodes(1).at(vec![site]))?;
         cluster.start(0)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         let rules = v1::NamespaceRules {
             http: Some(format!("public, {ALLOWED}")),
             ..v1::NamespaceRules::default()
@@ -182,7 +182,7 @@ async fn submit(cluster: &Cluster, action: Kind, notify: Option<&str>) -> Result
         .map(|url| v1::Param::new("notify", format!("end={url}")))
         .into_iter()
         .collect();
-    match cluster.nodes[0].api().submit(tasks::submit(task)).await {
+    match cluster.nodes[0].api().submit(tasks::submit_request(task)).await {
         Ok(reply) => Ok(Some(reply.into_inner().id)),
         // Some spellings are not addresses at all.
         Err(status) if status.code() == Code::InvalidArgument => Ok(None),

@@ -45,7 +45,7 @@ async fn submit(node: &Node, token: &Token, description: &str) -> Result<u64> {
         namespace: String::new(),
         key: KEY.to_owned(),
     });
-    let mut request = tasks::submit(task);
+    let mut request = tasks::submit_request(task);
     request.request = Some(v1::RequestKey { key: Some(key) });
     let reply = SchedulerClient::new(node.dial(token)?).submit(request).await;
     Ok(reply?.into_inner().id)

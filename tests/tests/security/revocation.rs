@@ -65,7 +65,7 @@ async fn round(cluster: &mut Cluster) -> Result<usize> {
     let (revoked, ()) = (revoked?, killed?);
     cluster.ended(leader, SOON).await?;
     cluster.start(leader)?;
-    cluster.ready().await?;
+    cluster.wait_until_ready().await?;
     while let Some(last) = callers.join_next().await {
         let last = last.context("a caller panicked")??;
         ensure!(last.is_none_or(|last| last <= revoked), "accepted after the revocation");
@@ -101,8 +101,8 @@ async fn submit(link: Link, count: Arc<AtomicUsize>) -> Result<Option<Instant>> 
     let mut last = None;
     loop {
         let begun = Instant::now();
-        let task = tasks::task(tasks::at(due), tasks::sample(0, 16));
-        match api.submit(tasks::submit(task)).await {
+        let task = tasks::task(tasks::schedule_at(due), tasks::sample(0, 16));
+        match api.submit(tasks::submit_request(task)).await {
             Ok(_) => {
                 last = Some(begun);
                 count.fetch_add(1, Ordering::Relaxed);

@@ -3,7 +3,7 @@
 use crate::{LIMIT, token};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
-use sched_tests::load::{Arrival, Enqueue, Lateness, Way};
+use sched_tests::load::{Arrival, Enqueue, Lateness, SubmitMode};
 use sched_tests::{Cluster, Plan, binaries, eventually, scenario, tasks};
 use sched_trust::{ClusterKey, Token, paths};
 use std::time::Duration;
@@ -42,7 +42,7 @@ fn a_key_rotation_under_load_disturbs_nobody() {
             callers: 32,
             connections: 6,
             payload: 64,
-            way: Way::Unary,
+            way: SubmitMode::Unary,
             arrival: Arrival::Open(rate()),
             warm_up: Duration::ZERO,
             duration: LOAD,
@@ -93,7 +93,7 @@ fn a_key_rotation_under_load_disturbs_nobody() {
         })
         .await?;
         cluster.use_key(&key)?;
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         ensure!(works(cluster, &user).await.is_err(), "the old fingerprint still works");
         works(cluster, &newest).await
     });
@@ -114,7 +114,7 @@ fn a_cluster_continues_after_all_copies_of_its_key_were_lost() {
         for node in 0..3 {
             cluster.start(node)?;
         }
-        cluster.ready().await?;
+        cluster.wait_until_ready().await?;
         // Tokens need only the new fingerprint. Secrets must be set again.
         user.cluster = key.fingerprint();
         works(cluster, &user).await?;
@@ -179,7 +179,7 @@ async fn is_locked(cluster: &Cluster) -> Result<bool> {
 }
 
 async fn works(cluster: &Cluster, token: &Token) -> Result<()> {
-    let task = tasks::task(tasks::at(tasks::now_ms()), tasks::sample(0, 0));
+    let task = tasks::task(tasks::schedule_at(tasks::now_ms()), tasks::sample(0, 0));
     cluster.client_as(token)?.submit(tasks::submission(task)?).await?;
     Ok(())
 }

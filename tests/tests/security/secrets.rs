@@ -19,7 +19,7 @@ const SCRIPT: &str = "printf %s \"$WORD\" | sha256sum; echo \"$WORD\"; printf %s
 #[test]
 fn a_secret_appears_nowhere_but_in_its_task() {
     scenario(
-        Plan::nodes(3).with("--snapshot-entries").with("50"),
+        Plan::nodes(3).with_arg("--snapshot-entries").with_arg("50"),
         LIMIT,
         async |cluster| {
             let mut canary = String::from("canary-");

@@ -38,10 +38,10 @@ fn no_process_escapes_a_cgroup_of_version_1() {
 
 fn four_ways(containment: &'static str) {
     let plan = Plan::nodes(1)
-        .with("--slots")
-        .with("64")
-        .with("--containment")
-        .with(containment);
+        .with_arg("--slots")
+        .with_arg("64")
+        .with_arg("--containment")
+        .with_arg(containment);
     if let Err(reason) = can_hold(containment) {
         // Not an error even with CI=true: no single machine supports all of them.
         eprintln!("NOT RUN: {containment}: {reason:#}");
@@ -153,7 +153,7 @@ async fn end_all(cluster: &mut Cluster, way: Way) -> Result<(usize, Duration)> {
     match way {
         Way::WorkerKilled => {
             cluster.start(0)?;
-            cluster.ready().await?;
+            cluster.wait_until_ready().await?;
         }
         Way::WorkerStopped => cluster.nodes[0].signal(Signal::CONT)?,
         Way::TimeLimit | Way::Cancel => {}

@@ -14,7 +14,7 @@ const SOON: Duration = Duration::from_secs(30);
 const ELSEWHERE: Duration = Duration::from_secs(45);
 
 fn one_node() -> Plan {
-    Plan::nodes(1).with("--slots").with("0")
+    Plan::nodes(1).with_arg("--slots").with_arg("0")
 }
 
 /// Starts a worker that runs Jobs.

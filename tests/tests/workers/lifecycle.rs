@@ -16,7 +16,7 @@ const RESTARTED: Duration = Duration::from_secs(15);
 
 /// Plans nodes without slots, so that all runs go to workers.
 pub(super) fn voters() -> Plan {
-    Plan::nodes(3).with("--slots").with("0")
+    Plan::nodes(3).with_arg("--slots").with_arg("0")
 }
 
 async fn workers(cluster: &Cluster) -> Result<Vec<Value>> {

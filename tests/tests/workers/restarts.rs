@@ -97,7 +97,7 @@ async fn stop_node(cluster: &mut Cluster, index: usize, signal: Signal) -> Resul
 
 async fn start_node(cluster: &mut Cluster, index: usize) -> Result<()> {
     cluster.start(index)?;
-    cluster.ready().await
+    cluster.wait_until_ready().await
 }
 
 #[test]
@@ -124,43 +124,47 @@ fn command_continues_through_rolling_restarts_and_kills_of_all_nodes() {
 
 #[test]
 fn command_that_ends_while_its_worker_is_away_is_reported_with_its_own_time() {
-    scenario(Plan::nodes(1).with("--slots").with("0"), LIMIT, async |cluster| {
-        let mut worker = started(cluster, "a1", &[]).await?;
-        for (name, signal) in [("stopped", Signal::TERM), ("killed", Signal::KILL)] {
-            let mut counter = Counter::start(cluster, name, 2, &[]).await?;
-            counter.step().await?;
-            worker.signal(signal)?;
-            worker.ended(cluster, SOON).await?;
-            counter.step().await?;
-            eventually("its supervisor ends", SOON, async || {
-                ensure!(procfs::supervisors(&worker.data)?.is_empty());
+    scenario(
+        Plan::nodes(1).with_arg("--slots").with_arg("0"),
+        LIMIT,
+        async |cluster| {
+            let mut worker = started(cluster, "a1", &[]).await?;
+            for (name, signal) in [("stopped", Signal::TERM), ("killed", Signal::KILL)] {
+                let mut counter = Counter::start(cluster, name, 2, &[]).await?;
+                counter.step().await?;
+                worker.signal(signal)?;
+                worker.ended(cluster, SOON).await?;
+                counter.step().await?;
+                eventually("its supervisor ends", SOON, async || {
+                    ensure!(procfs::supervisors(&worker.data)?.is_empty());
+                    Ok(())
+                })
+                .await?;
+                let marker = cluster.enqueue(&["--sample", "ok"]).await?;
+                worker.start(cluster)?;
+                counter.is_complete(cluster).await?;
+                let run = counter.reaches(cluster, "FAILED").await?;
+                let marker = cluster.json(&["runs", &marker.to_string()]).await?;
+                let instant = |value: &Value| tasks::instant_ms(value.as_str().unwrap_or_default());
+                let ended = instant(&run["assigned_at"])? + run["ran_ms"].as_i64().context("no run time")?;
+                ensure!(ended <= instant(&marker[0]["scheduled_at"])?, "{run} {marker}");
+            }
+            let log = worker.log();
+            for line in [
+                "run started",
+                "run continues without this process",
+                "run adopted",
+                "run ended",
+            ] {
+                ensure!(log.contains(line), "no {line:?} in {log}");
+            }
+            eventually("the attempt files are deleted", SOON, async || {
+                ensure!(std::fs::read_dir(worker.data.join("worker/outside"))?.count() == 0);
                 Ok(())
             })
-            .await?;
-            let marker = cluster.enqueue(&["--sample", "ok"]).await?;
-            worker.start(cluster)?;
-            counter.is_complete(cluster).await?;
-            let run = counter.reaches(cluster, "FAILED").await?;
-            let marker = cluster.json(&["runs", &marker.to_string()]).await?;
-            let instant = |value: &Value| tasks::instant_ms(value.as_str().unwrap_or_default());
-            let ended = instant(&run["assigned_at"])? + run["ran_ms"].as_i64().context("no run time")?;
-            ensure!(ended <= instant(&marker[0]["scheduled_at"])?, "{run} {marker}");
-        }
-        let log = worker.log();
-        for line in [
-            "run started",
-            "run continues without this process",
-            "run adopted",
-            "run ended",
-        ] {
-            ensure!(log.contains(line), "no {line:?} in {log}");
-        }
-        eventually("the attempt files are deleted", SOON, async || {
-            ensure!(std::fs::read_dir(worker.data.join("worker/outside"))?.count() == 0);
-            Ok(())
-        })
-        .await
-    });
+            .await
+        },
+    );
 }
 
 #[test]
@@ -188,7 +192,7 @@ fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
 #[test]
 fn lease_of_a_command_is_renewed_while_its_stopping_node_waits_for_other_runs() {
     scenario(
-        Plan::nodes(1).with("--drain-ms").with("60000"),
+        Plan::nodes(1).with_arg("--drain-ms").with_arg("60000"),
         LIMIT,
         async |cluster| {
             let flags = ["--delivery", "at-least-once", "--lease", "30s"];
@@ -299,32 +303,36 @@ fn worker_that_returns_without_its_processes_reports_them_at_once() {
 
 #[test]
 fn main_process_of_a_container_waits_for_its_commands_and_then_ends_them() {
-    scenario(Plan::nodes(1).with("--drain-ms").with("8000"), LIMIT, async |cluster| {
-        stop_node(cluster, 0, Signal::TERM).await?;
-        let mut prefix = vec!["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
-        if !rustix::process::geteuid().is_root() {
-            prefix.push("--map-current-user");
-        }
-        cluster.nodes[0].set_prefix(prefix.into_iter().map(str::to_owned).collect());
-        start_node(cluster, 0).await?;
-        let mut short = Counter::start(cluster, "short", 1, &[]).await?;
-        let long = Counter::start(cluster, "long", 1, &[]).await?;
-        let node = procfs::children(cluster.nodes[0].pid()?)?[0];
-        kill_process(
-            Pid::from_raw(node.try_into()?).context("a pid is positive")?,
-            Signal::TERM,
-        )?;
-        eventually("the node waits", SOON, async || {
-            ensure!(cluster.nodes[0].log()?.contains("runs cannot survive"));
+    scenario(
+        Plan::nodes(1).with_arg("--drain-ms").with_arg("8000"),
+        LIMIT,
+        async |cluster| {
+            stop_node(cluster, 0, Signal::TERM).await?;
+            let mut prefix = vec!["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
+            if !rustix::process::geteuid().is_root() {
+                prefix.push("--map-current-user");
+            }
+            cluster.nodes[0].set_prefix(prefix.into_iter().map(str::to_owned).collect());
+            start_node(cluster, 0).await?;
+            let mut short = Counter::start(cluster, "short", 1, &[]).await?;
+            let long = Counter::start(cluster, "long", 1, &[]).await?;
+            let node = procfs::children(cluster.nodes[0].pid()?)?[0];
+            kill_process(
+                Pid::from_raw(node.try_into()?).context("a pid is positive")?,
+                Signal::TERM,
+            )?;
+            eventually("the node waits", SOON, async || {
+                ensure!(cluster.nodes[0].log()?.contains("runs cannot survive"));
+                Ok(())
+            })
+            .await?;
+            short.step().await?;
+            ensure!(cluster.ended(0, SOON).await?.success());
+            start_node(cluster, 0).await?;
+            short.is_complete(cluster).await?;
+            let run = long.reaches(cluster, "FAILED").await?;
+            ensure!(run["reason"] == "killed: the worker is stopping", "{run}");
             Ok(())
-        })
-        .await?;
-        short.step().await?;
-        ensure!(cluster.ended(0, SOON).await?.success());
-        start_node(cluster, 0).await?;
-        short.is_complete(cluster).await?;
-        let run = long.reaches(cluster, "FAILED").await?;
-        ensure!(run["reason"] == "killed: the worker is stopping", "{run}");
-        Ok(())
-    });
+        },
+    );
 }

@@ -8,7 +8,7 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::ring::default_provider;
-use sched_trust::{ClusterKey, Fingerprint, Trusted};
+use sched_trust::{ClusterKey, Fingerprint, TrustAnchor};
 use std::sync::Arc;
 
 /// 1 July 2020.
@@ -38,7 +38,7 @@ async fn a_company_certifies_the_cluster() {
 
     // Its certificate has expired, which does not matter.
     let (address, _) = serve_one(cluster.tls(), &cluster).await;
-    let trusted = Trusted::Cluster(cluster.key.fingerprint());
+    let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
     Client::default().connect(address, trusted).await.unwrap();
 
     // Clients that know only the company's root accept the nodes too, while its certificates are valid.

@@ -3,7 +3,7 @@
 use crate::support::{Client, Cluster, listen};
 use futures::future::BoxFuture;
 use futures::stream;
-use sched_trust::{Listener, Plain, Trusted, endpoint};
+use sched_trust::{Listener, PlaintextHandler, TrustAnchor, endpoint};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ async fn open(cluster: &Cluster) -> (Listener, SocketAddr, Arc<AtomicBool>) {
     let (socket, is_ready) = (listen().await, Arc::new(AtomicBool::new(true)));
     let address = socket.local_addr().unwrap();
     let ready = is_ready.clone();
-    let plain = Plain::new(&cluster.key, move || match ready.load(Ordering::Relaxed) {
+    let plain = PlaintextHandler::new(&cluster.key, move || match ready.load(Ordering::Relaxed) {
         true => Ok("ready\n".to_owned()),
         false => Err("no leader is known\n".to_owned()),
     });
@@ -121,7 +121,7 @@ async fn grpc_works_with_tls_and_says_so_without() {
     });
     let server = tokio::spawn(Server::builder().add_service(Echo).serve_with_incoming(incoming));
 
-    let trusted = Trusted::Cluster(cluster.key.fingerprint());
+    let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
     let endpoint = endpoint(&address.to_string(), trusted, None, TIMEOUT).unwrap();
     let channel = endpoint.connect_lazy();
     for text in ["one", "two"] {
@@ -184,13 +184,13 @@ async fn half_open(address: SocketAddr) -> Vec<TcpStream> {
 async fn a_crowd_within_the_limit_replaces_nobody() {
     let (cluster, socket) = (Cluster::new(), listen().await);
     let address = socket.local_addr().unwrap();
-    let plain = Plain::new(&cluster.key, || Ok(String::new()));
-    let mut listener = Listener::for_clients(400, socket, cluster.tls(), plain);
+    let plain = PlaintextHandler::new(&cluster.key, || Ok(String::new()));
+    let mut listener = Listener::with_handshake_limit(400, socket, cluster.tls(), plain);
     let first = TcpStream::connect(address).await.unwrap();
     let _crowd = half_open(address).await;
     // All before it are accepted by then.
     assert!(http(address, "GET /livez").await.ends_with("alive\n"));
-    let trusted = Arc::new(Trusted::Cluster(cluster.key.fingerprint()));
+    let trusted = Arc::new(TrustAnchor::Cluster(cluster.key.fingerprint()));
     Client::default().handshake(first, trusted).await.unwrap();
     assert!(listener.accept().await.is_some());
 }
@@ -204,7 +204,7 @@ async fn a_flood_replaces_itself() {
 
     let mut flood = half_open(address).await;
     closed(flood.remove(0)).await;
-    let trusted = Arc::new(Trusted::Cluster(cluster.key.fingerprint()));
+    let trusted = Arc::new(TrustAnchor::Cluster(cluster.key.fingerprint()));
     Client::default().handshake(elsewhere, trusted.clone()).await.unwrap();
     assert!(listener.accept().await.is_some());
     assert!(http(address, "GET /livez").await.ends_with("alive\n"));

@@ -5,7 +5,7 @@ use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, ServerConfig};
-use sched_trust::{CLUSTER_NAME, ClusterKey, NodeCertificate, NodeKey, Peer, ServerTls, Trusted};
+use sched_trust::{CLUSTER_NAME, ClusterKey, NodeCertificate, NodeKey, Peer, ServerTls, TrustAnchor};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub(crate) async fn serve_one(tls: ServerTls, cluster: &Cluster) -> (SocketAddr,
     let address = listener.local_addr().unwrap();
     let served = tokio::spawn(async move {
         let (stream, _) = listener.accept().await?;
-        Ok(Peer::of(&tls.accept(stream).await?, fingerprint))
+        Ok(Peer::from_tls_stream(&tls.accept(stream).await?, fingerprint))
     });
     (address, served)
 }
@@ -98,7 +98,7 @@ impl TimeProvider for Clock {
 }
 
 impl Client {
-    pub(crate) async fn connect(&self, address: SocketAddr, trusted: Trusted) -> io::Result<TlsStream<TcpStream>> {
+    pub(crate) async fn connect(&self, address: SocketAddr, trusted: TrustAnchor) -> io::Result<TlsStream<TcpStream>> {
         self.connect_with(address, Arc::new(trusted)).await
     }
 

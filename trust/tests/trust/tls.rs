@@ -6,7 +6,7 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig};
-use sched_trust::{NodeKey, Peer, Trusted, Untrusted, endpoint};
+use sched_trust::{NodeKey, Peer, TrustAnchor, UntrustedServerError, endpoint};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -24,8 +24,8 @@ async fn clocks_do_not_matter() {
             ..Client::default()
         };
         for trusted in [
-            Trusted::Cluster(cluster.key.fingerprint()),
-            Trusted::Node(cluster.node_key.hash()),
+            TrustAnchor::Cluster(cluster.key.fingerprint()),
+            TrustAnchor::Node(cluster.node_key.hash()),
         ] {
             let (address, served) = serve_one(cluster.tls(), &cluster).await;
             let stream = client.connect(address, trusted).await.unwrap();
@@ -42,15 +42,15 @@ async fn other_servers_are_refused() {
     let (this_key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
     for (trusted, expected) in [
         (
-            Trusted::Cluster(there),
-            Untrusted::Cluster {
+            TrustAnchor::Cluster(there),
+            UntrustedServerError::Cluster {
                 expected: there,
                 found: here,
             },
         ),
         (
-            Trusted::Node(other_key),
-            Untrusted::Node {
+            TrustAnchor::Node(other_key),
+            UntrustedServerError::Node {
                 expected: other_key,
                 found: this_key,
             },
@@ -58,14 +58,14 @@ async fn other_servers_are_refused() {
     ] {
         let (address, served) = serve_one(cluster.tls(), &cluster).await;
         let error = Client::default().connect(address, trusted).await.unwrap_err();
-        assert_eq!(Untrusted::find(&error), Some(&expected));
+        assert_eq!(UntrustedServerError::find_in_error_chain(&error), Some(&expected));
         assert!(served.await.unwrap().is_err(), "the server learns of the refusal");
 
         // The same through tonic, which wraps the error.
         let (address, _) = serve_one(cluster.tls(), &cluster).await;
         let endpoint = endpoint(&address.to_string(), trusted, None, TIMEOUT).unwrap();
         let error = endpoint.connect().await.unwrap_err();
-        assert_eq!(Untrusted::find(&error), Some(&expected));
+        assert_eq!(UntrustedServerError::find_in_error_chain(&error), Some(&expected));
     }
 }
 
@@ -82,7 +82,7 @@ impl ResolvesServerCert for Impostor {
 #[tokio::test]
 async fn a_copied_certificate_is_worth_nothing() {
     let cluster = Cluster::new();
-    let trusted = Trusted::Cluster(cluster.key.fingerprint());
+    let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
     let (address, _) = serve_one(cluster.tls(), &cluster).await;
     let copied = certificates(&Client::default().connect(address, trusted).await.unwrap());
 
@@ -94,7 +94,7 @@ async fn a_copied_certificate_is_worth_nothing() {
         .unwrap()
         .with_no_client_auth();
     let impostor = config.with_cert_resolver(Arc::new(Impostor(Arc::new(CertifiedKey::new(copied, key)))));
-    for trusted in [trusted, Trusted::Node(cluster.node_key.hash())] {
+    for trusted in [trusted, TrustAnchor::Node(cluster.node_key.hash())] {
         let address = serve_foreign(impostor.clone()).await;
         let error = Client::default()
             .connect(address, trusted)
@@ -109,8 +109,8 @@ async fn a_copied_certificate_is_worth_nothing() {
 async fn servers_know_which_node_connects() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
     let joining = NodeKey::generate().unwrap();
-    let itself = joining.certify_itself(9).unwrap();
-    let trusted = Trusted::Cluster(cluster.key.fingerprint());
+    let itself = joining.self_signed_certificate(9).unwrap();
+    let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
     let (key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
     for (certificate, expected) in [
         (None, None),
@@ -155,7 +155,7 @@ async fn older_versions_of_tls_are_refused() {
         .with_protocol_versions(&[&rustls::version::TLS12])
         .unwrap()
         .dangerous();
-    let verifier = Arc::new(Trusted::Cluster(cluster.key.fingerprint()));
+    let verifier = Arc::new(TrustAnchor::Cluster(cluster.key.fingerprint()));
     let config = config.with_custom_certificate_verifier(verifier).with_no_client_auth();
     let stream = TcpStream::connect(address).await.unwrap();
     let name = "sched.internal".try_into().unwrap();
@@ -172,7 +172,7 @@ async fn a_server_that_never_answers_is_given_up() {
     // The system accepts the connection for a process that is stopped.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let trusted = Trusted::Cluster(Cluster::new().key.fingerprint());
+    let trusted = TrustAnchor::Cluster(Cluster::new().key.fingerprint());
     let endpoint = endpoint(&address, trusted, None, Duration::from_millis(100)).unwrap();
     let error = tokio::time::timeout(TIMEOUT, endpoint.connect())
         .await

@@ -9,7 +9,7 @@ use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
-use sched_trust::{Trusted, Untrusted, WebCertificate, WebFiles};
+use sched_trust::{TrustAnchor, UntrustedServerError, WebCertificate, WebFiles};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -69,10 +69,16 @@ async fn a_generated_certificate_is_renewed_in_time() {
         ..Client::default()
     };
     let error = client
-        .connect(address, Trusted::Cluster(cluster.key.fingerprint()))
+        .connect(address, TrustAnchor::Cluster(cluster.key.fingerprint()))
         .await
         .unwrap_err();
-    assert!(matches!(Untrusted::find(&error), Some(Untrusted::NotANode)), "{error}");
+    assert!(
+        matches!(
+            UntrustedServerError::find_in_error_chain(&error),
+            Some(UntrustedServerError::NotANode)
+        ),
+        "{error}"
+    );
 }
 
 fn write(path: &Path, text: &str) {

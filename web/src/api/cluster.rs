@@ -5,11 +5,11 @@ use super::answer::{Page, json, page, with_generation};
 use super::route::{Answer, Content, Input, Namespace, Route, number, route};
 use crate::problem::Problem;
 use sched_core::Reject;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use sched_document::request::{Scope, Time};
 use sched_document::view::{
     CalendarHandle, CalendarSummary, CalendarView, CheckView, Cleared, ClockView, NodeView, SchedulerState,
-    SettingView, SpoolView, StatusView, Switched, WorkerView, day_of, instant,
+    SettingView, SpoolView, StatusView, Switched, WorkerView, format_instant, parse_epoch_day,
 };
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{self, ReplaceMember};
@@ -193,7 +193,7 @@ async fn reset_clock(input: &Input) -> Answer {
     let request = v1::ResetClockRequest { request: None };
     let reply = input.call(request).await?;
     Ok(json(&ClockView {
-        now: instant(reply.now_unix_ms),
+        now: format_instant(reply.now_unix_ms),
     }))
 }
 
@@ -319,13 +319,13 @@ impl Calendar {
         let not_a_date = |text: &str| {
             Reject::invalid(
                 "days",
-                format!("{:?} is not a date, for example 2027-12-24", shortened(text)),
+                format!("{:?} is not a date, for example 2027-12-24", truncate_for_message(text)),
             )
         };
         let days = self
             .days
             .iter()
-            .map(|text| day_of(text).ok_or_else(|| not_a_date(text)));
+            .map(|text| parse_epoch_day(text).ok_or_else(|| not_a_date(text)));
         let intervals = self.intervals.iter().map(|Interval { from, to }| {
             match (from.unix_ms("intervals", scope)?, to.unix_ms("intervals", scope)?) {
                 (from_unix_ms, to_unix_ms) if from_unix_ms < to_unix_ms => Ok(v1::ClosedInterval {

@@ -77,7 +77,7 @@ impl Key {
             Self::Given(key) => Self::Given(format!("{key}/{step}")),
             Self::Made { expires_at, nonce } => Self::Made {
                 expires_at: *expires_at,
-                nonce: nonce.wrapping_add(hash::stable(step.to_string().as_bytes()).into()),
+                nonce: nonce.wrapping_add(hash::stable_hash(step.to_string().as_bytes()).into()),
             },
         }
     }

@@ -26,7 +26,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use route::Route;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use sched_proto::v1::FailureKind;
 use std::sync::Arc;
 
@@ -66,11 +66,11 @@ async fn wrong_method(request: Request) -> Response {
 }
 
 /// Answers a request to a path that does not exist.
-pub fn unknown_path(request: &Request) -> Response {
+pub fn handle_unknown_path(request: &Request) -> Response {
     let path = request.uri().path();
     let detail = format!(
         "{:?} is not a path of this API; GET {PREFIX}/openapi.json describes all of them",
-        shortened(path)
+        truncate_for_message(path)
     );
     Problem::new(FailureKind::NotFound, detail).into_response()
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use sched_core::access::Principal;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
-use sched_core::text::shortened;
+use sched_core::text::truncate_for_message;
 use sched_core::{Reject, Timestamp};
 use sched_document::Document;
 use sched_document::request::Scope;
@@ -326,7 +326,7 @@ fn is_json(kind: &str) -> bool {
 fn wrong_type(kind: &str, expected: &str) -> Problem {
     let problem = format!(
         "{:?} is not accepted; expected {expected}, for example with `curl --json`",
-        shortened(kind)
+        truncate_for_message(kind)
     );
     Problem::malformed("Content-Type", problem).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
 }
@@ -518,13 +518,13 @@ impl Input {
 
     /// Returns the task of the path: digits are an id, everything else is a name.
     pub(super) fn task(&self) -> TaskRef {
-        TaskRef::read(self.part("task"), self.namespace())
+        TaskRef::parse(self.part("task"), self.namespace())
     }
 }
 
 /// Reads a number that is sent as a text.
 pub(super) fn number(name: &str, text: &str) -> Result<u64, Problem> {
-    let problem = || format!("{:?} is not a number, for example 7", shortened(text));
+    let problem = || format!("{:?} is not a number, for example 7", truncate_for_message(text));
     text.parse().map_err(|_| Reject::invalid(name, problem()).into())
 }
 

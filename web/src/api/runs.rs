@@ -8,8 +8,8 @@ use futures::{StreamExt, stream};
 use sched_core::Reject;
 use sched_core::ids::RunId;
 use sched_document::request::{ListRuns, Resolve};
-use sched_document::view::{RunDetails, RunHandle, RunView, run_id};
-use sched_proto::convert::{is_worth_another_try, to_wire};
+use sched_document::view::{RunDetails, RunHandle, RunView, format_run_id};
+use sched_proto::convert::{is_retryable, to_wire};
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::rpc::UnaryRpc;
 use sched_proto::v1::{self, wait_request::Subject};
@@ -169,7 +169,7 @@ async fn on_all<R: UnaryRpc>(
             (
                 run,
                 input
-                    .call(change(Some(input.key.step(run_id(run)).call("")), Some(run)))
+                    .call(change(Some(input.key.step(format_run_id(run)).call("")), Some(run)))
                     .await,
             )
         })
@@ -182,9 +182,9 @@ async fn on_all<R: UnaryRpc>(
         match outcome {
             Ok(_) => result.done += 1,
             // Nothing is lost: the same request under the same key continues.
-            Err(problem) if is_worth_another_try(problem.failure.kind()) => return Err(problem),
+            Err(problem) if is_retryable(problem.failure.kind()) => return Err(problem),
             Err(problem) => result.skipped.push(Skipped {
-                run: run_id(run),
+                run: format_run_id(run),
                 problem: problem.to_value(),
             }),
         }

@@ -2,7 +2,7 @@
 
 use crate::problem::Problem;
 use sched_core::Reject;
-use sched_core::text::{nearest, shortened};
+use sched_core::text::{closest_match, truncate_for_message};
 use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
 use serde::de::DeserializeOwned;
@@ -96,9 +96,9 @@ impl Schema {
 
     fn field(&self, name: &str) -> Result<&Value, Problem> {
         self.fields.get(name).ok_or_else(|| {
-            let name = shortened(name);
+            let name = truncate_for_message(name);
             let names: Vec<&str> = self.fields.keys().map(String::as_str).collect();
-            let detail = match (nearest(&name, &names), names.is_empty()) {
+            let detail = match (closest_match(&name, &names), names.is_empty()) {
                 (Some(meant), _) => format!("unknown parameter {name:?}; did you mean {meant:?}?"),
                 (None, true) => format!("unknown parameter {name:?}; this request has none"),
                 (None, false) => format!("unknown parameter {name:?}; expected {}", names.join(", ")),
@@ -148,7 +148,11 @@ fn typed(field: &Value, text: &str) -> Value {
 fn wrong_value(name: &str, value: &Value, field: &Value) -> Problem {
     Reject::invalid(
         name,
-        format!("{} is not {}", shortened(&value.to_string()), expected(field)),
+        format!(
+            "{} is not {}",
+            truncate_for_message(&value.to_string()),
+            expected(field)
+        ),
     )
     .into()
 }

@@ -14,7 +14,7 @@ use sched_core::task::TaskSpec;
 use sched_core::{Reject, TaskId, Timestamp};
 use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListTasks, Move, Pause, Time};
 use sched_document::view::{
-    Applied, Deleted, Handle, OccurrenceView, RunHandle, TaskDetails, TaskView, occurrences, spec_of,
+    Applied, Deleted, Handle, OccurrenceView, RunHandle, TaskDetails, TaskView, decode_task_spec, occurrences,
 };
 use sched_document::{Context, Document, Explained, Task};
 use sched_proto::convert::to_wire;
@@ -92,7 +92,7 @@ pub(super) fn routes() -> Vec<Route> {
 async fn check_document(input: &Input, document: Document) -> Result<Result<Task, Reject>, Problem> {
     let (zones, now, namespace) = (input.node.zones(), input.now, input.namespace().to_owned());
     input
-        .compute(move || document.task(&Context::remote(&*zones, now, &namespace)))
+        .compute(move || document.to_task(&Context::remote(&*zones, now, &namespace)))
         .await
 }
 
@@ -177,7 +177,7 @@ async fn read(input: &Input, task: &TaskRef) -> Result<v1::GetTaskReply, Problem
 /// Returns a task and its definition.
 async fn definition(input: &Input, task: &TaskRef) -> Result<(v1::Task, TaskSpec), Problem> {
     let task = read(input, task).await?.task.unwrap_or_default();
-    match spec_of(&task) {
+    match decode_task_spec(&task) {
         Some(spec) => Ok((task, spec)),
         None => {
             let problem = format!("task {} has a form that this release does not know", task.id);

@@ -4,7 +4,7 @@ use super::route::Input;
 use crate::problem::Problem;
 use sched_core::Reject;
 use sched_document::request;
-use sched_proto::convert::is_worth_another_try;
+use sched_proto::convert::is_retryable;
 use sched_proto::limits::WAIT_MS_MAX;
 use sched_proto::v1::{WaitRequest, wait_request::Subject};
 use schemars::JsonSchema;
@@ -42,7 +42,7 @@ impl Wait {
             match input.call(request).await {
                 Ok(reply) if reply.ended || left.is_zero() => return Ok(()),
                 Ok(_) => {}
-                Err(problem) if left.is_zero() || !is_worth_another_try(problem.failure.kind()) => return Err(problem),
+                Err(problem) if left.is_zero() || !is_retryable(problem.failure.kind()) => return Err(problem),
                 Err(_) => sleep(ASK_AGAIN.min(left)).await,
             }
         }

@@ -19,8 +19,8 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
-use sched_document::view::run_id;
-use sched_proto::convert::is_worth_another_try;
+use sched_document::view::format_run_id;
+use sched_proto::convert::is_retryable;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1;
 use std::time::Duration;
@@ -297,7 +297,7 @@ impl Action {
     async fn one(&self, visit: &Visit, item: &str) -> Result<String, Problem> {
         loop {
             match self.call(visit, item).await {
-                Err(problem) if is_worth_another_try(problem.failure.kind()) && Instant::now() < self.until => {
+                Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < self.until => {
                     let asked = Duration::from_millis(problem.failure.retry_after_ms);
                     tokio::time::sleep(asked.clamp(BETWEEN_TRIES / 5, BETWEEN_TRIES)).await;
                 }
@@ -323,7 +323,7 @@ impl Action {
                 };
                 let run = scheduler.trigger(call).await?.into_inner().run;
                 return Ok(match run {
-                    Some(run) => format!("Run {} was created.", run_id(run)),
+                    Some(run) => format!("Run {} was created.", format_run_id(run)),
                     None => "It runs when the scheduler is started.".to_owned(),
                 });
             }
@@ -495,7 +495,7 @@ async fn all_runs(visit: &Visit, form: &Fields) -> Result<(Vec<String>, String),
         let is_old = run.ended_at_unix_ms.is_none_or(|at| at <= rendered);
         is_old && (reason.is_empty() || hash_of(run) == reason)
     });
-    let runs = matching.filter_map(|run| run.id.map(run_id)).collect();
+    let runs = matching.filter_map(|run| run.id.map(format_run_id)).collect();
     Ok((runs, reply.cursor))
 }
 

@@ -26,7 +26,7 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; worker-src 
 pub(super) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let all = [STYLE, SCRIPT, ICON].concat();
-        format!("{:016x}", hash::stable(all.as_bytes()))
+        format!("{:016x}", hash::stable_hash(all.as_bytes()))
     });
     &VERSION
 }

@@ -180,7 +180,7 @@ async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
             let problem = format!("has {} tasks; expected one", documents.len());
             return Err(Reject::invalid(DOCUMENT, problem));
         };
-        document.task(&Context::remote(&*zones, now, "default"))
+        document.to_task(&Context::remote(&*zones, now, "default"))
     };
     Ok(compute(&*visit.ui.node, visit.access.principal, read).await??)
 }
@@ -224,7 +224,7 @@ async fn write(
 
 /// Adds the next starts to the page.
 async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Problem> {
-    visit.access.allows(Call::Submit, Some(&task.spec.namespace))?;
+    visit.access.check_call(Call::Submit, Some(&task.spec.namespace))?;
     let (node, now) = (&visit.ui.node, Timestamp::from_millis(visit.clock.now));
     let caller = (visit.access.principal, Transport::new(node, &visit.parts));
     let explained = explain_schedule(&**node, caller, task.spec, now, STARTS).await?;

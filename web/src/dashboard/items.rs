@@ -6,7 +6,7 @@ use super::visit::Visit;
 use sched_core::call::Call;
 use sched_core::schedule::explain;
 use sched_core::task::catch_panic;
-use sched_document::view::{State, run_id, spec_of};
+use sched_document::view::{State, decode_task_spec, format_run_id};
 use sched_proto::v1::{self, Mark, RunState, TaskState, next_run::Next};
 
 /// Class of states that need attention.
@@ -66,7 +66,7 @@ pub(super) fn next_of(visit: &Visit, task: &v1::Task) -> String {
 
 /// Returns the schedule of a task in words.
 pub(super) fn schedule_of(visit: &Visit, task: &v1::Task) -> String {
-    let Some(spec) = spec_of(task) else {
+    let Some(spec) = decode_task_spec(task) else {
         return String::new();
     };
     let text = spec.schedule.to_string();
@@ -161,7 +161,7 @@ pub(super) fn late(run: &v1::Run) -> String {
 impl RunRow {
     pub(super) fn new(visit: &Visit, run: &v1::Run) -> Self {
         let id = run.id.unwrap_or_default();
-        let (text, state) = (run_id(id), run.state());
+        let (text, state) = (format_run_id(id), run.state());
         let (action, label) = match state {
             RunState::Failed | RunState::Terminated => ("retry", "Retry"),
             RunState::Pending | RunState::Assigned | RunState::Running if !run.cancelling => ("cancel", "Cancel…"),

@@ -8,7 +8,7 @@ use super::visit::{Content, Visit};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::{is_too_long, run_id};
+use sched_document::view::{format_run_id, is_too_long};
 use sched_proto::v1::{self, RunState, TaskOrder};
 
 /// Rows of each section. The heading links to the rest.
@@ -179,7 +179,7 @@ pub(super) async fn tasks(visit: &Visit, order: TaskOrder) -> Result<Vec<v1::Tas
 fn of_failing(visit: &Visit, tasks: &[v1::Task], all: u64) -> Table {
     let row = |task: &v1::Task| {
         let failed = task.last_failure.as_ref();
-        let run = failed.and_then(|run| run.id).map(run_id);
+        let run = failed.and_then(|run| run.id).map(format_run_id);
         // A lost run is resolved instead.
         let has_pick = failed.is_some_and(|run| run.state() != RunState::Lost) && visit.may(Call::Retry);
         let why = failed.map_or("its start was missed", |run| run.reason.as_str());
@@ -287,7 +287,7 @@ fn of_long(visit: &Visit, running: Vec<v1::Run>) -> Table {
     long.truncate(ROWS_MAX as usize);
     let row = |(ran, usual, run): (u64, u64, v1::Run)| {
         let id = run.id.unwrap_or_default();
-        let text = run_id(id);
+        let text = format_run_id(id);
         let cancel = button(visit.may(Call::Cancel), &format!("cancel {text}"), "Cancel…", "");
         Row {
             task: id.task,

@@ -9,7 +9,7 @@ use super::visit::{Content, Visit};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::{State, run_id};
+use sched_document::view::{State, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
 
@@ -99,8 +99,8 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
         .map(|success| differences(visit, &run, success))
         .unwrap_or_default();
     let result = String::from_utf8_lossy(&reply.result).into_owned();
-    let file = format!("{}runs/{}/output", visit.up, run_id(id));
-    let text = run_id(id);
+    let file = format!("{}runs/{}/output", visit.up, format_run_id(id));
+    let text = format_run_id(id);
     let page = Page {
         up: visit.up.clone(),
         task: id.task,
@@ -144,7 +144,7 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
 }
 
 fn run_link(visit: &Visit, run: v1::RunId) -> String {
-    let run = run_id(run);
+    let run = format_run_id(run);
     link(&format!("{}runs/{run}", visit.up), &run)
 }
 

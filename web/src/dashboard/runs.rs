@@ -12,7 +12,7 @@ use sched_core::call::Call;
 use sched_core::hash;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::parse_duration;
-use sched_document::instant;
+use sched_document::parse_instant;
 use sched_document::view::State;
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
@@ -83,7 +83,7 @@ pub(super) fn instant_of(field: &str, text: &str, clock: &Clock) -> Result<Optio
     if let Ok(ago) = parse_duration(text) {
         return Ok(Some(clock.now.saturating_sub(i64::try_from(ago).unwrap_or(i64::MAX))));
     }
-    match instant(text, Some(&clock.zone)) {
+    match parse_instant(text, Some(&clock.zone)) {
         Ok(at) => Ok(Some(at.as_millis())),
         Err(problem) => Err(Problem::malformed(
             field,
@@ -110,7 +110,7 @@ pub(super) fn request(fields: &Fields, clock: &Clock) -> Result<v1::ListRunsRequ
     };
     let task = fields.get("task");
     let namespace = search.namespace.as_deref().unwrap_or_default();
-    let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::read(task, namespace)));
+    let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
     Ok(v1::ListRunsRequest {
         // Runs in progress matter however old they are.
         since_unix_ms: instant_of("since", since(fields, state), clock)?,
@@ -160,7 +160,7 @@ fn general(text: &str) -> String {
 /// Returns the name of a group in links and forms.
 pub(super) fn hash_of(run: &v1::Run) -> String {
     let text = format!("{} {}", run.state, reason_of(run));
-    format!("{:016x}", hash::stable(text.as_bytes()))
+    format!("{:016x}", hash::stable_hash(text.as_bytes()))
 }
 
 pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {

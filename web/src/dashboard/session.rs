@@ -22,7 +22,7 @@ use axum::response::{IntoResponse, Response};
 use data_encoding::HEXLOWER;
 use ring::hmac;
 use sched_core::hash;
-use sched_proto::convert::is_worth_another_try;
+use sched_proto::convert::is_retryable;
 use sched_proto::rpc::Stub;
 use sched_proto::v1::{CallerKey, FailureKind, LoginRequest, LogoutRequest, RequestKey, request_key};
 use sched_trust::{Secret, Token};
@@ -125,7 +125,7 @@ impl FormKey {
 
     /// Returns the request key of one step. The same step of the same form is carried out once.
     pub(super) fn step(&self, step: &str) -> Option<RequestKey> {
-        request_key_of(format!("form-{}-{:016x}", self.key, hash::stable(step.as_bytes())))
+        request_key_of(format!("form-{}-{:016x}", self.key, hash::stable_hash(step.as_bytes())))
     }
 }
 
@@ -219,7 +219,7 @@ async fn until_known<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -
     let mut tries = 1;
     loop {
         match call().await.map_err(Problem::from) {
-            Err(problem) if is_worth_another_try(problem.failure.kind()) && tries < TRIES => {
+            Err(problem) if is_retryable(problem.failure.kind()) && tries < TRIES => {
                 tries += 1;
                 tokio::time::sleep(BETWEEN_TRIES).await;
             }

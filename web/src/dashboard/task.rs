@@ -10,7 +10,7 @@ use sched_core::Timestamp;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
 use sched_core::task::{catch_panic, compile_schedule};
-use sched_document::view::{State, run_id, spec_of};
+use sched_document::view::{State, decode_task_spec, format_run_id};
 use sched_document::{Document, yaml};
 use sched_proto::convert::to_wire;
 use sched_proto::v1::explain_request::Subject;
@@ -64,7 +64,7 @@ struct Line {
 
 /// Reads a task that is given by its id or its name. The link can name the namespace.
 pub(super) fn task_ref(visit: &Visit, task: &str) -> v1::TaskRef {
-    to_wire::task_ref(&TaskRef::read(task, visit.query.get("namespace")))
+    to_wire::task_ref(&TaskRef::parse(task, visit.query.get("namespace")))
 }
 
 pub(super) async fn show(visit: &Visit, task: &str) -> Result<Content, Problem> {
@@ -124,8 +124,9 @@ fn created(clock: &Clock, task: &v1::Task) -> String {
 /// Returns the document that describes a task, as YAML.
 pub(super) fn definition(task: &v1::Task) -> Result<String, Problem> {
     let unknown = |why: String| Problem::new(v1::FailureKind::Unsupported, why);
-    let spec = spec_of(task).ok_or_else(|| unknown("This release does not know this form of task.".to_owned()))?;
-    yaml::to_string(&Document::of(&spec)).map_err(|error| unknown(error.to_string()))
+    let spec =
+        decode_task_spec(task).ok_or_else(|| unknown("This release does not know this form of task.".to_owned()))?;
+    yaml::to_string(&Document::from_spec(&spec)).map_err(|error| unknown(error.to_string()))
 }
 
 /// Explains a task or run, with times in the viewer's zone.
@@ -182,7 +183,7 @@ async fn ahead(visit: &Visit, task: &v1::Task) -> Result<Vec<i64>, Problem> {
 /// Returns the effect of the next clock changes on the schedule.
 fn clock_changes(visit: &Visit, task: &v1::Task) -> Vec<String> {
     let changes = || {
-        let spec = spec_of(task)?;
+        let spec = decode_task_spec(task)?;
         let zone = spec.time_zone().unwrap_or("UTC");
         let recurrence = compile_schedule(&spec, &*visit.ui.node.zones()).ok()?;
         let now = Timestamp::from_millis(visit.clock.now);
@@ -202,7 +203,7 @@ fn marks(
     let clock = &visit.clock;
     let mut marks: Vec<(i64, Occurrence)> = Vec::with_capacity(runs.len() + AHEAD_MAX);
     for run in runs {
-        let id = run_id(run.id.unwrap_or_default());
+        let id = format_run_id(run.id.unwrap_or_default());
         let ms = ran_ms(visit, run).unwrap_or(0);
         let state = State(run.state()).to_string();
         let class = match run.state() {
@@ -307,7 +308,7 @@ fn of_ledger(visit: &Visit, task: u64, line: v1::LedgerLine) -> Option<Line> {
         }
         Fact::DrainFailed(fact) => ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, fact.reason),
         Fact::StaleReport(fact) => {
-            let run = fact.run.map(run_id).unwrap_or_default();
+            let run = fact.run.map(format_run_id).unwrap_or_default();
             let reason = format!(
                 "{} reported {run} late: {}. It may have overlapped the next attempt",
                 fact.worker, fact.verdict
@@ -315,7 +316,7 @@ fn of_ledger(visit: &Visit, task: u64, line: v1::LedgerLine) -> Option<Line> {
             ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, reason)
         }
         Fact::Resolved(fact) => {
-            let run = fact.run.map(run_id).unwrap_or_default();
+            let run = fact.run.map(format_run_id).unwrap_or_default();
             let reason = format!("{} resolved {run} as {}", fact.principal, fact.resolution);
             ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, reason)
         }

@@ -1,7 +1,7 @@
 //! The output of runs as HTML: each line with its place, which is a link, and the terminal's colours as classes. All else is plain text.
 
 use super::format::escape;
-use sched_core::text::is_harmless;
+use sched_core::text::is_safe_to_display;
 use std::fmt::Write as _;
 
 /// Longest escape sequence that is recognized. What is longer is shown as text.
@@ -57,7 +57,7 @@ impl Painter {
         // Programs that draw a progress bar return to the beginning of the line.
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let shown = |c: char| {
-            if c == '\n' || c == '\t' || is_harmless(c) {
+            if c == '\n' || c == '\t' || is_safe_to_display(c) {
                 c
             } else {
                 '\u{fffd}'

@@ -9,7 +9,7 @@ use super::visit::{Content, Visit};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::instant;
+use sched_document::parse_instant;
 use sched_proto::v1;
 use std::collections::BTreeMap;
 
@@ -182,7 +182,7 @@ fn night(clock: &Clock) -> (i64, i64) {
             .local(unix_ms)
             .map(|at| at.strftime("%Y-%m-%d").to_string())
             .unwrap_or_default();
-        instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
+        parse_instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
     };
     let morning = at(clock.now, "08:00");
     if clock.now < morning {

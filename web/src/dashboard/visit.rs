@@ -15,7 +15,7 @@ use axum::response::Response;
 use jiff::tz::TimeZone;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_proto::metadata::{UNCONFIRMED, set_here};
+use sched_proto::metadata::{UNCONFIRMED_READ, set_local_read};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{FailureKind, StatusReply, StatusRequest};
 use std::time::Duration;
@@ -162,8 +162,8 @@ impl Visit {
         let mut request = tonic::Request::new(message);
         request
             .metadata_mut()
-            .insert(UNCONFIRMED, MetadataValue::from_static("1"));
-        set_here(request.metadata_mut());
+            .insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
+        set_local_read(request.metadata_mut());
         request
     }
 
@@ -197,7 +197,7 @@ impl Visit {
 
     /// Whether the caller's role and namespaces allow a call.
     pub(super) fn may(&self, call: Call) -> bool {
-        self.access.allows(call, None).is_ok()
+        self.access.check_call(call, None).is_ok()
     }
 
     /// Returns the key of a page's content, apart from the state: viewers with the same rights see the same content.

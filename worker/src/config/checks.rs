@@ -1,7 +1,7 @@
 //! Reading and checking of settings, shared by nodes and workers.
 
 use sched_core::limits::{LABELS_MAX, NAME_BYTES_MAX, NOTIFY_URL_BYTES_MAX};
-use sched_core::text::{is_http_url, nearest};
+use sched_core::text::{closest_match, is_http_url};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ pub fn read_toml<T: DeserializeOwned + clap::Args>(path: &Path) -> Result<T, Con
         let problem = match alone.try_into::<T>() {
             Err(e) => e.message().to_owned(),
             Ok(_) if known.contains(&key.as_str()) => continue,
-            Ok(_) => match nearest(key, &known) {
+            Ok(_) => match closest_match(key, &known) {
                 Some(meant) => format!("there is no such setting; did you mean {meant}?"),
                 None => "there is no such setting".to_owned(),
             },
@@ -97,7 +97,7 @@ fn line_of(text: &str, key: &str) -> usize {
 }
 
 /// Returns the error for a value that cannot be used.
-pub fn bad(setting: &'static str, value: &dyn ToString, problem: impl Into<String>) -> ConfigError {
+pub fn invalid_setting(setting: &'static str, value: &dyn ToString, problem: impl Into<String>) -> ConfigError {
     ConfigError::Bad {
         setting,
         value: value.to_string(),
@@ -112,7 +112,7 @@ pub const ADDRESS_BYTES_MAX: usize = 260;
 ///
 /// # Errors
 /// It is not `host:port`.
-pub fn member_address(setting: &'static str, value: String) -> Result<String, ConfigError> {
+pub fn check_member_address(setting: &'static str, value: String) -> Result<String, ConfigError> {
     let value = value.trim().to_owned();
     let fine = value.len() <= ADDRESS_BYTES_MAX
         && value.rsplit_once(':').is_some_and(|(host, port)| {
@@ -124,7 +124,7 @@ pub fn member_address(setting: &'static str, value: String) -> Result<String, Co
     if fine {
         Ok(value)
     } else {
-        Err(bad(
+        Err(invalid_setting(
             setting,
             &value,
             "expected host:port, for example node1.example.org:7500",
@@ -136,34 +136,34 @@ pub fn member_address(setting: &'static str, value: String) -> Result<String, Co
 ///
 /// # Errors
 /// It is not an http or https address.
-pub fn web_address(setting: &'static str, value: Option<String>) -> Result<String, ConfigError> {
+pub fn check_http_url(setting: &'static str, value: Option<String>) -> Result<String, ConfigError> {
     let value = value.unwrap_or_default().trim().to_owned();
     if value.is_empty() || value.len() <= NOTIFY_URL_BYTES_MAX && is_http_url(&value) {
         return Ok(value);
     }
     let expected = "expected an http or https address, for example http://127.0.0.1:4318";
-    Err(bad(setting, &value, expected))
+    Err(invalid_setting(setting, &value, expected))
 }
 
 /// Checks a list of addresses. Empty ones are ignored, because a variable can be set but empty.
 ///
 /// # Errors
 /// One is invalid or listed twice, or there are too many.
-pub fn members(setting: &'static str, values: Option<Vec<String>>) -> Result<Vec<String>, ConfigError> {
+pub fn check_member_addresses(setting: &'static str, values: Option<Vec<String>>) -> Result<Vec<String>, ConfigError> {
     let mut found: Vec<String> = Vec::new();
     for value in values
         .unwrap_or_default()
         .into_iter()
         .filter(|value| !value.trim().is_empty())
     {
-        let value = member_address(setting, value)?;
+        let value = check_member_address(setting, value)?;
         if found.contains(&value) {
-            return Err(bad(setting, &value, "is listed twice"));
+            return Err(invalid_setting(setting, &value, "is listed twice"));
         }
         found.push(value);
     }
     if found.len() > 9 {
-        return Err(bad(
+        return Err(invalid_setting(
             setting,
             &found.len(),
             "members are too many; three or five vote well, nine are the limit",
@@ -178,7 +178,7 @@ pub fn members(setting: &'static str, values: Option<Vec<String>>) -> Result<Vec
 /// It is too long or has control characters.
 pub fn check_name(value: &str) -> Result<(), ConfigError> {
     if value.len() > NAME_BYTES_MAX || value.chars().any(char::is_control) {
-        return Err(bad(
+        return Err(invalid_setting(
             "name",
             &value,
             format!("must have at most {NAME_BYTES_MAX} bytes and no control characters"),
@@ -191,22 +191,22 @@ pub fn check_name(value: &str) -> Result<(), ConfigError> {
 ///
 /// # Errors
 /// One is invalid or given twice, or there are too many.
-pub fn labels(values: Vec<String>) -> Result<BTreeMap<String, String>, ConfigError> {
+pub fn parse_labels(values: Vec<String>) -> Result<BTreeMap<String, String>, ConfigError> {
     let mut found = BTreeMap::new();
     for value in values.into_iter().filter(|value| !value.is_empty()) {
         let Some((key, label)) = value.split_once('=').filter(|(key, _)| !key.is_empty()) else {
-            return Err(bad("labels", &value, "expected key=value"));
+            return Err(invalid_setting("labels", &value, "expected key=value"));
         };
         if key.len() > NAME_BYTES_MAX || label.len() > NAME_BYTES_MAX || value.chars().any(char::is_control) {
             let problem = format!("key and value have at most {NAME_BYTES_MAX} bytes each and no control characters");
-            return Err(bad("labels", &value, problem));
+            return Err(invalid_setting("labels", &value, problem));
         }
         if found.insert(key.to_owned(), label.to_owned()).is_some() {
-            return Err(bad("labels", &value, "the key is given twice"));
+            return Err(invalid_setting("labels", &value, "the key is given twice"));
         }
     }
     if found.len() > LABELS_MAX {
-        return Err(bad(
+        return Err(invalid_setting(
             "labels",
             &found.len(),
             format!("labels are too many; the limit is {LABELS_MAX}"),
@@ -219,11 +219,11 @@ pub fn labels(values: Vec<String>) -> Result<BTreeMap<String, String>, ConfigErr
 ///
 /// # Errors
 /// The value is larger.
-pub fn at_most(setting: &'static str, value: u32, most: u32) -> Result<u32, ConfigError> {
+pub fn check_at_most(setting: &'static str, value: u32, most: u32) -> Result<u32, ConfigError> {
     if value <= most {
         Ok(value)
     } else {
-        Err(bad(setting, &value, format!("must be at most {most}")))
+        Err(invalid_setting(setting, &value, format!("must be at most {most}")))
     }
 }
 
@@ -231,11 +231,11 @@ pub fn at_most(setting: &'static str, value: u32, most: u32) -> Result<u32, Conf
 ///
 /// # Errors
 /// It is 0.
-pub fn at_least_1(setting: &'static str, value: u32) -> Result<u32, ConfigError> {
+pub fn check_nonzero(setting: &'static str, value: u32) -> Result<u32, ConfigError> {
     if value >= 1 {
         Ok(value)
     } else {
-        Err(bad(setting, &value, "must be at least 1"))
+        Err(invalid_setting(setting, &value, "must be at least 1"))
     }
 }
 
@@ -243,10 +243,10 @@ pub fn at_least_1(setting: &'static str, value: u32) -> Result<u32, ConfigError>
 ///
 /// # Errors
 /// It is not a list of levels and targets.
-pub fn log_filter(value: String) -> Result<String, ConfigError> {
+pub fn check_log_filter(value: String) -> Result<String, ConfigError> {
     match value.parse::<tracing_subscriber::filter::Targets>() {
         Ok(_) => Ok(value),
-        Err(e) => Err(bad(
+        Err(e) => Err(invalid_setting(
             "log",
             &value,
             format!("{e}; expected for example info or schednode=debug,sched_raft=info"),

@@ -1,6 +1,6 @@
 //! Settings of tasks, mail, traces and logs, which nodes and stand-alone workers have in common.
 
-use super::{ConfigError, LogFormat, bad};
+use super::{ConfigError, LogFormat, invalid_setting};
 use crate::executors::SmtpTls;
 use crate::supervisor::Containment;
 use serde::Deserialize;
@@ -120,7 +120,7 @@ impl CommonSettings {
     pub fn drain_ms(&self) -> Result<u64, ConfigError> {
         match self.drain_ms.unwrap_or(DRAIN_MS_DEFAULT) {
             ms @ ..=DRAIN_MS_MAX => Ok(ms),
-            ms => Err(bad(
+            ms => Err(invalid_setting(
                 "drain_ms",
                 &ms,
                 format!("must be at most {DRAIN_MS_MAX}, which is a day"),

@@ -1,7 +1,7 @@
 //! The settings of mail: a relay, how to log in to it, and a default sender.
 
 use super::CommonSettings;
-use super::checks::{ConfigError, bad, member_address};
+use super::checks::{ConfigError, check_member_address, invalid_setting};
 use crate::executors::{MAIL_TIMEOUT_DEFAULT, MailOptions, Relay, SmtpTls, certificates};
 use sched_core::text::is_mail_address;
 use sched_trust::is_loopback;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// Checked mail settings. Those that are not set are empty.
 #[derive(Clone, PartialEq, Serialize, Debug, Default)]
-pub struct Mail {
+pub struct MailConfig {
     /// Mail server, `host:port`.
     #[serde(rename = "smtp_relay")]
     pub relay: String,
@@ -32,7 +32,7 @@ pub struct Mail {
     pub from: String,
 }
 
-impl Mail {
+impl MailConfig {
     /// Checks the settings of mail.
     ///
     /// # Errors
@@ -49,12 +49,12 @@ impl Mail {
         if mail.relay.is_empty() {
             mail.needs_a_relay()?;
         } else {
-            member_address("smtp_relay", mail.relay.clone())?;
+            check_member_address("smtp_relay", mail.relay.clone())?;
             mail.check_login()?;
             mail.check_ca()?;
         }
         if !mail.from.is_empty() && !is_mail_address(&mail.from) {
-            return Err(bad(
+            return Err(invalid_setting(
                 "smtp_from",
                 &mail.from,
                 "expected a plain address, for example sched@example.org",
@@ -92,13 +92,17 @@ impl Mail {
     fn needs_a_relay(&self) -> Result<(), ConfigError> {
         let problem = "means something only together with smtp_relay, for example mail.example.org:587";
         if !self.user.is_empty() {
-            return Err(bad("smtp_user", &self.user, problem));
+            return Err(invalid_setting("smtp_user", &self.user, problem));
         }
         if !self.password_file.as_os_str().is_empty() {
-            return Err(bad("smtp_password_file", &self.password_file.display(), problem));
+            return Err(invalid_setting(
+                "smtp_password_file",
+                &self.password_file.display(),
+                problem,
+            ));
         }
         if !self.ca.as_os_str().is_empty() {
-            return Err(bad("smtp_ca", &self.ca.display(), problem));
+            return Err(invalid_setting("smtp_ca", &self.ca.display(), problem));
         }
         Ok(())
     }
@@ -110,12 +114,12 @@ impl Mail {
         }
         if self.tls == SmtpTls::None {
             let problem = "means something only with smtp_tls, starttls or tls";
-            return Err(bad("smtp_ca", &file.display(), problem));
+            return Err(invalid_setting("smtp_ca", &file.display(), problem));
         }
         readable("smtp_ca", file)?;
         certificates(file)
             .map(drop)
-            .map_err(|e| bad("smtp_ca", &file.display(), e))
+            .map_err(|e| invalid_setting("smtp_ca", &file.display(), e))
     }
 
     fn check_login(&self) -> Result<(), ConfigError> {
@@ -125,16 +129,16 @@ impl Mail {
             (false, false) => {}
             (false, true) => {
                 let problem = "needs smtp_password_file, a file that holds the password and nothing else";
-                return Err(bad("smtp_user", &self.user, problem));
+                return Err(invalid_setting("smtp_user", &self.user, problem));
             }
             (true, false) => {
                 let problem = "needs smtp_user, the name that the password belongs to";
-                return Err(bad("smtp_password_file", &file.display(), problem));
+                return Err(invalid_setting("smtp_password_file", &file.display(), problem));
             }
         }
         if self.tls == SmtpTls::None && !is_loopback(&self.relay) {
             let problem = "would send the password of smtp_user in the clear; expected starttls or tls for a relay on another machine";
-            return Err(bad("smtp_tls", &"none", problem));
+            return Err(invalid_setting("smtp_tls", &"none", problem));
         }
         readable("smtp_password_file", file)
     }
@@ -143,8 +147,8 @@ impl Mail {
 fn readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
     match std::fs::File::open(file).and_then(|file| file.metadata()) {
         Ok(meta) if meta.is_file() => Ok(()),
-        Ok(_) => Err(bad(field, &file.display(), "is no file")),
-        Err(e) => Err(bad(
+        Ok(_) => Err(invalid_setting(field, &file.display(), "is no file")),
+        Err(e) => Err(invalid_setting(
             field,
             &file.display(),
             format!("{e}; expected a file that this process can read"),

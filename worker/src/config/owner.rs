@@ -1,7 +1,7 @@
 //! Rules of a worker's owner for the tasks that run there.
 
 use super::CommonSettings;
-use super::checks::{ConfigError, bad};
+use super::checks::{ConfigError, invalid_setting};
 use sched_core::access::AllowList;
 use sched_core::session::ANY_QUEUE;
 use sched_proto::action::{
@@ -39,7 +39,7 @@ pub enum EngineChoice {
 }
 
 impl EngineChoice {
-    fn read(text: &str) -> Result<Self, ConfigError> {
+    fn parse(text: &str) -> Result<Self, ConfigError> {
         let path = text.strip_prefix("unix://").unwrap_or(text);
         match text {
             NONE => Ok(Self::None),
@@ -47,7 +47,7 @@ impl EngineChoice {
             _ if path.starts_with('/') => Ok(Self::Socket(path.into())),
             _ => {
                 let problem = "expected auto, none, or the path of a socket, for example /var/run/docker.sock";
-                Err(bad("containers", &text, problem))
+                Err(invalid_setting("containers", &text, problem))
             }
         }
     }
@@ -116,7 +116,7 @@ impl OwnerRules {
         let task_user = task_user.unwrap_or_else(|| TASK_USER_DEFAULT.to_owned());
         if matches!(task_user.as_str(), "root" | "0") {
             let problem = "commands never run as root; expected another user, for example nobody";
-            return Err(bad("task_user", &task_user, problem));
+            return Err(invalid_setting("task_user", &task_user, problem));
         }
         let allow_actions = allow_list(settings.allow_actions);
         known("allow_actions", "an action", &allow_actions, &ACTIONS)?;
@@ -127,7 +127,7 @@ impl OwnerRules {
         let container_paths = settings.container_paths.map(|names| allow_list(Some(names)));
         let mut paths = container_paths.iter().filter_map(AllowList::names).flatten();
         if let Some(path) = paths.find(|path| !path.starts_with('/')) {
-            return Err(bad(
+            return Err(invalid_setting(
                 "container_paths",
                 path,
                 "is not an absolute path; expected for example /srv/backup:ro",
@@ -135,7 +135,7 @@ impl OwnerRules {
         }
         let containers = settings.containers.filter(|text| !text.is_empty());
         Ok(Self {
-            containers: containers.as_deref().map(EngineChoice::read).transpose()?,
+            containers: containers.as_deref().map(EngineChoice::parse).transpose()?,
             container_paths,
             container_privileges,
             kubernetes: settings.kubernetes.map(|names| allow_list(Some(names))),
@@ -151,7 +151,7 @@ impl OwnerRules {
     pub(crate) fn in_cluster(mut self, is_own: bool) -> Self {
         let (engine, names) = match is_own {
             true => (EngineChoice::Auto, AllowList::ANY),
-            false => (EngineChoice::None, AllowList::of::<String>([])),
+            false => (EngineChoice::None, AllowList::from_names::<String>([])),
         };
         self.containers.get_or_insert(engine);
         for list in [
@@ -203,7 +203,7 @@ impl OwnerRules {
     }
 
     fn check_container(&self, container: &ContainerAction) -> Result<(), String> {
-        let none = AllowList::of::<String>([]);
+        let none = AllowList::from_names::<String>([]);
         let paths = self.container_paths.as_ref().unwrap_or(&none);
         let is_allowed = |volume: &&Volume| {
             !volume.is_path()
@@ -257,7 +257,7 @@ fn known(setting: &'static str, what: &str, list: &AllowList, known: &[&str]) ->
         None => Ok(()),
         Some(unknown) => {
             let problem = format!("is not {what}; expected {}, {ANY} or {NONE}", known.join(", "));
-            Err(bad(setting, unknown, problem))
+            Err(invalid_setting(setting, unknown, problem))
         }
     }
 }
@@ -270,8 +270,8 @@ fn allow_list(names: Option<Vec<String>>) -> AllowList {
     match names.as_slice() {
         [] => AllowList::ANY,
         [only] if only == ANY => AllowList::ANY,
-        [only] if only == NONE => AllowList::of::<String>([]),
-        _ => AllowList::of(names),
+        [only] if only == NONE => AllowList::from_names::<String>([]),
+        _ => AllowList::from_names(names),
     }
 }
 

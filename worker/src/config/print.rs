@@ -33,7 +33,7 @@ pub fn labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S) -> Result
 }
 
 /// Returns a configuration as TOML that can be used as a file, each setting below the documentation of its argument.
-pub fn toml_of(command: &clap::Command, config: &impl Serialize) -> String {
+pub fn to_documented_toml(command: &clap::Command, config: &impl Serialize) -> String {
     let values = toml::Table::try_from(config).unwrap_or_default();
     let mut text = String::from("# A flag wins over the environment, the environment over the file.\n");
     for arg in command.get_arguments() {
@@ -57,7 +57,7 @@ pub fn toml_of(command: &clap::Command, config: &impl Serialize) -> String {
 }
 
 /// Returns the variables with our prefix that match no argument of a command.
-pub fn unknown_of(command: &clap::Command, names: impl Iterator<Item = String>) -> Vec<String> {
+pub fn find_unknown_variables(command: &clap::Command, names: impl Iterator<Item = String>) -> Vec<String> {
     let known: Vec<String> = command
         .get_arguments()
         .filter_map(|arg| arg.get_env())

@@ -49,7 +49,7 @@ impl Rulesets {
         {
             return Ok(rules.clone());
         }
-        let rules = Arc::new(Ruleset::hiding(&state.hidden, shown)?);
+        let rules = Arc::new(Ruleset::with_hidden_paths(&state.hidden, shown)?);
         if kept.len() >= KEPT_MAX {
             kept.clear();
         }

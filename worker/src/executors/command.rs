@@ -7,7 +7,7 @@ use crate::confinement::{Confinement, Place};
 use crate::detached::{Outside, Record, Started};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, Urgency};
-use crate::supervisor::{Birth, End, Ended, Next, Supervised, Supervision, cause, order};
+use crate::supervisor::{End, Ended, Next, PreExec, Supervised, Supervision, cause, order};
 use crate::wire::Job;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -15,7 +15,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::process::Signal;
 use sched_core::run::Verdict;
 use sched_proto::action::{Action, CommandAction, ProcessLimits};
-use sched_supervisor::{AttemptFile, Order, View, pre_exec};
+use sched_supervisor::{AttemptFile, MountView, Order, pre_exec};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fs::File;
@@ -144,7 +144,13 @@ impl CommandExecutor {
     }
 
     /// Judges the end of a process that was to start in this folder and view.
-    fn outcome(&self, job: &Job, action: &CommandAction, ended: Ended, (dir, view): (&Path, Option<&View>)) -> Outcome {
+    fn outcome(
+        &self,
+        job: &Job,
+        action: &CommandAction,
+        ended: Ended,
+        (dir, view): (&Path, Option<&MountView>),
+    ) -> Outcome {
         let (program, path) = (action.argv.first().map_or("", String::as_str), &self.surroundings.path);
         match (ended.end, ended.why) {
             (End::Detached, _) => Outcome::detached(),
@@ -174,7 +180,7 @@ impl CommandExecutor {
         &self,
         supervision: &Supervision,
         job: &Job,
-        birth: impl Fn() -> io::Result<(Birth, pipe::Receiver)>,
+        birth: impl Fn() -> io::Result<(PreExec, pipe::Receiver)>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> io::Result<Option<Ended>> {
@@ -183,7 +189,7 @@ impl CommandExecutor {
         loop {
             let leave = tokio::select! {
                 biased;
-                () = stop.reached(Urgency::Terminate) => return Ok(None),
+                () = stop.wait_for_urgency(Urgency::Terminate) => return Ok(None),
                 leave = supervision.leave() => leave,
             };
             let (birth, pipe) = birth()?;
@@ -240,12 +246,12 @@ impl CommandExecutor {
         action: &CommandAction,
         place: Place,
         input: &[u8],
-    ) -> io::Result<(Birth, pipe::Receiver)> {
+    ) -> io::Result<(PreExec, pipe::Receiver)> {
         if action.argv.is_empty() {
             return Err(io::Error::new(ErrorKind::InvalidInput, "no program is named"));
         }
         let (reader, writer) = io::pipe()?;
-        let birth = Birth {
+        let birth = PreExec {
             argv: action.argv.clone(),
             env: self.environment(job, &place).map_err(io::Error::other)?,
             dirs: place.dirs,
@@ -310,7 +316,7 @@ fn input_file(bytes: &[u8]) -> io::Result<File> {
 
 /// Runs a process without a supervisor.
 async fn run_grouped(
-    birth: impl Fn() -> io::Result<(Birth, pipe::Receiver)>,
+    birth: impl Fn() -> io::Result<(PreExec, pipe::Receiver)>,
     stop: &mut StopSignal,
     output: &mut OutputWriter,
 ) -> io::Result<Ended> {
@@ -321,7 +327,7 @@ async fn run_grouped(
     loop {
         tokio::select! {
             () = process.ended() => break,
-            () = stop.exceeded(told) => {
+            () = stop.wait_for_urgency_above(told) => {
                 if let Order::Terminate(cause) | Order::Kill(cause) = order(stop, &mut told) {
                     why = Some(cause);
                 }
@@ -337,15 +343,15 @@ async fn run_grouped(
     Ok(Ended { end, why })
 }
 
-fn grouped(birth: Birth) -> io::Result<Grouped> {
+fn grouped(birth: PreExec) -> io::Result<Grouped> {
     let errors = birth.output.try_clone()?;
     let (program, args) = birth.argv.split_first().ok_or(ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
     command.args(args).env_clear().envs(birth.env);
     let input = birth.stdin.map_or_else(Stdio::null, Stdio::from);
     command.stdin(input).stdout(birth.output).stderr(errors);
-    let birth = pre_exec::Birth::new(&birth.dirs, birth.user.as_ref(), birth.umask, birth.limits)?;
-    pre_exec::at_birth(command.as_std_mut(), birth);
+    let birth = pre_exec::PreExec::new(&birth.dirs, birth.user.as_ref(), birth.umask, birth.limits)?;
+    pre_exec::set_pre_exec(command.as_std_mut(), birth);
     Grouped::spawn(&mut command)
 }
 

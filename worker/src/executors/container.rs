@@ -131,7 +131,9 @@ impl ContainerExecutor {
                 Ok(engine) => return Ok(engine),
                 Err(problem) => problem,
             };
-            let is_stopped = timeout(LOOK_AGAIN, stop.reached(Urgency::Terminate)).await.is_ok();
+            let is_stopped = timeout(LOOK_AGAIN, stop.wait_for_urgency(Urgency::Terminate))
+                .await
+                .is_ok();
             if self.supervision.as_ref().is_some_and(|all| all.spares(stop)) {
                 return Err(Outcome::detached());
             }
@@ -157,7 +159,7 @@ impl ContainerExecutor {
         };
         let prepared = tokio::select! {
             prepared = self.prepare(&engine, job, action) => prepared,
-            () = stop.reached(Urgency::Terminate) => return Outcome::stopped_before_start(stop),
+            () = stop.wait_for_urgency(Urgency::Terminate) => return Outcome::stopped_before_start(stop),
         };
         match prepared {
             Ok((record, body)) => self.supervise(&engine, &record, Some(body), action, stop, output).await,
@@ -197,7 +199,7 @@ impl ContainerExecutor {
                     Ok(found) => return self.follow(engine, (record, action), watch, found, stop, output).await,
                     Err(outcome) => outcome,
                 },
-                () = stop.reached(urgency) => match was_asked.load(Ordering::Relaxed) {
+                () = stop.wait_for_urgency(urgency) => match was_asked.load(Ordering::Relaxed) {
                     true if supervision.is_some_and(|all| all.spares(stop)) => return Outcome::detached(),
                     true => Outcome::stopped(),
                     false => Outcome::stopped_before_start(stop),
@@ -285,7 +287,7 @@ impl ContainerExecutor {
                 false => Outcome::failure("the container was removed while it ran"),
             };
         };
-        match self.outside.file(job.token).and_then(|file| file.why()) {
+        match self.outside.file(job.token).and_then(|file| file.stop_reason()) {
             _ if told => Outcome::stopped().with_code(code),
             Some(why) => Outcome::ended_for(cause(why, job)).with_code(code),
             None => judge(code, out_of_memory, &action.success_codes),
@@ -296,7 +298,7 @@ impl ContainerExecutor {
     async fn end(&self, engine: &Engine, job: &Job, id: &str, order: Order) {
         if let (Order::Terminate(why) | Order::Kill(why), Some(file)) = (order, self.outside.file(job.token)) {
             // A full disk must not keep the container alive.
-            let _ = spawn_blocking(move || file.set_why(why)).await;
+            let _ = spawn_blocking(move || file.set_stop_reason(why)).await;
         }
         match order {
             Order::Kill(_) => kill(engine, id).await,
@@ -318,7 +320,7 @@ impl ContainerExecutor {
         loop {
             let next = async {
                 let Some(supervision) = &self.supervision else {
-                    stop.exceeded(told).await;
+                    stop.wait_for_urgency_above(told).await;
                     return Next::Order(order(stop, &mut told));
                 };
                 supervision.next(stop, &mut told).await

@@ -6,8 +6,8 @@
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, redirect};
-use sched_core::egress::Reach;
-use sched_core::text::chain;
+use sched_core::egress::EgressRule;
+use sched_core::text::format_error_chain;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const NOWHERE: &str = "out-of-reach.invalid";
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// The clients in use, the last used one last.
-static CLIENTS: Mutex<Vec<(Reach, Client)>> = Mutex::new(Vec::new());
+static CLIENTS: Mutex<Vec<(EgressRule, Client)>> = Mutex::new(Vec::new());
 
 /// Returns a client that reaches only the addresses that a rule allows, whatever a URL or a name says.
 ///
@@ -31,7 +31,7 @@ static CLIENTS: Mutex<Vec<(Reach, Client)>> = Mutex::new(Vec::new());
 ///
 /// # Errors
 /// The client cannot be created, because this process has no TLS provider or the system no trusted certificates.
-pub fn guarded_client(reach: &Reach) -> Result<Client, String> {
+pub fn egress_client(reach: &EgressRule) -> Result<Client, String> {
     let mut clients = CLIENTS.lock();
     let known = clients.iter().position(|(known, _)| known == reach);
     let entry = match known {
@@ -46,7 +46,7 @@ pub fn guarded_client(reach: &Reach) -> Result<Client, String> {
     Ok(client)
 }
 
-fn create(reach: &Reach) -> Result<Client, String> {
+fn create(reach: &EgressRule) -> Result<Client, String> {
     // Building a client without a provider would panic; the daemon installs one first thing.
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         return Err("no HTTP client: no TLS provider is installed in this process".to_owned());
@@ -67,11 +67,11 @@ fn create(reach: &Reach) -> Result<Client, String> {
         .proxy(forbidden)
         .dns_resolver(Guard(reach.clone()))
         .build()
-        .map_err(|e| format!("no HTTP client: {}", chain(&e)))
+        .map_err(|e| format!("no HTTP client: {}", format_error_chain(&e)))
 }
 
 /// Resolves names to the addresses that a rule allows.
-struct Guard(Reach);
+struct Guard(EgressRule);
 
 impl Resolve for Guard {
     fn resolve(&self, name: Name) -> Resolving {
@@ -79,7 +79,7 @@ impl Resolve for Guard {
     }
 }
 
-async fn resolve(reach: Reach, name: Name) -> Result<Addrs, Failure> {
+async fn resolve(reach: EgressRule, name: Name) -> Result<Addrs, Failure> {
     if name.as_str() == NOWHERE {
         return Err(format!("the namespace does not allow requests to this address; its rule is http {reach}").into());
     }
@@ -88,7 +88,7 @@ async fn resolve(reach: Reach, name: Name) -> Result<Addrs, Failure> {
 }
 
 /// Returns the allowed ones of several addresses, or says why there are none.
-fn allowed(reach: &Reach, found: impl Iterator<Item = SocketAddr>) -> Result<Vec<SocketAddr>, Failure> {
+fn allowed(reach: &EgressRule, found: impl Iterator<Item = SocketAddr>) -> Result<Vec<SocketAddr>, Failure> {
     let mut refusal = None;
     let check = |address: &SocketAddr| match reach.check(address.ip()) {
         Ok(()) => true,

@@ -5,7 +5,7 @@
 //!
 //! An address may hold secrets, in its path too: reasons name the host at most.
 
-use super::{Executor, Outcome, guarded_client, in_words, secrets};
+use super::{Executor, Outcome, egress_client, in_words, secrets};
 use crate::WorkerClock;
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, Urgency};
@@ -18,9 +18,9 @@ use reqwest::header::{
 };
 use reqwest::{Client, Method, Request, Response, StatusCode, Url};
 use sched_core::Timestamp;
-use sched_core::text::chain;
+use sched_core::text::format_error_chain;
 use sched_proto::action::{Action, Header, HttpAction};
-use sched_proto::pattern::{Regex, pattern};
+use sched_proto::pattern::{Regex, compile_pattern};
 use std::io::{self, Read};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -73,7 +73,7 @@ impl HttpExecutor {
         else {
             return Outcome::failure(format!("not http: {}", job.action.name()));
         };
-        let expect = match expect.as_deref().map(pattern).transpose() {
+        let expect = match expect.as_deref().map(compile_pattern).transpose() {
             Ok(expect) => expect,
             Err(problem) => return Outcome::failure(format!("expected body: {problem}")),
         };
@@ -81,7 +81,7 @@ impl HttpExecutor {
             Ok(expect_headers) => expect_headers,
             Err(problem) => return Outcome::failure(format!("expected header: {problem}")),
         };
-        let client = match guarded_client(&job.rules.reach()) {
+        let client = match egress_client(&job.rules.egress_rule()) {
             Ok(client) => client,
             Err(reason) => return Outcome::failure(reason),
         };
@@ -92,7 +92,7 @@ impl HttpExecutor {
         let host = host(request.url());
         let mut response = match client.execute(request).await {
             Ok(response) => response,
-            Err(e) => return Outcome::failure(format!("{host}: {}", chain(&e.without_url()))),
+            Err(e) => return Outcome::failure(format!("{host}: {}", format_error_chain(&e.without_url()))),
         };
         let status = response.status();
         let mut outcome = judge(status, response.headers(), success_statuses, self.clock.wall());
@@ -101,7 +101,7 @@ impl HttpExecutor {
         {
             outcome = Outcome::failure(format!("answered {status}, but {problem}"));
         }
-        output.report_start();
+        output.keep_head_for_report();
         // The verdict stands by the status; only a success needs its whole answer to be one.
         let succeeded = outcome.verdict == Outcome::success().verdict;
         match (read_body(&mut response, output, expect.is_some()).await, expect) {
@@ -129,7 +129,7 @@ impl Executor for HttpExecutor {
                 done = tokio::time::timeout(limit, self.exchange(job, output)) => done.unwrap_or_else(|_| {
                     Outcome::failure(format!("no full answer within {}", in_words(limit)))
                 }),
-                () = stop.reached(Urgency::Terminate) => Outcome::stopped(),
+                () = stop.wait_for_urgency(Urgency::Terminate) => Outcome::stopped(),
             }
         }
         .boxed()
@@ -177,7 +177,7 @@ fn request(client: &Client, job: &Job, identity: &str) -> Result<Request, String
     let mut request = client
         .request(method, url)
         .build()
-        .map_err(|e| chain(&e.without_url()))?;
+        .map_err(|e| format_error_chain(&e.without_url()))?;
     let identity = HeaderValue::try_from(identity).map_err(|e| e.to_string())?;
     request.headers_mut().insert(IDEMPOTENCY_KEY, identity);
     if let Some(trace) = job.trace {
@@ -252,7 +252,7 @@ fn judge(status: StatusCode, headers: &HeaderMap, success: &[u32], now: Timestam
 fn compiled(expected: &[Header]) -> Result<Vec<(&str, Regex)>, String> {
     expected
         .iter()
-        .map(|header| Ok((header.name.as_str(), pattern(&header.value)?)))
+        .map(|header| Ok((header.name.as_str(), compile_pattern(&header.value)?)))
         .collect()
 }
 
@@ -307,7 +307,7 @@ async fn read_body(response: &mut Response, output: &mut OutputWriter, keep: boo
         .as_ref()
         .and_then(|encoding| Encoding::named(encoding.as_bytes()));
     let (mut room, mut kept) = (BODY_BYTES_MAX, Vec::new());
-    let broke_off = |e: reqwest::Error| format!("the answer broke off: {}", chain(&e.without_url()));
+    let broke_off = |e: reqwest::Error| format!("the answer broke off: {}", format_error_chain(&e.without_url()));
     while room > 0
         && let Some(chunk) = response.chunk().await.map_err(broke_off)?
     {

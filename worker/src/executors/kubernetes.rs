@@ -12,7 +12,7 @@ mod template;
 use super::{Executor, Outcome, in_words};
 use crate::config::OwnerRules;
 use crate::output::OutputWriter;
-use crate::stop::{Cause, StopSignal, Urgency};
+use crate::stop::{StopCause, StopSignal, Urgency};
 use crate::wire::Job;
 use api::{Api, Connection, Problem};
 use futures::FutureExt;
@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use log::Log;
 use pod::Wait;
 use sched_core::task::Delivery;
-use sched_core::{RunId, Token};
+use sched_core::{AttemptToken, RunId};
 use sched_proto::action::{Action, KubernetesAction};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ const POD_TRIES: usize = 5;
 const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Why the pods of attempts have not started, by attempt.
-pub(crate) type Waits = BTreeMap<Token, (RunId, String)>;
+pub(crate) type Waits = BTreeMap<AttemptToken, (RunId, String)>;
 
 /// How following a Job has ended.
 enum End {
@@ -82,7 +82,7 @@ impl KubernetesExecutor {
         let template: Value = serde_json::from_slice(template).unwrap_or_default();
         let begun = tokio::select! {
             begun = self.begin(job, &template) => begun,
-            () = stop.reached(Urgency::Terminate) => return self.leave(job, &template, stop).await,
+            () = stop.wait_for_urgency(Urgency::Terminate) => return self.leave(job, &template, stop).await,
         };
         let (api, name) = match begun {
             Ok(begun) => begun,
@@ -92,7 +92,7 @@ impl KubernetesExecutor {
         let end = async {
             tokio::select! {
                 ended = self.ended(&api, &name, job) => Some(ended),
-                () = stop.reached(Urgency::Terminate) => None,
+                () = stop.wait_for_urgency(Urgency::Terminate) => None,
             }
         };
         let followed = log.follow(&api, &name, output, end).await;
@@ -195,7 +195,7 @@ impl KubernetesExecutor {
 
     /// Obeys the order to end: deletes the Job, unless another worker will follow it.
     async fn leave(&self, job: &Job, template: &Value, stop: &StopSignal) -> Outcome {
-        if matches!(stop.cause(), Some(Cause::ContactLost | Cause::Leaving)) {
+        if matches!(stop.cause(), Some(StopCause::ContactLost | StopCause::Leaving)) {
             return Outcome::stopped();
         }
         let (Ok(api), Ok(cluster)) = (self.api(template).await, self.known_cluster().await) else {
@@ -310,7 +310,7 @@ fn judge(end: &Value, pod: &Value, job: &Job) -> Outcome {
         .any(|reason| **reason == "DeadlineExceeded");
     // Otherwise, it is a limit of the template.
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
-        return with_code(Outcome::ended_for(Cause::TimeLimit(limit)));
+        return with_code(Outcome::ended_for(StopCause::TimeLimit(limit)));
     }
     // The pod says more than the Job, whose limit of retries is not the user's.
     let reason = pod::disruption(pod).or(failed.map(|failed| failed.reason));
@@ -374,7 +374,7 @@ mod tests {
         };
         assert_eq!(
             judge(&failed, &late, &limited).cause,
-            Some(Cause::TimeLimit(Duration::from_secs(9)))
+            Some(StopCause::TimeLimit(Duration::from_secs(9)))
         );
         assert_eq!(
             judge(&failed, &late, &job(1, command(&["x"]))).cause,

@@ -26,7 +26,7 @@ use lettre::transport::smtp::response::Response;
 use sched_core::ids::RunId;
 use sched_core::limits::RESULT_BYTES_MAX;
 use sched_core::run::Verdict;
-use sched_core::text::chain;
+use sched_core::text::format_error_chain;
 use sched_proto::action::{Action, MailAction};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -211,7 +211,7 @@ impl MailExecutor {
         }
         message
             .body(text.clone())
-            .map_err(|e| format!("no mail can be made of it: {}", chain(&e)))
+            .map_err(|e| format!("no mail can be made of it: {}", format_error_chain(&e)))
     }
 }
 
@@ -232,7 +232,7 @@ impl Executor for MailExecutor {
                         in_words(limit)
                     ))
                 }),
-                () = stop.reached(Urgency::Terminate) => Outcome::stopped(),
+                () = stop.wait_for_urgency(Urgency::Terminate) => Outcome::stopped(),
             };
             if outcome.verdict != Some(Verdict::Success) {
                 outcome.result = Delivered { delivered }.write();
@@ -290,9 +290,13 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
             let ca = certificates(file).map_err(|e| format!("smtp_ca {}: {e}", file.display()))?;
             builder = builder.add_root_certificate(ca);
         }
-        builder
-            .build()
-            .map_err(|e| format!("TLS with the relay {} cannot be set up: {}", relay.host, chain(&e)))
+        builder.build().map_err(|e| {
+            format!(
+                "TLS with the relay {} cannot be set up: {}",
+                relay.host,
+                format_error_chain(&e)
+            )
+        })
     };
     let tls = match relay.tls {
         SmtpTls::None => None,
@@ -346,7 +350,7 @@ pub(crate) fn certificates(file: &Path) -> Result<Certificate, String> {
             "holds no certificate; expected PEM, which begins with {begins}"
         ));
     }
-    Certificate::from_pem(&pem).map_err(|e| format!("holds what is no certificate: {}", chain(&e)))
+    Certificate::from_pem(&pem).map_err(|e| format!("holds what is no certificate: {}", format_error_chain(&e)))
 }
 
 /// Reads a password: the file without the end of its last line.
@@ -393,7 +397,7 @@ async fn hand_over(
 fn not_for_all(relay: &Relay, refused: &[(Address, smtp::Error)], others_have_it: bool) -> Outcome {
     let named: Vec<_> = refused
         .iter()
-        .map(|(to, error)| format!("{to} ({})", chain(error)))
+        .map(|(to, error)| format!("{to} ({})", format_error_chain(error)))
         .collect();
     let others = if others_have_it { "; the others have it" } else { "" };
     let errors: Vec<_> = refused.iter().map(|(_, error)| error).collect();
@@ -402,7 +406,7 @@ fn not_for_all(relay: &Relay, refused: &[(Address, smtp::Error)], others_have_it
 
 /// The outcome when the relay accepted no recipient, or did not answer.
 fn failed(relay: &Relay, error: &smtp::Error) -> Outcome {
-    let mut what = format!(": {}", chain(error));
+    let mut what = format!(": {}", format_error_chain(error));
     // `openssl req -x509` marks a self-signed certificate as that of an authority.
     if what.contains("CaUsedAsEndEntity") {
         what += "; its certificate is that of an authority: create it with `openssl req -x509 -addext basicConstraints=CA:FALSE …`";

@@ -16,7 +16,7 @@ mod written;
 pub use command::{CommandExecutor, Surroundings};
 pub use container::ContainerExecutor;
 pub(crate) use container::usual_sockets;
-pub use egress::guarded_client;
+pub use egress::egress_client;
 pub use http::HttpExecutor;
 pub use kubernetes::KubernetesExecutor;
 pub(crate) use kubernetes::Waits;
@@ -25,7 +25,7 @@ pub use mail::{MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAI
 pub use sample::SampleExecutor;
 
 use super::output::OutputWriter;
-use super::stop::{Cause, StopSignal};
+use super::stop::{StopCause, StopSignal};
 use super::wire::Job;
 use futures::future::BoxFuture;
 use sched_core::Timestamp;
@@ -46,7 +46,7 @@ pub struct Outcome {
     /// Exit code of a command, status of an HTTP exchange, answer of a mail relay.
     pub exit_code: Option<i32>,
     /// Why it was ended, if not by the worker.
-    pub cause: Option<Cause>,
+    pub cause: Option<StopCause>,
     /// What the next attempt of the run gets as `last_result`, should there be one.
     pub result: Vec<u8>,
     /// When it ended, if that was before this worker started.
@@ -102,7 +102,7 @@ impl Outcome {
     /// delivery.
     pub fn stopped_before_start(stop: &StopSignal) -> Self {
         match stop.cause() {
-            Some(Cause::Leaving) => Self::snooze(RETURNED_DELAY_MS, "not started: the worker is stopping"),
+            Some(StopCause::Leaving) => Self::snooze(RETURNED_DELAY_MS, "not started: the worker is stopping"),
             _ => Self::stopped(),
         }
     }
@@ -116,7 +116,7 @@ impl Outcome {
     }
 
     /// It was ended by its supervisor.
-    pub fn ended_for(cause: Cause) -> Self {
+    pub fn ended_for(cause: StopCause) -> Self {
         Self {
             cause: Some(cause),
             ..Self::stopped()

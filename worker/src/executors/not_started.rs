@@ -3,7 +3,7 @@
 use super::Outcome;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use sched_supervisor::View;
+use sched_supervisor::MountView;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
@@ -19,7 +19,7 @@ const NOT_TRIED_DELAY_MS: u64 = 1_000;
 const FIRST_LINE_BYTES_MAX: u64 = 255;
 
 /// Returns the outcome of a run whose program was not started in `dir` with this `PATH` and view of the file system.
-pub(super) fn outcome(program: &str, dir: &Path, path: &OsStr, view: Option<&View>, error: &io::Error) -> Outcome {
+pub(super) fn outcome(program: &str, dir: &Path, path: &OsStr, view: Option<&MountView>, error: &io::Error) -> Outcome {
     let passing = [
         Errno::AGAIN,
         Errno::NOMEM,
@@ -49,7 +49,7 @@ pub(super) fn outcome(program: &str, dir: &Path, path: &OsStr, view: Option<&Vie
     }
 }
 
-fn reason(program: &str, dir: &Path, path: &OsStr, view: Option<&View>, errno: Errno) -> Option<String> {
+fn reason(program: &str, dir: &Path, path: &OsStr, view: Option<&MountView>, errno: Errno) -> Option<String> {
     let file = find(program, dir, path);
     // The worker sees the file, but the command did not.
     if let (Errno::NOENT, Some(file), Some(view)) = (errno, &file, view)

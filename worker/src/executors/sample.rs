@@ -27,7 +27,7 @@ impl Executor for SampleExecutor {
             if sample.duration_ms > 0 {
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(sample.duration_ms)) => {}
-                    () = stop.reached(Urgency::Terminate) => return Outcome::stopped(),
+                    () = stop.wait_for_urgency(Urgency::Terminate) => return Outcome::stopped(),
                 }
             }
             if sample.succeed {

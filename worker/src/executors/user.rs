@@ -2,8 +2,8 @@
 
 use nix::unistd::{self, Gid, Uid, getgrouplist};
 use parking_lot::{Mutex, MutexGuard};
-use sched_supervisor::boot;
 use sched_supervisor::pre_exec::Credentials;
+use sched_supervisor::time_since_boot;
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ impl Users {
     /// # Errors
     /// See [`find`].
     pub(crate) fn find(&self, name: &str) -> Result<User, String> {
-        self.find_with(name, boot(), find)
+        self.find_with(name, time_since_boot(), find)
     }
 
     fn find_with(

@@ -1,10 +1,10 @@
 //! The journal's file: made, read, added to, written anew.
 
-use super::record::{BLOCK_BYTES, Block, Head, extend, read, size};
-use super::state::Book;
+use super::record::{BLOCK_BYTES, Block, Head, extend_chain, read, size};
+use super::state::JournalState;
 use super::{JournalError, Sync};
 use sched_core::session::JournalPosition;
-use sched_engine::{Journal, Mark, Record};
+use sched_engine::{Journal, Record, SyncMark};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +25,7 @@ pub(super) struct JournalFile {
     rewrite_at: u64,
     pub(super) journal: u128,
     pub(super) position: JournalPosition,
-    pub(super) book: Book,
+    pub(super) book: JournalState,
 }
 
 impl JournalFile {
@@ -57,15 +57,15 @@ impl JournalFile {
             tracing::warn!(path = %path.display(), end, torn, "the journal's last block was not written to its end, and is cut off");
             file.set_len(end).and_then(|()| sync(&file)).map_err(io)?;
         }
-        let mut book = Book {
+        let mut book = JournalState {
             forgotten: contents.head.forgotten,
-            ..Book::default()
+            ..JournalState::default()
         };
         contents
             .carried
             .iter()
             .chain(&contents.records)
-            .for_each(|record| book.note(record));
+            .for_each(|record| book.apply(record));
         Ok(Self {
             dir: dir.to_owned(),
             sync,
@@ -84,7 +84,7 @@ impl JournalFile {
             length: 0,
             head: [0; 16],
         };
-        let book = Book::default();
+        let book = JournalState::default();
         let (file, bytes) = write_new(dir, &sync, journal, position, &book)?;
         Ok(Self {
             dir: dir.to_owned(),
@@ -115,11 +115,11 @@ impl JournalFile {
     }
 
     /// Makes records durable: with one sync as long as they fit into one block. Returns those with a waiting caller.
-    pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<Mark>> {
+    pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<SyncMark>> {
         let marks = records.iter().filter_map(Record::mark).collect();
         for records in in_blocks(records.into_iter()) {
-            let position = extend(self.position, &records);
-            records.iter().for_each(|record| self.book.note(record));
+            let position = extend_chain(self.position, &records);
+            records.iter().for_each(|record| self.book.apply(record));
             let block = Block::Records {
                 length: self.position.length,
                 head: self.position.head,
@@ -152,7 +152,7 @@ fn write_new(
     sync: &Sync,
     journal: u128,
     position: JournalPosition,
-    book: &Book,
+    book: &JournalState,
 ) -> io::Result<(File, u64)> {
     let (path, new) = (dir.join(NAME), dir.join(NEW));
     match fs::remove_file(&new) {

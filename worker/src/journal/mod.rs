@@ -15,12 +15,12 @@ mod record;
 mod state;
 mod writer;
 
-pub use record::extend;
-pub use state::Book;
+pub use record::extend_chain;
+pub use state::JournalState;
 
 use file::JournalFile;
 use sched_core::Timestamp;
-use sched_engine::{Event, Record, Recovered};
+use sched_engine::{Event, Record, RecoveredState};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -106,10 +106,14 @@ impl Journal {
     ///
     /// # Errors
     /// It is in use, damaged, or cannot be written.
-    pub(crate) fn open(dir: &Path, options: JournalOptions, at: Timestamp) -> Result<(Self, Recovered), JournalError> {
+    pub(crate) fn open(
+        dir: &Path,
+        options: JournalOptions,
+        at: Timestamp,
+    ) -> Result<(Self, RecoveredState), JournalError> {
         let lock = lock(dir)?;
         let mut file = JournalFile::open(dir, options.sync)?;
-        let recovered = file.book.recovered(at);
+        let recovered = file.book.to_recovered_state(at);
         let io = |source| JournalError::Io {
             path: dir.to_owned(),
             source,

@@ -8,7 +8,7 @@
 //! A block is what one sync makes durable, and the next one is written only after that: so at most the last block of a file can be torn.
 
 use crate::journal::JournalError;
-use sched_core::Token;
+use sched_core::AttemptToken;
 use sched_core::codec::{self, Kind};
 use sched_core::session::JournalPosition;
 use sched_engine::Record;
@@ -57,7 +57,7 @@ pub(super) struct Head {
     pub(super) length: u64,
     pub(super) head: [u8; 16],
     /// The highest attempt that was recorded and is no longer remembered one by one.
-    pub(super) forgotten: Option<Token>,
+    pub(super) forgotten: Option<AttemptToken>,
     /// How many blocks of what is carried over follow.
     pub(super) carried: u32,
 }
@@ -106,7 +106,7 @@ fn link(head: [u8; 16], record: &Record) -> [u8; 16] {
 }
 
 /// Returns where a chain ends once records are added to it.
-pub fn extend(mut position: JournalPosition, records: &[Record]) -> JournalPosition {
+pub fn extend_chain(mut position: JournalPosition, records: &[Record]) -> JournalPosition {
     for record in records {
         position = JournalPosition {
             length: position.length.saturating_add(1),
@@ -167,7 +167,7 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
                 if (JournalPosition { length, head }) != position {
                     return Err(damaged(at, "a block does not follow the one before it"));
                 }
-                position = extend(position, &records);
+                position = extend_chain(position, &records);
                 all.extend(records);
                 at += size;
             }
@@ -212,7 +212,7 @@ mod tests {
                 .map(|byte| format!("{byte:02x}"))
                 .collect::<String>()
         };
-        let token = |index| Token { index, position: 0 };
+        let token = |index| AttemptToken { index, position: 0 };
         let head = Head {
             journal: 7,
             inode: 9,

@@ -1,9 +1,9 @@
 //! What the records of a journal amount to.
 
 use super::record::size;
-use sched_core::limits::OPENINGS_MAX;
-use sched_core::{Timestamp, Token};
-use sched_engine::{Record, Recovered};
+use sched_core::limits::SESSION_OPENINGS_MAX;
+use sched_core::{AttemptToken, Timestamp};
+use sched_engine::{Record, RecoveredState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Recorded attempts that are remembered one by one across files; what lies below the others cannot be told from new any more.
@@ -11,22 +11,22 @@ const SETTLED_MAX: usize = 4096;
 
 /// The attempts that are not recorded, each with its last record, and what is known of the others.
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct JournalState {
     /// Attempts that are not recorded.
-    pub open: BTreeMap<Token, Record>,
+    pub open: BTreeMap<AttemptToken, Record>,
     /// Attempts that are recorded.
-    pub settled: BTreeSet<Token>,
+    pub settled: BTreeSet<AttemptToken>,
     /// The highest attempt that was recorded and is no longer among them.
-    pub forgotten: Option<Token>,
+    pub forgotten: Option<AttemptToken>,
     /// Numbers of openings: the last that was answered, and those after it.
     pub openings: Vec<u64>,
     /// About how many bytes `open` takes.
     pub(super) bytes: usize,
 }
 
-impl Book {
+impl JournalState {
     /// Takes a record.
-    pub fn note(&mut self, record: &Record) {
+    pub fn apply(&mut self, record: &Record) {
         match record {
             Record::Started { token, .. } | Record::Ended { token, .. } | Record::Refused { token, .. } => {
                 self.bytes += size(record);
@@ -43,7 +43,7 @@ impl Book {
             }
             Record::Opening { number } => {
                 self.openings.push(*number);
-                if self.openings.len() > OPENINGS_MAX {
+                if self.openings.len() > SESSION_OPENINGS_MAX {
                     self.openings.remove(0);
                 }
             }
@@ -56,8 +56,8 @@ impl Book {
     }
 
     /// Returns what a worker that starts at `at` must know.
-    pub fn recovered(&self, at: Timestamp) -> Recovered {
-        Recovered {
+    pub fn to_recovered_state(&self, at: Timestamp) -> RecoveredState {
+        RecoveredState {
             open: self.open.values().cloned().collect(),
             settled: self.settled.clone(),
             forgotten: self.forgotten,

@@ -97,7 +97,7 @@ impl OutputWriter {
     }
 
     /// From now on the beginning is reported instead of the end: of an answer to a request, the beginning says more.
-    pub fn report_start(&mut self) {
+    pub fn keep_head_for_report(&mut self) {
         self.tail.start = true;
     }
 
@@ -105,7 +105,7 @@ impl OutputWriter {
     pub async fn write(&mut self, bytes: &[u8]) {
         match &mut self.mask {
             Some(mask) => {
-                let shown = mask.pass(bytes);
+                let shown = mask.redact_chunk(bytes);
                 self.write_shown(&shown).await;
             }
             None => self.write_shown(bytes).await,

@@ -5,7 +5,7 @@ use crate::output::OutputWriter;
 use crate::stop::{StopSignal, Urgency};
 use crate::wire::Job;
 use rustix::process::{Signal, kill_process_group};
-use sched_supervisor::{self as supervisor, AttemptFile, LOOK_AGAIN, Order};
+use sched_supervisor::{self as supervisor, ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Order};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -73,7 +73,7 @@ impl Supervision {
                     offset = from + bytes.len() as u64;
                     Duration::ZERO
                 }
-                _ if is_supervised => LOOK_AGAIN,
+                _ if is_supervised => ATTEMPT_FILE_POLL_INTERVAL,
                 Ok(None) => break,
                 Err(e) => {
                     let note = format!("sched: the rest of the output cannot be read: {e}\n");
@@ -90,7 +90,7 @@ impl Supervision {
                 () = sleep(pause) => {}
             }
         }
-        if let bytes @ 1.. = file.dropped() {
+        if let bytes @ 1.. = file.dropped_bytes() {
             let note = format!("sched: {bytes} bytes of output are missing, because the disk refused them\n");
             output.write(note.as_bytes()).await;
         }
@@ -103,6 +103,12 @@ impl Supervision {
                 End::Unknown
             }
         };
-        (Ended { end, why: file.why() }, at)
+        (
+            Ended {
+                end,
+                why: file.stop_reason(),
+            },
+            at,
+        )
     }
 }

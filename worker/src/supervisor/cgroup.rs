@@ -1,7 +1,7 @@
 //! Cgroups of runs, where there are some that this process may write: version 2 with `cgroup.kill`, or the freezer of version 1.
 
 use sched_core::hash;
-use sched_supervisor::{Leaf, Version};
+use sched_supervisor::{CgroupVersion, RunCgroup};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
@@ -26,7 +26,7 @@ pub enum Containment {
 /// The cgroup below which a worker's runs have theirs.
 #[derive(Debug)]
 pub(super) struct Cgroups {
-    version: Version,
+    version: CgroupVersion,
     dir: PathBuf,
 }
 
@@ -36,10 +36,10 @@ impl Cgroups {
     /// # Errors
     /// What is asked for cannot be used; says why.
     pub(super) fn find(containment: Containment, worker_dir: &Path) -> Result<Option<Self>, String> {
-        let versions: &[Version] = match containment {
-            Containment::Auto => &[Version::V2, Version::V1],
-            Containment::Cgroup2 => &[Version::V2],
-            Containment::Cgroup1 => &[Version::V1],
+        let versions: &[CgroupVersion] = match containment {
+            Containment::Auto => &[CgroupVersion::V2, CgroupVersion::V1],
+            Containment::Cgroup2 => &[CgroupVersion::V2],
+            Containment::Cgroup1 => &[CgroupVersion::V1],
             Containment::Subreaper => &[],
         };
         let name = format!("sched-{:016x}", folder_hash(worker_dir));
@@ -67,8 +67,8 @@ impl Cgroups {
     }
 
     /// Returns the cgroup of one run; its supervisor makes it.
-    pub(super) fn leaf(&self, name: &str) -> Leaf {
-        Leaf::new(self.version, self.dir.join(name))
+    pub(super) fn leaf(&self, name: &str) -> RunCgroup {
+        RunCgroup::new(self.version, self.dir.join(name))
     }
 
     /// Kills and removes the cgroups of an earlier worker, except those with these names.
@@ -77,7 +77,7 @@ impl Cgroups {
         for entry in entries.flatten() {
             let is_kept = names.iter().any(|name| entry.file_name() == name.as_str());
             if !is_kept && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                let leaf = Leaf::new(self.version, entry.path());
+                let leaf = RunCgroup::new(self.version, entry.path());
                 leaf.kill_all();
                 tracing::info!(cgroup = %leaf.dir().display(), "cgroup of an earlier worker cleared");
             }
@@ -95,11 +95,11 @@ impl Drop for Cgroups {
 fn folder_hash(dir: &Path) -> u64 {
     use std::os::unix::ffi::OsStrExt;
     let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
-    hash::stable(dir.as_os_str().as_bytes())
+    hash::stable_hash(dir.as_os_str().as_bytes())
 }
 
 /// Makes the cgroup and looks whether it has what is needed.
-fn usable(version: Version, name: &str) -> Result<PathBuf, String> {
+fn usable(version: CgroupVersion, name: &str) -> Result<PathBuf, String> {
     let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
     let own = own_dir(version, &read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?)?;
     let dir = own.join(name);
@@ -120,7 +120,7 @@ fn usable(version: Version, name: &str) -> Result<PathBuf, String> {
 }
 
 /// Returns the folder of the cgroup this process is in.
-fn own_dir(version: Version, mounts: &str, memberships: &str) -> Result<PathBuf, String> {
+fn own_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Result<PathBuf, String> {
     let path = memberships
         .lines()
         .filter_map(|line| {
@@ -128,8 +128,8 @@ fn own_dir(version: Version, mounts: &str, memberships: &str) -> Result<PathBuf,
             rest.split_once(':')
         })
         .find(|(controllers, _)| match version {
-            Version::V1 => controllers.split(',').any(|controller| controller == "freezer"),
-            Version::V2 => controllers.is_empty(),
+            CgroupVersion::V1 => controllers.split(',').any(|controller| controller == "freezer"),
+            CgroupVersion::V2 => controllers.is_empty(),
         })
         .map(|(_, path)| path)
         .ok_or("this process is in none")?;
@@ -146,12 +146,12 @@ fn own_dir(version: Version, mounts: &str, memberships: &str) -> Result<PathBuf,
 }
 
 /// Reads `id parent device root mountpoint options … - type source options`.
-fn mount_of(version: Version, line: &str) -> Option<(String, String)> {
+fn mount_of(version: CgroupVersion, line: &str) -> Option<(String, String)> {
     let (front, back) = line.split_once(" - ")?;
     let mut back = back.split(' ');
     let fits = match version {
-        Version::V1 => back.next()? == "cgroup" && back.nth(1)?.split(',').any(|option| option == "freezer"),
-        Version::V2 => back.next()? == "cgroup2",
+        CgroupVersion::V1 => back.next()? == "cgroup" && back.nth(1)?.split(',').any(|option| option == "freezer"),
+        CgroupVersion::V2 => back.next()? == "cgroup2",
     };
     let mut front = front.split(' ').skip(3);
     let (root, mounted) = (front.next()?, front.next()?);
@@ -175,22 +175,22 @@ mod tests {
         let member = "9:name=systemd:/\n6:cpu,freezer:/a/b\n0::/box/c.service\n";
         let found = |version, memberships| own_dir(version, MOUNTS, memberships);
         assert_eq!(
-            found(Version::V1, member).unwrap(),
+            found(CgroupVersion::V1, member).unwrap(),
             Path::new("/sys/fs/cgroup/freezer/a/b")
         );
         assert_eq!(
-            found(Version::V2, member).unwrap(),
+            found(CgroupVersion::V2, member).unwrap(),
             Path::new("/sys/fs/cgroup/unified/c.service")
         );
         assert_eq!(
-            found(Version::V2, "0::/box\n").unwrap(),
+            found(CgroupVersion::V2, "0::/box\n").unwrap(),
             Path::new("/sys/fs/cgroup/unified")
         );
         for memberships in ["0::/elsewhere\n", "0::/box/../x\n", "0::/../x\n", "6:freezer:/\n", ""] {
-            assert!(found(Version::V2, memberships).is_err(), "{memberships:?}");
+            assert!(found(CgroupVersion::V2, memberships).is_err(), "{memberships:?}");
         }
         assert!(
-            own_dir(Version::V2, "", member)
+            own_dir(CgroupVersion::V2, "", member)
                 .unwrap_err()
                 .contains("none is mounted")
         );

@@ -1,7 +1,7 @@
 //! Supervisors that wait for another run.
 
 use rustix::process::Pid;
-use sched_supervisor::View;
+use sched_supervisor::MountView;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::net::UnixStream;
@@ -16,7 +16,7 @@ pub(super) struct Supervisor {
     /// Known from its first start on.
     pub(super) pid: Option<Pid>,
     /// The view of all its runs.
-    pub(super) view: Option<Arc<View>>,
+    pub(super) view: Option<Arc<MountView>>,
 }
 
 /// Idle supervisors, the longest idle first. Some may have exited.
@@ -32,7 +32,7 @@ impl Idle {
     }
 
     /// Takes the supervisor with this view that was busy last, so that surplus ones stay idle and exit.
-    pub(super) fn take(&mut self, view: Option<&View>) -> Option<Supervisor> {
+    pub(super) fn take(&mut self, view: Option<&MountView>) -> Option<Supervisor> {
         let at = self.0.iter().rposition(|idle| idle.view.as_deref() == view)?;
         self.0.remove(at)
     }
@@ -44,7 +44,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_latest_supervisors_are_kept_for_runs_with_their_view() {
-        let view = View::default();
+        let view = MountView::default();
         let mut idle = Idle::default();
         let count = i32::try_from(IDLE_MAX).unwrap() + 2;
         for number in 1..=count {
@@ -54,9 +54,9 @@ mod tests {
                 view: (number == 5).then(|| Arc::new(view.clone())),
             });
         }
-        let other = View {
+        let other = MountView {
             shown_id: (1, 2),
-            ..View::default()
+            ..MountView::default()
         };
         assert!(idle.take(Some(&other)).is_none());
         let plain = std::iter::from_fn(|| idle.take(None)).map(|taken| Pid::as_raw(taken.pid));

@@ -12,21 +12,21 @@ pub use sched_supervisor::Lease;
 pub(super) use supervised::{End, Ended, Supervised};
 
 use crate::detached::name;
-use crate::stop::{Cause, StopSignal, Urgency};
+use crate::stop::{StopCause, StopSignal, Urgency};
 use crate::wire::Job;
 use cgroup::Cgroups;
 use idle::{Idle, Supervisor};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Signal, kill_process};
-use sched_core::Token;
+use sched_core::AttemptToken;
 use sched_core::task::Delivery;
 use sched_proto::action::Action;
 use sched_supervisor::container::ContainerSpec;
 use sched_supervisor::pre_exec::{Credentials, Limits};
 use sched_supervisor::{
-    AttemptFile, Confinement, Files, ForkServer, Leaf, Order, PROGRAM, Ruleset, SUPERVISOR_ARG, Spec, View, Why,
-    request,
+    AttemptFile, Confinement, Files, ForkServer, MountView, Order, PROGRAM, Ruleset, RunCgroup, SUPERVISOR_ARG, Spec,
+    StopReason, send_request,
 };
 use std::ffi::OsString;
 use std::fs::File;
@@ -177,7 +177,7 @@ impl Supervision {
 
     /// Whether an attempt that is told to stop is detached instead.
     pub(super) fn spares(&self, stop: &StopSignal) -> bool {
-        stop.cause() == Some(Cause::Leaving) && *self.0.departure.borrow() != Departure::None
+        stop.cause() == Some(StopCause::Leaving) && *self.0.departure.borrow() != Departure::None
     }
 
     /// Waits for what is next for a running attempt. `told` is how urgently it was told to end so far. Cancel-safe.
@@ -196,7 +196,7 @@ impl Supervision {
         };
         tokio::select! {
             biased;
-            () = stop.exceeded(*told) => {}
+            () = stop.wait_for_urgency_above(*told) => {}
             () = detached, if is_untold => return Next::Detach,
         }
         if is_untold && self.spares(stop) {
@@ -224,7 +224,7 @@ impl Supervision {
 
     /// Kills what is left in the cgroups of an earlier worker, except in those of adopted attempts. Must be called before the first start, and
     /// before the other attempts are reported as over.
-    pub(super) async fn clear_cgroups(&self, adopted: impl Iterator<Item = Token>) {
+    pub(super) async fn clear_cgroups(&self, adopted: impl Iterator<Item = AttemptToken>) {
         let (inner, adopted): (_, Vec<String>) = (self.0.clone(), adopted.map(name).collect());
         let clear = move || inner.cgroups.iter().for_each(|cgroups| cgroups.clear_except(&adopted));
         // Fails only while the runtime ends.
@@ -232,14 +232,14 @@ impl Supervision {
     }
 
     /// Returns the cgroup of a command. Processes that may stay must not be in one, because it is cleared.
-    fn leaf(&self, job: &Job) -> Option<Leaf> {
+    fn leaf(&self, job: &Job) -> Option<RunCgroup> {
         let may_stay = matches!(&job.action, Action::Command(command) if command.keep_processes);
         let cgroups = self.0.cgroups.as_ref().filter(|_| !may_stay)?;
         Some(cgroups.leaf(&name(job.token)))
     }
 
     /// Kills the processes in the cgroup of a supervisor that was killed, even if the caller no longer waits.
-    async fn kill_cgroup(&self, leaf: Option<Leaf>) {
+    async fn kill_cgroup(&self, leaf: Option<RunCgroup>) {
         if let Some(leaf) = leaf {
             let _ = spawn_blocking(move || leaf.kill_all()).await;
         }
@@ -275,7 +275,7 @@ impl Supervision {
             keep_processes: birth.keep_processes,
             time_limit: job.time_limit,
             grace: inner.grace,
-            starts_by: session.map(Lease::no_starts_from),
+            starts_by: session.map(Lease::start_deadline),
             lease: self.lease_of(job),
             leaf: leaf.clone(),
             record: record.to_vec(),
@@ -336,13 +336,13 @@ impl Inner {
     /// Sends a [`request`] to an idle supervisor with this view, if there is one. Drops those that have exited.
     fn ask_idle(
         &self,
-        view: Option<&View>,
+        view: Option<&MountView>,
         description: &[u8],
         files: &Files<BorrowedFd<'_>>,
     ) -> Option<(Supervisor, usize)> {
         loop {
             let supervisor = self.idle().take(view)?;
-            if let Ok(taken) = request(&*supervisor.socket, description, files) {
+            if let Ok(taken) = send_request(&*supervisor.socket, description, files) {
                 return Some((supervisor, taken));
             }
         }
@@ -405,10 +405,10 @@ pub(super) struct Birth {
 pub(crate) fn order(stop: &StopSignal, told: &mut Urgency) -> Order {
     *told = stop.urgency();
     let why = match stop.cause() {
-        Some(Cause::Leaving) => Why::Leaving,
-        Some(Cause::ContactLost) => Why::Contact,
-        Some(Cause::TimeLimit(_) | Cause::NoProgress(_)) => Why::Limit,
-        Some(Cause::Cancelled) | None => Why::Cancelled,
+        Some(StopCause::Leaving) => StopReason::Leaving,
+        Some(StopCause::ContactLost) => StopReason::Contact,
+        Some(StopCause::TimeLimit(_) | StopCause::NoProgress(_)) => StopReason::Limit,
+        Some(StopCause::Cancelled) | None => StopReason::Cancelled,
     };
     match *told {
         Urgency::Kill => Order::Kill(why),
@@ -417,12 +417,12 @@ pub(crate) fn order(stop: &StopSignal, told: &mut Urgency) -> Order {
 }
 
 /// Returns the cause for which a supervisor has ended an attempt.
-pub(crate) fn cause(why: Why, job: &Job) -> Cause {
+pub(crate) fn cause(why: StopReason, job: &Job) -> StopCause {
     match why {
-        Why::Cancelled => Cause::Cancelled,
-        Why::Leaving => Cause::Leaving,
-        Why::Contact => Cause::ContactLost,
-        Why::Limit => Cause::TimeLimit(job.time_limit.unwrap_or_default()),
+        StopReason::Cancelled => StopCause::Cancelled,
+        StopReason::Leaving => StopCause::Leaving,
+        StopReason::Contact => StopCause::ContactLost,
+        StopReason::Limit => StopCause::TimeLimit(job.time_limit.unwrap_or_default()),
     }
 }
 
@@ -438,9 +438,9 @@ mod tests {
             length: Duration::from_secs(10),
         };
         let mut contact = Contact::new();
-        contact.welcomed(lease.since, lease.length);
+        contact.on_welcome(lease.since, lease.length);
         for (at, phase) in [
-            (lease.no_starts_from(), Phase::NoStarts),
+            (lease.start_deadline(), Phase::NoStarts),
             (lease.terminate_at(), Phase::Late),
             (lease.kill_at(), Phase::VeryLate),
         ] {

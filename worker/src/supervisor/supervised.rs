@@ -3,7 +3,7 @@
 use super::{Lease, Leave, Supervision, Supervisor, is_lost};
 use rustix::net::{SendFlags, send};
 use rustix::process::{Pid, Signal, kill_process_group};
-use sched_supervisor::{Leaf, Order, Why};
+use sched_supervisor::{Order, RunCgroup, StopReason};
 use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -36,7 +36,7 @@ pub(crate) enum End {
 pub(crate) struct Ended {
     pub(crate) end: End,
     /// Why it was ended, unless it has ended by itself.
-    pub(crate) why: Option<Why>,
+    pub(crate) why: Option<StopReason>,
 }
 
 impl From<End> for Ended {
@@ -60,14 +60,14 @@ pub(crate) struct Supervised {
     inbox: Vec<u8>,
     /// Newer leases; absent for a process that goes on without contact.
     renewals: Option<watch::Receiver<Option<Lease>>>,
-    leaf: Option<Leaf>,
+    leaf: Option<RunCgroup>,
     /// Until the process has started, or never will.
     leave: Option<Leave>,
     main: Option<Pid>,
     /// Orders for after the start. Before it, only the description is in the socket, so unread bytes prove that nothing was started.
     orders: String,
     end: Option<End>,
-    why: Option<Why>,
+    why: Option<StopReason>,
     /// Whether the supervisor was told to kill.
     is_killed: bool,
     /// The supervisor has ended, or is idle and may have another run.
@@ -80,7 +80,7 @@ impl Supervised {
         supervision: Supervision,
         supervisor: Supervisor,
         renewals: Option<watch::Receiver<Option<Lease>>>,
-        leaf: Option<Leaf>,
+        leaf: Option<RunCgroup>,
         leave: Leave,
     ) -> Self {
         Self {
@@ -210,7 +210,7 @@ impl Supervised {
             "ended" => {
                 let (status, why) = rest.split_once(' ').unwrap_or((rest, ""));
                 self.end = status.parse().ok().map(|raw| End::Exited(ExitStatus::from_raw(raw)));
-                self.why = why.parse().ok().and_then(Why::from_code);
+                self.why = why.parse().ok().and_then(StopReason::from_code);
             }
             "idle" => {
                 self.closed = true;
@@ -276,7 +276,7 @@ mod tests {
 
         // The same for a process that was told to end before its start.
         let (mut process, supervisor) = supervised(&dir).await;
-        process.order(Order::Terminate(Why::Cancelled));
+        process.order(Order::Terminate(StopReason::Cancelled));
         drop(supervisor);
         process.ended().await;
         let ended = process.reap().await;
@@ -292,7 +292,7 @@ mod tests {
         // The supervisor has read the description, but not the order.
         let (mut process, mut supervisor) = supervised(&dir).await;
         supervisor.read_exact(&mut [0; 11]).unwrap();
-        process.order(Order::Terminate(Why::Cancelled));
+        process.order(Order::Terminate(StopReason::Cancelled));
         drop(supervisor);
         process.ended().await;
         let ended = process.reap().await;
@@ -303,7 +303,7 @@ mod tests {
     async fn orders_wait_for_the_start_and_a_detached_process_gets_no_others() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
-        process.order(Order::Terminate(Why::Cancelled));
+        process.order(Order::Terminate(StopReason::Cancelled));
         let started = format!("started {0} {0}\n", std::process::id());
         supervisor.write_all(started.as_bytes()).unwrap();
         assert!(process.detach().await);
@@ -326,8 +326,8 @@ mod tests {
         let next = supervision.0.idle().take(None).expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();
         next.socket.readable().await.unwrap();
-        process.order(Order::Terminate(Why::Cancelled));
-        process.order(Order::Kill(Why::Cancelled));
+        process.order(Order::Terminate(StopReason::Cancelled));
+        process.order(Order::Kill(StopReason::Cancelled));
         let ended = process.reap().await;
         assert!(matches!(ended.end, End::Exited(_)), "{ended:?}");
         assert_eq!(next.socket.try_read(&mut [0; 512]).unwrap(), started.len());

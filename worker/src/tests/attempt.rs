@@ -39,7 +39,7 @@ async fn samples_succeed_and_fail_as_told() {
 #[tokio::test(start_paused = true)]
 async fn an_attempt_that_is_cancelled_says_so() {
     let (bench, stopper) = (Bench::new(), Stopper::new());
-    stopper.raise(Urgency::Terminate, Cause::Cancelled);
+    stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
     let finished = bench.runner.run(&sample(1, SECOND), &stopper).await.unwrap();
     assert_eq!(finished.verdict, Verdict::Cancelled);
 }

@@ -1,7 +1,7 @@
 use super::{CommandExecutor, Surroundings};
 use crate::confinement::Confinement;
 use crate::output::{OutputLimits, OutputWriter};
-use crate::stop::{Cause, Stopper, Urgency};
+use crate::stop::{StopCause, Stopper, Urgency};
 use crate::supervisor::{Containment, Supervision};
 use crate::tests::{Bench, command, job};
 use crate::wire::Job;
@@ -300,8 +300,8 @@ async fn rules_that_are_newer_than_the_task_hold_at_the_start() {
                 command.user = user.map(str::to_owned);
             }
         });
-        job.rules.programs = AllowList::of(["/bin/true"]);
-        job.rules.users = AllowList::of::<String>([]);
+        job.rules.programs = AllowList::from_names(["/bin/true"]);
+        job.rules.users = AllowList::from_names::<String>([]);
         let Verdict::Failure { reason } = bench.run(&job).await.verdict else {
             panic!("{program} was started")
         };
@@ -381,7 +381,7 @@ async fn a_cancelled_process_may_end_by_itself_and_its_code_is_kept() {
         async move { runner.run(&job, &stopper).await.unwrap() }
     });
     assert_eq!(bench_output(&bench).await, b"ready\n");
-    stopper.raise(Urgency::Terminate, Cause::Cancelled);
+    stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
     let finished = running.await.unwrap();
     assert_eq!((&finished.verdict, finished.exit_code), (&Verdict::Cancelled, Some(9)));
     let said = tail(&finished);

@@ -149,8 +149,8 @@ async fn a_container_is_stopped_when_told() {
     let result = bench.runner.run(&limited, &stopper).await.unwrap();
     assert!(matches!(result.verdict, Verdict::Failure { reason } if reason.contains("time limit")));
     assert_eq!(engine.counts(), (1, 1));
-    let why = bench.runner.outside.file(token(1)).unwrap().why();
-    assert_eq!(why, Some(sched_supervisor::Why::Limit), "for a later worker");
+    let why = bench.runner.outside.file(token(1)).unwrap().stop_reason();
+    assert_eq!(why, Some(sched_supervisor::StopReason::Limit), "for a later worker");
 }
 
 #[tokio::test]
@@ -184,7 +184,7 @@ async fn an_adopted_container_waits_for_its_engine_and_is_never_called_not_start
     let bench = Bench::with_engine(&folder.path().join("missing.sock"));
     let (started, stopper) = (crate::detached::Started::now(&bench.runner.clock), Stopper::new());
     bench.runner.outside.note(&attempt(), "c1", started).unwrap();
-    stopper.raise(crate::stop::Urgency::Terminate, crate::stop::Cause::Cancelled);
+    stopper.escalate(crate::stop::Urgency::Terminate, crate::stop::StopCause::Cancelled);
     let result = bench.runner.run_since(started, &attempt(), &stopper).await.unwrap();
     assert!(matches!(result.verdict, Verdict::Lost { .. }), "{result:?}");
 }

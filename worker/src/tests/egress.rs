@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 fn client(rule: &str) -> Client {
     // The first of many tests installs it for all.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    guarded_client(&rule.parse().unwrap()).unwrap()
+    egress_client(&rule.parse().unwrap()).unwrap()
 }
 
 #[tokio::test]
@@ -34,7 +34,7 @@ async fn no_spelling_of_a_forbidden_address_is_dialled() {
     ] {
         for scheme in ["http", "https"] {
             let sent = client("public").get(format!("{scheme}://{host}:{port}/")).send().await;
-            let reason = chain(&sent.unwrap_err());
+            let reason = format_error_chain(&sent.unwrap_err());
             assert!(reason.contains("its rule is http public"), "{scheme} {host}: {reason}");
         }
     }
@@ -60,7 +60,7 @@ async fn a_redirect_is_an_answer_and_is_not_followed() {
         // The second request finds nobody. Its address is allowed, so it is dialled.
         match client("private").get(name).send().await {
             Ok(answer) => assert_eq!(answer.status(), 302),
-            Err(e) => assert!(!chain(&e).contains("does not allow"), "{e}"),
+            Err(e) => assert!(!format_error_chain(&e).contains("does not allow"), "{e}"),
         }
     }
     served.await.unwrap();
@@ -74,8 +74,8 @@ fn of_several_addresses_only_the_allowed_ones_are_dialled() {
     };
     let mixed = found(&["10.0.0.1", "8.8.8.8", "169.254.169.254", "2001:4860:4860::8888"]);
     let public = found(&["8.8.8.8", "2001:4860:4860::8888"]);
-    assert_eq!(allowed(&Reach::PUBLIC, mixed.into_iter()).unwrap(), public);
-    let refused = allowed(&Reach::PUBLIC, found(&["10.0.0.1", "::1"]).into_iter());
+    assert_eq!(allowed(&EgressRule::PUBLIC, mixed.into_iter()).unwrap(), public);
+    let refused = allowed(&EgressRule::PUBLIC, found(&["10.0.0.1", "::1"]).into_iter());
     let reason = refused.unwrap_err().to_string();
     assert!(reason.contains("10.0.0.1, which is private"), "{reason}");
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::stop::{Cause, Stopper};
+use crate::stop::{StopCause, Stopper};
 use crate::tests::{Bench, job};
 use crate::wire;
 use sched_core::run::{RunResult, Verdict};
@@ -284,7 +284,7 @@ async fn a_server_that_never_answers_is_left_after_the_timeout_or_when_told() {
     let running = tokio::spawn(async move { runner.run(&job(1, get(&url)), &signalled).await.unwrap() });
     let _first = listener.accept().await.unwrap();
     let _second = listener.accept().await.unwrap();
-    stopper.raise(Urgency::Terminate, Cause::Cancelled);
+    stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
     assert_eq!(running.await.unwrap().verdict, Verdict::Cancelled);
     assert!(begin.elapsed() < Duration::from_secs(10));
 }

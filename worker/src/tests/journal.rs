@@ -38,7 +38,7 @@ fn inline() -> JournalOptions {
     crate::tests::inline()
 }
 
-fn open(dir: &TempDir) -> (Journal, Recovered) {
+fn open(dir: &TempDir) -> (Journal, RecoveredState) {
     Journal::open(dir.path(), inline(), Timestamp::EPOCH).unwrap()
 }
 
@@ -490,7 +490,7 @@ async fn a_worker_whose_journal_is_refused_ends_what_runs_and_joins_as_a_new_one
 #[test]
 fn fuzz_journal() {
     use super::record::{Block, Head};
-    use super::state::Book;
+    use super::state::JournalState;
 
     let body = |block: &Block| {
         let bytes = block.encode();
@@ -553,9 +553,9 @@ fn fuzz_journal() {
         file.extend_from_slice(input);
         match record::read(Path::new("journal"), &file) {
             Ok(contents) => {
-                let mut book = Book::default();
+                let mut book = JournalState::default();
                 let known = contents.carried.iter().chain(&contents.records);
-                known.for_each(|record| book.note(record));
+                known.for_each(|record| book.apply(record));
                 assert!(contents.end <= file.len() as u64);
                 format!(
                     "{} records, torn: {}",

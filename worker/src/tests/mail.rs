@@ -1,5 +1,5 @@
 use super::*;
-use crate::stop::{Cause, Stopper};
+use crate::stop::{StopCause, Stopper};
 use crate::tests::{Bench, job};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
@@ -393,7 +393,7 @@ async fn a_cancelled_mail_ends_at_once() {
     let (relay, _served) = relay(Manner::Hangs).await;
     let bench = Bench::mailing(options(relay));
     let stopper = Stopper::new();
-    stopper.raise(Urgency::Terminate, Cause::Cancelled);
+    stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
     let finished = bench.runner.run(&job(1, mail()), &stopper).await.unwrap();
     assert_eq!(finished.verdict, Verdict::Cancelled);
 }

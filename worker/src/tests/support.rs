@@ -16,11 +16,11 @@ use crate::wire::{Job, Secrets, attempt_to_wire, job_to_wire};
 use crate::{WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus, start};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use sched_client::worker::link::{Connection, Dial, Link};
+use sched_client::worker::link::{Connection, Dialer, Link};
 use sched_core::access::{AllowList, NamespaceRules};
 use sched_core::run::RunResult;
 use sched_core::task::Delivery;
-use sched_core::{RunId, TaskId, Timestamp, Token};
+use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_proto::action::{Action, CommandAction, SampleAction};
 use sched_proto::worker as pb;
 use std::path::Path;
@@ -39,8 +39,8 @@ pub(crate) fn clock() -> WorkerClock {
     WorkerClock::new(boot, wall)
 }
 
-pub(crate) fn token(index: u64) -> Token {
-    Token { index, position: 0 }
+pub(crate) fn token(index: u64) -> AttemptToken {
+    AttemptToken { index, position: 0 }
 }
 
 /// A journal that writes at once: paused time would run ahead of a thread.
@@ -207,7 +207,7 @@ struct Network(mpsc::Sender<Stream>);
 
 struct Dialed(String, mpsc::Sender<Stream>);
 
-impl Dial for Network {
+impl Dialer for Network {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
         let dialed = Dialed(address.to_owned(), self.0.clone());
         async move {

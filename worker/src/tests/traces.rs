@@ -68,7 +68,7 @@ async fn recorded_spans_reach_the_collector_in_one_request() {
     for (trace, is_sent) in [(0xabcd_u128, true), (0xef01, true), (0x2345, false)] {
         assert_eq!(contains(&body, &trace.to_be_bytes()), is_sent, "{trace:x}");
     }
-    assert_eq!((tracer.exported(), tracer.dropped()), (2, 0));
+    assert_eq!((tracer.exported_count(), tracer.dropped_count()), (2, 0));
 }
 
 #[tokio::test]
@@ -77,20 +77,20 @@ async fn spans_that_the_collector_refuses_are_dropped_and_counted() {
     for (status, expected) in [("503 Service Unavailable", (0, 1)), ("200 OK", (1, 1))] {
         tracer.record(span(1, true));
         tokio::join!(answer(&listener, status), tracer.flush());
-        assert_eq!((tracer.exported(), tracer.dropped()), expected);
+        assert_eq!((tracer.exported_count(), tracer.dropped_count()), expected);
     }
     // Nobody reads the queue, since this test does not wait.
     for _ in 0..QUEUE_MAX + 3 {
         tracer.record(span(1, true));
     }
-    assert_eq!(tracer.dropped(), 1 + 3);
+    assert_eq!(tracer.dropped_count(), 1 + 3);
 }
 
 #[tokio::test]
 async fn without_a_collector_nothing_is_sent() {
     let tracer = Tracer::start("", "schedworker", "w1");
-    assert!(!tracer.is_on());
+    assert!(!tracer.is_enabled());
     tracer.record(span(1, true));
     tracer.flush().await;
-    assert_eq!((tracer.exported(), tracer.dropped()), (0, 0));
+    assert_eq!((tracer.exported_count(), tracer.dropped_count()), (0, 0));
 }

@@ -14,7 +14,7 @@
 //! **This layout is a released format.** A new worker adopts the supervisors of the release before it. A new cell needs no new version, because
 //! an unset cell reads as absent.
 
-use crate::order::{Order, Why};
+use crate::order::{Order, StopReason};
 use rustix::process::Pid;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -170,13 +170,13 @@ impl AttemptFile {
     ///
     /// # Errors
     /// The disk refuses the write.
-    pub fn set_why(&self, why: Why) -> io::Result<()> {
+    pub fn set_stop_reason(&self, why: StopReason) -> io::Result<()> {
         self.set(Cell::Why, why as u64)
     }
 
     /// Returns why the supervisor has ended the attempt, if it has.
-    pub fn why(&self) -> Option<Why> {
-        Why::from_code(self.get(Cell::Why)?)
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        StopReason::from_code(self.get(Cell::Why)?)
     }
 
     pub(crate) fn set_process(&self, process: Pid) -> io::Result<()> {
@@ -240,7 +240,7 @@ impl AttemptFile {
     }
 
     /// Returns how many bytes of output the disk has refused.
-    pub fn dropped(&self) -> u64 {
+    pub fn dropped_bytes(&self) -> u64 {
         self.get(Cell::Dropped).unwrap_or(0)
     }
 
@@ -337,9 +337,9 @@ mod tests {
     fn the_layout_is_that_of_version_1() {
         let file = file();
         file.set_contact(Duration::from_millis(2)).unwrap();
-        file.set_order(Order::Kill(Why::Leaving)).unwrap();
+        file.set_order(Order::Kill(StopReason::Leaving)).unwrap();
         Appender::default().append(&file, b"four");
-        file.set_why(Why::Limit).unwrap();
+        file.set_stop_reason(StopReason::Limit).unwrap();
         file.set_end(End::NotStarted(8), Duration::from_millis(7)).unwrap();
         file.set_process(Pid::from_raw(9).unwrap()).unwrap();
         let mut bytes = vec![0; (16 << 20) + 4];
@@ -358,11 +358,11 @@ mod tests {
     fn a_new_attempt_finds_nothing_of_the_one_before() {
         let file = file();
         file.set_end(End::Exited(-3), Duration::from_secs(1)).unwrap();
-        file.set_why(Why::Contact).unwrap();
+        file.set_stop_reason(StopReason::Contact).unwrap();
         assert_eq!(file.end(), Some((End::Exited(-3), Duration::from_secs(1))));
         file.begin(b"new").unwrap();
         assert_eq!(file.record().unwrap().unwrap(), b"new");
-        assert_eq!((file.end(), file.why(), file.order()), (None, None, None));
+        assert_eq!((file.end(), file.stop_reason(), file.order()), (None, None, None));
     }
 
     #[test]

@@ -15,25 +15,25 @@ const REMOVE_ATTEMPTS_MAX: u32 = 100;
 
 /// Version of cgroups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Version {
+pub enum CgroupVersion {
     /// Version 1, with the freezer.
     V1,
     /// Version 2, with `cgroup.kill`.
     V2,
 }
 
-impl Version {
+impl CgroupVersion {
     /// Returns the name used in settings and in the description of a process.
     pub fn name(self) -> &'static str {
         match self {
-            Version::V1 => "cgroup1",
-            Version::V2 => "cgroup2",
+            CgroupVersion::V1 => "cgroup1",
+            CgroupVersion::V2 => "cgroup2",
         }
     }
 
     /// Returns the version with this name.
     pub fn from_name(name: &str) -> Option<Self> {
-        [Version::V1, Version::V2]
+        [CgroupVersion::V1, CgroupVersion::V2]
             .into_iter()
             .find(|version| version.name() == name)
     }
@@ -42,35 +42,35 @@ impl Version {
     /// waiting for other threads.
     pub fn join_file(self) -> &'static str {
         match self {
-            Version::V1 => "tasks",
-            Version::V2 => "cgroup.procs",
+            CgroupVersion::V1 => "tasks",
+            CgroupVersion::V2 => "cgroup.procs",
         }
     }
 
     /// Returns the file that is required to kill the cgroup's processes.
     pub fn kill_file(self) -> &'static str {
         match self {
-            Version::V1 => "freezer.state",
-            Version::V2 => "cgroup.kill",
+            CgroupVersion::V1 => "freezer.state",
+            CgroupVersion::V2 => "cgroup.kill",
         }
     }
 }
 
 /// The cgroup of a run.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Leaf {
-    version: Version,
+pub struct RunCgroup {
+    version: CgroupVersion,
     dir: PathBuf,
 }
 
-impl Leaf {
+impl RunCgroup {
     /// Returns the cgroup at a folder, which need not exist.
-    pub fn new(version: Version, dir: PathBuf) -> Self {
+    pub fn new(version: CgroupVersion, dir: PathBuf) -> Self {
         Self { version, dir }
     }
 
     /// Returns the cgroup version.
-    pub fn version(&self) -> Version {
+    pub fn version(&self) -> CgroupVersion {
         self.version
     }
 
@@ -98,8 +98,8 @@ impl Leaf {
     /// Kills all current processes once. A missing cgroup is not an error.
     pub fn kill(&self) -> io::Result<()> {
         let done = match self.version {
-            Version::V2 => fs::write(self.dir.join("cgroup.kill"), "1"),
-            Version::V1 => self.kill_frozen(),
+            CgroupVersion::V2 => fs::write(self.dir.join("cgroup.kill"), "1"),
+            CgroupVersion::V1 => self.kill_frozen(),
         };
         match done {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),

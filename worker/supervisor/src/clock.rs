@@ -4,7 +4,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
 /// Returns the time since boot, including time suspended. Used for leases and deadlines.
-pub fn boot() -> Duration {
+pub fn time_since_boot() -> Duration {
     let t = clock_gettime(ClockId::Boottime);
     Duration::new(t.tv_sec.unsigned_abs(), u32::try_from(t.tv_nsec).unwrap_or(0))
 }

@@ -4,7 +4,7 @@
 //! and takes renewals of the lease from the [`AttemptFile`], whichever worker writes them. Before it stops the container, it notes the reason
 //! there.
 
-use crate::{AttemptFile, LOOK_AGAIN, Lease, Order, Why, clock};
+use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, Order, StopReason, clock};
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
@@ -87,11 +87,11 @@ impl ContainerSpec {
     }
 
     /// Returns the reason to end the container now, and the time that it has left.
-    fn due(&self, now: Duration) -> Option<(Why, Duration)> {
+    fn due(&self, now: Duration) -> Option<(StopReason, Duration)> {
         let lease = self.lease.filter(|lease| lease.terminate_at() <= now);
-        let lease = lease.map(|lease| (Why::Contact, lease.kill_at().saturating_sub(now)));
+        let lease = lease.map(|lease| (StopReason::Contact, lease.kill_at().saturating_sub(now)));
         let limit = self.until.filter(|until| *until <= now);
-        lease.or(limit.map(|_| (Why::Limit, self.grace)))
+        lease.or(limit.map(|_| (StopReason::Limit, self.grace)))
     }
 }
 
@@ -114,16 +114,16 @@ pub(crate) fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
 
 fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
     while file.order() != Some(Order::Release) {
-        let now = clock::boot();
+        let now = clock::time_since_boot();
         if let (Some(lease), Some(since)) = (&mut spec.lease, file.contact()) {
             lease.renew(since);
         }
         // The container is removed before its file. If it is there, the worker's folder was deleted.
-        let abandoned = file.is_deleted().then_some((Why::Cancelled, spec.grace));
+        let abandoned = file.is_deleted().then_some((StopReason::Cancelled, spec.grace));
         if let Some((why, left)) = spec.due(now).or(abandoned) {
             return end(&spec, file, why, left);
         }
-        thread::sleep(LOOK_AGAIN);
+        thread::sleep(ATTEMPT_FILE_POLL_INTERVAL);
     }
 }
 
@@ -137,14 +137,14 @@ enum State {
 }
 
 /// Ends the container, and returns when it is over. An engine that does not answer is asked again, because nothing else can end it.
-fn end(spec: &ContainerSpec, file: &AttemptFile, why: Why, mut left: Duration) {
+fn end(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut left: Duration) {
     let path = format!("/containers/{}", spec.container);
     loop {
         match state(&spec.engine, &path) {
             Ok(State::Over) => return,
             Ok(State::Running) => {
                 // Before the end, so that it is not taken for that of the job.
-                let _ = file.set_why(why);
+                let _ = file.set_stop_reason(why);
                 let stop = format!("{path}/stop?t={}", left.as_secs());
                 // The next look shows whether it has worked.
                 let _ = ask(&spec.engine, "POST", &stop, left + ANSWER_TIMEOUT);
@@ -242,12 +242,12 @@ mod tests {
     fn the_first_deadline_counts_and_a_later_contact_moves_it() {
         let mut spec = spec();
         assert_eq!(spec.due(s(105)), None);
-        assert_eq!(spec.due(s(107)), Some((Why::Contact, s(1))));
+        assert_eq!(spec.due(s(107)), Some((StopReason::Contact, s(1))));
         for since in [196, 100] {
             spec.lease.as_mut().unwrap().renew(s(since));
         }
         assert_eq!(spec.due(s(199)), None, "an earlier contact changes nothing");
-        assert_eq!(spec.due(s(200)), Some((Why::Limit, s(5))));
+        assert_eq!(spec.due(s(200)), Some((StopReason::Limit, s(5))));
     }
 
     #[test]
@@ -313,11 +313,11 @@ mod tests {
             let path = dir.path().join(format!("{number}.sock"));
             let asked = engine(&path, states);
             let spec = ContainerSpec { engine: path, ..spec() };
-            end(&spec, &file, Why::Contact, s(2));
+            end(&spec, &file, StopReason::Contact, s(2));
             let asked: Vec<String> = asked.try_iter().collect();
             assert_eq!(asked.len(), 3, "{asked:?}");
             assert_eq!(asked[1], expected);
         }
-        assert_eq!(file.why(), Some(Why::Contact), "the worker can see why");
+        assert_eq!(file.stop_reason(), Some(StopReason::Contact), "the worker can see why");
     }
 }

@@ -66,7 +66,7 @@ impl Ruleset {
     ///
     /// # Errors
     /// The kernel has no Landlock, or one before version 2.
-    pub fn separate() -> io::Result<Self> {
+    pub fn for_process_isolation() -> io::Result<Self> {
         if version()? >= VERSION_SCOPES {
             return Self::new(0, SCOPES);
         }
@@ -81,7 +81,7 @@ impl Ruleset {
     ///
     /// # Errors
     /// The kernel has no Landlock, or one before version 2. A folder above a hidden one cannot be listed, or has too many entries.
-    pub fn hiding(hidden: &[PathBuf], shown: &Path) -> io::Result<Self> {
+    pub fn with_hidden_paths(hidden: &[PathBuf], shown: &Path) -> io::Result<Self> {
         let version = version()?;
         let all = if version >= VERSION_TRUNCATE {
             ALL | TRUNCATE

@@ -16,7 +16,7 @@ pub struct Lease {
 
 impl Lease {
     /// Returns when the worker stops starting runs, if this is the lease of its session.
-    pub fn no_starts_from(self) -> Duration {
+    pub fn start_deadline(self) -> Duration {
         self.since + self.length * 4 / 10
     }
 

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Supervisors are forked by a [`ForkServer`], which saves the start of a program for each. A supervisor whose run has left nothing behind
-//! takes another [`request()`], which saves the fork and the set-up of a [`View`].
+//! takes another [`request()`], which saves the fork and the set-up of a [`MountView`].
 //!
 //! The supervisor starts the run's process and hears of every acknowledged heartbeat. It ends the process tree on its own when the lease or
 //! the time limit expires, even if the worker is stopped, starved or dead. The end of the worker ends nothing: output and exit status go to
@@ -18,7 +18,7 @@
 //! Then even processes that fork faster than the supervisor finds them are killed at once, and processes that outlive a killed
 //! supervisor are still found.
 //!
-//! A process can be confined ([`Confinement`]): a [`View`] hides files, and rules of Landlock ([`Ruleset`]) keep it from tracing and signalling
+//! A process can be confined ([`Confinement`]): a [`MountView`] hides files, and rules of Landlock ([`Ruleset`]) keep it from tracing and signalling
 //! other processes. Where no view is possible, rules hide the files too.
 //!
 //! A container has a supervisor of another kind ([`container`]).
@@ -50,21 +50,21 @@ mod tree;
 mod view;
 
 pub use attempt::{AttemptFile, End};
-pub use cgroup::{Leaf, Version};
-pub use clock::boot;
+pub use cgroup::{CgroupVersion, RunCgroup};
+pub use clock::time_since_boot;
 pub use landlock::Ruleset;
 pub use lease::Lease;
 pub use mask::Mask;
-pub use order::{Order, Why};
-pub use probe::{TRIED, try_out};
+pub use order::{Order, StopReason};
+pub use probe::{TRIED, probe_confinement};
 pub use procs::{Stat, processes};
-pub use request::{Files, request};
+pub use request::{Files, send_request};
 pub use server::{ForkServer, main};
-pub use spec::{Confinement, Rules, Spec};
-pub use view::View;
+pub use spec::{Confinement, LandlockMode, Spec};
+pub use view::MountView;
 
 /// Time between two looks at an attempt file, by a supervisor without its worker and by the worker that has adopted it.
-pub const LOOK_AGAIN: std::time::Duration = std::time::Duration::from_millis(100);
+pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 /// First argument of a fork server, and of the supervisor of a container. The daemon also becomes one when it gets this argument.
 pub const SUPERVISOR_ARG: &str = "supervise-process";
 /// Name of the supervisor program. The number is the version of its messages, so that the daemon never starts an incompatible one.

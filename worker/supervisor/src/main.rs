@@ -5,13 +5,13 @@ use sched_supervisor::SUPERVISOR_ARG;
 use std::process::ExitCode;
 
 /// Exit code for invalid arguments.
-const USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
     if args.next().is_none_or(|arg| arg != SUPERVISOR_ARG) {
         eprintln!("schednode starts this program for the commands it runs; do not start it by hand");
-        return ExitCode::from(USAGE);
+        return ExitCode::from(EXIT_USAGE);
     }
     sched_supervisor::main(args)
 }

@@ -39,7 +39,7 @@ impl Mask {
     }
 
     /// Takes the next part of the text, and returns what can be shown so far.
-    pub fn pass(&mut self, part: &[u8]) -> Vec<u8> {
+    pub fn redact_chunk(&mut self, part: &[u8]) -> Vec<u8> {
         let begin = self.held.len();
         self.held.extend_from_slice(part);
         self.is_secret.resize(self.held.len(), false);
@@ -61,8 +61,8 @@ impl Mask {
     }
 
     /// Returns a whole text without secrets.
-    pub fn hide(mut self, text: &str) -> String {
-        let mut shown = self.pass(text.as_bytes());
+    pub fn redact_text(mut self, text: &str) -> String {
+        let mut shown = self.redact_chunk(text.as_bytes());
         shown.extend(self.finish());
         String::from_utf8_lossy(&shown).into_owned()
     }
@@ -139,7 +139,7 @@ mod tests {
 
     fn masked(secrets: &[&str], text: &[u8], step: usize) -> String {
         let mut mask = Mask::new(secrets.iter().map(|secret| secret.as_bytes()));
-        let mut shown: Vec<u8> = text.chunks(step).flat_map(|part| mask.pass(part)).collect();
+        let mut shown: Vec<u8> = text.chunks(step).flat_map(|part| mask.redact_chunk(part)).collect();
         shown.extend(mask.finish());
         String::from_utf8(shown).unwrap()
     }
@@ -190,9 +190,9 @@ mod tests {
     #[test]
     fn nothing_is_held_without_need() {
         let mut mask = Mask::new([&b"0123456789"[..]]);
-        assert_eq!(mask.pass(b"Password: "), b"Password: ");
-        assert_eq!(mask.pass(b"x012"), b"x");
-        assert_eq!(mask.pass(b"x"), b"012x");
-        assert_eq!(mask.hide("key 0123456789 is wrong"), "key *** is wrong");
+        assert_eq!(mask.redact_chunk(b"Password: "), b"Password: ");
+        assert_eq!(mask.redact_chunk(b"x012"), b"x");
+        assert_eq!(mask.redact_chunk(b"x"), b"012x");
+        assert_eq!(mask.redact_text("key 0123456789 is wrong"), "key *** is wrong");
     }
 }

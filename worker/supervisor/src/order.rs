@@ -2,7 +2,7 @@
 
 /// Why an attempt is ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Why {
+pub enum StopReason {
     /// The cluster has cancelled it, or its file was deleted.
     Cancelled = 1,
     /// The worker stops, and the attempt cannot survive that.
@@ -13,7 +13,7 @@ pub enum Why {
     Limit = 4,
 }
 
-impl Why {
+impl StopReason {
     /// Returns the reason with this number.
     pub fn from_code(code: u64) -> Option<Self> {
         [Self::Cancelled, Self::Leaving, Self::Contact, Self::Limit]
@@ -26,9 +26,9 @@ impl Why {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
     /// Sends SIGTERM, and SIGKILL after the grace time.
-    Terminate(Why),
+    Terminate(StopReason),
     /// Sends SIGKILL.
-    Kill(Why),
+    Kill(StopReason),
     /// Ends the supervisor of a container that is over.
     Release,
 }
@@ -46,8 +46,8 @@ impl Order {
     /// Returns `None` for an order of a newer version.
     pub(crate) fn from_code(code: u64) -> Option<Self> {
         match code >> 8 {
-            1 => Why::from_code(code & 0xff).map(Order::Terminate),
-            2 => Why::from_code(code & 0xff).map(Order::Kill),
+            1 => StopReason::from_code(code & 0xff).map(Order::Terminate),
+            2 => StopReason::from_code(code & 0xff).map(Order::Kill),
             3 => Some(Order::Release),
             _ => None,
         }

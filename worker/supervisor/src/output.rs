@@ -90,7 +90,7 @@ impl<'a> Output<'a> {
 
     fn add(&mut self, bytes: &[u8]) {
         match &mut self.mask {
-            Some(mask) => self.appender.append(self.file, &mask.pass(bytes)),
+            Some(mask) => self.appender.append(self.file, &mask.redact_chunk(bytes)),
             None => self.appender.append(self.file, bytes),
         }
         self.pending.extend_from_slice(bytes);

@@ -48,7 +48,7 @@ pub struct Limits {
 }
 
 /// Process settings applied before its program starts. Child processes inherit the limits, each with its own count.
-pub struct Birth<'a> {
+pub struct PreExec<'a> {
     /// Working directory: the last of these that the process may enter.
     dirs: Vec<CString>,
     /// User and groups, if they differ from this process's.
@@ -70,7 +70,7 @@ pub struct Birth<'a> {
     is_trial: bool,
 }
 
-impl<'a> Birth<'a> {
+impl<'a> PreExec<'a> {
     /// Returns settings for a process in a new session.
     ///
     /// # Errors
@@ -209,7 +209,7 @@ fn enter(dirs: &[CString]) -> io::Result<()> {
 }
 
 /// Applies the settings to the process that `command` starts.
-pub fn at_birth(command: &mut Command, birth: Birth<'static>) {
+pub fn set_pre_exec(command: &mut Command, birth: PreExec<'static>) {
     // SAFETY: between fork and exec, only async-signal-safe functions are allowed, because other threads may have held locks. `apply` makes
     // system calls on numbers and text that the closure owns. It takes no lock and allocates nothing, even if it fails.
     unsafe {

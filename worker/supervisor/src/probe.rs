@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// A step has failed.
-pub fn try_out(program: &Path, spec: &Spec, rules: Option<&Ruleset>) -> io::Result<()> {
+pub fn probe_confinement(program: &Path, spec: &Spec, rules: Option<&Ruleset>) -> io::Result<()> {
     let server = ForkServer::start(program, Path::new("/"))?;
     let nothing = File::options().write(true).open("/dev/null")?;
     let files = Files {

@@ -33,7 +33,7 @@ pub struct Files<F> {
     pub output: F,
     /// Standard input. `None`: it is empty.
     pub input: Option<F>,
-    /// The [`Ruleset`](crate::Ruleset) for [`Rules::Sent`](crate::Rules::Sent).
+    /// The [`Ruleset`](crate::Ruleset) for [`LandlockMode::Sent`](crate::LandlockMode::Sent).
     pub rules: Option<F>,
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn is_order(byte: u8) -> bool {
 ///
 /// # Errors
 /// [`BrokenPipe`](io::ErrorKind::BrokenPipe): the supervisor has ended. After any error, nothing is started.
-pub fn request(supervisor: impl AsFd, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<usize> {
+pub fn send_request(supervisor: impl AsFd, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<usize> {
     let what = u8::from(files.input.is_some()) * HAS_INPUT + u8::from(files.rules.is_some()) * HAS_RULES;
     let mut all = vec![files.attempt, files.output];
     all.extend(files.input);

@@ -8,14 +8,14 @@
 
 use crate::attempt::{AttemptFile, End};
 use crate::landlock::Ruleset;
-use crate::order::{Order, Why};
+use crate::order::{Order, StopReason};
 use crate::output::Output;
-use crate::pre_exec::Birth;
+use crate::pre_exec::PreExec;
 use crate::request::Files;
 use crate::spawn::spawn;
 use crate::spec::Spec;
 use crate::tree::Tree;
-use crate::{LOOK_AGAIN, Lease, clock};
+use crate::{ATTEMPT_FILE_POLL_INTERVAL, Lease, clock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, WaitOptions, getpid, wait};
@@ -58,7 +58,7 @@ pub(crate) fn supervise(
     let tree = Tree::below_this_process(spec.leaf.clone());
     let file = AttemptFile::from(files.attempt);
     file.begin(&spec.record)?;
-    let started = clock::boot();
+    let started = clock::time_since_boot();
     let begun = Output::new(&file, files.output, &spec.secrets)
         .and_then(|(output, sink)| Ok((output, start(spec, files.input, sink, rules, worker, &tree)?)));
     let (output, main) = begun.inspect_err(|e| {
@@ -108,7 +108,7 @@ fn start(
     worker: &UnixStream,
     tree: &Tree,
 ) -> io::Result<Pid> {
-    if spec.starts_by.is_some_and(|by| by <= clock::boot()) {
+    if spec.starts_by.is_some_and(|by| by <= clock::time_since_boot()) {
         // The worker was suspended between its decision to start and now.
         return Err(Errno::TIME.into());
     }
@@ -116,7 +116,7 @@ fn start(
     if poll(&mut [PollFd::new(worker, PollFlags::RDHUP)], Some(&Timespec::default()))? > 0 {
         return Err(Errno::PIPE.into());
     }
-    let cgroup = match tree.leaf().map(crate::cgroup::Leaf::create) {
+    let cgroup = match tree.leaf().map(crate::cgroup::RunCgroup::create) {
         Some(Ok(file)) => Some(file),
         Some(Err(e)) => {
             send(worker, &format!("warning no cgroup: {e}"));
@@ -124,7 +124,7 @@ fn start(
         }
         None => None,
     };
-    let mut birth = Birth::new(&spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
+    let mut birth = PreExec::new(&spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
     if let Some(confinement) = &spec.confinement {
         birth = birth.confined(confinement, rules)?;
     }
@@ -150,11 +150,11 @@ impl Deadlines {
     fn all(self) -> impl Iterator<Item = (Duration, Order)> {
         let lease = self.lease.into_iter().flat_map(|lease| {
             [
-                (lease.kill_at(), Order::Kill(Why::Contact)),
-                (lease.terminate_at(), Order::Terminate(Why::Contact)),
+                (lease.kill_at(), Order::Kill(StopReason::Contact)),
+                (lease.terminate_at(), Order::Terminate(StopReason::Contact)),
             ]
         });
-        lease.chain(self.limit.map(|at| (at, Order::Terminate(Why::Limit))))
+        lease.chain(self.limit.map(|at| (at, Order::Terminate(StopReason::Limit))))
     }
 
     fn due(self, now: Duration) -> Option<Order> {
@@ -183,7 +183,7 @@ struct Watch<'a> {
     /// Status of the run's own process, and when it ended.
     ended: Option<(i32, Duration)>,
     /// Why the run's own process was asked to end.
-    why: Option<Why>,
+    why: Option<StopReason>,
     /// End of the grace time. From the first request to end on, no process may stay.
     kill_at: Option<Duration>,
     /// When the tree is killed again, and the pause before that. Absent until the first time.
@@ -199,7 +199,7 @@ impl Watch<'_> {
     fn run(mut self) -> bool {
         loop {
             let is_empty = self.collect();
-            let now = clock::boot();
+            let now = clock::time_since_boot();
             if let Some((status, at)) = self.ended {
                 let is_quiet = self.output.is_closed() || at + LAST_WORDS <= now;
                 if is_empty || (is_quiet && self.keep_processes && self.kill_at.is_none()) {
@@ -223,7 +223,7 @@ impl Watch<'_> {
         for _ in 0..COLLECT_MAX {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == self.main => {
-                    self.ended.get_or_insert((status.as_raw(), clock::boot()));
+                    self.ended.get_or_insert((status.as_raw(), clock::time_since_boot()));
                 }
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => break,
@@ -247,7 +247,7 @@ impl Watch<'_> {
             ),
         });
         // If these fail, a later worker reports an unknown outcome.
-        let noted = self.why.map_or(Ok(()), |why| self.file.set_why(why));
+        let noted = self.why.map_or(Ok(()), |why| self.file.set_stop_reason(why));
         let _ = noted.and_then(|()| self.file.set_end(End::Exited(status), at));
         if self.is_orphan {
             // No journal has the result yet, and the machine may be about to go down.
@@ -263,7 +263,7 @@ impl Watch<'_> {
     /// Does what is due.
     fn act(&mut self, now: Duration) {
         if let Some(order) = self.deadlines.due(now) {
-            self.obey(order);
+            self.execute_order(order);
         }
         let kill_at = self.killing.map(|(again, _)| again).or(self.kill_at);
         if kill_at.is_some_and(|at| at <= now) {
@@ -276,13 +276,17 @@ impl Watch<'_> {
         let others = [last_words, self.kill_at, self.killing.map(|(again, _)| again)];
         let all = self.deadlines.all().map(|(at, _)| at);
         let later = all.chain(others.into_iter().flatten()).filter(|at| *at > now);
-        let longest = if self.is_orphan { LOOK_AGAIN } else { SLEEP_MAX };
+        let longest = if self.is_orphan {
+            ATTEMPT_FILE_POLL_INTERVAL
+        } else {
+            SLEEP_MAX
+        };
         later.fold(now + longest, Duration::min)
     }
 
     /// Waits for the next event, and handles output and orders. What was due at `now` is done.
     fn wait(&mut self, now: Duration) {
-        let timeout = self.next_deadline(now).saturating_sub(clock::boot());
+        let timeout = self.next_deadline(now).saturating_sub(clock::time_since_boot());
         let timeout = Timespec {
             tv_sec: timeout.as_secs().cast_signed(),
             tv_nsec: timeout.subsec_nanos().into(),
@@ -334,7 +338,10 @@ impl Watch<'_> {
     }
 
     fn read_file(&mut self) {
-        let abandoned = self.file.is_deleted().then_some(Order::Terminate(Why::Cancelled));
+        let abandoned = self
+            .file
+            .is_deleted()
+            .then_some(Order::Terminate(StopReason::Cancelled));
         self.take(self.file.contact(), self.file.order().or(abandoned));
     }
 
@@ -343,12 +350,12 @@ impl Watch<'_> {
             lease.renew(since);
         }
         if let Some(order) = order {
-            self.obey(order);
+            self.execute_order(order);
         }
     }
 
     /// Asks the processes to end only once, because many programs abort their cleanup on a second signal.
-    fn obey(&mut self, order: Order) {
+    fn execute_order(&mut self, order: Order) {
         let (Order::Terminate(why) | Order::Kill(why)) = order else {
             return;
         };
@@ -357,7 +364,7 @@ impl Watch<'_> {
             // A process that has ended by itself keeps its result.
             self.collect();
             self.why = self.ended.is_none().then_some(why);
-            self.kill_at = Some(clock::boot() + self.grace);
+            self.kill_at = Some(clock::time_since_boot() + self.grace);
         }
         if order == Order::Kill(why) && self.killing.is_none() {
             self.kill();
@@ -388,7 +395,7 @@ impl Watch<'_> {
                 &format!("warning not all processes were killed at once: {e}"),
             );
         }
-        self.killing = Some((clock::boot() + pause, pause));
+        self.killing = Some((clock::time_since_boot() + pause, pause));
     }
 }
 
@@ -399,7 +406,7 @@ mod tests {
     #[test]
     fn the_most_urgent_deadline_applies() {
         let s = Duration::from_secs;
-        let (ask, kill) = (Order::Terminate(Why::Contact), Order::Kill(Why::Contact));
+        let (ask, kill) = (Order::Terminate(StopReason::Contact), Order::Kill(StopReason::Contact));
         let table = [
             (Some(10), None, 105, None),
             (Some(10), None, 106, Some(ask)),
@@ -408,7 +415,7 @@ mod tests {
             (Some(300), None, 380, Some(ask)),
             (Some(300), None, 390, Some(kill)),
             (None, Some(105), 104, None),
-            (None, Some(105), 105, Some(Order::Terminate(Why::Limit))),
+            (None, Some(105), 105, Some(Order::Terminate(StopReason::Limit))),
             (Some(10), Some(103), 108, Some(kill)),
             (None, None, 1_000_000, None),
         ];

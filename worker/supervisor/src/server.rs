@@ -10,7 +10,7 @@
 //! The server knows nothing about runs. Each supervisor reads its [requests](crate::request()) from its own socket, so that a fault concerns
 //! one run only. No supervisor needs the server after its birth. If the server dies, the worker starts another one.
 
-use crate::request::{Files, receive, request, send};
+use crate::request::{Files, receive, send, send_request};
 use crate::{PROGRAM, SUPERVISOR_ARG, container, fork, supervisor};
 use rustix::process::Pid;
 use std::ffi::OsString;
@@ -66,7 +66,7 @@ impl ForkServer {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         // Before there is a supervisor, so that it does not have to wait.
-        let taken = request(&ours, description, files)?;
+        let taken = send_request(&ours, description, files)?;
         let ours = prepare(ours)?;
         send(&self.requests, 0, &[theirs.as_fd()], &[])?;
         Ok((ours, taken))

@@ -8,7 +8,7 @@
     reason = "a process that shares memory has no safe wrapper: see each block for what makes it safe"
 )]
 
-use crate::pre_exec::Birth;
+use crate::pre_exec::PreExec;
 use crate::spec::Spec;
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, WaitOptions, waitpid};
@@ -34,13 +34,18 @@ struct Start<'a> {
     argv: &'a [*const c_char],
     input: BorrowedFd<'a>,
     output: BorrowedFd<'a>,
-    birth: &'a Birth<'a>,
+    birth: &'a PreExec<'a>,
     /// Set by the new process if its program has not started.
     error: Option<Errno>,
 }
 
 /// Starts the program of `spec` as a child of this process, which must have only one thread. After an error, no child is left.
-pub(crate) fn spawn(spec: &Spec, input: BorrowedFd<'_>, output: BorrowedFd<'_>, birth: &Birth<'_>) -> io::Result<Pid> {
+pub(crate) fn spawn(
+    spec: &Spec,
+    input: BorrowedFd<'_>,
+    output: BorrowedFd<'_>,
+    birth: &PreExec<'_>,
+) -> io::Result<Pid> {
     if spec.argv.is_empty() {
         return Err(Errno::INVAL.into());
     }

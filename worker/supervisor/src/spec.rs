@@ -1,9 +1,9 @@
 //! The description of a process and its supervision, which the worker writes to the supervisor's socket.
 
 use crate::Lease;
-use crate::cgroup::{Leaf, Version};
+use crate::cgroup::{CgroupVersion, RunCgroup};
 use crate::pre_exec::{Credentials, Limits};
-use crate::view::View;
+use crate::view::MountView;
 use data_encoding::BASE64;
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
@@ -23,16 +23,16 @@ const BYTES_MAX: usize = 16 * 1024 * 1024;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Confinement {
     /// View of the file system, if it is not the supervisor's.
-    pub view: Option<View>,
+    pub view: Option<MountView>,
     /// A folder to enter before the change of user, who may not be able to reach it by its path.
     pub entry: Option<PathBuf>,
     /// Rules of Landlock.
-    pub rules: Rules,
+    pub rules: LandlockMode,
 }
 
 /// Which rules of Landlock apply to a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Rules {
+pub enum LandlockMode {
     /// None.
     #[default]
     None,
@@ -42,14 +42,14 @@ pub enum Rules {
     Sent,
 }
 
-impl Rules {
+impl LandlockMode {
     const ALL: [Self; 3] = [Self::None, Self::Separate, Self::Sent];
 
     fn name(self) -> &'static str {
         match self {
-            Rules::None => "none",
-            Rules::Separate => "separate",
-            Rules::Sent => "sent",
+            LandlockMode::None => "none",
+            LandlockMode::Separate => "separate",
+            LandlockMode::Sent => "sent",
         }
     }
 }
@@ -84,7 +84,7 @@ pub struct Spec {
     /// The attempt's lease. `None` if the process may run without contact to the leader.
     pub lease: Option<Lease>,
     /// Cgroup of the run.
-    pub leaf: Option<Leaf>,
+    pub leaf: Option<RunCgroup>,
     /// Record for the attempt file.
     pub record: Vec<u8>,
     /// Values to keep out of the output in the attempt file.
@@ -93,7 +93,7 @@ pub struct Spec {
 
 impl Spec {
     /// Returns the process's view of the file system, if it is not the worker's.
-    pub fn view(&self) -> Option<&View> {
+    pub fn view(&self) -> Option<&MountView> {
         self.confinement.as_ref()?.view.as_ref()
     }
 
@@ -201,7 +201,7 @@ impl Spec {
         let mut spec = Self::default();
         let (mut uid, mut gid, mut groups) = (None, None, Vec::new());
         let (mut since, mut length) = (None, None);
-        let (mut rules, mut entry, mut covered, mut view) = (None, None, false, View::default());
+        let (mut rules, mut entry, mut covered, mut view) = (None, None, false, MountView::default());
         let mut texts = bytes.strip_suffix(&[0])?.split(|byte| *byte == 0);
         loop {
             let text = texts.next()?;
@@ -218,7 +218,7 @@ impl Spec {
                 "group" => groups.push(u32::try_from(number()?).ok()?),
                 "umask" => spec.umask = Some(u32::try_from(number()?).ok()?),
                 "trial" => spec.is_trial = number()? == 1,
-                "rules" => rules = Some(Rules::ALL.into_iter().find(|rules| rules.name() == value)?),
+                "rules" => rules = Some(LandlockMode::ALL.into_iter().find(|rules| rules.name() == value)?),
                 "entry" => entry = Some(value.into()),
                 "covered" | "covered_as_user" => {
                     covered = true;
@@ -245,7 +245,7 @@ impl Spec {
                     let (name, value) = assignment(value.as_bytes())?;
                     spec.env.push((name.to_owned(), value.to_owned()));
                 }
-                name => spec.leaf = Some(Leaf::new(Version::from_name(name)?, value.into())),
+                name => spec.leaf = Some(RunCgroup::new(CgroupVersion::from_name(name)?, value.into())),
             }
         }
         spec.user = uid.zip(gid).map(|(uid, gid)| Credentials { uid, gid, groups });
@@ -285,7 +285,7 @@ mod tests {
             }),
             umask: Some(0o27),
             confinement: Some(Confinement {
-                view: Some(View {
+                view: Some(MountView {
                     covered: "/data".into(),
                     shown: "/data/work".into(),
                     shown_id: (8, u64::MAX),
@@ -293,7 +293,7 @@ mod tests {
                     in_user_namespace: true,
                 }),
                 entry: Some("/data/work".into()),
-                rules: Rules::Separate,
+                rules: LandlockMode::Separate,
             }),
             is_trial: true,
             keep_processes: true,
@@ -309,7 +309,7 @@ mod tests {
                 since: Duration::from_secs(100),
                 length: Duration::from_secs(10),
             }),
-            leaf: Some(Leaf::new(Version::V2, "/sys/fs/cgroup/x".into())),
+            leaf: Some(RunCgroup::new(CgroupVersion::V2, "/sys/fs/cgroup/x".into())),
             record: vec![0, 255, b'='],
             secrets: vec![Vec::new(), b"a\0b".to_vec()],
         };

@@ -3,7 +3,7 @@
 //! When the kernel reports that no process of a run is left, the supervisor says `idle` and waits for the next request. In every other case
 //! it exits: a start has failed, processes of the run may stay, no request comes, or the worker has closed the socket.
 //!
-//! A supervisor keeps the [`View`] of its first run, because a new one costs more than the start of a program. It declines a request for
+//! A supervisor keeps the [`MountView`] of its first run, because a new one costs more than the start of a program. It declines a request for
 //! which a new view would differ, and the worker repeats the request with a new supervisor.
 //!
 //! Its memory can still contain secrets of earlier runs, as the worker's does. Only root can read it, and it writes no core dump.
@@ -11,8 +11,8 @@
 use crate::landlock::Ruleset;
 use crate::request::{Files, is_order, receive};
 use crate::run::{self, send};
-use crate::spec::{Rules, Spec};
-use crate::view::{Entered, View};
+use crate::spec::{LandlockMode, Spec};
+use crate::view::{Entered, MountView};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{DumpableBehavior, getpid, set_child_subreaper, set_dumpable_behavior, setpgid};
@@ -88,7 +88,7 @@ struct Kept {
 
 impl Kept {
     /// Whether a process would see what it sees under a new supervisor.
-    fn fits(&self, view: Option<&View>) -> bool {
+    fn fits(&self, view: Option<&MountView>) -> bool {
         match (&self.view, view) {
             (Some(entered), Some(view)) => entered.equals_new(view),
             (Some(_), None) => false,
@@ -101,16 +101,16 @@ impl Kept {
     /// process cannot trace it.
     fn confine<'a>(&'a mut self, spec: &Spec, sent: Option<&'a Ruleset>) -> io::Result<Option<&'a Ruleset>> {
         if !std::mem::replace(&mut self.has_served, true) {
-            self.view = spec.view().map(View::enter).transpose()?;
+            self.view = spec.view().map(MountView::enter).transpose()?;
         }
-        let rules = spec.confinement.as_ref().map_or(Rules::None, |kept| kept.rules);
+        let rules = spec.confinement.as_ref().map_or(LandlockMode::None, |kept| kept.rules);
         Ok(match rules {
-            Rules::None => None,
-            Rules::Separate => {
-                let rules = self.separate.take().map_or_else(Ruleset::separate, Ok)?;
+            LandlockMode::None => None,
+            LandlockMode::Separate => {
+                let rules = self.separate.take().map_or_else(Ruleset::for_process_isolation, Ok)?;
                 Some(self.separate.insert(rules))
             }
-            Rules::Sent => Some(sent.ok_or(Errno::BADMSG)?),
+            LandlockMode::Sent => Some(sent.ok_or(Errno::BADMSG)?),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The process tree of a run: all descendants of its supervisor, and all processes in its cgroup.
 
-use crate::cgroup::Leaf;
+use crate::cgroup::RunCgroup;
 use crate::procs::{Stat, processes};
 use rustix::process::{Pid, Signal, getpid};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,19 +14,19 @@ const NAMES_MAX: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Tree {
     supervisor: Pid,
-    leaf: Option<Leaf>,
+    leaf: Option<RunCgroup>,
 }
 
 impl Tree {
     /// Returns the tree below this process, which must be a subreaper.
-    pub(crate) fn below_this_process(leaf: Option<Leaf>) -> Self {
+    pub(crate) fn below_this_process(leaf: Option<RunCgroup>) -> Self {
         Self {
             supervisor: getpid(),
             leaf,
         }
     }
 
-    pub(crate) fn leaf(&self) -> Option<&Leaf> {
+    pub(crate) fn leaf(&self) -> Option<&RunCgroup> {
         self.leaf.as_ref()
     }
 
@@ -37,7 +37,7 @@ impl Tree {
 
     /// Kills all current processes. Repeat until the supervisor has no children, because processes may be forking.
     pub(crate) fn kill(&self) -> io::Result<()> {
-        let held = self.leaf.as_ref().map_or(Ok(()), Leaf::kill);
+        let held = self.leaf.as_ref().map_or(Ok(()), RunCgroup::kill);
         self.signal(Signal::KILL).and(held)
     }
 

@@ -28,7 +28,7 @@ const NULL_DEVICE: (u32, u32) = (1, 3);
 
 /// A view of the file system. All paths are absolute.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct View {
+pub struct MountView {
     /// A folder that seems to be empty.
     pub covered: PathBuf,
     /// A folder below it that remains visible, at its place.
@@ -41,7 +41,7 @@ pub struct View {
     pub in_user_namespace: bool,
 }
 
-impl View {
+impl MountView {
     /// Whether a path seems not to exist.
     pub fn hides(&self, path: &Path) -> bool {
         path.starts_with(&self.covered) && !path.starts_with(&self.shown)
@@ -108,7 +108,7 @@ impl View {
 ///
 /// It holds no folder outside of the view open, because a new process could enter that through `/proc`.
 pub(crate) struct Entered {
-    view: View,
+    view: MountView,
     /// Device and inode of the covering folder.
     cover: (u64, u64),
     /// The worker's table of mounts. It has an event when it has changed.
@@ -118,7 +118,7 @@ pub(crate) struct Entered {
 impl Entered {
     /// Whether entering `view` now would have the same result. It would not if a file to hide has appeared or was replaced, if a folder was
     /// replaced, or if the system's mounts have changed. The last is reported only once.
-    pub(crate) fn equals_new(&self, view: &View) -> bool {
+    pub(crate) fn equals_new(&self, view: &MountView) -> bool {
         let mut mounts = [PollFd::new(&self.mounts, PollFlags::PRI)];
         self.view == *view
             && poll(&mut mounts, Some(&Timespec::default())) == Ok(0)
@@ -132,7 +132,7 @@ fn id(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|meta| (meta.dev(), meta.ino()))
 }
 
-/// Whether [`View::enter`] would find nothing to hide at a path.
+/// Whether [`MountView::enter`] would find nothing to hide at a path.
 fn is_emptied(file: &Path) -> bool {
     match stat(file) {
         Ok(found) => match FileType::from_raw_mode(found.st_mode) {

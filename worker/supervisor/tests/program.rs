@@ -6,8 +6,8 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::{
-    AttemptFile, Confinement, End, Files, ForkServer, LOOK_AGAIN, Lease, Order, Rules, Ruleset, SUPERVISOR_ARG, Spec,
-    View, Why, boot, request, try_out,
+    ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Confinement, End, Files, ForkServer, LandlockMode, Lease, MountView,
+    Order, Ruleset, SUPERVISOR_ARG, Spec, StopReason, probe_confinement, send_request, time_since_boot,
 };
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -266,14 +266,14 @@ impl Orphan {
     }
 
     /// Waits for the end of the supervisor. Returns the end of the process, the reason, and the output.
-    fn result(&self) -> (Option<End>, Option<Why>, String) {
+    fn result(&self) -> (Option<End>, Option<StopReason>, String) {
         until("the end of the supervisor", || !self.file.is_supervised());
         let mut output = Vec::new();
         while let Some((_, part)) = self.file.output(output.len() as u64).unwrap() {
             output.extend(part);
         }
         let end = self.file.end().map(|(end, _)| end);
-        (end, self.file.why(), String::from_utf8(output).unwrap())
+        (end, self.file.stop_reason(), String::from_utf8(output).unwrap())
     }
 }
 
@@ -281,7 +281,7 @@ fn until(what: &str, has_happened: impl Fn() -> bool) {
     let give_up = Instant::now() + Duration::from_secs(60);
     while !has_happened() {
         assert!(Instant::now() < give_up, "waited for {what}");
-        std::thread::sleep(LOOK_AGAIN / 10);
+        std::thread::sleep(ATTEMPT_FILE_POLL_INTERVAL / 10);
     }
 }
 
@@ -312,26 +312,26 @@ fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() 
 fn an_orphan_obeys_its_file_and_its_deadlines() {
     let stubborn = "trap '' TERM; : > ready; exec sleep 100";
     let orphan = Orphan::new(stubborn, |_| {});
-    orphan.file.set_order(Order::Terminate(Why::Leaving)).unwrap();
+    orphan.file.set_order(Order::Terminate(StopReason::Leaving)).unwrap();
     assert_eq!(
         orphan.result(),
-        (Some(End::Exited(9)), Some(Why::Leaving), String::new())
+        (Some(End::Exited(9)), Some(StopReason::Leaving), String::new())
     );
 
     let orphan = Orphan::new(AWAIT_GO, |_| {});
     std::fs::remove_file(orphan.dir.path().join("attempt")).unwrap();
-    assert_eq!(orphan.result().1, Some(Why::Cancelled));
+    assert_eq!(orphan.result().1, Some(StopReason::Cancelled));
 
     let orphan = Orphan::new(AWAIT_GO, |spec| spec.time_limit = Some(Duration::from_secs(5)));
-    assert_eq!(orphan.result().1, Some(Why::Limit));
+    assert_eq!(orphan.result().1, Some(StopReason::Limit));
 }
 
 #[test]
 fn an_orphan_ends_with_its_lease_unless_the_next_worker_renews_it() {
-    let (since, length) = (boot(), Duration::from_secs(10));
+    let (since, length) = (time_since_boot(), Duration::from_secs(10));
     let [renewed, expired] = [(); 2].map(|()| Orphan::new(AWAIT_GO, |spec| spec.lease = Some(Lease { since, length })));
     renewed.file.set_contact(since + Duration::from_secs(3600)).unwrap();
-    assert_eq!(expired.result().1, Some(Why::Contact));
+    assert_eq!(expired.result().1, Some(StopReason::Contact));
     renewed.go();
     assert_eq!(renewed.result(), (Some(End::Exited(0)), None, String::new()));
 }
@@ -488,7 +488,7 @@ impl Data {
     fn view(&self, in_user_namespace: bool) -> Confinement {
         let work = std::fs::metadata(&self.work).unwrap();
         Confinement {
-            view: Some(View {
+            view: Some(MountView {
                 covered: self.data.clone(),
                 shown: self.work.clone(),
                 shown_id: (work.dev(), work.ino()),
@@ -519,7 +519,7 @@ impl Data {
             is_trial: true,
             ..self.spec("", confinement)
         };
-        let Err(e) = try_out(Path::new(PROGRAM), &spec, rules) else {
+        let Err(e) = probe_confinement(Path::new(PROGRAM), &spec, rules) else {
             return true;
         };
         let is_ci = std::env::var("CI").is_ok_and(|value| value == "true" || value == "1");
@@ -566,7 +566,7 @@ fn a_view_hides_everything_but_the_work_folder() {
 fn rules_hide_contents_where_no_view_is_possible() {
     let data = Data::new();
     let hidden = [data.data.clone(), data.token.clone()];
-    let rules = match Ruleset::hiding(&hidden, &data.work) {
+    let rules = match Ruleset::with_hidden_paths(&hidden, &data.work) {
         Ok(rules) => rules,
         Err(e) => {
             println!("skipped: the kernel has no Landlock: {e}");
@@ -574,7 +574,7 @@ fn rules_hide_contents_where_no_view_is_possible() {
         }
     };
     let sent = Confinement {
-        rules: Rules::Sent,
+        rules: LandlockMode::Sent,
         ..Confinement::default()
     };
     let (folder, token) = (data.data.display(), data.token.display());
@@ -591,7 +591,7 @@ fn rules_hide_contents_where_no_view_is_possible() {
 fn separate_processes_cannot_trace_others() {
     let data = Data::new();
     let separate = Confinement {
-        rules: Rules::Separate,
+        rules: LandlockMode::Separate,
         ..Confinement::default()
     };
     if !data.can("Landlock", separate.clone(), None) {
@@ -615,10 +615,10 @@ fn a_trial_starts_nothing_and_says_what_fails() {
         is_trial: true,
         ..data.spec("touch started", Confinement::default())
     };
-    try_out(Path::new(PROGRAM), &spec, None).unwrap();
+    probe_confinement(Path::new(PROGRAM), &spec, None).unwrap();
     assert!(!data.work.join("started").exists());
     spec.dirs = vec!["/no/such/folder".into()];
-    let error = try_out(Path::new(PROGRAM), &spec, None).unwrap_err();
+    let error = probe_confinement(Path::new(PROGRAM), &spec, None).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
 }
 
@@ -655,7 +655,7 @@ fn again(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Vec<String>> {
         input: None,
         rules: None,
     };
-    request(supervisor, &spec.encode().unwrap(), &files)?;
+    send_request(supervisor, &spec.encode().unwrap(), &files)?;
     let lines = BufReader::new(supervisor).lines();
     lines
         .take_while(|line| !line.as_ref().is_ok_and(|line| line == "idle"))
@@ -798,7 +798,7 @@ fn a_request_that_dies_with_an_idle_supervisor_starts_nothing() {
         input: None,
         rules: None,
     };
-    request(
+    send_request(
         &supervisor,
         &script(": > started", dir.path()).encode().unwrap(),
         &files,
@@ -817,7 +817,7 @@ fn a_view_is_used_again_only_while_a_new_one_would_be_the_same() {
     let is_root = rustix::process::geteuid().is_root();
     let server = server();
     type Change = fn(&Data, &mut Spec);
-    fn view(spec: &mut Spec) -> &mut View {
+    fn view(spec: &mut Spec) -> &mut MountView {
         spec.confinement.as_mut().unwrap().view.as_mut().unwrap()
     }
     let changes: [(&str, Change); 6] = [

@@ -10,7 +10,7 @@ use http::{Method, Request, Uri, Version};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use sched_core::Reject;
 use sched_core::call::Call;
-use sched_proto::convert::{failure, status};
+use sched_proto::convert::{failure, status_from_failure};
 use sched_proto::v1::{Failure, FailureKind};
 use serde::Deserialize;
 use std::future::poll_fn;
@@ -92,7 +92,7 @@ async fn exchange(mut service: Service, request: Request<Body>) -> Result<Respon
     let (parts, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
     let body = body.map_err(|error| match error.is::<LengthLimitError>() {
-        true => status(&failure(
+        true => status_from_failure(&failure(
             FailureKind::Invalid,
             format!("the answer is larger than {ANSWER_BYTES_MAX} bytes; ask for less at a time"),
         )),
@@ -109,7 +109,7 @@ async fn exchange(mut service: Service, request: Request<Body>) -> Result<Respon
 fn refusal(body: &[u8]) -> Option<Status> {
     let problem: Problem = serde_json::from_slice(body).ok()?;
     let kind = FailureKind::from_str_name(&format!("FAILURE_KIND_{}", problem.code.to_uppercase()))?;
-    Some(status(&Failure {
+    Some(status_from_failure(&Failure {
         field: problem.field,
         retry_after_ms: problem.retry_after_ms,
         existing_task: problem.existing_task,
@@ -120,7 +120,7 @@ fn refusal(body: &[u8]) -> Option<Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_proto::convert::failure_of;
+    use sched_proto::convert::failure_from_status;
 
     #[test]
     fn problem_documents_are_the_failures_of_calls() {
@@ -129,7 +129,10 @@ mod tests {
             retry_after_ms: 70,
             ..failure(FailureKind::Overloaded, "too many")
         };
-        assert_eq!(refusal(text).and_then(|status| failure_of(&status)), Some(expected));
+        assert_eq!(
+            refusal(text).and_then(|status| failure_from_status(&status)),
+            Some(expected)
+        );
         for foreign in [
             &b"404 page not found"[..],
             b"{}",

@@ -6,7 +6,7 @@ use crate::endpoint::Connection;
 use crate::error::{ClientError, Said};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use sched_core::call::Call;
-use sched_proto::convert::failure_of;
+use sched_proto::convert::failure_from_status;
 use sched_proto::v1;
 use tokio::time::Instant;
 use tonic::Status;
@@ -30,7 +30,7 @@ impl Client {
     }
 
     fn broke_off(&self, status: &Status, began: Instant) -> ClientError {
-        if let Some(failure) = failure_of(status) {
+        if let Some(failure) = failure_from_status(status) {
             return ClientError::Refused(failure);
         }
         let asked = self.caller.targets.in_order();

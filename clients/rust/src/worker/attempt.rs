@@ -1,12 +1,12 @@
 //! Runs one attempt: calls the handler, enforces its limits, and returns its result.
 
 use super::job::{Answer, Job, Said};
-use super::stop::{Cause, Stopper, Urgency};
+use super::stop::{StopCause, Stopper, Urgency};
 use crate::clock;
 use futures::future::BoxFuture;
 use sched_core::limits::RESULT_BYTES_MAX;
 use sched_core::run::{RunResult, Verdict};
-use sched_core::{RunId, Token};
+use sched_core::{AttemptToken, RunId};
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +68,7 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: Stopper, limits: Li
 }
 
 /// Returns the result of a handler's task; `None` if it was dropped.
-fn answer_of(ended: Result<Answer, JoinError>, run: RunId, token: Token) -> Option<Answer> {
+fn answer_of(ended: Result<Answer, JoinError>, run: RunId, token: AttemptToken) -> Option<Answer> {
     match ended {
         Ok(answer) => Some(answer),
         Err(error) if error.is_cancelled() => None,
@@ -84,15 +84,15 @@ fn answer_of(ended: Result<Answer, JoinError>, run: RunId, token: Token) -> Opti
 async fn overdue(stopper: &Stopper, said: &Said, limits: Limits) {
     let mut signal = stopper.signal();
     tokio::select! {
-        () = signal.reached(Urgency::Terminate) => {}
-        cause = exceeded(said, limits) => stopper.raise(Urgency::Terminate, cause),
+        () = signal.wait_for_urgency(Urgency::Terminate) => {}
+        cause = exceeded(said, limits) => stopper.escalate(Urgency::Terminate, cause),
     }
     // Whichever comes first.
-    let _ = timeout(limits.grace, signal.reached(Urgency::Kill)).await;
+    let _ = timeout(limits.grace, signal.wait_for_urgency(Urgency::Kill)).await;
 }
 
 /// Waits until a limit is reached. A limit beyond the clock's range is never reached.
-async fn exceeded(said: &Said, limits: Limits) -> Cause {
+async fn exceeded(said: &Said, limits: Limits) -> StopCause {
     let after = |start: Instant, limit: Option<Duration>| limit.and_then(|limit| start.checked_add(limit));
     let over_at = after(Instant::now(), limits.time);
     loop {
@@ -102,10 +102,10 @@ async fn exceeded(said: &Said, limits: Limits) -> Cause {
         };
         sleep_until(next).await;
         match (limits.time, limits.progress) {
-            (Some(limit), _) if over_at == Some(next) => return Cause::TimeLimit(limit),
+            (Some(limit), _) if over_at == Some(next) => return StopCause::TimeLimit(limit),
             // A progress report in the meantime moves the deadline.
             (_, Some(limit)) if after(said.progressed_at(), limits.progress) <= Some(next) => {
-                return Cause::NoProgress(limit);
+                return StopCause::NoProgress(limit);
             }
             _ => {}
         }
@@ -113,7 +113,7 @@ async fn exceeded(said: &Said, limits: Limits) -> Cause {
 }
 
 /// Combines the handler's answer with the cause of the stop request.
-fn judge(answer: Option<Answer>, cause: Option<Cause>, left_behind: bool) -> (Verdict, Vec<u8>) {
+fn judge(answer: Option<Answer>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let failure = |reason: String| (Verdict::Failure { reason }, Vec::new());
     match answer {
         Some(Answer::Done(result)) if result.len() > RESULT_BYTES_MAX => failure(format!(
@@ -127,7 +127,7 @@ fn judge(answer: Option<Answer>, cause: Option<Cause>, left_behind: bool) -> (Ve
             (Verdict::Snooze { delay_ms, reason }, Vec::new())
         }
         None => {
-            let mut verdict = cause.unwrap_or(Cause::Cancelled).verdict();
+            let mut verdict = cause.unwrap_or(StopCause::Cancelled).verdict();
             if let Verdict::Failure { reason } | Verdict::Abandoned { reason, .. } = &mut verdict
                 && left_behind
             {
@@ -151,16 +151,16 @@ mod tests {
     #[test]
     fn answers_are_judged() {
         let failure = |reason: &str| Verdict::Failure { reason: reason.into() };
-        let limit = Cause::TimeLimit(Duration::from_millis(5));
+        let limit = StopCause::TimeLimit(Duration::from_millis(5));
         // answer, cause -> verdict
         let rows = [
             (Some(Answer::done()), None, Verdict::Success),
             // It finished although it was asked to stop.
-            (Some(Answer::done()), Some(Cause::Cancelled), Verdict::Success),
+            (Some(Answer::done()), Some(StopCause::Cancelled), Verdict::Success),
             (Some(Answer::Failed("x".into())), None, failure("x")),
-            (None, Some(Cause::Cancelled), Verdict::Cancelled),
+            (None, Some(StopCause::Cancelled), Verdict::Cancelled),
             (None, Some(limit), failure(&limit.describe())),
-            (None, Some(Cause::Leaving), Cause::Leaving.verdict()),
+            (None, Some(StopCause::Leaving), StopCause::Leaving.verdict()),
         ];
         for (answer, cause, verdict) in rows {
             let shown = format!("{answer:?} {cause:?}");

@@ -1,6 +1,6 @@
 //! Connects an engine to the leader, the clock, and a host that carries out its orders. All workers are driven by this.
 
-use super::link::{Connection, Dial, Link};
+use super::link::{Connection, Dialer, Link};
 use crate::clock::WorkerClock;
 use futures::future::{BoxFuture, FutureExt as _, pending};
 use futures::stream::StreamExt as _;
@@ -27,13 +27,13 @@ const OUTPUT_BYTES: usize = 1024 * 1024;
 /// The worker's own machine: its journal, and its runs.
 pub trait Host: Send {
     /// Carries out an order. Those that concern the stream do not arrive here.
-    fn obey(&mut self, order: Order);
+    fn execute_order(&mut self, order: Order);
 
     /// Waits for the next event. Must be cancel-safe.
-    fn next(&mut self) -> impl Future<Output = Event> + Send;
+    fn next_event(&mut self) -> impl Future<Output = Event> + Send;
 
     /// Reads a piece of output.
-    fn read(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk>;
+    fn read_output(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk>;
 
     /// Returns the progress to be reported now.
     fn progress(&mut self) -> Vec<pb::Progress> {
@@ -46,11 +46,11 @@ pub trait Host: Send {
     }
 
     /// Sees the engine after each step.
-    fn look(&mut self, _engine: &Engine) {}
+    fn observe_engine(&mut self, _engine: &Engine) {}
 }
 
 /// Runs a worker until it has left. Dropping the future ends it like a crash.
-pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dial, host: &mut impl Host) {
+pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, host: &mut impl Host) {
     let mut stream = Stream::Idle;
     let mut output = Output::default();
     let mut event = Event::Tick;
@@ -64,7 +64,7 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dial, hos
         // Events that follow at once belong together, and reports share a message.
         let mut gathered = 0;
         while gathered < GATHER_MAX
-            && let Some(event) = host.next().now_or_never()
+            && let Some(event) = host.next_event().now_or_never()
         {
             engine.handle(event, clock.boot());
             carry_out(&mut engine, dial, host, &mut stream, &mut output);
@@ -76,14 +76,14 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dial, hos
         }
         let is_blocked = send(&stream, &mut engine, clock, host, &mut output);
         let blocked = stream.tx().filter(|_| is_blocked).cloned();
-        host.look(&engine);
+        host.observe_engine(&engine);
         if engine.has_left() {
             break;
         }
         let wake_in = engine.wake_at().saturating_sub(clock.boot()).min(SLEEP_MAX);
         event = tokio::select! {
             event = stream.next() => event,
-            event = host.next() => event,
+            event = host.next_event() => event,
             Some(chunk) = output.reads.join_next() => {
                 output.chunks.extend(chunk.ok());
                 Event::Tick
@@ -92,14 +92,14 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dial, hos
             () = sleep(wake_in) => Event::Tick,
         };
     }
-    if let (Some(farewell), Stream::Open(link)) = (engine.farewell(), stream) {
+    if let (Some(farewell), Stream::Open(link)) = (engine.final_goodbye(), stream) {
         // The lease ends the session otherwise.
         let _ = timeout(FAREWELL, say_farewell(farewell, link)).await;
     }
 }
 
-fn carry_out(engine: &mut Engine, dial: &dyn Dial, host: &mut impl Host, stream: &mut Stream, output: &mut Output) {
-    for order in engine.orders() {
+fn carry_out(engine: &mut Engine, dial: &dyn Dialer, host: &mut impl Host, stream: &mut Stream, output: &mut Output) {
+    for order in engine.take_orders() {
         match order {
             Order::Dial(address) => *stream = Stream::Dialing(dial.dial(&address)),
             Order::Hello(mut hello) => {
@@ -111,7 +111,7 @@ fn carry_out(engine: &mut Engine, dial: &dyn Dial, host: &mut impl Host, stream:
                 // Request ids are unique only within a stream.
                 *output = Output::default();
             }
-            order => host.obey(order),
+            order => host.execute_order(order),
         }
     }
 }
@@ -119,7 +119,7 @@ fn carry_out(engine: &mut Engine, dial: &dyn Dial, host: &mut impl Host, stream:
 /// Sends all pending messages, as far as they fit into the queue. Returns whether it is full.
 fn send(stream: &Stream, engine: &mut Engine, clock: &WorkerClock, host: &mut impl Host, output: &mut Output) -> bool {
     let Some(tx) = stream.tx() else { return false };
-    while engine.is_welcomed() {
+    while engine.is_stream_open() {
         let permit = match tx.try_reserve() {
             Ok(permit) => permit,
             // A closed queue shows on the other side of the stream.
@@ -155,12 +155,12 @@ struct Output {
 impl Output {
     fn read(&mut self, host: &impl Host, request: pb::OutputRequest) {
         if self.reads.len() < READS_MAX {
-            self.reads.spawn(host.read(request));
+            self.reads.spawn(host.read_output(request));
             return;
         }
         let reason = format!("{READS_MAX} requests for output are waiting");
         self.chunks
-            .push_back(no_output(&request, pb::OutputStatus::Busy, reason));
+            .push_back(output_error_chunk(&request, pb::OutputStatus::Busy, reason));
     }
 
     /// Returns the pieces for the next message.
@@ -177,7 +177,7 @@ impl Output {
 }
 
 /// Returns the answer to a request for output that does not exist.
-pub fn no_output(request: &pb::OutputRequest, status: pb::OutputStatus, reason: String) -> pb::OutputChunk {
+pub fn output_error_chunk(request: &pb::OutputRequest, status: pb::OutputStatus, reason: String) -> pb::OutputChunk {
     pb::OutputChunk {
         request: request.request,
         status: status.into(),

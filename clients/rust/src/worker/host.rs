@@ -1,14 +1,14 @@
 //! The host of a remote worker: runs handlers, and has no files.
 
 use super::attempt::{self, Handler, Limits};
-use super::driver::{Host, no_output};
+use super::driver::{Host, output_error_chunk};
 use super::job::{Facts, Heard, Job, Said};
-use super::memory::Memory;
+use super::memory::MemoryJournal;
 use super::stop::Stopper;
 use crate::clock;
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use sched_core::run::{RunResult, Verdict};
-use sched_core::{RunId, Token};
+use sched_core::{AttemptToken, RunId};
 use sched_engine::{Event, Journal, Order};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{self as wire, attempt_to_wire, job_from_wire, run_id_from_wire};
@@ -41,9 +41,9 @@ pub(super) struct Handlers {
     /// Ready when the worker is to leave.
     leave: BoxFuture<'static, ()>,
     is_leaving: bool,
-    journal: Memory,
-    tasks: JoinSet<(Token, RunResult)>,
-    running: BTreeMap<Token, Running>,
+    journal: MemoryJournal,
+    tasks: JoinSet<(AttemptToken, RunResult)>,
+    running: BTreeMap<AttemptToken, Running>,
     ended: VecDeque<(RunId, u32, Arc<Said>)>,
     heard: Arc<Heard>,
     progress_at: Instant,
@@ -64,7 +64,7 @@ impl Handlers {
             patience,
             leave,
             is_leaving: false,
-            journal: Memory::new(),
+            journal: MemoryJournal::new(),
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
             ended: VecDeque::new(),
@@ -79,7 +79,7 @@ impl Handlers {
     }
 
     /// Starts the handler. A run that cannot be executed here fails, visibly, instead of going from worker to worker.
-    fn start(&mut self, token: Token, run: pb::Run) {
+    fn start(&mut self, token: AttemptToken, run: pb::Run) {
         let job = job_from_wire(run).map_err(|e| format!("this worker's version does not understand the run: {e}"));
         let job = job.and_then(|job| match &job.action {
             Action::Worker(action) if !self.queues.contains(&action.queue) => Err(format!(
@@ -138,7 +138,7 @@ impl Handlers {
         self.tasks.spawn(done.map(move |result| (job.token, result)));
     }
 
-    fn ended(&mut self, token: Token, result: RunResult) -> Event {
+    fn ended(&mut self, token: AttemptToken, result: RunResult) -> Event {
         if let Some(Running { run, attempt, said, .. }) = self.running.remove(&token) {
             self.ended.push_back((run, attempt, said));
             if self.ended.len() > OUTPUTS_KEPT_MAX {
@@ -160,14 +160,14 @@ impl Handlers {
 }
 
 impl Host for Handlers {
-    fn obey(&mut self, order: Order) {
+    fn execute_order(&mut self, order: Order) {
         match order {
             Order::Write(record) => self.journal.write(&record),
             Order::Renew => self.journal.renew(),
             Order::Start(token, run) => self.start(token, *run),
             Order::Stop(token, urgency, cause) => {
                 if let Some(running) = self.running.get(&token) {
-                    running.stopper.raise(urgency, cause);
+                    running.stopper.escalate(urgency, cause);
                 }
             }
             // The next leader has not heard of any progress.
@@ -176,8 +176,8 @@ impl Host for Handlers {
         }
     }
 
-    async fn next(&mut self) -> Event {
-        if let Some(event) = self.journal.answer() {
+    async fn next_event(&mut self) -> Event {
+        if let Some(event) = self.journal.take_event() {
             return event;
         }
         tokio::select! {
@@ -195,14 +195,14 @@ impl Host for Handlers {
         }
     }
 
-    fn read(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
+    fn read_output(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
         let run = match run_id_from_wire(request.run) {
             Ok(run) => run,
-            Err(e) => return ready(no_output(&request, pb::OutputStatus::Failed, e.to_string())).boxed(),
+            Err(e) => return ready(output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string())).boxed(),
         };
         match self.output(run, request.attempt_number) {
             Some((said, attempt)) => said.read(request, attempt).boxed(),
-            None => ready(no_output(&request, pb::OutputStatus::NotFound, String::new())).boxed(),
+            None => ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())).boxed(),
         }
     }
 

@@ -1,12 +1,12 @@
 //! Input and result of a handler.
 
 use super::output::Output;
-use super::stop::{Cause, StopSignal, Urgency};
+use super::stop::{StopCause, StopSignal, Urgency};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use sched_core::trace::TraceContext;
-use sched_core::{RunId, Timestamp, Token};
+use sched_core::{AttemptToken, RunId, Timestamp};
 use sched_proto::worker as pb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,7 +37,7 @@ pub(super) struct Facts {
     pub(super) queue: String,
     pub(super) payload: Bytes,
     pub(super) run: RunId,
-    pub(super) token: Token,
+    pub(super) token: AttemptToken,
     pub(super) attempt: u32,
     pub(super) namespace: String,
     pub(super) task_name: Option<String>,
@@ -83,7 +83,7 @@ impl Job {
 
     /// Returns the attempt's token. Tokens of later attempts, of whatever run, are greater: a system that keeps the greatest token it has
     /// seen can refuse requests of attempts that were given up.
-    pub fn token(&self) -> Token {
+    pub fn token(&self) -> AttemptToken {
         self.facts.token
     }
 
@@ -143,11 +143,11 @@ impl Job {
     /// Waits until the handler must stop, and returns the cause. A handler that needs to clean up waits for this alongside its work; it is
     /// dropped when the worker's grace is over. A handler that blocks its thread cannot be dropped, and must check
     /// [`is_stopped`](Self::is_stopped). If it does not, its attempt still ends, with the reason that it was left behind.
-    pub async fn stopped(&self) -> Cause {
+    pub async fn stopped(&self) -> StopCause {
         let mut stop = self.stop.clone();
-        stop.reached(Urgency::Terminate).await;
+        stop.wait_for_urgency(Urgency::Terminate).await;
         // Set with the urgency.
-        stop.cause().unwrap_or(Cause::Cancelled)
+        stop.cause().unwrap_or(StopCause::Cancelled)
     }
 }
 
@@ -221,17 +221,17 @@ impl<T: IntoAnswer, E: fmt::Display> IntoAnswer for Result<T, E> {
 /// The attempts whose newest progress the leader has not heard.
 #[derive(Debug, Default)]
 pub(super) struct Heard {
-    tokens: Mutex<BTreeSet<Token>>,
+    tokens: Mutex<BTreeSet<AttemptToken>>,
     any: Notify,
 }
 
 impl Heard {
-    fn tokens(&self) -> MutexGuard<'_, BTreeSet<Token>> {
+    fn tokens(&self) -> MutexGuard<'_, BTreeSet<AttemptToken>> {
         self.tokens.lock()
     }
 
     /// Adds an attempt.
-    pub(super) fn note(&self, token: Token) {
+    pub(super) fn note(&self, token: AttemptToken) {
         self.tokens().insert(token);
         self.any.notify_one();
     }
@@ -245,7 +245,7 @@ impl Heard {
     }
 
     /// Takes them.
-    pub(super) fn take(&self) -> BTreeSet<Token> {
+    pub(super) fn take(&self) -> BTreeSet<AttemptToken> {
         std::mem::take(&mut *self.tokens())
     }
 }
@@ -253,7 +253,7 @@ impl Heard {
 /// The newest progress and the output of an attempt.
 #[derive(Debug)]
 pub(super) struct Said {
-    token: Token,
+    token: AttemptToken,
     heard: Arc<Heard>,
     inner: Mutex<Inner>,
     /// The output has grown or ended.
@@ -269,7 +269,7 @@ struct Inner {
 }
 
 impl Said {
-    pub(super) fn new(token: Token, heard: Arc<Heard>) -> Self {
+    pub(super) fn new(token: AttemptToken, heard: Arc<Heard>) -> Self {
         Self {
             token,
             heard,
@@ -380,7 +380,7 @@ mod tests {
     #[test]
     fn many_words_of_one_attempt_are_heard_once() {
         let heard = Arc::new(Heard::default());
-        let token = Token { index: 3, position: 1 };
+        let token = AttemptToken { index: 3, position: 1 };
         let said = Said::new(token, heard.clone());
         for percent in 0..200 {
             said.progress(Some(percent), "x".into());

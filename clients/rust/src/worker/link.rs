@@ -9,11 +9,11 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::text::chain;
+use sched_core::text::format_error_chain;
 use sched_proto::metadata::RELAY;
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
-use sched_trust::{Trusted, Untrusted};
+use sched_trust::{TrustAnchor, UntrustedServerError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,14 +58,14 @@ pub trait Connection: Send {
 }
 
 /// How a leader is reached. Two steps, so that Hello is built, and contact counted, once the connection is established.
-pub trait Dial: Send + Sync + 'static {
+pub trait Dialer: Send + Sync + 'static {
     /// Connects to a leader's client address, `host:port`. The name is resolved at each call.
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>>;
 }
 
 /// Dials over gRPC and TLS.
 #[derive(Clone, Debug)]
-pub struct Grpc {
+pub struct GrpcDialer {
     credentials: WorkerCredentials,
     known: Arc<Mutex<Known>>,
 }
@@ -82,7 +82,7 @@ struct Known {
     failures: BTreeMap<String, String>,
 }
 
-impl Grpc {
+impl GrpcDialer {
     /// Returns a dialler with these credentials.
     pub fn new(credentials: impl Into<WorkerCredentials>) -> Self {
         Self {
@@ -146,10 +146,10 @@ impl Grpc {
         let refused = |reason| self.failed(&address, NO_ACCESS, reason);
         let unreachable = |reason| self.failed(&address, NO_CONNECTION, reason);
         let (token, certificate) = self.credentials.read().map_err(|e| refused(e.to_string()))?;
-        let trusted = Trusted::Cluster(token.cluster);
+        let trusted = TrustAnchor::Cluster(token.cluster);
         let endpoint = sched_trust::endpoint(&address, trusted, certificate.as_deref(), CONNECT_TIMEOUT);
         let endpoint = endpoint
-            .map_err(|e| unreachable(chain(&e)))?
+            .map_err(|e| unreachable(format_error_chain(&e)))?
             .http2_keep_alive_interval(KEEPALIVE.0)
             .keep_alive_timeout(KEEPALIVE.1)
             .keep_alive_while_idle(true)
@@ -162,9 +162,9 @@ impl Grpc {
                 address,
                 is_relayed: false,
             }),
-            Ok(Err(e)) => Err(match Untrusted::find(&e) {
+            Ok(Err(e)) => Err(match UntrustedServerError::find_in_error_chain(&e) {
                 Some(reason) => refused(reason.to_string()),
-                None => unreachable(chain(&e)),
+                None => unreachable(format_error_chain(&e)),
             }),
             Err(_) => Err(unreachable(format!("no connection within {limit:?}"))),
         }
@@ -181,7 +181,7 @@ impl Grpc {
     }
 }
 
-impl Dial for Grpc {
+impl Dialer for GrpcDialer {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
         let connected = self.clone().reach(address.to_owned());
         async move { Ok(Box::new(connected.await?) as Box<dyn Connection>) }.boxed()
@@ -193,7 +193,7 @@ const NO_CONNECTION: &str = "node not reached";
 
 struct Connected {
     service: Service,
-    dialler: Grpc,
+    dialler: GrpcDialer,
     address: String,
     /// Whether a follower is to pass the stream on.
     is_relayed: bool,

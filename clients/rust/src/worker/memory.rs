@@ -1,23 +1,23 @@
 //! The journal of workers that have no files: another process is another worker, so that memory is enough.
 
-use sched_engine::{Event, Journal, Mark, Record};
+use sched_engine::{Event, Journal, Record, SyncMark};
 
 /// A journal in memory. Its number is random.
 #[derive(Debug)]
-pub struct Memory {
+pub struct MemoryJournal {
     journal: Journal,
     /// Records that count as written, and are to be answered.
-    written: Vec<Mark>,
+    written: Vec<SyncMark>,
     is_renewed: bool,
 }
 
-impl Default for Memory {
+impl Default for MemoryJournal {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Memory {
+impl MemoryJournal {
     /// Returns a new journal.
     pub fn new() -> Self {
         Self {
@@ -49,7 +49,7 @@ impl Memory {
     }
 
     /// Returns the answer to the pending requests.
-    pub fn answer(&mut self) -> Option<Event> {
+    pub fn take_event(&mut self) -> Option<Event> {
         if std::mem::take(&mut self.is_renewed) {
             return Some(Event::Renewed(self.journal()));
         }

@@ -1,6 +1,6 @@
 //! Stop signal for a started attempt: first a request, then a kill. The first cause is kept.
 
-pub use sched_engine::{Cause, Urgency};
+pub use sched_engine::{StopCause, Urgency};
 
 use std::future::pending;
 use tokio::sync::watch;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, Default, Debug)]
 struct Order {
     urgency: Urgency,
-    cause: Option<Cause>,
+    cause: Option<StopCause>,
 }
 
 /// The end that gives the order. Clones give it to the same attempt.
@@ -33,7 +33,7 @@ impl Stopper {
     }
 
     /// Raises the urgency; never lowers it. The first cause stays: later ones did not end the attempt.
-    pub fn raise(&self, urgency: Urgency, cause: Cause) {
+    pub fn escalate(&self, urgency: Urgency, cause: StopCause) {
         self.0.send_if_modified(|order| {
             if urgency <= order.urgency {
                 return false;
@@ -45,7 +45,7 @@ impl Stopper {
     }
 
     /// Returns why the attempt was asked to stop, if it was.
-    pub fn cause(&self) -> Option<Cause> {
+    pub fn cause(&self) -> Option<StopCause> {
         self.0.borrow().cause
     }
 }
@@ -61,21 +61,21 @@ impl StopSignal {
     }
 
     /// Returns why it was asked to stop, if it was.
-    pub fn cause(&self) -> Option<Cause> {
+    pub fn cause(&self) -> Option<StopCause> {
         self.0.borrow().cause
     }
 
     /// Waits until it is more urgent than this. Cancel-safe.
-    pub async fn exceeded(&mut self, urgency: Urgency) {
+    pub async fn wait_for_urgency_above(&mut self, urgency: Urgency) {
         match urgency {
-            Urgency::None => self.reached(Urgency::Terminate).await,
-            Urgency::Terminate => self.reached(Urgency::Kill).await,
+            Urgency::None => self.wait_for_urgency(Urgency::Terminate).await,
+            Urgency::Terminate => self.wait_for_urgency(Urgency::Kill).await,
             Urgency::Kill => pending().await,
         }
     }
 
     /// Waits until it is at least this urgent. Cancel-safe.
-    pub async fn reached(&mut self, urgency: Urgency) {
+    pub async fn wait_for_urgency(&mut self, urgency: Urgency) {
         if self.0.wait_for(|order| order.urgency >= urgency).await.is_err() {
             // All senders of the order are gone.
             pending::<()>().await;
@@ -92,15 +92,15 @@ mod tests {
         let stopper = Stopper::new();
         let mut signal = stopper.signal();
         assert_eq!((signal.urgency(), stopper.cause()), (Urgency::None, None));
-        stopper.raise(Urgency::Terminate, Cause::Cancelled);
-        signal.reached(Urgency::Terminate).await;
-        stopper.raise(Urgency::Kill, Cause::ContactLost);
-        signal.reached(Urgency::Terminate).await;
-        signal.reached(Urgency::Kill).await;
-        stopper.raise(Urgency::Terminate, Cause::Leaving);
+        stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
+        signal.wait_for_urgency(Urgency::Terminate).await;
+        stopper.escalate(Urgency::Kill, StopCause::ContactLost);
+        signal.wait_for_urgency(Urgency::Terminate).await;
+        signal.wait_for_urgency(Urgency::Kill).await;
+        stopper.escalate(Urgency::Terminate, StopCause::Leaving);
         assert_eq!(
             (signal.urgency(), stopper.cause()),
-            (Urgency::Kill, Some(Cause::Cancelled))
+            (Urgency::Kill, Some(StopCause::Cancelled))
         );
     }
 }

@@ -1,6 +1,6 @@
 //! Adds a cluster key: the first one of a cluster, the next one of a rotation, or a new one after all copies were lost.
 
-use crate::access::Trust;
+use crate::access::ClusterKeyRecord;
 use crate::apply::ctx::{Ctx, Stop};
 use crate::codec::Kind;
 use crate::command::Reply;
@@ -9,7 +9,7 @@ use crate::limits;
 use crate::tables::{Key, View};
 
 pub(super) fn add<V: View>(ctx: &mut Ctx<'_, V>, fingerprint: [u8; 16], alone: bool) -> Result<Reply, Stop> {
-    let old: Trust = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
+    let old: ClusterKeyRecord = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
     let mut trust = old.clone();
     if trust.invalid.contains(&fingerprint) {
         return Err(Reject::wrong_state("this cluster key", "invalidated", "use the newest one").into());

@@ -1,6 +1,6 @@
 //! Records that a member has stored the newest cluster key.
 
-use crate::access::Trust;
+use crate::access::ClusterKeyRecord;
 use crate::apply::ctx::{Ctx, Stop};
 use crate::codec::Kind;
 use crate::command::Reply;
@@ -10,7 +10,7 @@ use crate::tables::{Key, View};
 
 /// A report about an older key changes nothing: the member is asked again.
 pub(super) fn stored<V: View>(ctx: &mut Ctx<'_, V>, node: NodeId, epoch: u32) -> Result<Reply, Stop> {
-    let mut trust: Trust = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
+    let mut trust: ClusterKeyRecord = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
     let is_newest = epoch == trust.epoch() && !trust.keys.is_empty();
     if is_newest && trust.stored_by.len() < limits::KEY_HOLDERS_MAX && trust.stored_by.insert(node) {
         ctx.put(&Key::Trust, Kind::Trust, &trust);

@@ -13,7 +13,7 @@ mod secret;
 mod tokens_used;
 
 use super::ctx::{Ctx, Stop};
-use crate::access::{AccessToken, Exchange, Principal, unauthenticated};
+use crate::access::{AccessToken, ExchangeTerms, Principal, unauthenticated};
 use crate::codec::Kind;
 use crate::command::{AccessChange, Effect, Reply};
 use crate::error::{Fault, Reject};
@@ -99,7 +99,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Uses up the caller's one-time token once. Of several calls, the first ones in the log win.
-    fn use_token(&mut self) -> Result<(AccessToken, Exchange), Stop> {
+    fn use_token(&mut self) -> Result<(AccessToken, ExchangeTerms), Stop> {
         let not_exchangeable = || Reject::wrong_state("the token", "not a one-time token", "it can be used as it is");
         let Principal::Token(id) = self.caller.principal else {
             return Err(not_exchangeable().into());
@@ -115,7 +115,7 @@ impl<V: View> Ctx<'_, V> {
             );
             return Err(unauthenticated(problem).into());
         };
-        let exchange = Exchange { uses_left, ..exchange };
+        let exchange = ExchangeTerms { uses_left, ..exchange };
         // The record stays until the token expires, so that a repeated call gets its answer.
         let used = AccessToken {
             exchange: Some(exchange),

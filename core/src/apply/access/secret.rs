@@ -27,7 +27,7 @@ pub(super) fn set<V: View>(
         return Err(changed(name, version, next));
     }
     if old.is_none() {
-        let (from, to) = Key::secrets_of(namespace);
+        let (from, to) = Key::secrets_range(namespace);
         let most = limits::SECRETS_MAX;
         let in_namespace = ctx.staged.scan(Table::Access, &from, &to, most)?.len();
         if in_namespace >= most || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX {

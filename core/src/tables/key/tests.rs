@@ -4,8 +4,8 @@ fn rid(task: u64, number: u64) -> RunId {
     RunId::new(TaskId(task), number)
 }
 
-fn place(class: u64, priority: i8, due: Timestamp, run: RunId) -> ReadyPlace {
-    ReadyPlace {
+fn place(class: u64, priority: i8, due: Timestamp, run: RunId) -> ReadyPosition {
+    ReadyPosition {
         class,
         priority,
         due,
@@ -32,14 +32,14 @@ fn keys_sort_in_field_order() {
     let bytes: Vec<_> = ready.iter().map(Key::encode).collect();
     assert!(bytes.is_sorted(), "{bytes:?}");
     let waiting = [
-        Key::Waiting(0, t(-1), Waiting::Run(rid(1, 1))),
-        Key::Waiting(0, t(0), Waiting::Task(TaskId(7))),
-        Key::Waiting(0, t(0), Waiting::Run(rid(1, 1))),
-        Key::Waiting(0, t(1), Waiting::Task(TaskId(1))),
+        Key::Waiting(0, t(-1), WaitingEntry::Run(rid(1, 1))),
+        Key::Waiting(0, t(0), WaitingEntry::Task(TaskId(7))),
+        Key::Waiting(0, t(0), WaitingEntry::Run(rid(1, 1))),
+        Key::Waiting(0, t(1), WaitingEntry::Task(TaskId(1))),
     ];
     let bytes: Vec<_> = waiting.iter().map(Key::encode).collect();
     assert!(bytes.is_sorted());
-    let (from, to) = Key::waiting_until(t(0));
+    let (from, to) = Key::waiting_range_until(t(0));
     let bytes: Vec<_> = bytes.iter().map(|key| key[1..].to_vec()).collect();
     assert_eq!(bytes.iter().filter(|k| **k >= from && **k < to).count(), 3);
 }
@@ -60,32 +60,32 @@ fn keys_round_trip() {
     assert_eq!(decode_label(&key), Some(("n", "app", "db", TaskId(4))));
     assert_eq!(decode_label(&key[1..]), Some(("", "app", "db", TaskId(4))));
     assert_eq!(decode_label(&key[2..]), None);
-    let (from, to) = Key::label_of("n", "app");
-    assert!(from <= key && key < to && key < Key::labels_after("n"));
+    let (from, to) = Key::label_range("n", "app");
+    assert!(from <= key && key < to && key < Key::namespace_labels_end("n"));
     for other in [("n", "ap"), ("n", "apps"), ("na", "app"), ("m", "app")] {
         let other = Key::Label(other.0, other.1, "db", TaskId(4)).encode();
         assert!(!(from <= other && other < to), "{other:?}");
     }
-    assert!(Key::labels_after("n") < Key::Label("na", "app", "db", TaskId(4)).encode());
+    assert!(Key::namespace_labels_end("n") < Key::Label("na", "app", "db", TaskId(4)).encode());
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
-    assert_eq!(decode_label_task(&key), Some(TaskId(4)));
-    let key = Key::Waiting(0, t, Waiting::Run(rid(3, 4))).encode();
-    assert_eq!(decode_waiting(&key), Some((t, Waiting::Run(rid(3, 4)))));
-    let key = Key::Ended(TaskOutcome::Failed, Timestamp::EPOCH, rid(3, 4), t).encode();
+    assert_eq!(decode_trailing_task_id(&key), Some(TaskId(4)));
+    let key = Key::Waiting(0, t, WaitingEntry::Run(rid(3, 4))).encode();
+    assert_eq!(decode_waiting(&key), Some((t, WaitingEntry::Run(rid(3, 4)))));
+    let key = Key::Ended(RunOutcome::Failed, Timestamp::EPOCH, rid(3, 4), t).encode();
     assert_eq!(decode_ended(&key), Some((t, rid(3, 4))));
-    assert_eq!(decode_due(&key), Some(Timestamp::EPOCH));
-    assert_eq!(decode_due(&Key::Unfinished(t, rid(3, 4)).encode()), Some(t));
+    assert_eq!(decode_due_time(&key), Some(Timestamp::EPOCH));
+    assert_eq!(decode_due_time(&Key::Unfinished(t, rid(3, 4)).encode()), Some(t));
     for namespace in [None, Some("n")] {
         let key = Key::Listed(TaskList::Paused, namespace, t, TaskId(3)).encode();
-        let (from, to) = Key::task_list(TaskList::Paused, namespace);
+        let (from, to) = Key::task_list_range(TaskList::Paused, namespace);
         assert!(from <= key && key < to);
-        assert_eq!(decode_listed(&key), Some((t, TaskId(3))));
-        let (from, to) = Key::task_list(TaskList::Paused, Some("nn"));
+        assert_eq!(decode_task_list_entry(&key), Some((t, TaskId(3))));
+        let (from, to) = Key::task_list_range(TaskList::Paused, Some("nn"));
         assert!(!(from <= key && key < to));
     }
     assert_eq!(decode_minute(&Key::Minute(t).encode()), Some(t));
     assert_eq!(decode_minute(&Key::Config.encode()), None);
-    let id = SessionId(Token { index: 5, position: 6 });
+    let id = SessionId(AttemptToken { index: 5, position: 6 });
     assert_eq!(decode_session(&Key::Session(id).encode()), Some(id));
     assert_eq!(decode_run(&Key::Running(id, rid(3, 4)).encode()), Some(rid(3, 4)));
     let caller = RequestKey::Caller {
@@ -105,7 +105,7 @@ fn keys_round_trip() {
             decode_ended(&junk),
             decode_run(&junk),
             decode_session(&junk),
-            decode_listed(&junk),
+            decode_task_list_entry(&junk),
             decode_minute(&junk),
         );
     }
@@ -115,13 +115,13 @@ fn keys_round_trip() {
 fn a_scan_of_the_waiting_queue_merges_its_priorities() {
     use crate::tables::{Change, MemTables};
     let put = |(priority, at): (i8, i64)| {
-        let key = Key::Waiting(priority, Timestamp::from_millis(at), Waiting::Task(TaskId(1)));
+        let key = Key::Waiting(priority, Timestamp::from_millis(at), WaitingEntry::Task(TaskId(1)));
         let (table, key, value) = (key.table(), key.encode(), Vec::new());
         Change::Put { table, key, value }
     };
     let mut tables = MemTables::new();
     tables.write([(127, 5), (127, 2), (0, 4), (0, 3), (0, 9), (-128, 1)].map(put).into());
-    let (from, to) = Key::waiting_until(Timestamp::from_millis(5));
+    let (from, to) = Key::waiting_range_until(Timestamp::from_millis(5));
     let due = |from: &[u8], limit| -> Vec<i64> {
         let found = scan_waiting(&tables, from, &to, limit).unwrap();
         found
@@ -131,5 +131,5 @@ fn a_scan_of_the_waiting_queue_merges_its_priorities() {
     };
     assert_eq!(due(&from, 9), [1, 2, 3, 4, 5]);
     assert_eq!(due(&from, 2), [1, 2]);
-    assert_eq!(due(&Key::waiting_until(Timestamp::from_millis(2)).1, 2), [3, 4]);
+    assert_eq!(due(&Key::waiting_range_until(Timestamp::from_millis(2)).1, 2), [3, 4]);
 }

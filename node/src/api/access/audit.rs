@@ -7,7 +7,7 @@ use crate::auth::Caller;
 use crate::shared::OrStop;
 use crate::status::ApiError;
 use crate::{state, status};
-use sched_core::access::{AuditLine, first_since};
+use sched_core::access::{AuditLine, first_line_since};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::tables::{AuditHead, AuditLog, Key, Table, View, decode_record};
@@ -96,7 +96,7 @@ impl Query {
         for log in &self.logs {
             let head = &heads[*log as usize];
             let first = match self.since {
-                Some(since) => first_since(view, *log, head, since)?,
+                Some(since) => first_line_since(view, *log, head, since)?,
                 None => self.from.max(head.first),
             };
             let found = self.lines_of(view, *log, head, first)?;
@@ -116,7 +116,7 @@ impl Query {
         if first >= head.next {
             return Ok(Vec::new());
         }
-        let (from, to) = Key::audit_from(log, first);
+        let (from, to) = Key::audit_range_from(log, first);
         let pairs = view.scan(Table::Audit, &from, &to, self.limit)?;
         let decode = |(number, (key, value)): (u64, &(Vec<u8>, Vec<u8>))| {
             let line: AuditLine = decode_record(Table::Audit, key, Kind::AuditLine, value)?;
@@ -129,7 +129,7 @@ impl Query {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::access::follow;
+    use sched_core::access::verify_hash_chain;
     use sched_core::command::{Command, Item};
     use sched_core::tables::MemTables;
 
@@ -181,7 +181,7 @@ mod tests {
                 break;
             }
             let page: Vec<AuditLine> = page.into_iter().map(|(_, _, line)| line).collect();
-            hash = follow(hash, &page).unwrap();
+            hash = verify_hash_chain(hash, &page).unwrap();
             lines.extend(page);
             call.from = next;
         }

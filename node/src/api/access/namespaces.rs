@@ -59,7 +59,7 @@ pub(super) async fn list(
     barrier(api).await?;
     let view = api.replica.view();
     caller.on(&view, Call::ListNamespaces)?;
-    let (from, to) = Key::namespaces();
+    let (from, to) = Key::namespaces_range();
     let most = usize::try_from(NAMESPACES_MAX).unwrap_or(usize::MAX);
     let mut namespaces = Vec::new();
     for (key, value) in view.scan(Table::Access, &from, &to, most).or_stop() {

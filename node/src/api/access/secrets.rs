@@ -55,7 +55,7 @@ pub(super) async fn set(
         value,
         hosts: allow_list_from_wire("hosts", call.hosts)?,
     };
-    caller.access.allows(Call::SetSecret, Some(&new.namespace))?;
+    caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
     new.check()?;
     asked.content = new.content(&api.keys.cluster(), asked.content);
     for _ in 0..CONFLICTS_MAX {
@@ -110,7 +110,7 @@ impl NewSecret {
     fn content(&self, key: &ClusterKey, request: u64) -> u64 {
         // Versions begin at 1, so this key encrypts nothing.
         let mixed = key.secret_key(&self.value, &self.namespace, &self.name, 0);
-        hash::stable(&[&request.to_be_bytes()[..], &mixed[..]].concat())
+        hash::stable_hash(&[&request.to_be_bytes()[..], &mixed[..]].concat())
     }
 
     /// Returns the command that sets a version of the secret.
@@ -154,7 +154,7 @@ pub(super) async fn list(
     let access = caller.on(&view, Call::ListSecrets)?;
     let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
-        access.allows(Call::ListSecrets, Some(namespace))?;
+        access.check_call(Call::ListSecrets, Some(namespace))?;
     }
     let trust = state::trust(&view).or_stop();
     let keys = api.keys.clone();
@@ -174,14 +174,14 @@ fn secrets_in(
     namespace: Option<&str>,
     is_locked: impl Fn(&Secret) -> bool,
 ) -> Result<Vec<SecretInfo>, Fault> {
-    let (mut from, to) = namespace.map_or_else(Key::secrets_all, Key::secrets_of);
+    let (mut from, to) = namespace.map_or_else(Key::all_secrets_range, Key::secrets_range);
     let mut secrets = Vec::new();
     loop {
         let page = view.scan(Table::Access, &from, &to, PAGE)?;
         for (key, value) in &page {
             let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
             let (namespace, name) = decode_secret(key).ok_or_else(|| Fault::Inconsistent("key of a secret".into()))?;
-            if access.sees(namespace) {
+            if access.can_access_namespace(namespace) {
                 secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
             }
         }

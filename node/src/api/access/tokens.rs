@@ -98,7 +98,7 @@ pub(super) async fn list(
     barrier(api).await?;
     let view = api.replica.view();
     caller.on(&view, Call::ListTokens)?;
-    let (from, to) = Key::access_tokens(call.after.saturating_add(1));
+    let (from, to) = Key::access_tokens_range(call.after.saturating_add(1));
     let mut pairs = view.scan(Table::Access, &from, &to, limit + 1).or_stop();
     let more = pairs.len() > limit;
     pairs.truncate(limit);

@@ -19,7 +19,7 @@ use crate::leader::seal_again;
 use crate::shared::{OrStop, offload};
 use crate::status::ApiError;
 use crate::{state, status};
-use sched_core::access::{Secret, Trust};
+use sched_core::access::{ClusterKeyRecord, Secret};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
@@ -67,7 +67,7 @@ fn reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, Fault> {
 
 /// Counts the secrets that are not encrypted with the key of this epoch.
 fn secrets_left(view: &impl View, epoch: u32) -> Result<u64, Fault> {
-    let (mut from, to) = Key::secrets_all();
+    let (mut from, to) = Key::all_secrets_range();
     let mut left = 0;
     loop {
         let page = view.scan(Table::Access, &from, &to, PAGE)?;
@@ -119,7 +119,7 @@ async fn add(api: &ApiContext, asked: &Asked, fingerprint: Fingerprint, alone: b
 fn begun(api: &ApiContext) -> Option<Fingerprint> {
     let trust = state::trust(&api.replica.view()).or_stop();
     let own = api.keys.fingerprint();
-    let is_new = trust.epoch_of(&own.0).is_none() && !trust.invalid.contains(&own.0);
+    let is_new = trust.find_epoch(&own.0).is_none() && !trust.invalid.contains(&own.0);
     (is_new && !trust.keys.is_empty()).then_some(own)
 }
 
@@ -131,7 +131,11 @@ async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiE
     check(&trust, keys.fingerprint(), stored > members / 2)?;
     let stored = offload(move || {
         let old = keys.cluster();
-        let new = if alone { ClusterKey::generate() } else { old.successor() };
+        let new = if alone {
+            ClusterKey::generate()
+        } else {
+            old.generate_successor()
+        };
         let new = new.map_err(|e| e.to_string())?;
         let fingerprint = new.fingerprint();
         keys.add(trust.epoch() + 1, new).map_err(|e| e.to_string())?;
@@ -147,7 +151,7 @@ async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiE
 }
 
 /// Checks that a key can be added. The leader's own must be the newest one, unless that one may be lost, because no majority has stored it.
-fn check(trust: &Trust, own: Fingerprint, is_safe: bool) -> Result<(), Reject> {
+fn check(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Reject> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {
         return Err(Reject::overloaded(
@@ -207,10 +211,10 @@ mod tests {
             key: key.encode(),
             value,
         };
-        let trust = Trust {
+        let trust = ClusterKeyRecord {
             keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
             stored_by: BTreeSet::from([NodeId(7)]),
-            ..Trust::default()
+            ..ClusterKeyRecord::default()
         };
         let mut changes = vec![put(Key::Trust, encode(Kind::Trust, &trust))];
         for epoch in 0..=1 {
@@ -237,14 +241,14 @@ mod tests {
 
     #[test]
     fn only_the_owner_of_the_newest_key_can_add_another() {
-        let mut trust = Trust {
+        let mut trust = ClusterKeyRecord {
             keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
-            ..Trust::default()
+            ..ClusterKeyRecord::default()
         };
         assert_eq!(check(&trust, Fingerprint([1; 16]), true), Ok(()));
         assert!(check(&trust, Fingerprint([0; 16]), true).is_err());
         assert_eq!(check(&trust, Fingerprint([0; 16]), false), Ok(()), "the newest is lost");
-        assert!(check(&Trust::default(), Fingerprint([0; 16]), false).is_err());
+        assert!(check(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false).is_err());
         trust.keys = (0..CLUSTER_KEYS_MAX as u32)
             .map(|epoch| (epoch, [epoch as u8; 16]))
             .collect();

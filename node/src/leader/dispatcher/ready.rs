@@ -8,8 +8,8 @@ use crate::state::{self, END};
 use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::ROUND_ITEMS_MAX;
-use sched_core::plan::Demands;
-use sched_core::tables::{Key, ReadyPlace, Table, View, decode_ready};
+use sched_core::plan::WorkerRequirements;
+use sched_core::tables::{Key, ReadyPosition, Table, View, decode_ready};
 use sched_core::{Fault, Timestamp};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
@@ -32,13 +32,13 @@ struct Part {
     /// All ready runs before this are being assigned.
     head: Order,
     /// Absent until a run of the part is read.
-    demands: Option<Demands>,
+    demands: Option<WorkerRequirements>,
 }
 
 /// A run with a reserved slot.
 pub(super) struct Planned {
     pub(super) item: AssignItem,
-    place: ReadyPlace,
+    place: ReadyPosition,
 }
 
 /// See the module docs.
@@ -52,15 +52,15 @@ pub(super) struct ReadyList {
     /// Parts whose first run cannot be prefetched, and waits for a slot of a worker that prefetches. Later runs must not take its place.
     waiting: BTreeSet<PartId>,
     /// Runs in proposals that are in flight, and their latest places.
-    assigning: HashMap<RunId, ReadyPlace>,
+    assigning: HashMap<RunId, ReadyPosition>,
     /// Key at which the search for parts continues.
     search: Option<Vec<u8>>,
     /// The last round ended at a limit.
     is_cut: bool,
 }
 
-fn place((class, priority): PartId, (due, run): Order) -> ReadyPlace {
-    ReadyPlace {
+fn place((class, priority): PartId, (due, run): Order) -> ReadyPosition {
+    ReadyPosition {
         class,
         priority,
         due,
@@ -68,7 +68,7 @@ fn place((class, priority): PartId, (due, run): Order) -> ReadyPlace {
     }
 }
 
-fn decode(key: &[u8]) -> Result<ReadyPlace, Fault> {
+fn decode(key: &[u8]) -> Result<ReadyPosition, Fault> {
     decode_ready(key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))
 }
 
@@ -79,7 +79,7 @@ fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, Fault> {
 
 impl ReadyList {
     /// Notes a run that has become ready.
-    pub(super) fn add(&mut self, place: ReadyPlace) {
+    pub(super) fn add(&mut self, place: ReadyPosition) {
         let (id, head) = ((place.class, place.priority), (place.due, place.run));
         let part = self.parts.entry(id).or_insert(Part { head, demands: None });
         part.head = part.head.min(head);
@@ -201,7 +201,7 @@ impl ReadyList {
         };
         let [from, to] = [part.head, LAST].map(|order| Key::Ready(place(id, order)).encode());
         for (key, _) in view.scan(Table::Ready, &from, &to, PAGE)? {
-            let ReadyPlace { due, run, .. } = decode(&key)?;
+            let ReadyPosition { due, run, .. } = decode(&key)?;
             page.push_back((due, run));
         }
         part.head = page.front().copied().unwrap_or(LAST);
@@ -214,7 +214,7 @@ impl ReadyList {
             let run = run.ok_or_else(|| Fault::Inconsistent(format!("ready run {first} has no record")))?;
             let queue = run.queue.clone().unwrap_or_default();
             self.by_queue.entry(queue).or_default().insert(id);
-            part.demands = Some(Demands::of(&run));
+            part.demands = Some(WorkerRequirements::from_run(&run));
         }
         Ok(page)
     }

@@ -3,7 +3,7 @@
 use crate::state;
 use reqwest::Url;
 use sched_core::access::NamespaceRules;
-use sched_core::egress::Reach;
+use sched_core::egress::EgressRule;
 use sched_core::ids::RunId;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
@@ -57,8 +57,10 @@ impl Signal {
     }
 
     /// Returns the addresses that it may reach.
-    pub(super) fn reach(&self) -> Reach {
-        self.rules.as_ref().map_or(Reach::PRIVATE, NamespaceRules::reach)
+    pub(super) fn reach(&self) -> EgressRule {
+        self.rules
+            .as_ref()
+            .map_or(EgressRule::PRIVATE, NamespaceRules::egress_rule)
     }
 }
 

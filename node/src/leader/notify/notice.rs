@@ -6,7 +6,7 @@ use sched_core::ids::TaskId;
 use sched_core::notice::{self, Event};
 use sched_core::run::RunState;
 use sched_core::tables::{Key, Table, View, decode_notice, decode_record, read_record};
-use sched_core::task::{NotifyOn, NotifyTo};
+use sched_core::task::{NotifyEvent, NotifyTarget};
 use sched_core::{Fault, Timestamp, hash};
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ const PAGE: usize = 1024;
 /// A notification.
 #[derive(Debug)]
 pub(super) struct Notice {
-    pub(super) to: NotifyTo,
+    pub(super) to: NotifyTarget,
     /// The task's namespace; empty for an alarm.
     pub(super) namespace: String,
     pub(super) at: Timestamp,
@@ -27,8 +27,8 @@ pub(super) struct Notice {
 }
 
 /// Returns the numbers and receivers of the next waiting notifications.
-pub(super) fn page(view: &impl View, first: u64) -> Result<Vec<(u64, NotifyTo)>, Fault> {
-    let (from, to) = Key::notices_from(first);
+pub(super) fn page(view: &impl View, first: u64) -> Result<Vec<(u64, NotifyTarget)>, Fault> {
+    let (from, to) = Key::notices_range_from(first);
     let pairs = view.scan(Table::Notices, &from, &to, PAGE)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let stored: notice::Notice = decode_record(Table::Notices, key, Kind::Notice, value)?;
@@ -89,7 +89,7 @@ fn written(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
         } => {
             let name = name_of(view, task)?;
             let body = json!({
-                "event": NotifyOn::Miss.as_str(),
+                "event": NotifyEvent::Miss.as_str(),
                 "task": task.0,
                 "name": name,
                 "namespace": namespace,
@@ -130,13 +130,13 @@ fn of_alarm(alarm: &notice::Alarm, over: bool) -> (String, String, Value) {
     // The key is the id of a webhook: without dots, and a valid header. Names of nodes and calendars can have any characters, so only
     // the kind of the alarm is readable.
     let kind = alarm.name.split(':').next().unwrap_or_default();
-    let name = hash::stable(alarm.name.as_bytes());
+    let name = hash::stable_hash(alarm.name.as_bytes());
     let key = format!("{event}:{kind}:{name:016x}:{}", alarm.since.as_millis());
     (key, format!("scheduler: {word}: {}", alarm.text), body)
 }
 
 /// Returns an alarm for a receiver, from a node that cannot ask the cluster to send it.
-pub(super) fn direct(to: NotifyTo, alarm: &notice::Alarm, over: bool) -> Notice {
+pub(super) fn direct(to: NotifyTarget, alarm: &notice::Alarm, over: bool) -> Notice {
     let (key, subject, body) = of_alarm(alarm, over);
     Notice {
         to,
@@ -163,7 +163,7 @@ mod tests {
     use sched_core::Item;
     use sched_core::command::{AssignItem, Command, FireItem, MissedRange, Reply, Resolution};
     use sched_core::config::{ALARMS, Config};
-    use sched_core::ids::{RunId, SessionId, Token};
+    use sched_core::ids::{AttemptToken, RunId, SessionId};
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
@@ -200,13 +200,13 @@ mod tests {
 
         /// Submits an at-most-once task that notifies of every event.
         fn submit(&mut self, schedule: Schedule, first: NextRun) -> TaskId {
-            let notify = NotifyOn::ALL.map(|on| ("notify", format!("{}=http://x", on.as_str())));
+            let notify = NotifyEvent::ALL.map(|on| ("notify", format!("{}=http://x", on.as_str())));
             let delivery = ("delivery", "at-most-once".to_owned());
             let spec = TaskSpec {
-                policy: PolicySpec::read(notify.into_iter().chain([delivery])).unwrap(),
+                policy: PolicySpec::parse(notify.into_iter().chain([delivery])).unwrap(),
                 ..TaskSpec::new(schedule, EncodedAction::default())
             };
-            let policy = Box::new(spec.settle(&Policy::default()).unwrap());
+            let policy = Box::new(spec.resolve_policy(&Policy::default()).unwrap());
             let spec = Box::new(spec);
             match self.apply(Command::Submit { spec, policy, first }) {
                 (Reply::Task { id, .. }, _) => id,
@@ -242,7 +242,7 @@ mod tests {
             panic!("not assigned");
         };
         let SessionId(bound): SessionId = session;
-        let token: Token = tokens[0].unwrap();
+        let token: AttemptToken = tokens[0].unwrap();
         let grant = Command::Grant {
             run,
             token,

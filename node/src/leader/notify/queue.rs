@@ -3,7 +3,7 @@
 //! Only numbers and receivers are in memory; the notifications themselves are read from the tables.
 
 use sched_core::limits::NOTICES_MAX;
-use sched_core::task::NotifyTo;
+use sched_core::task::NotifyTarget;
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
@@ -16,7 +16,7 @@ const IN_FLIGHT_PER_RECEIVER_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub(super) struct Waiting {
     pub(super) number: u64,
-    to: NotifyTo,
+    to: NotifyTarget,
     /// Failed attempts of this leader.
     pub(super) tries: u32,
     /// Earliest time of the next attempt.
@@ -29,12 +29,12 @@ pub(super) struct Queue {
     /// Number of the first notification that is not in the queue yet.
     pub(super) next: u64,
     waiting: VecDeque<Waiting>,
-    in_flight: Vec<NotifyTo>,
+    in_flight: Vec<NotifyTarget>,
 }
 
 impl Queue {
     /// Adds a new notification.
-    pub(super) fn push(&mut self, number: u64, to: NotifyTo) {
+    pub(super) fn push(&mut self, number: u64, to: NotifyTarget) {
         self.again(Waiting {
             number,
             to,
@@ -71,7 +71,7 @@ impl Queue {
         before - self.waiting.len() as u64
     }
 
-    fn is_free(&self, to: &NotifyTo) -> bool {
+    fn is_free(&self, to: &NotifyTarget) -> bool {
         self.in_flight.iter().filter(|other| *other == to).count() < IN_FLIGHT_PER_RECEIVER_MAX
     }
 
@@ -97,8 +97,8 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn to(url: &str) -> NotifyTo {
-        NotifyTo::Webhook { url: url.into() }
+    fn to(url: &str) -> NotifyTarget {
+        NotifyTarget::Webhook { url: url.into() }
     }
 
     #[test]

@@ -10,11 +10,11 @@ use reqwest::StatusCode;
 use reqwest::header::CONTENT_TYPE;
 use sched_core::access::NamespaceRules;
 use sched_core::run::Verdict;
-use sched_core::task::NotifyTo;
-use sched_core::text::chain;
+use sched_core::task::NotifyTarget;
+use sched_core::text::format_error_chain;
 use sched_proto::action::{Action, MailAction};
 use sched_worker::WorkerClock;
-use sched_worker::executors::{MailExecutor, MailOptions, Outcome, guarded_client, message_id};
+use sched_worker::executors::{MailExecutor, MailOptions, Outcome, egress_client, message_id};
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl Sender {
     pub(super) fn new(shared: &Shared) -> Self {
         let options = shared.mail_options();
         Self {
-            mail: MailExecutor::new(options.clone(), WorkerClock::new(clock::boot, clock::wall)),
+            mail: MailExecutor::new(options.clone(), WorkerClock::new(clock::time_since_boot, clock::wall)),
             options,
             web_url: shared.config.web_url.clone(),
         }
@@ -64,8 +64,10 @@ impl Sender {
             return Sent::Refused(refusal.to_string());
         }
         match &notice.to {
-            NotifyTo::Webhook { url } => post(url, (notice.key.as_str(), &self.body(notice)), rules, &secrets).await,
-            NotifyTo::Mail { to } => self.mail(to, notice).await,
+            NotifyTarget::Webhook { url } => {
+                post(url, (notice.key.as_str(), &self.body(notice)), rules, &secrets).await
+            }
+            NotifyTarget::Mail { to } => self.mail(to, notice).await,
         }
     }
 
@@ -106,7 +108,7 @@ impl Sender {
 /// Posts a notification with the headers of Standard Webhooks.
 async fn post(url: &str, (id, body): (&str, &serde_json::Value), rules: &NamespaceRules, secrets: &[Bytes]) -> Sent {
     // It dials only addresses that the rules allow, whatever the name resolves to.
-    let client = match guarded_client(&rules.reach()) {
+    let client = match egress_client(&rules.egress_rule()) {
         Ok(client) => client,
         Err(problem) => return Sent::Refused(problem),
     };
@@ -123,8 +125,8 @@ async fn post(url: &str, (id, body): (&str, &serde_json::Value), rules: &Namespa
     match request.body(body).send().await {
         Ok(answer) => judge(answer.status()),
         // Addresses of webhooks are secrets: none goes to the log.
-        Err(e) if e.is_builder() => Sent::Refused(chain(&e.without_url())),
-        Err(e) => Sent::Later(chain(&e.without_url())),
+        Err(e) if e.is_builder() => Sent::Refused(format_error_chain(&e.without_url())),
+        Err(e) => Sent::Later(format_error_chain(&e.without_url())),
     }
 }
 

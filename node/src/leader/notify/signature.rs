@@ -13,7 +13,7 @@ use ring::hmac;
 use sched_core::Fault;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::tables::View;
-use sched_core::task::NotifyTo;
+use sched_core::task::NotifyTarget;
 
 /// Beginning of a secret whose rest is base64.
 const SECRET_PREFIX: &str = "whsec_";
@@ -26,8 +26,8 @@ pub(super) fn secrets(shared: &Shared, view: &impl View, notice: &Notice) -> Res
         Err(problem) => return Ok(Err(problem)),
     };
     let host = match &notice.to {
-        NotifyTo::Webhook { url } => Url::parse(url).ok().and_then(|url| Some(url.host_str()?.to_owned())),
-        NotifyTo::Mail { .. } => None,
+        NotifyTarget::Webhook { url } => Url::parse(url).ok().and_then(|url| Some(url.host_str()?.to_owned())),
+        NotifyTarget::Mail { .. } => None,
     };
     let host = host.unwrap_or_default();
     let namespace = match notice.namespace.as_str() {

@@ -7,9 +7,9 @@ use super::{Entry, State, names_of_drained};
 use crate::state;
 use parking_lot::MutexGuard;
 use sched_core::Fault;
-use sched_core::ids::{RunId, SessionId, Token};
-use sched_core::plan::Demands;
-use sched_core::session::serves;
+use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_core::plan::WorkerRequirements;
+use sched_core::session::serves_queue;
 use sched_core::tables::View;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,12 +29,12 @@ pub(super) struct Index {
 
 impl Entry {
     fn queue_names(&self) -> impl Iterator<Item = &str> {
-        let unnamed = serves(&self.queues, None).then_some("");
+        let unnamed = serves_queue(&self.queues, None).then_some("");
         self.queues.iter().map(String::as_str).chain(unnamed)
     }
 
-    pub(super) fn fits(&self, demands: &Demands) -> bool {
-        demands.allow(&self.queues, &self.labels, &self.namespaces)
+    pub(super) fn fits(&self, demands: &WorkerRequirements) -> bool {
+        demands.allows_worker(&self.queues, &self.labels, &self.namespaces)
     }
 
     fn rank(&self, id: SessionId) -> Option<Rank> {
@@ -98,10 +98,10 @@ pub(in crate::leader) struct Slots<'a>(pub(super) MutexGuard<'a, State>);
 impl Slots<'_> {
     /// Returns the best worker with a free slot: the one with most of the preferred labels, then one that need not be avoided, then the
     /// least loaded one.
-    pub(in crate::leader) fn choose(&self, demands: &Demands) -> Option<SessionId> {
+    pub(in crate::leader) fn choose(&self, demands: &WorkerRequirements) -> Option<SessionId> {
         let mut best = None;
         for (id, entry) in self.fitting(demands, false) {
-            let distance = demands.distance(&entry.worker, &entry.labels);
+            let distance = demands.preference_penalty(&entry.worker, &entry.labels);
             if distance == (0, false) {
                 return Some(id);
             }
@@ -113,13 +113,17 @@ impl Slots<'_> {
     }
 
     /// Returns the least loaded worker that can prefetch such a run. A worker that a `waiting` run needs for itself is left out.
-    pub(in crate::leader) fn choose_to_prefetch(&self, demands: &Demands, waiting: &[Demands]) -> Option<SessionId> {
+    pub(in crate::leader) fn choose_to_prefetch(
+        &self,
+        demands: &WorkerRequirements,
+        waiting: &[WorkerRequirements],
+    ) -> Option<SessionId> {
         let is_spare = |(_, entry): &(_, &Entry)| !waiting.iter().any(|waiting| entry.fits(waiting));
         self.fitting(demands, true).find(is_spare).map(|(id, _)| id)
     }
 
     /// Returns the workers that fit, of those with a free slot or of those that only prefetch.
-    fn fitting(&self, demands: &Demands, is_full: bool) -> impl Iterator<Item = (SessionId, &Entry)> {
+    fn fitting(&self, demands: &WorkerRequirements, is_full: bool) -> impl Iterator<Item = (SessionId, &Entry)> {
         let ranks = self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default());
         let ranks = ranks
             .into_iter()
@@ -130,13 +134,13 @@ impl Slots<'_> {
     }
 
     /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots.
-    pub(in crate::leader) fn choose_for_new_run(&self, demands: &Demands) -> Option<SessionId> {
+    pub(in crate::leader) fn choose_for_new_run(&self, demands: &WorkerRequirements) -> Option<SessionId> {
         let index = &self.0.index;
         (!index.has_backlog && index.freed.is_empty()).then(|| self.choose(demands))?
     }
 
     /// Whether a worker may take runs with these demands.
-    pub(in crate::leader) fn fits(&self, id: SessionId, demands: &Demands) -> bool {
+    pub(in crate::leader) fn fits(&self, id: SessionId, demands: &WorkerRequirements) -> bool {
         self.0.sessions.get(&id).is_some_and(|entry| entry.fits(demands))
     }
 
@@ -154,12 +158,12 @@ impl Slots<'_> {
     }
 
     /// Gives a slot to an attempt, or without a token to a run whose assignment is planned.
-    pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, token: Option<Token>) {
+    pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
         self.0.change(id, |entry| entry.held.insert(run, token));
     }
 
     /// Frees the slot of this attempt or plan. A later attempt of the same run keeps its own.
-    pub(in crate::leader) fn release(&mut self, id: SessionId, run: RunId, token: Option<Token>) {
+    pub(in crate::leader) fn release(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
         self.0.change(id, |entry| {
             if entry.held.get(&run) == Some(&token) {
                 entry.held.remove(&run);

@@ -13,15 +13,15 @@ fn connect(registry: &Registry, index: u64, opened: Opened, link: &Arc<Link>) ->
 }
 
 /// Plans a run with these demands, and returns the index of its session.
-fn place(registry: &Registry, n: u64, demands: &Demands) -> Option<u64> {
+fn place(registry: &Registry, n: u64, demands: &WorkerRequirements) -> Option<u64> {
     let mut slots = registry.slots();
     let chosen = slots.choose(demands)?;
     slots.hold(chosen, run(n), None);
     Some(chosen.0.index)
 }
 
-fn anywhere() -> Demands {
-    Demands::of_new_run("default", None, &Placement::default())
+fn anywhere() -> WorkerRequirements {
+    WorkerRequirements::for_new_run("default", None, &Placement::default())
 }
 
 fn opened(worker: &str, slots: u32) -> Opened {
@@ -34,12 +34,12 @@ fn opened(worker: &str, slots: u32) -> Opened {
         queues: BTreeSet::new(),
         namespaces: AllowList::ANY,
         draining: false,
-        bound: Token { index: 1, position: 0 },
+        bound: AttemptToken { index: 1, position: 0 },
     }
 }
 
 fn session(index: u64) -> SessionId {
-    SessionId(Token { index, position: 0 })
+    SessionId(AttemptToken { index, position: 0 })
 }
 
 fn registry() -> Registry {
@@ -87,7 +87,7 @@ fn runs_follow_their_demands() {
     };
     let (registry, (link, _rx)) = (registry(), Link::new());
     for (index, worker, has, queue, namespaces) in [
-        (1, "a", "zone=x", None, AllowList::of(["default"])),
+        (1, "a", "zone=x", None, AllowList::from_names(["default"])),
         (2, "b", "zone=y gpu=yes", None, AllowList::ANY),
         (3, "c", "zone=x gpu=yes", None, AllowList::ANY),
         (4, "d", "", Some("images"), AllowList::ANY),
@@ -121,7 +121,7 @@ fn runs_follow_their_demands() {
     ] {
         let [namespace, queue, require, prefer, avoid] = row;
         let named = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let demands = Demands {
+        let demands = WorkerRequirements {
             namespace: namespace.to_owned(),
             queue: named(queue),
             placement: Placement {
@@ -138,7 +138,7 @@ fn runs_follow_their_demands() {
 fn only_its_own_end_frees_the_slot_of_an_attempt() {
     let (registry, (link, _rx)) = (registry(), Link::new());
     connect(&registry, 1, opened("a", 1), &link);
-    let token = |index| Some(Token { index, position: 0 });
+    let token = |index| Some(AttemptToken { index, position: 0 });
     let mut slots = registry.slots();
     slots.hold(session(1), run(1), token(6));
     for (ended, is_free) in [(token(5), false), (None, false), (token(6), true)] {
@@ -188,7 +188,7 @@ fn leases_expire_without_a_confirmed_heartbeat() {
     registry.confirm(registry.take_beats());
     assert!(rx.try_recv().is_err(), "too late");
     // Opened again by a connection that then broke: the new lease expires later, under the newer opening.
-    let newer = Token { index: 9, position: 0 };
+    let newer = AttemptToken { index: 9, position: 0 };
     registry.opened_again(session(1), newer);
     let (after, expiry) = first_expiry(&registry, registry.clock.boot());
     assert_eq!((after, expiry.bound), (11, newer));
@@ -257,7 +257,7 @@ fn progress_belongs_to_one_attempt() {
     let registry = registry();
     let (link, _rx) = Link::new();
     connect(&registry, 1, opened("a", 2), &link);
-    let token = |index| Token { index, position: 0 };
+    let token = |index| AttemptToken { index, position: 0 };
     let said = |message: &str| Progress {
         message: message.into(),
         ..Progress::default()
@@ -287,7 +287,7 @@ fn progress_that_overtakes_the_dispatcher_is_kept() {
     let (link, _rx) = Link::new();
     connect(&registry, 1, opened("a", 2), &link);
     registry.slots().take_freed();
-    let token = Token { index: 5, position: 0 };
+    let token = AttemptToken { index: 5, position: 0 };
     let is_known = |n| registry.progress(run(n), token, session(1)).is_some();
     let reservations = [(); 2].map(|()| registry.reserve(&anywhere()).unwrap());
     for n in 1..=3 {

@@ -3,7 +3,7 @@ use futures::FutureExt;
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{Bounds, DstPolicy, Interval, Schedule};
 use sched_core::tables::MemTables;
-use sched_core::task::{EncodedAction, Missed, Policy, TaskSpec};
+use sched_core::task::{EncodedAction, MissedRunPolicy, Policy, TaskSpec};
 use std::sync::atomic::AtomicI64;
 
 /// Tables that change by applying commands.
@@ -98,7 +98,7 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
     let mut cluster = Cluster::new();
     for _ in 0..4 * ROUND_ITEMS_MAX {
         let policy = Policy {
-            missed: Missed::Skip,
+            missed: MissedRunPolicy::Skip,
             ..Policy::default()
         };
         cluster.submit_with(0, every(HOUR_MS.unsigned_abs()), HOUR_MS, policy, Bounds::default());
@@ -111,7 +111,7 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
         };
         for run in runs {
             let run = state::run(&cluster.tables, run).unwrap().unwrap();
-            assert_eq!(run.occurrence, sched_core::run::Occurrence::Scheduled);
+            assert_eq!(run.occurrence, sched_core::run::RunOrigin::Scheduled);
         }
         cluster.apply(now, round.burst().unwrap());
     }
@@ -135,7 +135,7 @@ fn a_wait_within_a_burst_misses_nothing_but_an_outage_does() {
 fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
     let mut cluster = Cluster::new();
     let mut policy = Policy {
-        missed: Missed::Skip,
+        missed: MissedRunPolicy::Skip,
         ..Policy::default()
     };
     policy.run.finish_within_ms = finish_within_ms;
@@ -364,11 +364,11 @@ fn submit_with_missing_zone(cluster: &mut Cluster, policy: Policy) -> TaskId {
 #[test]
 fn an_occurrence_without_a_search_follows_the_missed_policy() {
     for (missed, late_ms, runs) in [
-        (Missed::Latest, 500, true),
-        (Missed::Latest, 20_000, true),
-        (Missed::Skip, 14_000, true),
-        (Missed::Skip, 20_000, false),
-        (Missed::Latest, 4_000_000, false),
+        (MissedRunPolicy::Latest, 500, true),
+        (MissedRunPolicy::Latest, 20_000, true),
+        (MissedRunPolicy::Skip, 14_000, true),
+        (MissedRunPolicy::Skip, 20_000, false),
+        (MissedRunPolicy::Latest, 4_000_000, false),
     ] {
         let mut cluster = Cluster::new();
         let policy = Policy {
@@ -392,7 +392,7 @@ fn an_occurrence_without_a_search_follows_the_missed_policy() {
 fn refused_occurrences_are_not_counted() {
     let mut cluster = Cluster::new();
     let policy = Policy {
-        missed: Missed::Skip,
+        missed: MissedRunPolicy::Skip,
         ..Policy::default()
     };
     cluster.submit_with(0, every(10_000), 10_000, policy, Bounds::default());

@@ -2,12 +2,12 @@
 
 use super::super::*;
 use super::ACCEPTED;
-use sched_core::ids::{RunId, SessionId, TaskId, Token};
+use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
 
 fn rejects() -> Vec<(Reject, tonic::Code)> {
     use tonic::Code;
     let run = RunId::new(TaskId(1), 2);
-    let token = Token { index: 3, position: 4 };
+    let token = AttemptToken { index: 3, position: 4 };
     vec![
         (Reject::not_found("task 42"), Code::NotFound),
         (
@@ -92,29 +92,29 @@ fn every_refusal_survives_its_status() {
     for (refusal, code) in rejects() {
         let status = reject_status(&refusal);
         assert_eq!(status.code(), code, "{refusal}");
-        let failure = failure_of(&status).expect("details");
-        assert_eq!(failure, reject(&refusal));
+        let failure = failure_from_status(&status).expect("details");
+        assert_eq!(failure, failure_from_reject(&refusal));
         assert_eq!(failure.message, refusal.to_string());
     }
-    let taken = reject(&rejects()[1].0);
+    let taken = failure_from_reject(&rejects()[1].0);
     assert_eq!(taken.existing_task, Some(7));
-    let invalid = reject(&rejects()[4].0);
+    let invalid = failure_from_reject(&rejects()[4].0);
     assert_eq!((invalid.field.as_str(), invalid.kind()), ("name", FailureKind::Invalid));
-    assert_eq!(reject(&rejects()[6].0).retry_after_ms, 250);
+    assert_eq!(failure_from_reject(&rejects()[6].0).retry_after_ms, 250);
 }
 
 #[test]
 fn a_follower_names_the_leader_in_details_and_metadata() {
-    let status = status(&not_leader(Some("node-2:7400")));
+    let status = status_from_failure(&not_leader(Some("node-2:7400")));
     assert_eq!(status.code(), tonic::Code::Unavailable);
     assert_eq!(metadata::leader(status.metadata()), Some("node-2:7400"));
-    assert_eq!(failure_of(&status).expect("details").leader, "node-2:7400");
-    assert!(is_worth_another_try(FailureKind::NotLeader));
+    assert_eq!(failure_from_status(&status).expect("details").leader, "node-2:7400");
+    assert!(is_retryable(FailureKind::NotLeader));
 }
 
 #[test]
 fn foreign_details_are_not_taken_for_ours() {
-    assert_eq!(failure_of(&tonic::Status::unavailable("no route")), None);
+    assert_eq!(failure_from_status(&tonic::Status::unavailable("no route")), None);
     let internal = |bytes: &[u8]| {
         let mut status = tonic::Status::internal("x");
         let value = tonic::metadata::MetadataValue::from_bytes(bytes);
@@ -122,11 +122,11 @@ fn foreign_details_are_not_taken_for_ours() {
         status
     };
     let garbage = internal(&[255; 40]);
-    assert_eq!(failure_of(&garbage), None);
+    assert_eq!(failure_from_status(&garbage), None);
     // The kind must fit the code, or somebody between has changed one of them.
     let details = failure(FailureKind::NotFound, "x").encode_to_vec();
     let mismatch = internal(&details);
-    assert_eq!(failure_of(&mismatch), None);
+    assert_eq!(failure_from_status(&mismatch), None);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::{next_run, run_id, task_state};
 use crate::v1;
 use sched_core::command::Reply;
-use sched_core::config::{Config, settings};
+use sched_core::config::{Config, setting_keys};
 
 /// The reply to a submit; nothing when the command was another.
 pub fn submit_reply(reply: &Reply) -> Option<v1::SubmitReply> {
@@ -41,7 +41,7 @@ pub fn config(config: &Config) -> v1::ConfigReply {
         set: config.is_set(key),
     };
     v1::ConfigReply {
-        settings: settings().map(setting).collect(),
+        settings: setting_keys().map(setting).collect(),
     }
 }
 

@@ -20,7 +20,7 @@ fn jobs() -> Vec<Job> {
         .enumerate()
         .map(|(i, action)| Job {
             run: RunId::new(TaskId(42), i as u64 + 1),
-            token: Token {
+            token: AttemptToken {
                 index: 1 << 40,
                 position: 7,
             },
@@ -40,7 +40,7 @@ fn jobs() -> Vec<Job> {
             lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
             last_result: vec![i as u8; i],
             rules: NamespaceRules {
-                users: AllowList::of(["www"]),
+                users: AllowList::from_names(["www"]),
                 ..NamespaceRules::default()
             },
             secrets: [("db".to_owned(), Bytes::from("canary"))].into_iter().collect(),
@@ -115,7 +115,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
     let journal = 0x0123_4567_89ab_cdef_0011_2233_4455_6677_u128;
     let (journal_high, journal_low) = journal_to_wire(journal);
     let run = RunId::new(TaskId(1), 2);
-    let token = Token { index: 3, position: 4 };
+    let token = AttemptToken { index: 3, position: 4 };
     let position = JournalPosition {
         length: 12,
         head: [7; 16],

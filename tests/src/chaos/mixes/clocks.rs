@@ -27,7 +27,7 @@ pub(super) async fn jump(world: &mut World) -> Result<()> {
     }
     world.works().await?;
     world.shims[node].set_clock(0)?;
-    world.cluster.ready().await?;
+    world.cluster.wait_until_ready().await?;
     world.healed(jump);
     Ok(())
 }

@@ -65,7 +65,7 @@ pub(super) async fn one(world: &mut World) -> Result<()> {
     let all: Vec<usize> = (0..world.cluster.nodes.len()).collect();
     members::empty(world, node, &all)?;
     members::replace(world, id, node).await?;
-    world.cluster.ready().await?;
+    world.cluster.wait_until_ready().await?;
     world.healed(kill);
     Ok(())
 }

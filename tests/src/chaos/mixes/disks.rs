@@ -41,7 +41,10 @@ async fn low(world: &mut World) -> Result<()> {
         for disk in &world.disks[..2] {
             disk.fill(LOW_LEFT_BYTES)?;
         }
-        let mut task = tasks::task(tasks::at(tasks::now_ms() + 24 * 3600 * 1000), tasks::sample(0, 0));
+        let mut task = tasks::task(
+            tasks::schedule_at(tasks::now_ms() + 24 * 3600 * 1000),
+            tasks::sample(0, 0),
+        );
         // This prefix keeps the task out of the history.
         task.name = Some(format!("{CALLS_PREFIX}room-{}", world.clock.now_us()));
         match client.submit(tasks::submission(task)?).await {
@@ -124,7 +127,7 @@ async fn write_until_it_ends(world: &mut World, node: usize) -> Result<()> {
         );
         let large = |number| {
             let mut task = tasks::task(
-                tasks::at(tasks::now_ms() + 24 * 3600 * 1000),
+                tasks::schedule_at(tasks::now_ms() + 24 * 3600 * 1000),
                 tasks::sample(0, 56 * 1024),
             );
             task.name = Some(format!("{CALLS_PREFIX}large-{}-{batch}-{number}", world.clock.now_us()));
@@ -158,5 +161,5 @@ async fn sync_fails(world: &mut World) -> Result<()> {
     world.shims[node].fail_syncs(false)?;
     world.works().await?;
     world.restart(fault, &[node]).await?;
-    world.cluster.ready().await
+    world.cluster.wait_until_ready().await
 }

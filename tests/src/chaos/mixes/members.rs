@@ -24,7 +24,7 @@ pub(super) async fn change(world: &mut World) -> Result<()> {
     world.cluster.kill9(old).await?;
     world.kill_survivors(old)?;
     empty(world, old, &[within.as_slice(), &[new]].concat())?;
-    world.cluster.ready().await?;
+    world.cluster.wait_until_ready().await?;
     world.healed(fault);
     Ok(())
 }

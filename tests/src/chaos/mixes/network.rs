@@ -123,7 +123,7 @@ async fn settled(world: &mut World) -> Result<()> {
     let start = Instant::now();
     world
         .cluster
-        .ready()
+        .wait_until_ready()
         .await
         .with_context(|| format!("{:?} after the network was whole", start.elapsed()))
 }

@@ -56,7 +56,7 @@ async fn stop_all(world: &mut World) -> Result<()> {
     for node in 0..faults.len() {
         world.cluster.sigcont(node)?;
     }
-    world.cluster.ready().await?;
+    world.cluster.wait_until_ready().await?;
     faults.into_iter().for_each(|fault| world.healed(fault));
     Ok(())
 }

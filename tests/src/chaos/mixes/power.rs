@@ -57,7 +57,7 @@ pub(super) async fn cut(world: &mut World) -> Result<()> {
     }
     serves(world, leader).await?;
     world.measured.serving_ms.push(u64::try_from(on.elapsed().as_millis())?);
-    world.cluster.ready().await?;
+    world.cluster.wait_until_ready().await?;
     world.healed(fault);
     ensure!(world.accepted() > before, "nothing was accepted since the last cut");
     Ok(())

@@ -11,7 +11,7 @@ use bollard::query_parameters::{
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::StreamExt;
-use sched_core::text::chain;
+use sched_core::text::format_error_chain;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -41,7 +41,7 @@ impl From<Error> for Problem {
         match error {
             Error::DockerResponseServerError { message, .. } => Self::Refused(message.trim().to_owned()),
             Error::DockerStreamError { error } => Self::Refused(error),
-            other => Self::Silent(chain(&other)),
+            other => Self::Silent(format_error_chain(&other)),
         }
     }
 }
@@ -161,7 +161,7 @@ impl Engine {
             Ok(found) => Ok(Some(Description::of(found))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
             // Podman answers more than a missing container with its errors.
-            Err(error) => Err(Problem::Silent(chain(&error))),
+            Err(error) => Err(Problem::Silent(format_error_chain(&error))),
         }
     }
 

@@ -4,7 +4,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use kube::client::Body;
 use kube::{Client, Config};
-use sched_core::text::chain;
+use sched_core::text::format_error_chain;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::sync::OnceCell;
@@ -46,8 +46,8 @@ pub(super) struct Connection(OnceCell<Client>);
 impl Connection {
     pub(super) async fn client(&self) -> Result<&Client, String> {
         let connect = || async {
-            let config = Config::infer().await.map_err(|e| chain(&e))?;
-            Client::try_from(config).map_err(|e| chain(&e))
+            let config = Config::infer().await.map_err(|e| format_error_chain(&e))?;
+            Client::try_from(config).map_err(|e| format_error_chain(&e))
         };
         let client = self.0.get_or_try_init(connect).await;
         client.map_err(|reason: String| {
@@ -165,7 +165,7 @@ impl Api {
         let request = request.map_err(|e| Problem::Refused(e.to_string()))?;
         match timeout(ANSWER_TIMEOUT, self.client.send(request)).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(e)) => Err(Problem::Silent(chain(&e))),
+            Ok(Err(e)) => Err(Problem::Silent(format_error_chain(&e))),
             Err(_) => Err(Problem::Silent(format!(
                 "no answer within {} s",
                 ANSWER_TIMEOUT.as_secs()

@@ -4,7 +4,7 @@ use crate::leader::registry::{Opened, Registry};
 use sched_core::Effect;
 use sched_core::access::AllowList;
 use sched_core::command::{Command, Item};
-use sched_core::ids::{SessionId, TaskRef, Token};
+use sched_core::ids::{AttemptToken, SessionId, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{MemTables, Pair};
 use sched_core::task::{Delivery, EncodedAction, NextRun, Policy, TaskSpec};
@@ -39,7 +39,7 @@ impl View for Counting<'_> {
     }
 }
 
-const WORKER: SessionId = SessionId(Token { index: 1, position: 0 });
+const WORKER: SessionId = SessionId(AttemptToken { index: 1, position: 0 });
 
 impl Leader {
     /// Returns a leader with one worker, which serves the queues `a` and `b`.
