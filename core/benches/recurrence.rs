@@ -12,9 +12,9 @@ use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, Zone
 use std::hint::black_box;
 use std::time::Instant;
 
-struct Bundled(jiff::tz::TimeZoneDatabase);
+struct BundledZones(jiff::tz::TimeZoneDatabase);
 
-impl Zones for Bundled {
+impl Zones for BundledZones {
     fn zone(&self, name: &str) -> Option<jiff::tz::TimeZone> {
         self.0.get(name).ok()
     }
@@ -107,7 +107,7 @@ fn median_ns(mut call: impl FnMut()) -> u128 {
 }
 
 fn main() {
-    let zones = Bundled(jiff::tz::TimeZoneDatabase::bundled());
+    let zones = BundledZones(jiff::tz::TimeZoneDatabase::bundled());
     let mut exceeded = 0;
     println!("{:>10} {:>10} {:>10}  rule", "compile ns", "1970 ns", "2025 ns");
     for (rule, zone, most) in RULES {

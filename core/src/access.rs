@@ -8,7 +8,7 @@
 //! records that do not exist.
 //!
 //! The API layer needs three things. [`Call::of`](crate::call::Call::of) finds the call by its name. [`Access::read`] says what a token
-//! may do, and [`Access::allows`] whether that includes the call; for each record that a reply contains, [`Access::sees`] decides. Before a
+//! may do, and [`Access::check_call`] whether that includes the call; for each record that a reply contains, [`Access::can_access_namespace`] decides. Before a
 //! task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!
 //! Not here: secrets of tokens and their comparison (`sched-trust`), rate limits, and decryption. They need randomness, clocks or keys.
@@ -25,7 +25,7 @@ mod trust;
 
 pub use allow_list::AllowList;
 pub use audit::{AuditLine, AuditOutcome, first_line_since, verify_hash_chain};
-pub use namespace::{ActionSummary, KINDS, Namespace, NamespaceRules};
+pub use namespace::{ACTION_KINDS, ActionSummary, Namespace, NamespaceRules};
 pub use refusals::{Refusal, RefusalCounter};
 pub use rights::{Rights, Role};
 pub use secret::{SealedValue, Secret};
@@ -50,7 +50,7 @@ pub enum Principal {
     Leader,
     /// A holder of the cluster key, who is an admin.
     Key {
-        /// The key's epoch, see [`Trust`].
+        /// The key's epoch, see [`ClusterKeyRecord`].
         epoch: u32,
     },
     /// The holder of an access token, given by its id.
@@ -70,7 +70,7 @@ impl Principal {
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Principal::Leader => f.write_str(LEADER),
+            Principal::Leader => f.write_str(LEADER_NAME),
             Principal::Key { epoch } => write!(f, "key {epoch}"),
             Principal::Token(id) => write!(f, "token {id}"),
         }
@@ -78,9 +78,9 @@ impl fmt::Display for Principal {
 }
 
 /// Name of the leader in the audit log.
-const LEADER: &str = "leader";
+const LEADER_NAME: &str = "leader";
 /// Name of every holder of the cluster key.
-const ADMIN: &str = "admin";
+const ADMIN_NAME: &str = "admin";
 
 /// What a principal may do, according to the state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -103,26 +103,26 @@ impl Access {
     /// # Errors
     /// When the tables cannot be read.
     pub fn read(view: &impl View, principal: Principal) -> Result<Result<Self, Reject>, Fault> {
-        Self::at(view, principal, || {
+        Self::read_at(view, principal, || {
             let meta: Meta = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
             Ok(meta.now)
         })
     }
 
     /// Reads what a caller may do at the given time, which matters only for tokens that expire.
-    pub(crate) fn at(
+    pub(crate) fn read_at(
         view: &impl View,
         principal: Principal,
         now: impl FnOnce() -> Result<Timestamp, Fault>,
     ) -> Result<Result<Self, Reject>, Fault> {
         match principal {
-            Principal::Leader => Ok(Ok(Self::of_leader())),
+            Principal::Leader => Ok(Ok(Self::for_leader())),
             Principal::Key { epoch } => {
                 let trust: ClusterKeyRecord = read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default();
                 Ok(if trust.accepts(epoch) {
-                    Ok(Self::unlimited(principal, ADMIN))
+                    Ok(Self::unlimited(principal, ADMIN_NAME))
                 } else {
-                    Err(unauthenticated("the cluster key was replaced; use the new one"))
+                    Err(unauthenticated_error("the cluster key was replaced; use the new one"))
                 })
             }
             Principal::Token(id) => {
@@ -132,10 +132,10 @@ impl Access {
                     _ => false,
                 };
                 Ok(match token {
-                    None => Err(unauthenticated(format!(
+                    None => Err(unauthenticated_error(format!(
                         "token {id} was revoked, or expired long ago; ask an admin for a new one"
                     ))),
-                    Some(token) if is_expired => Err(unauthenticated(format!(
+                    Some(token) if is_expired => Err(unauthenticated_error(format!(
                         "token {id} ({}) has expired; ask an admin for a new one",
                         token.name
                     ))),
@@ -151,7 +151,7 @@ impl Access {
     }
 
     /// Returns the access of the leader itself.
-    pub(crate) fn of_leader() -> Self {
+    pub(crate) fn for_leader() -> Self {
         Self::unlimited(Principal::Leader, "")
     }
 
@@ -165,7 +165,7 @@ impl Access {
     }
 
     /// Checks that the principal may make a call, and that it has access to the namespace that the call names. Without a namespace, the
-    /// caller checks [`sees`](Self::sees) for each record.
+    /// caller checks [`sees`](Self::can_access_namespace) for each record.
     ///
     /// # Errors
     /// The error names the missing right.
@@ -174,7 +174,7 @@ impl Access {
         let Some(needed) = call.permission() else {
             return match self.principal {
                 Principal::Leader => Ok(()),
-                _ => Err(denied("only the leader itself can do this")),
+                _ => Err(denied_error("only the leader itself can do this")),
             };
         };
         let role = self.rights.role;
@@ -184,13 +184,13 @@ impl Access {
             } else {
                 "schedcli login"
             };
-            return Err(denied(format!(
+            return Err(denied_error(format!(
                 "the token of {name:?} works only once, for `{command}`"
             )));
         }
         let refuse = |reason: String, role: Role| {
             let (purpose, command) = (call.purpose(), self.token_command(role, needed.everywhere));
-            Err(denied(format!(
+            Err(denied_error(format!(
                 "{name:?} cannot {purpose}, because it has {reason}; ask an admin for another token: `{command}`"
             )))
         };
@@ -200,7 +200,7 @@ impl Access {
         if needed.everywhere && !self.rights.namespaces.is_any() {
             return refuse(format!("access only to {}", self.rights.namespaces), role);
         }
-        namespace.map_or(Ok(()), |namespace| self.enters(namespace))
+        namespace.map_or(Ok(()), |namespace| self.check_namespace(namespace))
     }
 
     /// Returns the command that creates a token like the principal's, with another role or with access to all namespaces.
@@ -221,12 +221,12 @@ impl Access {
     }
 
     /// Checks that the principal has access to a namespace that it names.
-    pub(crate) fn enters(&self, namespace: &str) -> Result<(), Reject> {
+    pub(crate) fn check_namespace(&self, namespace: &str) -> Result<(), Reject> {
         if self.can_access_namespace(namespace) {
             return Ok(());
         }
         let (name, namespaces) = (&self.name, &self.rights.namespaces);
-        Err(denied(format!(
+        Err(denied_error(format!(
             "{name:?} has no access to namespace {namespace:?}, only to {namespaces}"
         )))
     }
@@ -239,7 +239,7 @@ impl Access {
     pub fn check_calendar_source(&self, source: &CalendarSource) -> Result<(), Reject> {
         if source.file_path().is_some() && self.check_call(Call::Backup, None).is_err() {
             let problem = "only admins can let a calendar follow a file of the nodes; use its web address";
-            return Err(denied(problem));
+            return Err(denied_error(problem));
         }
         Ok(())
     }
@@ -253,7 +253,7 @@ impl Access {
     ///
     /// # Errors
     /// Names the first name, queue or label that the token does not allow.
-    pub fn allows_worker(
+    pub fn check_worker(
         &self,
         worker: &str,
         labels: &BTreeMap<String, String>,
@@ -261,18 +261,18 @@ impl Access {
     ) -> Result<(), Reject> {
         let name = &self.name;
         let (names, allowed) = (&self.rights.workers, &self.rights.queues);
-        if !names.has_prefix_of(worker) {
-            return Err(denied(format!(
+        if !names.allows_by_prefix(worker) {
+            return Err(denied_error(format!(
                 "the token of {name:?} is for workers whose names begin with {names}, not for {worker:?}"
             )));
         }
         if !allowed.is_any() && queues.is_empty() {
-            return Err(denied(format!(
+            return Err(denied_error(format!(
                 "the token of {name:?} is for workers of the queues {allowed}, and {worker:?} serves none"
             )));
         }
         if let Some(queue) = queues.iter().find(|queue| !allowed.allows(queue)) {
-            return Err(denied(format!(
+            return Err(denied_error(format!(
                 "the token of {name:?} is for the queues {allowed}, not for {queue:?}"
             )));
         }
@@ -281,7 +281,7 @@ impl Access {
             allowed.is_any() || allowed.allows(label) || allowed.allows(&format!("{label}={value}"))
         };
         match labels.iter().find(|label| !is_allowed(label)) {
-            Some((label, value)) => Err(denied(format!(
+            Some((label, value)) => Err(denied_error(format!(
                 "the token of {name:?} is for the labels {allowed}, not for {label}={value}"
             ))),
             None => Ok(()),
@@ -289,22 +289,22 @@ impl Access {
     }
 
     /// Whether the principal may continue a worker's session: its own, or one that its token could have opened.
-    pub(crate) fn may_continue(&self, session: &Session) -> bool {
+    pub(crate) fn can_resume_session(&self, session: &Session) -> bool {
         self.principal == session.principal
             || (self.rights.namespaces.covers(&session.namespaces)
                 && self
-                    .allows_worker(&session.worker, &session.labels, &session.queues)
+                    .check_worker(&session.worker, &session.labels, &session.queues)
                     .is_ok())
     }
 }
 
-pub(crate) fn denied(problem: impl Into<String>) -> Reject {
+pub(crate) fn denied_error(problem: impl Into<String>) -> Reject {
     Reject::Denied {
         problem: problem.into(),
     }
 }
 
-pub(crate) fn unauthenticated(problem: impl Into<String>) -> Reject {
+pub(crate) fn unauthenticated_error(problem: impl Into<String>) -> Reject {
     Reject::Unauthenticated {
         problem: problem.into(),
     }

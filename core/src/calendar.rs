@@ -6,7 +6,7 @@
 //! A calendar can follow a source ([`CalendarSource`]). The leader reads it every day and sets the calendar if it has changed.
 
 use crate::limits;
-use crate::schedule::{ClosedTimes, Interval, ScheduleError, Zones, day_bounds, joined};
+use crate::schedule::{ClosedTimes, Interval, ScheduleError, Zones, day_bounds, merge_intervals};
 use crate::task::TaskStatus;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -120,7 +120,7 @@ impl CalendarSpec {
             description,
             zone,
             days,
-            intervals: joined(intervals),
+            intervals: merge_intervals(intervals),
             source: None,
         }
     }
@@ -153,12 +153,12 @@ impl ClosedTimes {
             all.push(Interval { from, to });
         }
         all.sort_unstable();
-        Ok(Self(joined(all)))
+        Ok(Self(merge_intervals(all)))
     }
 }
 
 /// Returns the calendars that cannot be deleted because of this task: those of a task that has not ended.
-pub fn used_by(status: &TaskStatus) -> &[String] {
+pub fn calendars_in_use(status: &TaskStatus) -> &[String] {
     if status.state.is_ended() {
         &[]
     } else {
@@ -167,10 +167,10 @@ pub fn used_by(status: &TaskStatus) -> &[String] {
 }
 
 /// The days that a calendar may name, as days since 1970-01-01: 0001-01-01 to 9999-12-31.
-pub const DAYS: std::ops::RangeInclusive<i32> = -719_162..=2_932_896;
+pub const SUPPORTED_DAYS: std::ops::RangeInclusive<i32> = -719_162..=2_932_896;
 
 /// Returns the error message for a namespace, or a cluster, that has the maximum number of calendars.
-pub(crate) fn too_many(in_namespace: bool) -> String {
+pub(crate) fn too_many_calendars_message(in_namespace: bool) -> String {
     if in_namespace {
         let most = limits::CALENDARS_MAX;
         format!("the namespace has {most} calendars, the maximum; delete one that no task uses")
@@ -195,8 +195,8 @@ mod tests {
         }
     }
 
-    struct Bundled;
-    impl Zones for Bundled {
+    struct BundledZones;
+    impl Zones for BundledZones {
         fn zone(&self, name: &str) -> Option<jiff::tz::TimeZone> {
             jiff::tz::TimeZoneDatabase::bundled().get(name).ok()
         }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_is_read_every_day_and_after_failures_sooner() {
+    fn source_is_read_daily_and_retried_with_backoff() {
         const MINUTE: i64 = 60;
         let first = SourceStatus::after_success(t(100));
         assert!(!first.is_due(t(100 + 86_399)) && first.is_due(t(100 + 86_400)));
@@ -304,7 +304,7 @@ mod tests {
             let epoch = jiff::civil::date(1970, 1, 1);
             let days = date.since((jiff::Unit::Day, epoch)).expect("days").get_days();
             let spec = CalendarSpec::new(String::new(), zone.into(), vec![days], Vec::new());
-            let closed = ClosedTimes::compile(&spec, &Bundled).expect("compiles");
+            let closed = ClosedTimes::compile(&spec, &BundledZones).expect("compiles");
             let expected = Interval {
                 from: from.parse().expect("an instant"),
                 to: to.parse().expect("an instant"),
@@ -314,14 +314,18 @@ mod tests {
         // Apia skipped 30 December 2011. Consecutive days are one interval. The first and the last supported day compile like any other.
         let apia = |days| CalendarSpec::new(String::new(), "Pacific/Apia".into(), days, Vec::new());
         assert_eq!(
-            ClosedTimes::compile(&apia(vec![15_338]), &Bundled),
+            ClosedTimes::compile(&apia(vec![15_338]), &BundledZones),
             Ok(ClosedTimes(Vec::new()))
         );
-        let row = ClosedTimes::compile(&apia((15_330..15_345).collect()), &Bundled).expect("compiles");
+        let row = ClosedTimes::compile(&apia((15_330..15_345).collect()), &BundledZones).expect("compiles");
         assert_eq!(row.0.len(), 1);
-        let ends = ClosedTimes::compile(&apia(vec![*DAYS.start(), *DAYS.end()]), &Bundled).expect("compiles");
+        let ends = ClosedTimes::compile(
+            &apia(vec![*SUPPORTED_DAYS.start(), *SUPPORTED_DAYS.end()]),
+            &BundledZones,
+        )
+        .expect("compiles");
         assert_eq!(ends.0.len(), 2);
         let nowhere = CalendarSpec::new(String::new(), "Mars/Olympus".into(), vec![1], Vec::new());
-        assert!(ClosedTimes::compile(&nowhere, &Bundled).is_err());
+        assert!(ClosedTimes::compile(&nowhere, &BundledZones).is_err());
     }
 }

@@ -4,8 +4,8 @@ mod access;
 
 pub use access::check_audit;
 
-use crate::apply::{expiry_of_task, index_of_run, index_of_task, times_in_lists};
-use crate::calendar::{Calendar, SourceStatus, used_by};
+use crate::apply::{run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
+use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
 use crate::codec::Kind;
 use crate::command::SpoolOp;
 use crate::error::Fault;
@@ -90,13 +90,13 @@ type Invariant = fn(&State, &mut Vec<String>);
 const INVARIANTS: [Invariant; 20] = [
     every_record_is_in_its_index,
     every_index_entry_has_its_record,
-    counters_count_records,
+    counters_match_records,
     tasks_list_their_unfinished_runs,
     tasks_list_their_lost_runs,
     retention_reaches_every_ended_run,
     deferred_runs_wait_for_a_live_run,
     task_states_fit_their_runs,
-    pauses_hold_due_runs,
+    due_runs_of_paused_tasks_are_paused,
     assigned_runs_have_a_session,
     journals_belong_to_one_session,
     spool_has_no_gaps,
@@ -113,20 +113,20 @@ const INVARIANTS: [Invariant; 20] = [
 /// Each task and run is in exactly the index entries that its record implies, and each label is indexed.
 fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
     let mut expect = |key: Key<'_>, what: String| {
-        if !state.has(&key) {
+        if !state.has_index_key(&key) {
             findings.push(format!("{what} is missing from table {}", key.table().name()));
         }
     };
     for (id, status) in &state.statuses {
-        for key in index_of_task(*id, status)
+        for key in task_index_key(*id, status)
             .into_iter()
-            .chain(expiry_of_task(*id, status))
+            .chain(task_expiry_key(*id, status))
         {
             expect(key, format!("task {id}"));
         }
     }
     for (id, run) in &state.runs {
-        for key in index_of_run(run).into_iter().flatten() {
+        for key in run_index_keys(run).into_iter().flatten() {
             expect(key, format!("run {id}"));
         }
     }
@@ -144,14 +144,14 @@ fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
 fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Table, BTreeSet<Vec<u8>>> = BTreeMap::new();
     let tasks = state.statuses.iter().flat_map(|(id, status)| {
-        index_of_task(*id, status)
+        task_index_key(*id, status)
             .into_iter()
-            .chain(expiry_of_task(*id, status))
+            .chain(task_expiry_key(*id, status))
     });
     let runs = state
         .runs
         .values()
-        .flat_map(|run| index_of_run(run).into_iter().flatten());
+        .flat_map(|run| run_index_keys(run).into_iter().flatten());
     for key in tasks.chain(runs) {
         expected.entry(key.table()).or_default().insert(key.encode());
     }
@@ -178,17 +178,17 @@ fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
 }
 
 /// Counters equal the numbers of records.
-fn counters_count_records(state: &State, findings: &mut Vec<String>) {
+fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     let runs = |wanted: fn(&RunState) -> bool| state.runs.values().filter(|run| wanted(&run.state)).count() as u64;
     let waiting = state
         .statuses
         .iter()
-        .filter(|(id, status)| matches!(index_of_task(**id, status), Some(Key::Waiting(..))))
+        .filter(|(id, status)| matches!(task_index_key(**id, status), Some(Key::Waiting(..))))
         .count() as u64;
     let ended = state
         .statuses
         .iter()
-        .filter(|(id, status)| matches!(index_of_task(**id, status), Some(Key::EndedTask(..))))
+        .filter(|(id, status)| matches!(task_index_key(**id, status), Some(Key::EndedTask(..))))
         .count() as u64;
     let meta = &state.meta;
     let counts = [
@@ -320,7 +320,7 @@ fn deferred_runs_wait_for_a_live_run(state: &State, findings: &mut Vec<String>) 
 }
 
 /// A due run is paused exactly while its task is.
-fn pauses_hold_due_runs(state: &State, findings: &mut Vec<String>) {
+fn due_runs_of_paused_tasks_are_paused(state: &State, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
         let is_due = matches!(run.state, RunState::Ready | RunState::Blocked | RunState::Paused);
         let is_paused = state.statuses.get(&id.task).is_some_and(|task| task.pause.is_some());
@@ -460,7 +460,7 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
             }
         }
     }
-    let (from, to) = Key::dependents_all();
+    let (from, to) = Key::all_dependents_range();
     let listed = state
         .index(Table::Groups)
         .range(from..to)
@@ -484,7 +484,7 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
 fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
     let mut uses = BTreeSet::new();
     for (id, status) in &state.statuses {
-        for name in used_by(status) {
+        for name in calendars_in_use(status) {
             uses.insert(Key::CalendarUse(&status.namespace, name, *id).encode());
             let known = (status.namespace.clone(), name.clone());
             if status.next != NextRun::Never && !state.calendars.contains(&known) {
@@ -522,7 +522,7 @@ fn lists_have_their_tasks(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     let (mut failing, mut paused) = (0, 0);
     for (id, status) in &state.statuses {
-        for (list, at) in TaskList::ALL.into_iter().zip(times_in_lists(status)) {
+        for (list, at) in TaskList::ALL.into_iter().zip(task_list_sort_times(status)) {
             let Some(at) = at else { continue };
             failing += u64::from(list == TaskList::Failing);
             paused += u64::from(list == TaskList::Paused);
@@ -565,14 +565,14 @@ impl State {
             .into_iter()
             .filter(|table| !matches!(table, Table::Ledger | Table::Requests | Table::Audit | Table::Notices))
         {
-            for_each(view, table, |key, value| state.put(table, key, value))?;
+            for_each_record(view, table, |key, value| state.put(table, key, value))?;
         }
         Ok(state)
     }
 
     /// Inserts or replaces a record.
     fn put(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let at = Location { table, key };
+        let at = RecordLocation { table, key };
         match table {
             Table::Tasks => at.insert(&mut self.tasks, decode_task, Kind::Task, value)?,
             Table::Status => at.insert(&mut self.statuses, decode_task, Kind::TaskStatus, value)?,
@@ -581,7 +581,7 @@ impl State {
             Table::Sessions if decode_session(key).is_some() => {
                 at.insert(&mut self.sessions, decode_session, Kind::Session, value)?;
             }
-            Table::Groups if is_within(key, Key::groups_range()) => {
+            Table::Groups if is_in_key_range(key, Key::groups_range()) => {
                 let room = decode_record(table, key, Kind::GroupCapacity, value)?;
                 self.groups.insert(key.to_vec(), room);
             }
@@ -595,10 +595,10 @@ impl State {
                         self.sources.remove(&status);
                     }
                     self.calendars.insert((namespace.to_owned(), name.to_owned()));
-                } else if is_within(key, Key::calendar_counts()) {
+                } else if is_in_key_range(key, Key::calendar_counts_range()) {
                     let count = decode_record(table, key, Kind::CalendarCount, value)?;
                     self.calendar_counts.insert(key.to_vec(), count);
-                } else if is_within(key, Key::source_statuses_range()) {
+                } else if is_in_key_range(key, Key::source_statuses_range()) {
                     let _: SourceStatus = decode_record(table, key, Kind::SourceStatus, value)?;
                 }
             }
@@ -616,7 +616,7 @@ impl State {
     }
 
     fn delete(&mut self, table: Table, key: &[u8]) -> Result<(), Fault> {
-        let at = Location { table, key };
+        let at = RecordLocation { table, key };
         match table {
             Table::Tasks => at.remove(&mut self.tasks, decode_task)?,
             Table::Status => at.remove(&mut self.statuses, decode_task)?,
@@ -649,22 +649,22 @@ impl State {
         self.indexes.get(&table).unwrap_or(&EMPTY)
     }
 
-    fn has(&self, key: &Key<'_>) -> bool {
+    fn has_index_key(&self, key: &Key<'_>) -> bool {
         self.index(key.table()).contains(&key.encode())
     }
 }
 
-fn is_within(key: &[u8], (from, to): (Vec<u8>, Vec<u8>)) -> bool {
+fn is_in_key_range(key: &[u8], (from, to): (Vec<u8>, Vec<u8>)) -> bool {
     key >= &from[..] && key < &to[..]
 }
 
 /// Location of a record.
-struct Location<'a> {
+struct RecordLocation<'a> {
     table: Table,
     key: &'a [u8],
 }
 
-impl Location<'_> {
+impl RecordLocation<'_> {
     fn decode<K>(&self, decode: fn(&[u8]) -> Option<K>) -> Result<K, Fault> {
         decode(self.key).ok_or_else(|| Fault::Inconsistent(format!("invalid key in table {}", self.table.name())))
     }
@@ -688,22 +688,22 @@ impl Location<'_> {
 }
 
 /// Reads a table page by page.
-fn for_each(
+fn for_each_record(
     view: &impl View,
     table: Table,
     mut each: impl FnMut(&[u8], &[u8]) -> Result<(), Fault>,
 ) -> Result<(), Fault> {
-    const PAGE: usize = 1024;
+    const PAGE_SIZE: usize = 1024;
     // Sorts after all keys, which are shorter.
     let to = vec![0xff; 2048];
     let mut from = Vec::new();
     loop {
-        let page = view.scan(table, &from, &to, PAGE)?;
+        let page = view.scan(table, &from, &to, PAGE_SIZE)?;
         for (key, value) in &page {
             each(key, value)?;
         }
         match page.last() {
-            Some((last, _)) if page.len() == PAGE => {
+            Some((last, _)) if page.len() == PAGE_SIZE => {
                 from = last.clone();
                 from.push(0);
             }

@@ -48,7 +48,7 @@ pub enum Kind {
     Calendar = 15,
     /// Number of calendars in a namespace.
     CalendarCount = 16,
-    /// [`crate::session::Drained`].
+    /// [`crate::session::DrainedWorker`].
     Drained = 17,
     /// The session of a worker's journal.
     JournalEntry = 18,
@@ -60,11 +60,11 @@ pub enum Kind {
     TaskCount = 21,
     /// [`crate::access::Secret`].
     Secret = 22,
-    /// [`crate::access::Trust`].
+    /// [`crate::access::ClusterKeyRecord`].
     Trust = 23,
     /// [`crate::access::AuditLine`].
     AuditLine = 24,
-    /// [`crate::minute::Minute`].
+    /// [`crate::minute::MinuteTotals`].
     Minute = 25,
     /// [`crate::notice::Notice`].
     Notice = 26,
@@ -134,7 +134,7 @@ pub enum DecodeError {
 
 /// Version of all records. Others are refused.
 pub const VERSION: u8 = 3;
-const OVERHEAD: usize = 2 + 4;
+const ENVELOPE_BYTES: usize = 2 + 4;
 /// Largest buffer that a thread keeps. Few records are larger.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
@@ -144,7 +144,7 @@ thread_local! {
 }
 
 /// Returns what `write` appends to an empty buffer, in memory of exactly that size.
-fn written(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn encode_with_buffer(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut buffer = BUFFER.take();
     buffer.clear();
     write(&mut buffer);
@@ -157,25 +157,25 @@ fn written(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 
 /// Returns the envelope of `value`.
 pub fn encode<T: Serialize>(kind: Kind, value: &T) -> Vec<u8> {
-    written(|bytes| {
-        begin(kind, bytes);
-        append(value, bytes);
-        seal(bytes);
+    encode_with_buffer(|bytes| {
+        write_header(kind, bytes);
+        append_value(value, bytes);
+        append_checksum(bytes);
     })
 }
 
-fn begin(kind: Kind, bytes: &mut Vec<u8>) {
+fn write_header(kind: Kind, bytes: &mut Vec<u8>) {
     bytes.push(kind as u8);
     bytes.push(VERSION);
 }
 
-fn append<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) {
+fn append_value<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) {
     // Cannot fail: bincode only fails on I/O errors and on sequences of unknown length, and there are neither.
     let written = bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard());
     debug_assert!(written.is_ok(), "plain data encodes");
 }
 
-fn seal(bytes: &mut Vec<u8>) {
+fn append_checksum(bytes: &mut Vec<u8>) {
     let crc = crc32c::crc32c(bytes);
     bytes.extend_from_slice(&crc.to_le_bytes());
 }
@@ -187,7 +187,7 @@ pub struct EncodedItem(Vec<u8>);
 impl EncodedItem {
     /// Encodes a command, for [`Item::encoded`](crate::Item::encoded).
     pub(crate) fn new(item: &impl Serialize) -> Self {
-        Self(written(|bytes| append(item, bytes)))
+        Self(encode_with_buffer(|bytes| append_value(item, bytes)))
     }
 
     /// Returns its size in bytes.
@@ -200,15 +200,15 @@ impl EncodedItem {
 /// Returns the envelope of an [`Entry`](crate::command::Entry) with these commands: the same bytes as [`encode`].
 pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8> {
     /// Kind and version, then three numbers of at most nine bytes each.
-    const HEAD: usize = 2 + 3 * 9;
+    const HEADER_BYTES_MAX: usize = 2 + 3 * 9;
     let len: usize = items.iter().map(EncodedItem::len).sum();
-    let mut bytes = Vec::with_capacity(HEAD + len + 4);
-    begin(Kind::Entry, &mut bytes);
-    append(&(term, now, items.len() as u64), &mut bytes);
+    let mut bytes = Vec::with_capacity(HEADER_BYTES_MAX + len + 4);
+    write_header(Kind::Entry, &mut bytes);
+    append_value(&(term, now, items.len() as u64), &mut bytes);
     for item in items {
         bytes.extend_from_slice(&item.0);
     }
-    seal(&mut bytes);
+    append_checksum(&mut bytes);
     bytes
 }
 
@@ -217,7 +217,7 @@ pub fn encode_entry(term: u64, now: Timestamp, items: &[EncodedItem]) -> Vec<u8>
 /// # Errors
 /// When the length, checksum, kind, version or body is invalid.
 pub fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, DecodeError> {
-    if bytes.len() < OVERHEAD {
+    if bytes.len() < ENVELOPE_BYTES {
         return Err(DecodeError::TooShort(bytes.len()));
     }
     if bytes.len() > RECORD_BYTES_MAX {

@@ -73,7 +73,7 @@ impl Config {
         check_setting_key(key)?;
         let invalid = |problem| Reject::invalid(format!("config.{key}"), problem);
         if key == ALARMS {
-            self.alarms = Some(receivers(text).map_err(invalid)?);
+            self.alarms = Some(parse_receivers(text).map_err(invalid)?);
             return Ok(());
         }
         let (setting, example) = match key {
@@ -139,7 +139,7 @@ impl Config {
     pub fn policy_defaults(&self) -> Policy {
         let built_in = Policy::default();
         // A policy that only a newer release knows applies to no task that this one accepts.
-        self.policy.over(&built_in).unwrap_or(built_in)
+        self.policy.apply_to_defaults(&built_in).unwrap_or(built_in)
     }
 
     /// Returns how many ended tasks are kept.
@@ -159,7 +159,7 @@ impl Config {
 }
 
 /// Reads the receivers of alarms, separated by commas.
-fn receivers(text: &str) -> Result<Vec<NotifyTarget>, String> {
+fn parse_receivers(text: &str) -> Result<Vec<NotifyTarget>, String> {
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
     let receivers = parts.map(str::parse).collect::<Result<Vec<NotifyTarget>, String>>()?;
     if receivers.is_empty() || receivers.len() > limits::ALARM_RECEIVERS_MAX {
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_key_is_refused_with_the_known_ones_and_the_nearest() {
+    fn unknown_key_error_lists_valid_keys_and_suggests_closest() {
         for (key, meant) in [
             ("trys", Some("tries")),
             ("retry-delay", Some("retry_delay")),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_checked_like_those_of_a_task() {
+    fn invalid_setting_values_are_rejected() {
         let mut config = Config::default();
         for (key, text, expected) in [
             ("tries", "0", "config.tries: \"0\" is not a whole number from 1 to 1000"),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_is_merged_and_what_is_unset_is_as_built_in() {
+    fn merge_overrides_settings_and_unset_restores_defaults() {
         let set = |pairs: &[(&str, &str)]| {
             let mut config = Config::default();
             for (key, text) in pairs {

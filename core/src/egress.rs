@@ -20,20 +20,20 @@ pub struct Network {
 }
 
 /// First bits of every IPv4 address.
-const V4: u128 = 0xffff << 32;
+const IPV4_MAPPED_PREFIX: u128 = 0xffff << 32;
 
 const fn is_v4(bits: u128) -> bool {
-    bits >> 32 == V4 >> 32
+    bits >> 32 == IPV4_MAPPED_PREFIX >> 32
 }
 
 /// Whether an address can be public. For IPv6, only an eighth of the addresses is in use.
-const fn is_assigned(bits: u128) -> bool {
+const fn can_be_public(bits: u128) -> bool {
     is_v4(bits) || bits >> 125 == 1
 }
 
 impl Network {
     const fn v4(a: u8, b: u8, c: u8, d: u8, prefix: u8) -> Self {
-        let bits = V4 | Ipv4Addr::new(a, b, c, d).to_bits() as u128;
+        let bits = IPV4_MAPPED_PREFIX | Ipv4Addr::new(a, b, c, d).to_bits() as u128;
         Self {
             bits,
             prefix: 96 + prefix,
@@ -106,7 +106,7 @@ impl FromStr for Network {
 }
 
 /// Ranges that need an entry of their own, and what they are. A wider entry does not open them.
-const SPECIAL: [(Network, &str); 17] = [
+const SPECIAL_RANGES: [(Network, &str); 17] = [
     (Network::v4(0, 0, 0, 0, 8), "unspecified"),
     (Network::v4(100, 100, 100, 200, 32), "a cloud metadata service"),
     (Network::v4(168, 63, 129, 16, 32), "a cloud metadata service"),
@@ -145,12 +145,18 @@ const PRIVATE: [(Network, &str); 11] = [
 ];
 
 /// Ranges of IPv6 addresses that stand for an IPv4 address, and the position of its first bit from the right.
-const EMBEDDED: [(Network, u32); 5] = [
+const IPV4_EMBEDDING_RANGES: [(Network, u32); 5] = [
     // Mapped, translated, compatible, NAT64, 6to4.
-    (Network { bits: V4, prefix: 96 }, 0),
     (
         Network {
-            bits: V4 << 16,
+            bits: IPV4_MAPPED_PREFIX,
+            prefix: 96,
+        },
+        0,
+    ),
+    (
+        Network {
+            bits: IPV4_MAPPED_PREFIX << 16,
             prefix: 96,
         },
         0,
@@ -161,22 +167,22 @@ const EMBEDDED: [(Network, u32); 5] = [
 ];
 
 /// Returns the address that decides: for IPv6 addresses that stand for an IPv4 address, that one.
-fn deciding(address: IpAddr) -> u128 {
+fn canonical_address(address: IpAddr) -> u128 {
     let bits = match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
         IpAddr::V6(address) => address.to_bits(),
     };
-    let embedded = EMBEDDED.iter().find(|(network, _)| network.contains(bits));
+    let embedded = IPV4_EMBEDDING_RANGES.iter().find(|(network, _)| network.contains(bits));
     match embedded {
         // `::` and `::1` stand for themselves.
-        Some((_, at)) if bits > 1 => V4 | ((bits >> at) & 0xffff_ffff),
+        Some((_, at)) if bits > 1 => IPV4_MAPPED_PREFIX | ((bits >> at) & 0xffff_ffff),
         _ => bits,
     }
 }
 
 /// The base of a [`EgressRule`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-enum Base {
+enum AddressScope {
     /// Only the listed ranges.
     Listed,
     /// Also public addresses.
@@ -189,14 +195,14 @@ enum Base {
 /// `public, 10.1.0.0/16`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EgressRule {
-    base: Base,
+    base: AddressScope,
     networks: BTreeSet<Network>,
 }
 
 /// An address that is out of reach.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the namespace does not allow requests to {address}, which is {kind}; its rule is http {reach}")]
-pub struct OutOfReach {
+pub struct ForbiddenAddress {
     address: IpAddr,
     kind: &'static str,
     reach: EgressRule,
@@ -204,11 +210,11 @@ pub struct OutOfReach {
 
 impl EgressRule {
     /// Public addresses.
-    pub const PUBLIC: Self = Self::only(Base::Public);
+    pub const PUBLIC: Self = Self::from_scope(AddressScope::Public);
     /// Public and private addresses, and loopback.
-    pub const PRIVATE: Self = Self::only(Base::Private);
+    pub const PRIVATE: Self = Self::from_scope(AddressScope::Private);
 
-    const fn only(base: Base) -> Self {
+    const fn from_scope(base: AddressScope) -> Self {
         Self {
             base,
             networks: BTreeSet::new(),
@@ -219,24 +225,26 @@ impl EgressRule {
     ///
     /// # Errors
     /// Names the address, what it is, and the rule.
-    pub fn check(&self, address: IpAddr) -> Result<(), OutOfReach> {
-        let bits = deciding(address);
+    pub fn check(&self, address: IpAddr) -> Result<(), ForbiddenAddress> {
+        let bits = canonical_address(address);
         let kind_of =
             |ranges: &[(Network, &'static str)]| ranges.iter().find(|(range, _)| range.contains(bits)).copied();
         let mut entries = self
             .networks
             .iter()
             .filter(|entry| is_v4(entry.bits) == is_v4(bits) && entry.contains(bits));
-        let (allowed, kind) = match (kind_of(&SPECIAL), kind_of(&PRIVATE)) {
+        let (allowed, kind) = match (kind_of(&SPECIAL_RANGES), kind_of(&PRIVATE)) {
             (Some((range, kind)), _) => (entries.any(|entry| range.covers(*entry)), kind),
-            (None, Some((_, kind))) => (self.base >= Base::Private || entries.next().is_some(), kind),
-            (None, None) if is_assigned(bits) => (self.base >= Base::Public || entries.next().is_some(), "public"),
+            (None, Some((_, kind))) => (self.base >= AddressScope::Private || entries.next().is_some(), kind),
+            (None, None) if can_be_public(bits) => {
+                (self.base >= AddressScope::Public || entries.next().is_some(), "public")
+            }
             (None, None) => (entries.next().is_some(), "reserved"),
         };
         if allowed {
             return Ok(());
         }
-        Err(OutOfReach {
+        Err(ForbiddenAddress {
             address,
             kind,
             reach: self.clone(),
@@ -247,7 +255,7 @@ impl EgressRule {
     ///
     /// # Errors
     /// Names the address, what it is, and the rule.
-    pub fn check_host(&self, host: &str) -> Result<(), OutOfReach> {
+    pub fn check_host(&self, host: &str) -> Result<(), ForbiddenAddress> {
         let host = host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'))
@@ -268,9 +276,9 @@ impl EgressRule {
 impl fmt::Display for EgressRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let base = match self.base {
-            Base::Listed => None,
-            Base::Public => Some("public".to_owned()),
-            Base::Private => Some("private".to_owned()),
+            AddressScope::Listed => None,
+            AddressScope::Public => Some("public".to_owned()),
+            AddressScope::Private => Some("private".to_owned()),
         };
         let parts: Vec<String> = base
             .into_iter()
@@ -285,12 +293,12 @@ impl FromStr for EgressRule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut reach = Self::only(Base::Listed);
+        let mut reach = Self::from_scope(AddressScope::Listed);
         for part in text.split(',').map(str::trim) {
             match part {
                 "none" if text.trim() == part => {}
-                "public" => reach.base = reach.base.max(Base::Public),
-                "private" => reach.base = Base::Private,
+                "public" => reach.base = reach.base.max(AddressScope::Public),
+                "private" => reach.base = AddressScope::Private,
                 range => {
                     let network = range
                         .parse()

@@ -13,9 +13,9 @@ use crate::task::{NextRun, Overlap, RunOutcome, ScheduleKind, Task, TaskState, T
 use crate::time::Timestamp;
 
 /// Maximum number of runs and ledger lines to describe.
-const DESCRIBED_MAX: usize = 10;
+const DESCRIBED_ITEMS_MAX: usize = 10;
 /// Maximum number of workers to name.
-const NAMED_MAX: usize = 3;
+const NAMED_WORKERS_MAX: usize = 3;
 /// Maximum number of workers to read.
 const WORKERS_MAX: usize = 100_000;
 /// Maximum number of lines to repeat of a failed attempt's output. `schedcli logs` has all of it.
@@ -48,7 +48,10 @@ impl NextRunOutlook {
             };
         };
         let soon = next.plus_millis(CALENDAR_END_WARNING_MS);
-        let over = occurrences.calendars().ends().filter(|(_, end)| *end < soon);
+        let over = occurrences
+            .calendars()
+            .last_closed_times()
+            .filter(|(_, end)| *end < soon);
         let over = over.map(|(name, end)| (name.to_owned(), end)).collect();
         let Some((name, stretch)) = occurrences.calendars().closed_interval_at(next) else {
             return Self {
@@ -87,9 +90,9 @@ pub fn task(view: &impl View, id: TaskId, ahead: &NextRunOutlook) -> Result<Opti
         task.spec.schedule,
         status.state.as_str()
     )];
-    blockers(view, &status, &mut lines)?;
-    next_occurrence(&status, ahead, &mut lines);
-    for number in status.live.iter().take(DESCRIBED_MAX) {
+    explain_blockers(view, &status, &mut lines)?;
+    explain_next_occurrence(&status, ahead, &mut lines);
+    for number in status.live.iter().take(DESCRIBED_ITEMS_MAX) {
         let number = RunId::new(id, *number);
         lines.extend(run(view, number)?.unwrap_or_default());
     }
@@ -97,12 +100,12 @@ pub fn task(view: &impl View, id: TaskId, ahead: &NextRunOutlook) -> Result<Opti
         let count = status.deferred.len();
         lines.push(format!("{count} more runs wait for these to end."));
     }
-    history(view, id, &status, &mut lines)?;
+    explain_history(view, id, &status, &mut lines)?;
     Ok(Some(lines))
 }
 
 /// Adds the obstacles that keep a task from being fired.
-fn blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), Fault> {
+fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), Fault> {
     if status.state.is_ended() {
         if let Some(reason) = &status.fail_reason {
             let what = if status.kind == ScheduleKind::Chained {
@@ -170,7 +173,7 @@ fn blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> R
 }
 
 /// Adds the next due time, and what could change it.
-fn next_occurrence(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String>) {
+fn explain_next_occurrence(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String>) {
     if status.state.is_ended() {
         return;
     }
@@ -188,7 +191,7 @@ fn next_occurrence(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<
         NextRun::Never if status.waits_for.is_empty() => lines.push("Its schedule has no more occurrences.".into()),
         NextRun::Never => {}
     }
-    calendars(status, ahead, lines);
+    explain_calendars(status, ahead, lines);
     let bounds = &status.bounds;
     if let Some(count) = bounds.count {
         lines.push(format!(
@@ -219,7 +222,7 @@ fn next_occurrence(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<
 }
 
 /// Adds the effect of the task's calendars on its next occurrence.
-fn calendars(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String>) {
+fn explain_calendars(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String>) {
     let (names, recurs) = (&status.bounds.calendars, status.kind == ScheduleKind::Periodic);
     if names.is_empty() {
         return;
@@ -251,9 +254,9 @@ fn calendars(status: &TaskStatus, ahead: &NextRunOutlook, lines: &mut Vec<String
 }
 
 /// Adds the newest ledger lines.
-fn history(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), Fault> {
+fn explain_history(view: &impl View, id: TaskId, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), Fault> {
     let (from, to) = Key::ledger_range(id, 0);
-    for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_MAX)? {
+    for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_ITEMS_MAX)? {
         let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
         lines.push(match line.fact {
             LedgerFact::Missed {
@@ -355,15 +358,18 @@ pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
     };
     let reason = because(&run.reason);
     match run.state {
-        RunState::Ready => lines.push(format!("It waits for a worker{}{reason}.", why_ready(view, &run)?)),
-        RunState::Blocked => lines.push(why_blocked(view, &run)?),
+        RunState::Ready => lines.push(format!(
+            "It waits for a worker{}{reason}.",
+            explain_ready_run(view, &run)?
+        )),
+        RunState::Blocked => lines.push(explain_blocked_run(view, &run)?),
         RunState::Delayed { until } => {
             lines.push(format!("It waits until {until}{reason}."));
-            failure(&run, &mut lines);
+            explain_failure(&run, &mut lines);
         }
         RunState::Paused => {
             lines.push(format!("It waits until its task is resumed{reason}."));
-            failure(&run, &mut lines);
+            explain_failure(&run, &mut lines);
         }
         RunState::Deferred => lines.push("It waits for an earlier run of its task.".to_owned()),
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
@@ -399,7 +405,7 @@ pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
                 "Its worker may still report one. Otherwise, set the outcome with `schedcli resolve`.".to_owned(),
             );
         }
-        RunState::Finished | RunState::Failed | RunState::Terminated => ended(&run, &mut lines),
+        RunState::Finished | RunState::Failed | RunState::Terminated => explain_ended_run(&run, &mut lines),
     }
     if run.losses > 0 {
         lines.push(match run.losses {
@@ -416,7 +422,7 @@ pub fn run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, Fault> {
     Ok(Some(lines))
 }
 
-fn ended(run: &Run, lines: &mut Vec<String>) {
+fn explain_ended_run(run: &Run, lines: &mut Vec<String>) {
     let late = run.assigned_at.map(|at| at.millis_since(run.scheduled_at));
     if let (Some(late), Some(attempt)) = (late, run.attempts.last()) {
         lines.push(format!(
@@ -430,11 +436,11 @@ fn ended(run: &Run, lines: &mut Vec<String>) {
     if !run.reason.is_empty() {
         lines.push(format!("Reason: {}.", run.reason));
     }
-    failure(run, lines);
+    explain_failure(run, lines);
 }
 
 /// Adds the exit code and the end of the output, if the last attempt failed.
-fn failure(run: &Run, lines: &mut Vec<String>) {
+fn explain_failure(run: &Run, lines: &mut Vec<String>) {
     let last = run.attempts.last().and_then(|attempt| attempt.ended.as_ref());
     if last != Some(&AttemptEnd::Failure) {
         return;
@@ -454,8 +460,8 @@ fn failure(run: &Run, lines: &mut Vec<String>) {
     }
 }
 
-fn why_ready(view: &impl View, run: &Run) -> Result<String, Fault> {
-    let (sessions, wanted) = (sessions(view)?, describe_worker_requirements(run));
+fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, Fault> {
+    let (sessions, wanted) = (load_sessions(view)?, describe_worker_requirements(run));
     if sessions.is_empty() {
         return Ok(format!("{wanted}: no worker is connected"));
     }
@@ -504,7 +510,7 @@ fn why_ready(view: &impl View, run: &Run) -> Result<String, Fault> {
 
 /// Lists the first few names.
 fn join_names(names: &[&str]) -> String {
-    let more = names.len().saturating_sub(NAMED_MAX);
+    let more = names.len().saturating_sub(NAMED_WORKERS_MAX);
     let first = names[..names.len() - more].join(", ");
     if more > 0 {
         format!("{first} and {more} more")
@@ -530,7 +536,7 @@ pub fn describe_worker_requirements(run: &Run) -> String {
     text
 }
 
-fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fault> {
+fn load_sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fault> {
     let (from, to) = Key::sessions_range();
     let mut found = Vec::new();
     for (key, value) in view.scan(Table::Sessions, &from, &to, WORKERS_MAX)? {
@@ -541,7 +547,7 @@ fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fault> {
     Ok(found)
 }
 
-fn why_blocked(view: &impl View, run: &Run) -> Result<String, Fault> {
+fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, Fault> {
     let Some(group) = &run.policy.group else {
         return Ok("It waits for capacity in its group.".to_owned());
     };

@@ -81,17 +81,17 @@ impl fmt::Display for RunId {
 /// Error for text that is not a run id.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0:?} is not a run id; expected TASK:NUMBER, for example 42:3")]
-pub struct NotARunId(pub String);
+pub struct ParseRunIdError(pub String);
 
 impl FromStr for RunId {
-    type Err = NotARunId;
+    type Err = ParseRunIdError;
 
-    fn from_str(s: &str) -> Result<Self, NotARunId> {
+    fn from_str(s: &str) -> Result<Self, ParseRunIdError> {
         let parse = || {
             let (task, number) = s.split_once(':')?;
             Some(RunId::new(TaskId(task.parse().ok()?), number.parse().ok()?))
         };
-        parse().ok_or_else(|| NotARunId(s.to_owned()))
+        parse().ok_or_else(|| ParseRunIdError(s.to_owned()))
     }
 }
 

@@ -40,7 +40,7 @@ pub const REQUEST_TTL_MS: i64 = 10 * 60 * 1000;
 pub const CALLER_KEY_TTL_MS: i64 = 24 * 60 * 60 * 1000;
 /// Remembered replies to the client library: more than a cluster can give in that time. At the limit, calls are rejected with a retry delay; no
 /// reply is forgotten early.
-pub const REQUESTS_MAX: u64 = 100_000_000;
+pub const STORED_REPLIES_MAX: u64 = 100_000_000;
 /// Default number of callers' keys that each namespace may have: 115 a second, at about 150 bytes each.
 pub const REQUEST_KEYS_DEFAULT: u64 = 10_000_000;
 /// Tokens one session may report as held when it opens.
@@ -52,7 +52,7 @@ pub const WORKER_PREFETCH_MAX: u32 = 1000;
 /// Default number of ended tasks kept in the cluster: at some kilobytes each, a few gigabytes on every node.
 pub const ENDED_TASKS_DEFAULT: u64 = 1_000_000;
 /// Ended runs of one task that one step deletes to keep to its retention count: normally one, more only after a policy change.
-pub const PRUNE_MAX: u32 = 64;
+pub const PRUNED_RUNS_MAX: u32 = 64;
 /// Tasks visited to look for a dependency cycle.
 pub const CYCLE_SEARCH_MAX: usize = 1000;
 /// LOST runs of one task: beyond this, the oldest counts as failed.
@@ -60,7 +60,7 @@ pub const LOST_RUNS_MAX: usize = 1000;
 /// Openings listed in one `SessionOpen`: the unanswered ones and the current one.
 pub const SESSION_OPENINGS_MAX: usize = 64;
 /// Lost workers after which a run fails as `worker_lost`, so that one bad task cannot take down worker after worker.
-pub const LOSSES_MAX: u32 = 5;
+pub const WORKER_LOSSES_MAX: u32 = 5;
 /// Age up to which an occurrence that came due without a leader is late, not missed.
 pub const MISSED_THRESHOLD_MS: i64 = 15_000;
 /// Longest wait within a burst that does not count as lateness. Beyond it the cluster is overloaded, and the missed-run policies reduce the load.
@@ -68,7 +68,7 @@ pub const BURST_WAIT_MS_MAX: i64 = 15 * 60 * 1000;
 /// Attempts stored in full in a run's record; older ones are only counted.
 pub const ATTEMPTS_KEPT_MAX: usize = 8;
 /// Blocked runs that one change admits to a group: normally one, more only when tasks state different limits for the group.
-pub const ADMIT_MAX: usize = 16;
+pub const UNBLOCKED_RUNS_MAX: usize = 16;
 /// Largest limit of a group.
 pub const GROUP_LIMIT_MAX: u32 = 100_000;
 /// Tasks that one task may wait for.
@@ -130,7 +130,7 @@ pub const TASK_CALENDARS_MAX: usize = 8;
 /// Tasks named in the error when a calendar is in use and cannot be deleted.
 pub const CALENDAR_USERS_NAMED_MAX: usize = 5;
 /// Notifications of one task: the policy is copied into its status.
-pub const NOTIFY_MAX: usize = 4;
+pub const TASK_NOTIFICATIONS_MAX: usize = 4;
 /// Longest address of a webhook or of a calendar's source in bytes.
 pub const NOTIFY_URL_BYTES_MAX: usize = 1024;
 /// Notifications that wait to be sent. Beyond it, the oldest are dropped: their receivers have not answered for very long.
@@ -142,9 +142,9 @@ pub const ALARM_RECEIVERS_MAX: usize = 4;
 /// Alarms at a time: one for each member and each kind of problem, and many more.
 pub const ALARMS_MAX: u64 = 200;
 /// Log entries between two comparisons of the replicas.
-pub const COMPARE_ENTRIES: u64 = 10_000;
+pub const COMPARE_INTERVAL_ENTRIES: u64 = 10_000;
 /// Comparison points that are remembered, so that a member that lags a little has one in common with the others.
-pub const COMPARE_POINTS: usize = 4;
+pub const COMPARE_POINTS_KEPT: usize = 4;
 /// Time after which a cluster uses the features of a new release by itself, once all members run it.
 pub const UPGRADE_AFTER_MS: i64 = 24 * 60 * 60 * 1000;
 /// Drained workers, disconnected ones included: far more than are under repair at a time.
@@ -152,7 +152,7 @@ pub const DRAINED_WORKERS_MAX: usize = 1000;
 /// Access tokens, expired ones included: some ten MiB.
 pub const ACCESS_TOKENS_MAX: u64 = 100_000;
 /// How long an expired token is kept, so that its user can still learn that it has expired.
-pub const EXPIRED_TOKEN_KEPT_MS: i64 = 30 * 86_400_000;
+pub const EXPIRED_TOKEN_RETENTION_MS: i64 = 30 * 86_400_000;
 /// Names in one allow list, and ranges of addresses in one rule.
 pub const ALLOW_LIST_NAMES_MAX: usize = 100;
 /// Namespaces with rules of their own.

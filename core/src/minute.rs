@@ -46,13 +46,13 @@ pub struct MinuteTotals {
 
 impl MinuteTotals {
     /// Counts the first assignment of a run.
-    pub(crate) fn run_started(&mut self, late_ms: i64) {
+    pub(crate) fn count_run_start(&mut self, late_ms: i64) {
         let bucket = lateness_bucket(u64::try_from(late_ms).unwrap_or(0));
         self.started[bucket] = self.started[bucket].saturating_add(1);
     }
 
     /// Counts the end of a run.
-    pub(crate) fn run_ended(&mut self, state: RunState) {
+    pub(crate) fn count_run_end(&mut self, state: RunState) {
         let count = match state {
             RunState::Finished => &mut self.finished,
             RunState::Failed => &mut self.failed,
@@ -81,7 +81,7 @@ mod tests {
     fn a_start_is_counted_in_the_bucket_of_its_lateness() {
         let mut minute = MinuteTotals::default();
         for late in [-5, 0, 1, 2, 60_000, 60_001, i64::MAX] {
-            minute.run_started(late);
+            minute.count_run_start(late);
         }
         assert_eq!((minute.started[0], minute.started[1]), (3, 1));
         assert_eq!((minute.started[13], minute.started[14]), (1, 2));

@@ -17,7 +17,7 @@ use crate::time::Timestamp;
 /// Maximum shift of an occurrence after a data change: a year, if all days in between are closed.
 const SHIFT_MS_MAX: i64 = 366 * 86_400_000;
 /// Delay before a search that reached its limit continues.
-const SEARCH_AGAIN_MS: i64 = 60 * 60 * 1000;
+const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
 /// Maximum number of missed occurrences to count. Beyond it, the ledger says "at least".
 const MISSED_COUNT_MAX: u64 = 10_000;
 /// Maximum number of closed occurrences in one `Fire`. The next one continues the same ledger line.
@@ -91,7 +91,7 @@ pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
         NextOccurrence::At(at) => NextRun::At(at),
         NextOccurrence::Exhausted => NextRun::Never,
         NextOccurrence::GaveUp { searched_until } => NextRun::GaveUp {
-            retry_at: now.plus_millis(SEARCH_AGAIN_MS),
+            retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS),
             searched_until,
         },
     }
@@ -154,7 +154,7 @@ pub fn missed_during_pause(status: &TaskStatus, due: &mut Occurrences<'_>, now: 
         first,
         last,
         count,
-        reason: format!("{}paused{note}", at_least(all)),
+        reason: format!("{}paused{note}", incomplete_count_prefix(all)),
     })
 }
 
@@ -242,7 +242,7 @@ fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timest
     let left = count.saturating_sub(status.occurrences).min(MISSED_COUNT_MAX);
     let mut last = cursor;
     for _ in 1..left {
-        match due.next_known(last, now) {
+        match due.next_after_checked(last, now) {
             NextOccurrence::At(at) if at <= now => last = at,
             // Fewer occurrences are due than the count allows.
             _ => return,
@@ -251,7 +251,7 @@ fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timest
     due.set_end(last);
 }
 
-fn at_least(all: bool) -> &'static str {
+fn incomplete_count_prefix(all: bool) -> &'static str {
     if all { "" } else { "at least this many; " }
 }
 
@@ -280,10 +280,10 @@ pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now
     }
     limit_to_count(status, due, cursor, now);
     let item = match due.calendars().closed_interval_at(cursor) {
-        Some((name, stretch)) => closed_range(id, status, due, (name, stretch), now),
-        None => open_range(id, status, due, cursor, now),
+        Some((name, stretch)) => plan_closed_range(id, status, due, (name, stretch), now),
+        None => plan_open_range(id, status, due, cursor, now),
     };
-    if due.met_bound() {
+    if due.hit_step_limit() {
         let gave_up = NextOccurrence::GaveUp { searched_until: cursor };
         return plan_fire_single(id, status, due.calendars(), next_run(gave_up, now), now);
     }
@@ -385,7 +385,7 @@ fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Opti
 }
 
 /// Skips the due occurrences within one closed time.
-fn closed_range(
+fn plan_closed_range(
     id: TaskId,
     status: &TaskStatus,
     due: &Occurrences<'_>,
@@ -413,7 +413,7 @@ fn closed_range(
 }
 
 /// Decides the occurrences from an open cursor to now, or to the next closed time.
-fn open_range(
+fn plan_open_range(
     id: TaskId,
     status: &TaskStatus,
     due: &Occurrences<'_>,
@@ -426,7 +426,7 @@ fn open_range(
         .next_closed_start(cursor)
         .map_or(after_now, |at| at.min(after_now));
     let fresh_from = now.plus_millis(1 - MISSED_THRESHOLD_MS);
-    let old = old_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
+    let old = decide_overdue_occurrences(&status.policy, due, (cursor, end), fresh_from, now);
     let mut runs = old.runs;
     let mut last = old.last;
     let mut next = match last {
@@ -452,7 +452,7 @@ fn open_range(
             first: cursor,
             last: missed.last,
             count: count.max(1),
-            reason: format!("{}{}", at_least(all), missed.reason),
+            reason: format!("{}{}", incomplete_count_prefix(all), missed.reason),
         }
     });
     Some(item)
@@ -460,7 +460,7 @@ fn open_range(
 
 /// Decision about occurrences that are too old to count as merely late.
 #[derive(Default)]
-struct OldOccurrences {
+struct OverdueDecision {
     runs: Vec<Timestamp>,
     missed: Option<MissedOccurrences>,
     /// Last decided occurrence.
@@ -475,15 +475,15 @@ struct MissedOccurrences {
     reason: &'static str,
 }
 
-fn old_occurrences(
+fn decide_overdue_occurrences(
     policy: &Policy,
     due: &Occurrences<'_>,
     (cursor, end): (Timestamp, Timestamp),
     fresh_from: Timestamp,
     now: Timestamp,
-) -> OldOccurrences {
+) -> OverdueDecision {
     if cursor >= fresh_from {
-        return OldOccurrences::default();
+        return OverdueDecision::default();
     }
     let (mut runs, reason) = select_late_runs(policy, due, cursor, fresh_from, now);
     let missed_to = runs.first().copied().unwrap_or(fresh_from).min(end);
@@ -505,7 +505,7 @@ fn old_occurrences(
     }
     runs.truncate(FIRE_RUNS_MAX);
     let last = runs.last().copied().or(missed.as_ref().map(|missed| missed.last));
-    OldOccurrences { runs, missed, last }
+    OverdueDecision { runs, missed, last }
 }
 
 /// Returns the occurrences before `fresh_from` that still run, and why the others do not.

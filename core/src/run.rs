@@ -23,7 +23,7 @@ pub enum RunOrigin {
 
 impl RunOrigin {
     /// Whether such runs of a task start one after the other, even if the overlap policy allows overlaps.
-    pub fn takes_turns(&self) -> bool {
+    pub fn is_sequential(&self) -> bool {
         matches!(self, RunOrigin::Backfill(_) | RunOrigin::CatchUp)
     }
 
@@ -339,7 +339,7 @@ impl Run {
     }
 
     /// Returns the worker of the last attempt if it failed. Other workers are preferred.
-    pub fn avoids(&self) -> Option<&str> {
+    pub fn worker_to_avoid(&self) -> Option<&str> {
         let last = self.attempts.last()?;
         let bad = matches!(
             last.ended,
@@ -352,8 +352,8 @@ impl Run {
     /// namespace is one of them, unless it is `default`, because workers can be limited to namespaces. So
     /// runs that no worker can take do not block others. A hash collision only affects the order of runs: each run is still placed by its
     /// own requirements.
-    pub fn class(&self) -> u64 {
-        let avoids = self.avoids();
+    pub fn requirements_class(&self) -> u64 {
+        let avoids = self.worker_to_avoid();
         let is_default = self.namespace == DEFAULT_NAMESPACE;
         if self.policy.placement.is_any() && avoids.is_none() && self.queue.is_none() && is_default {
             return 0;

@@ -36,7 +36,7 @@ pub struct Session {
     pub closing: bool,
     /// Set once the session's lease has expired. The session stays for the attempts that have longer leases.
     pub silence: Option<Silence>,
-    /// Queues that the worker serves: see [`serves`].
+    /// Queues that the worker serves: see [`serves_queue`].
     pub queues: BTreeSet<String>,
     /// Highest journal position that the worker reported; absent if it keeps no journal on disk.
     pub position: Option<JournalPosition>,

@@ -11,11 +11,11 @@ mod value;
 
 pub use action::{EncodedAction, ExecutionSite};
 pub use compile::{catch_panic, compile_schedule};
-pub use notify::{Notify, NotifyEvent, NotifyTarget};
+pub use notify::{NotifyEvent, NotifyRule, NotifyTarget};
 pub use placement::{Group, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicyForm, PolicySpec, RunPolicy};
-pub use recent::{OccurrenceOutcome, Recent, Strip};
-pub use status::{Oldest, Pause, RunOutcome};
+pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
+pub use status::{Pause, RetentionCursor, RunOutcome};
 
 use crate::ids::TaskId;
 use crate::schedule::{Bounds, RequiredOutcome, Schedule};
@@ -121,7 +121,7 @@ pub enum Overlap {
 
 /// How often and how fast a failed run is tried again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Tries {
+pub struct RetryPolicy {
     /// Total number of tries, the first included; at least 1.
     pub max: u32,
     /// Before the second try, in milliseconds.
@@ -134,7 +134,7 @@ pub struct Tries {
     pub snooze_ms_max: u64,
 }
 
-impl Default for Tries {
+impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
             max: 1,
@@ -146,7 +146,7 @@ impl Default for Tries {
     }
 }
 
-impl Tries {
+impl RetryPolicy {
     /// Returns the delay after the try with this number (from 1) failed, in milliseconds.
     pub fn delay_after(&self, tries_done: u32) -> u64 {
         let mut delay = u128::from(self.delay_ms);
@@ -330,13 +330,13 @@ pub struct TaskStatus {
     /// Total of failed, missed and terminated runs.
     pub failed: u64,
     /// The newest ends and misses.
-    pub recent: Recent,
+    pub recent: RecentActivity,
     /// Finished run records kept now.
     pub finished_kept: u32,
     /// Failed run records kept now.
     pub failed_kept: u32,
     /// Where the kept finished and failed runs begin; see [`oldest_of`](Self::oldest_of).
-    pub oldest: [Option<Oldest>; 2],
+    pub oldest: [Option<RetentionCursor>; 2],
     /// Ledger lines ever written; the newest [`crate::limits::LEDGER_LINES_MAX`] are kept.
     pub ledger_lines: u64,
     /// When it entered an ended state; for retention.

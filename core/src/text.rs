@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::error::Error;
 
 /// Whether a text can be a name: not too long, and without control characters or spaces at its ends.
-pub fn is_name(text: &str) -> bool {
+pub fn is_valid_name(text: &str) -> bool {
     (1..=limits::NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control) && text.trim() == text
 }
 
@@ -125,12 +125,12 @@ pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
         return None;
     }
     let word = word.to_ascii_lowercase().replace('-', "_");
-    let near = known.iter().map(|other| (distance(&word, other), *other)).min()?;
+    let near = known.iter().map(|other| (edit_distance(&word, other), *other)).min()?;
     (near.0 <= (near.1.len() / 3).max(2)).then_some(near.1)
 }
 
 /// Counts the letters to add, to leave out or to change.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.chars().enumerate() {
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mail_addresses_are_plain() {
+    fn only_plain_mail_addresses_are_accepted() {
         for good in ["a@b", "ann.lee+x@mail.example.org", "o'neil@example.org", "x@1.example"] {
             assert!(is_mail_address(good), "{good}");
         }
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn web_addresses_are_absolute() {
+    fn only_absolute_http_urls_are_accepted() {
         assert!(is_http_url("https://example.org/a?b") && is_http_url("http://x"));
         for bad in [
             "",

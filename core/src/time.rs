@@ -67,12 +67,12 @@ impl std::str::FromStr for Timestamp {
 
 /// Writes the instants within a text in another form. The cluster writes them as RFC 3339 in UTC, with or without milliseconds.
 pub fn rewrite_instants(text: &str, write: impl Fn(Timestamp) -> String) -> String {
-    const FORMS: [usize; 2] = ["2026-12-18T02:00:00.000Z".len(), "2026-12-18T02:00:00Z".len()];
+    const INSTANT_LENGTHS: [usize; 2] = ["2026-12-18T02:00:00.000Z".len(), "2026-12-18T02:00:00Z".len()];
     let mut rewritten = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(end) = rest.find('Z') {
         let (piece, after) = rest.split_at(end + 1);
-        let found = FORMS.iter().find_map(|length| {
+        let found = INSTANT_LENGTHS.iter().find_map(|length| {
             let (before, instant) = piece.split_at_checked(piece.len().checked_sub(*length)?)?;
             Some(format!("{before}{}", write(instant.parse().ok()?)))
         });

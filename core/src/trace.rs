@@ -60,27 +60,27 @@ impl fmt::Display for TraceContext {
 /// Error for text that is not a trace context. Callers ignore such text, as the recommendation demands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not a trace context; expected for example 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")]
-pub struct NotATraceContext;
+pub struct ParseTraceContextError;
 
 impl FromStr for TraceContext {
-    type Err = NotATraceContext;
+    type Err = ParseTraceContextError;
 
-    fn from_str(text: &str) -> Result<Self, NotATraceContext> {
+    fn from_str(text: &str) -> Result<Self, ParseTraceContextError> {
         // Only lower-case digits are valid.
         let hex = |part: Option<&str>, length: usize| {
             let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
             part.filter(|part| part.len() == length && part.bytes().all(is_digit))
                 .and_then(|part| u128::from_str_radix(part, 16).ok())
-                .ok_or(NotATraceContext)
+                .ok_or(ParseTraceContextError)
         };
         let mut parts = text.split('-');
         let version = hex(parts.next(), 2)?;
         let (trace, span, flags) = (hex(parts.next(), 32)?, hex(parts.next(), 16)?, hex(parts.next(), 2)?);
         // Later versions may add fields at the end. 255 is invalid.
         let is_known = version != 0xff && (version != 0 || parts.next().is_none());
-        let span = u64::try_from(span).map_err(|_| NotATraceContext)?;
+        let span = u64::try_from(span).map_err(|_| ParseTraceContextError)?;
         if !is_known || trace == 0 || span == 0 {
-            return Err(NotATraceContext);
+            return Err(ParseTraceContextError);
         }
         Ok(Self {
             trace,
@@ -97,7 +97,7 @@ mod tests {
     const TEXT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     #[test]
-    fn reads_what_it_writes() {
+    fn trace_context_round_trips_through_text() {
         let context: TraceContext = TEXT.parse().unwrap();
         assert!(context.sampled);
         assert_eq!(context.to_string(), TEXT);
@@ -125,7 +125,7 @@ mod tests {
             "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-é",
             "00-+af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
         ] {
-            assert_eq!(text.parse::<TraceContext>(), Err(NotATraceContext), "{text:?}");
+            assert_eq!(text.parse::<TraceContext>(), Err(ParseTraceContextError), "{text:?}");
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Fields of a task have the names that they have in a task document, so that every client can use its own words for them.
 
-use crate::calendar::{CalendarSource, CalendarSpec, DAYS};
+use crate::calendar::{CalendarSource, CalendarSpec, SUPPORTED_DAYS};
 use crate::error::Reject;
 use crate::limits;
 use crate::schedule::{Bounds, ClosedTimePolicy, Interval, Schedule, format_duration};
@@ -19,14 +19,14 @@ pub fn task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Reject> {
     name("namespace", &spec.namespace)?;
     if let Some(text) = &spec.name {
         name("name", text)?;
-        if let Some(number) = digits(text) {
+        if let Some(number) = id_digits(text) {
             return Err(Reject::invalid(
                 "name",
                 format!("{text:?} would be taken for a task id; add a letter, for example t{number}"),
             ));
         }
         if let Some((front, number)) = text.rsplit_once(':')
-            && let Some(number) = digits(number)
+            && let Some(number) = id_digits(number)
         {
             return Err(Reject::invalid(
                 "name",
@@ -67,7 +67,7 @@ pub fn task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, Reject> {
 }
 
 /// Returns the digits of a text that parsers of ids take for a number. They accept a plus sign.
-fn digits(text: &str) -> Option<&str> {
+fn id_digits(text: &str) -> Option<&str> {
     let digits = text.strip_prefix('+').unwrap_or(text);
     (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
 }
@@ -145,10 +145,10 @@ fn bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Reject> {
         }
         duration("schedule.jitter", jitter.ms)?;
     }
-    named_calendars(calendars)
+    calendar_names(calendars)
 }
 
-fn named_calendars(calendars: &[String]) -> Result<(), Reject> {
+fn calendar_names(calendars: &[String]) -> Result<(), Reject> {
     if calendars.len() > limits::TASK_CALENDARS_MAX {
         let (given, most) = (calendars.len(), limits::TASK_CALENDARS_MAX);
         return Err(Reject::invalid(
@@ -182,7 +182,7 @@ pub fn calendar(calendar: &CalendarSpec) -> Result<(), Reject> {
             format!("{given} days and intervals, at most {most} in one calendar; split it, a task may name several"),
         ));
     }
-    if let Some(day) = calendar.days.iter().find(|day| !DAYS.contains(*day)) {
+    if let Some(day) = calendar.days.iter().find(|day| !SUPPORTED_DAYS.contains(*day)) {
         return Err(Reject::invalid(
             "days",
             format!("{day} days from 1970-01-01 is outside the years 1 to 9999"),
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_calendar_follows_web_addresses_and_files_of_the_nodes() {
+    fn calendar_source_accepts_only_http_and_local_file_urls() {
         let source = |url: &str| CalendarSource {
             url: url.to_owned(),
             ..CalendarSource::default()
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_is_due_within_the_calendar() {
+    fn before_schedule_outside_supported_years_is_rejected() {
         let alarm = |event: i64, before_ms: u64| {
             schedule(&Schedule::Before {
                 event: Timestamp::from_millis(event),

@@ -34,7 +34,7 @@ fn scripts_match_their_expected_output() {
             file.display()
         );
         let (commands, expected) = text.split_once("---\n").unwrap_or((&text, ""));
-        let actual = script::Machine::new().run(commands);
+        let actual = script::ScriptRunner::new().run(commands);
         if update {
             std::fs::write(&file, format!("{}\n---\n{actual}", commands.trim_end())).expect("writable script");
         } else if actual != expected {

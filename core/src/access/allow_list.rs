@@ -35,7 +35,7 @@ impl AllowList {
     }
 
     /// Whether a name begins with an entry of the list.
-    pub fn has_prefix_of(&self, name: &str) -> bool {
+    pub fn allows_by_prefix(&self, name: &str) -> bool {
         let begins = |names: &BTreeSet<String>| names.iter().any(|prefix| name.starts_with(prefix.as_str()));
         self.0.as_ref().is_none_or(begins)
     }

@@ -21,7 +21,7 @@ impl AuditLog {
     pub const ALL: [AuditLog; 2] = [AuditLog::Cluster, AuditLog::Tasks];
 
     /// Returns the part for the accepted calls of a kind.
-    pub(crate) fn of(call: Call) -> Self {
+    pub(crate) fn for_call(call: Call) -> Self {
         let role = call.permission().map(|needed| needed.role);
         match role {
             Some(Role::Operator | Role::Admin | Role::Node) => Self::Cluster,

@@ -5,16 +5,16 @@ use super::AllowList;
 /// Whether a list allows an image. An entry is an image with its tag or digest, a repository with all its tags, or a repository prefix up
 /// to a slash: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup`, `ghcr.io/acme/`.
 pub(super) fn is_allowed(list: &AllowList, image: &str) -> bool {
-    let image = full(image);
+    let image = qualify_image_name(image);
     let fits = |entry: &String| {
-        let entry = full(entry);
+        let entry = qualify_image_name(entry);
         entry == image || entry == repository(&image) || (entry.ends_with('/') && image.starts_with(&entry))
     };
     list.names().is_none_or(|names| names.iter().any(fits))
 }
 
 /// Adds what the engines add to short names: `alpine` is `docker.io/library/alpine`.
-fn full(image: &str) -> String {
+fn qualify_image_name(image: &str) -> String {
     match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => image.to_owned(),
         Some(_) => format!("docker.io/{image}"),
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_an_image_a_repository_or_a_beginning() {
+    fn allow_list_matches_image_repository_or_prefix() {
         for (entry, image, allowed) in [
             ("ghcr.io/acme/backup:1.4", "ghcr.io/acme/backup:1.4", true),
             ("ghcr.io/acme/backup:1.4", "ghcr.io/acme/backup:1.5", false),

@@ -2,7 +2,7 @@
 //!
 //! The leader checks a task when it is submitted. Leader and worker check it again at each start, because the rules may be newer.
 
-use super::{AllowList, denied, image};
+use super::{AllowList, denied_error, image};
 use crate::codec::Kind;
 use crate::egress::EgressRule;
 use crate::error::{Fault, Reject};
@@ -11,7 +11,7 @@ use crate::tables::{Key, View, read_record};
 use serde::{Deserialize, Serialize};
 
 /// Kinds of actions that rules can name.
-pub const KINDS: [&str; 7] = ["command", "http", "mail", "sample", "worker", "container", "kubernetes"];
+pub const ACTION_KINDS: [&str; 7] = ["command", "http", "mail", "sample", "worker", "container", "kubernetes"];
 
 /// What a task does, as far as the rules of its namespace concern it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,7 +25,7 @@ pub enum ActionSummary<'a> {
     },
     /// Sends an HTTP request.
     Http {
-        /// Host, as the URL parser returns it. The code that dials it checks its addresses, too: see [`NamespaceRules::reach`].
+        /// Host, as the URL parser returns it. The code that dials it checks its addresses, too: see [`NamespaceRules::egress_rule`].
         host: &'a str,
     },
     /// Sends a mail.
@@ -66,7 +66,7 @@ impl ActionSummary<'_> {
 /// The rules of a namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NamespaceRules {
-    /// Kinds of actions, see [`KINDS`].
+    /// Kinds of actions, see [`ACTION_KINDS`].
     pub actions: AllowList,
     /// Users that commands may name. Without a name, they run as the user that the node chooses; `root` is never allowed.
     pub users: AllowList,
@@ -127,7 +127,7 @@ impl NamespaceRules {
     /// Names the rule, and what it allows.
     pub fn check(&self, activity: ActionSummary<'_>) -> Result<(), Reject> {
         let refuse = |rule: &str, given: &str, allowed: &AllowList| {
-            Err(denied(format!(
+            Err(denied_error(format!(
                 "the namespace does not allow the {rule} {given:?}, only {allowed}"
             )))
         };
@@ -141,7 +141,7 @@ impl NamespaceRules {
                     return refuse("program", program, &self.programs);
                 }
                 match user {
-                    Some("root" | "0") => Err(denied("commands never run as root; name another user, or none")),
+                    Some("root" | "0") => Err(denied_error("commands never run as root; name another user, or none")),
                     Some(user) if !self.users.allows(user) => refuse("user", user, &self.users),
                     _ => Ok(()),
                 }
@@ -157,7 +157,7 @@ impl NamespaceRules {
     fn check_images(&self, images: &[&str]) -> Result<(), Reject> {
         match images.iter().find(|image| !image::is_allowed(&self.images, image)) {
             None => Ok(()),
-            Some(image) => Err(denied(format!(
+            Some(image) => Err(denied_error(format!(
                 "the namespace does not allow the image {image:?}, only {}",
                 self.images
             ))),
@@ -169,7 +169,9 @@ impl NamespaceRules {
     /// # Errors
     /// Names the rule that forbids the address.
     pub fn check_host(&self, host: &str) -> Result<(), Reject> {
-        self.egress_rule().check_host(host).map_err(|e| denied(e.to_string()))
+        self.egress_rule()
+            .check_host(host)
+            .map_err(|e| denied_error(e.to_string()))
     }
 
     /// Checks the address of a recipient.
@@ -181,7 +183,7 @@ impl NamespaceRules {
         if self.mail_domains.allows(&domain.to_ascii_lowercase()) {
             return Ok(());
         }
-        Err(denied(format!(
+        Err(denied_error(format!(
             "the namespace does not allow mails to {domain:?}, only to {}",
             self.mail_domains
         )))
@@ -212,10 +214,13 @@ impl NamespaceRules {
             list.check(field)?;
         }
         let mut actions = self.actions.names().into_iter().flatten();
-        if let Some(unknown) = actions.find(|action| !KINDS.contains(&action.as_str())) {
+        if let Some(unknown) = actions.find(|action| !ACTION_KINDS.contains(&action.as_str())) {
             return Err(Reject::invalid(
                 "actions",
-                format!("{unknown:?} is not an action; expected one of {}", KINDS.join(", ")),
+                format!(
+                    "{unknown:?} is not an action; expected one of {}",
+                    ACTION_KINDS.join(", ")
+                ),
             ));
         }
         let mut domains = self.mail_domains.names().into_iter().flatten();

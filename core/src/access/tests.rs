@@ -136,7 +136,7 @@ fn refusals_are_counted_for_a_limited_number_of_callers() {
 }
 
 #[test]
-fn roles_include_the_ones_before_them() {
+fn higher_roles_include_lower_roles() {
     let included = |role: Role| Role::ALL.map(|other| u8::from(role.includes(other)));
     assert_eq!(included(Role::Viewer), [1, 0, 0, 0, 0, 0]);
     assert_eq!(included(Role::Submitter), [1, 1, 0, 0, 0, 0]);

@@ -1,6 +1,6 @@
 //! Records of access tokens.
 
-use super::{ADMIN, LEADER, Rights, Role};
+use super::{ADMIN_NAME, LEADER_NAME, Rights, Role};
 use crate::error::Reject;
 use crate::time::Timestamp;
 use crate::{limits, validate};
@@ -60,7 +60,7 @@ impl NewToken {
     pub(crate) fn check(&self) -> Result<(), Reject> {
         let invalid = |field: &str, problem: String| Err(Reject::invalid(field, problem));
         validate::name("name", &self.name)?;
-        if [ADMIN, LEADER].contains(&self.name.as_str()) {
+        if [ADMIN_NAME, LEADER_NAME].contains(&self.name.as_str()) {
             return invalid("name", format!("{:?} is reserved; choose another name", self.name));
         }
         self.rights.check()?;
@@ -89,13 +89,13 @@ impl NewToken {
     }
 
     /// Returns the record of the token.
-    pub(crate) fn issued(&self, now: Timestamp, by: &str) -> AccessToken {
+    pub(crate) fn issue(&self, now: Timestamp, by: &str) -> AccessToken {
         AccessToken {
             name: self.name.clone(),
             hash: self.hash,
             rights: self.rights.clone(),
             exchange: self.exchange,
-            expires_at: after(now, self.lifetime_ms),
+            expires_at: expiry_time(now, self.lifetime_ms),
             calls_per_second_max: self.calls_per_second_max,
             created_at: now,
             by: by.to_owned(),
@@ -111,11 +111,11 @@ impl AccessToken {
     }
 
     /// Returns the token that its user gets for this one.
-    pub(crate) fn exchanged(&self, lifetime_ms: Option<u64>, hash: [u8; 32], now: Timestamp) -> AccessToken {
+    pub(crate) fn to_personal_token(&self, lifetime_ms: Option<u64>, hash: [u8; 32], now: Timestamp) -> AccessToken {
         AccessToken {
             hash,
             exchange: None,
-            expires_at: after(now, lifetime_ms),
+            expires_at: expiry_time(now, lifetime_ms),
             created_at: now,
             last_used: None,
             ..self.clone()
@@ -123,6 +123,6 @@ impl AccessToken {
     }
 }
 
-fn after(now: Timestamp, lifetime_ms: Option<u64>) -> Option<Timestamp> {
+fn expiry_time(now: Timestamp, lifetime_ms: Option<u64>) -> Option<Timestamp> {
     lifetime_ms.map(|ms| now.plus_millis(i64::try_from(ms).unwrap_or(i64::MAX)))
 }

@@ -4,7 +4,7 @@
 //! Such a task is fired like any other, so that pauses, shutdown and ledger apply to it, and a chain of failures is processed in bounded
 //! steps.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use crate::error::{Fault, Reject};
 use crate::ids::{TaskId, TaskRef};
 use crate::limits;
@@ -19,7 +19,7 @@ impl<V: View> Ctx<'_, V> {
         status: &mut TaskStatus,
         parents: &[TaskRef],
         on: RequiredOutcome,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), HandlerError> {
         let field = match status.kind {
             ScheduleKind::Chained => "schedule.after_each",
             _ => "schedule.after",
@@ -27,11 +27,11 @@ impl<V: View> Ctx<'_, V> {
         let invalid = |problem: String| Reject::invalid(field, problem);
         let mut has_runs_to_follow = false;
         for parent in parents {
-            let found = self.resolve(parent).and_then(|id| Ok((id, self.status(id)?)));
+            let found = self.resolve_task_ref(parent).and_then(|id| Ok((id, self.status(id)?)));
             let (id, parent_status) = match found {
                 // Tasks of other namespaces look like tasks that do not exist.
                 Ok((id, found)) if found.namespace == status.namespace => (id, found),
-                Ok(_) | Err(Stop::Reject(_)) => {
+                Ok(_) | Err(HandlerError::Reject(_)) => {
                     let name = match parent {
                         TaskRef::Name { namespace, name } if *namespace == status.namespace => name.clone(),
                         other => other.to_string(),
@@ -49,11 +49,11 @@ impl<V: View> Ctx<'_, V> {
                 return Err(invalid(problem).into());
             }
             has_runs_to_follow |= !parent_status.state.is_ended();
-            if let Some(problem) = parent_problem(id, &parent_status, on) {
+            if let Some(problem) = parent_fail_reason(id, &parent_status, on) {
                 return Err(invalid(problem).into());
             }
             if parent_status.dependents >= limits::DEPENDENTS_MAX {
-                return Err(invalid(too_many_dependents(parent)).into());
+                return Err(invalid(too_many_dependents_message(parent)).into());
             }
             if !status.waits_for.contains(&id) {
                 status.waits_for.push(id);
@@ -73,11 +73,11 @@ impl<V: View> Ctx<'_, V> {
                 status.fail_reason = Some(format!("task {parent} no longer exists"));
                 continue;
             };
-            if let Some(problem) = parent_problem(parent, &old, status.waits_on) {
+            if let Some(problem) = parent_fail_reason(parent, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
             } else if old.dependents >= limits::DEPENDENTS_MAX {
                 // Tasks in the spool were not counted when this one was submitted.
-                status.fail_reason = Some(too_many_dependents(parent));
+                status.fail_reason = Some(too_many_dependents_message(parent));
             } else if !old.has_final_outcome() {
                 status.waits_for.push(parent);
                 self.put_key(&Key::Dependent(parent, id));
@@ -89,11 +89,11 @@ impl<V: View> Ctx<'_, V> {
         if status.kind == ScheduleKind::Chained && status.waits_for.is_empty() && status.fail_reason.is_none() {
             status.fail_reason = Some("all tasks that it follows have ended".to_owned());
         }
-        self.make_due_when_free(id, status)
+        self.make_due_if_done_waiting(id, status)
     }
 
     /// Makes a task due if it waits for nothing more, or its wait can no longer succeed.
-    fn make_due_when_free(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), Fault> {
+    fn make_due_if_done_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), Fault> {
         if status.fail_reason.is_some() {
             self.stop_waiting(id, status)?;
         }
@@ -120,7 +120,7 @@ impl<V: View> Ctx<'_, V> {
 
     /// Updates the tasks that wait for a task that has ended. The caller sets its `dependents` to 0.
     pub(super) fn release_dependents(&mut self, parent: TaskId, ended: TaskState) -> Result<(), Fault> {
-        let (from, to) = Key::dependents_of(parent);
+        let (from, to) = Key::dependents_range(parent);
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
             let child = decode_trailing_task_id(&key)
@@ -132,8 +132,8 @@ impl<V: View> Ctx<'_, V> {
             let mut new = old.clone();
             new.waits_for.retain(|id| *id != parent);
             if old.kind != ScheduleKind::Chained {
-                new.fail_reason = ending_problem(parent, ended, old.waits_on);
-                self.make_due_when_free(child, &mut new)?;
+                new.fail_reason = outcome_fail_reason(parent, ended, old.waits_on);
+                self.make_due_if_done_waiting(child, &mut new)?;
             } else if new.waits_for.is_empty() && new.next == NextRun::Never {
                 // Runs that it still has to follow come first; it ends after the last of them.
                 new.fail_reason = Some(format!("task {parent}, which it follows, is {}", ended.as_str()));
@@ -146,8 +146,8 @@ impl<V: View> Ctx<'_, V> {
 
     /// Updates the tasks that wait for a recurring task, after one of its runs has ended. That run is all they wait for, or one of the runs
     /// they follow. Returns the number of tasks that keep waiting.
-    pub(super) fn run_ended(&mut self, parent: TaskId, ended: TaskState) -> Result<u32, Fault> {
-        let (from, to) = Key::dependents_of(parent);
+    pub(super) fn update_dependents_after_run(&mut self, parent: TaskId, ended: TaskState) -> Result<u32, Fault> {
+        let (from, to) = Key::dependents_range(parent);
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         let mut left = 0;
         for (key, _) in self.staged.scan(Table::Groups, &from, &to, most)? {
@@ -159,12 +159,12 @@ impl<V: View> Ctx<'_, V> {
             let mut new = old.clone();
             if old.kind == ScheduleKind::Chained {
                 left += 1;
-                self.follow(child, &mut new, parent, ended);
+                self.chain_after_parent_run(child, &mut new, parent, ended);
             } else {
                 self.delete(&Key::Dependent(parent, child));
                 new.waits_for.retain(|id| *id != parent);
-                new.fail_reason = ending_problem(parent, ended, old.waits_on);
-                self.make_due_when_free(child, &mut new)?;
+                new.fail_reason = outcome_fail_reason(parent, ended, old.waits_on);
+                self.make_due_if_done_waiting(child, &mut new)?;
             }
             self.set_status(child, Some(&old), Some(&new))?;
         }
@@ -172,7 +172,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Makes a task due after a run of a parent, unless the run ended in the wrong way or the task is paused. The caller writes `status`.
-    fn follow(&mut self, id: TaskId, status: &mut TaskStatus, parent: TaskId, ended: TaskState) {
+    fn chain_after_parent_run(&mut self, id: TaskId, status: &mut TaskStatus, parent: TaskId, ended: TaskState) {
         let now = self.now();
         let success = ended == TaskState::Finished;
         if !status.waits_on.is_met_by(success) {
@@ -189,21 +189,21 @@ impl<V: View> Ctx<'_, V> {
     }
 }
 
-fn too_many_dependents(parent: impl std::fmt::Display) -> String {
+fn too_many_dependents_message(parent: impl std::fmt::Display) -> String {
     let most = limits::DEPENDENTS_MAX;
     format!("task {parent} already has {most} waiting tasks, which is the maximum")
 }
 
 /// Returns why waiting for a task is useless, if it has ended.
-fn parent_problem(parent: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<String> {
+fn parent_fail_reason(parent: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<String> {
     if status.has_final_outcome() {
-        ending_problem(parent, status.state, on)
+        outcome_fail_reason(parent, status.state, on)
     } else {
         None
     }
 }
 
-fn ending_problem(parent: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<String> {
+fn outcome_fail_reason(parent: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<String> {
     let (wanted, ended_as) = (on.as_str(), ended.as_str());
     match ended {
         TaskState::Terminated => Some(format!("task {parent} was dequeued")),

@@ -1,8 +1,8 @@
 //! `Assign` and `Grant`: assigns runs to sessions, and grants the start of attempts.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use super::runs::begin_attempt;
-use super::session::reporter;
+use super::session::update_reporting_session;
 use crate::codec::Kind;
 use crate::command::{AssignItem, Effect, Reply};
 use crate::error::{Fault, Reject};
@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 /// Assigns runs to sessions. The state may have changed since the plan, so each item is checked again; a rejected item changes nothing.
-pub(super) fn assign<V: View>(ctx: &mut Ctx<'_, V>, items: &[AssignItem]) -> Result<Reply, Stop> {
+pub(super) fn assign<V: View>(ctx: &mut Ctx<'_, V>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.is_some() {
-        return Err(super::spool::shut_down());
+        return Err(super::spool::shutdown_error());
     }
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
     let mut tokens = Vec::with_capacity(items.len());
@@ -48,7 +48,7 @@ pub(super) fn assign<V: View>(ctx: &mut Ctx<'_, V>, items: &[AssignItem]) -> Res
 }
 
 /// Assigns the run of the task that the command before has created. A repeated or rejected `Submit` creates none.
-pub(super) fn assign_submitted<V: View>(ctx: &mut Ctx<'_, V>, session: SessionId) -> Result<Reply, Stop> {
+pub(super) fn assign_submitted<V: View>(ctx: &mut Ctx<'_, V>, session: SessionId) -> Result<Reply, HandlerError> {
     let Some(task) = ctx.submitted else {
         return Ok(Reply::Assigned(vec![None]));
     };
@@ -61,10 +61,10 @@ fn may_get_runs<V: View>(ctx: &mut Ctx<'_, V>, session: &Session) -> Result<bool
     if super::worker::is_drained(ctx, &session.worker)? {
         return Ok(false);
     }
-    match ctx.access_of(session.principal) {
+    match ctx.load_access(session.principal) {
         Ok(_) => Ok(true),
-        Err(Stop::Reject(_)) => Ok(false),
-        Err(Stop::Fault(fault)) => Err(fault),
+        Err(HandlerError::Reject(_)) => Ok(false),
+        Err(HandlerError::Fault(fault)) => Err(fault),
     }
 }
 
@@ -72,7 +72,7 @@ fn assign_one<V: View>(
     ctx: &mut Ctx<'_, V>,
     item: AssignItem,
     session: &Session,
-) -> Result<Option<AttemptToken>, Stop> {
+) -> Result<Option<AttemptToken>, HandlerError> {
     let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state == RunState::Ready) else {
         return Ok(None);
     };
@@ -107,7 +107,7 @@ fn assign_one<V: View>(
     new.reason = String::new();
     if old.attempts_count == 0 {
         let late_ms = ctx.now().millis_since(old.scheduled_at);
-        ctx.meta.minute.run_started(late_ms);
+        ctx.meta.minute.count_run_start(late_ms);
     }
     begin_attempt(
         &mut new,
@@ -118,13 +118,13 @@ fn assign_one<V: View>(
         ctx.now(),
     );
     ctx.set_run(item.run, Some(&old), Some(&new))?;
-    ctx.effect(Effect::StartAttempt {
+    ctx.emit_effect(Effect::StartAttempt {
         run: item.run,
         token,
         session: holder,
     });
     if status.policy.heartbeat_url.is_some() && old.attempts_count == 0 {
-        ctx.effect(Effect::Heartbeat {
+        ctx.emit_effect(Effect::Heartbeat {
             run: item.run,
             ended: false,
         });
@@ -142,12 +142,12 @@ pub(super) fn grant<V: View>(
     token: AttemptToken,
     holder: SessionId,
     position: Option<JournalPosition>,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     let old = ctx.run(id)?;
     if old.state.holder() != Some((token, holder)) || old.stopping.is_some() {
         return Err(Reject::StaleAttempt { run: id, token }.into());
     }
-    if reporter(ctx, holder, position)?.closing {
+    if update_reporting_session(ctx, holder, position)?.closing {
         return Err(Reject::NoSession { session: holder }.into());
     }
     let mut new = old.clone();

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 
 /// The lines of an entry, which are written at its end.
 #[derive(Default)]
-pub(super) struct Lines(BTreeMap<Shared, Line>);
+pub(super) struct PendingAuditLines(BTreeMap<AuditLineKey, PendingAuditLine>);
 
 /// Fields that the calls of one line have in common.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Shared {
+struct AuditLineKey {
     log: AuditLog,
     principal: Option<Principal>,
     address: Option<IpAddr>,
@@ -27,17 +27,17 @@ struct Shared {
 }
 
 #[derive(Default)]
-struct Line {
+struct PendingAuditLine {
     name: String,
     /// Number of refused calls.
     refused: u64,
     objects: Vec<String>,
 }
 
-impl Lines {
+impl PendingAuditLines {
     /// Adds refused calls, which the leader has counted.
     pub(super) fn add_refused(&mut self, refusal: &Refusal, name: String) {
-        let shared = Shared {
+        let shared = AuditLineKey {
             log: AuditLog::Tasks,
             principal: refusal.principal,
             address: refusal.address,
@@ -51,16 +51,16 @@ impl Lines {
 }
 
 /// Notes an accepted command. Of the leader's own, only changes of access records count.
-pub(super) fn note<V: View>(ctx: &mut Ctx<'_, V>, item: &Item, reply: &Reply) {
+pub(super) fn record_command<V: View>(ctx: &mut Ctx<'_, V>, item: &Item, reply: &Reply) {
     if item.principal == Principal::Leader && !matches!(item.command, Command::Access(_)) {
         return;
     }
-    let Some(object) = object(&item.command, reply) else {
+    let Some(object) = describe_changed_object(&item.command, reply) else {
         return;
     };
     let call = item.command.call();
-    let shared = Shared {
-        log: AuditLog::of(call),
+    let shared = AuditLineKey {
+        log: AuditLog::for_call(call),
         principal: Some(item.principal),
         address: item.address,
         call,
@@ -74,7 +74,7 @@ pub(super) fn note<V: View>(ctx: &mut Ctx<'_, V>, item: &Item, reply: &Reply) {
 }
 
 /// Returns what a command has changed; `None` for reports of workers and for bookkeeping.
-fn object(command: &Command, reply: &Reply) -> Option<String> {
+fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
     Some(match (command, reply) {
         (_, Reply::Task { unchanged: true, .. }) => return None,
         (_, Reply::Task { id, .. }) => format!("task {id}"),
@@ -93,7 +93,7 @@ fn object(command: &Command, reply: &Reply) -> Option<String> {
         (Command::Shutdown { .. } | Command::Start, _) => "scheduler".to_owned(),
         (Command::ResetClock { .. }, _) => "clock".to_owned(),
         (Command::Upgrade { .. }, _) => "feature level".to_owned(),
-        (Command::Access(change), reply) => change.object(reply)?,
+        (Command::Access(change), reply) => change.describe_changed_object(reply)?,
         (command, _) => format!("task {}", command.task()?),
     })
 }
@@ -135,7 +135,7 @@ impl<V: View> Ctx<'_, V> {
     ///
     /// The first lines of a cluster have no time, because no majority has confirmed one yet. They are deleted together with the first line
     /// that has one.
-    pub(super) fn retain_audit(&mut self) -> Result<u64, Fault> {
+    pub(super) fn prune_audit_log(&mut self) -> Result<u64, Fault> {
         let mut count = 0;
         for log in AuditLog::ALL {
             let AuditHead { first, next, hash } = self.meta.audit[log as usize];

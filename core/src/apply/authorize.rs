@@ -3,7 +3,7 @@
 //! Nodes check calls before they propose them, to answer early. The binding decision is made here, at the command's place in the log: once
 //! a revocation is applied, no command under that token has an effect, whichever node has proposed or forwarded it.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use crate::access::{Access, Principal};
 use crate::call::Call;
 use crate::command::{AccessChange, Command, Item};
@@ -13,8 +13,8 @@ use crate::tables::View;
 use std::rc::Rc;
 
 /// Rejects a command that its caller may not ask for, and makes the caller the current one.
-pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<(), Stop> {
-    let access = ctx.access_of(item.principal)?;
+pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<(), HandlerError> {
+    let access = ctx.load_access(item.principal)?;
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
     if item.command.call() == Call::Connect {
@@ -25,51 +25,51 @@ pub(super) fn authorize<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<()
     if item.principal == Principal::Leader {
         return Ok(());
     }
-    access.check_call(call_of(item), None)?;
+    access.check_call(call_to_authorize(item), None)?;
     match &item.command {
         Command::SessionOpen {
             worker, labels, queues, ..
         } => {
-            access.allows_worker(worker, labels, queues)?;
+            access.check_worker(worker, labels, queues)?;
             if queues.contains(NODE_QUEUE) && !matches!(item.principal, Principal::Key { .. }) {
-                return Err(only_for_nodes("only the workers of nodes can serve it").into());
+                return Err(node_queue_error("only the workers of nodes can serve it").into());
             }
         }
         Command::Submit { spec, .. } | Command::Update { spec, .. } => {
             if matches!(item.command, Command::Submit { .. }) {
-                access.enters(&spec.namespace)?;
+                access.check_namespace(&spec.namespace)?;
             }
             let is_of_nodes = spec.action.queue.as_deref() == Some(NODE_QUEUE);
             if is_of_nodes && access.check_call(Call::Backup, None).is_err() {
-                return Err(only_for_nodes("only admins can submit tasks to it").into());
+                return Err(node_queue_error("only admins can submit tasks to it").into());
             }
         }
         Command::SetCalendar {
             namespace, calendar, ..
         } => {
-            access.enters(namespace)?;
+            access.check_namespace(namespace)?;
             if let Some(source) = &calendar.source {
                 access.check_calendar_source(source)?;
             }
         }
-        Command::DeleteCalendar { namespace, .. } => access.enters(namespace)?,
+        Command::DeleteCalendar { namespace, .. } => access.check_namespace(namespace)?,
         Command::Access(change) => match &**change {
             AccessChange::SetSecret { namespace, .. } | AccessChange::DeleteSecret { namespace, .. } => {
-                access.enters(namespace)?;
+                access.check_namespace(namespace)?;
             }
             _ => {}
         },
         // The context hides tasks and runs of other namespaces.
         _ => {}
     }
-    if access.check_call(Call::Backup, None).is_err() && changes_task_of_nodes(ctx, &item.command)? {
-        return Err(only_for_nodes("only admins can change or start its tasks and runs").into());
+    if access.check_call(Call::Backup, None).is_err() && changes_node_queue_task(ctx, &item.command)? {
+        return Err(node_queue_error("only admins can change or start its tasks and runs").into());
     }
     Ok(())
 }
 
 /// Whether a command changes or starts a stored task of [`NODE_QUEUE`], or one of its runs. The handler refuses what is missing or hidden.
-fn changes_task_of_nodes<V: View>(ctx: &Ctx<'_, V>, command: &Command) -> Result<bool, Stop> {
+fn changes_node_queue_task<V: View>(ctx: &Ctx<'_, V>, command: &Command) -> Result<bool, HandlerError> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {
         // A run keeps its queue when its task gets another one.
@@ -78,16 +78,16 @@ fn changes_task_of_nodes<V: View>(ctx: &Ctx<'_, V>, command: &Command) -> Result
             .and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?)),
         command => command
             .task()
-            .map_or(Ok(false), |task| ctx.resolve(task).and_then(of_task)),
+            .map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),
     };
     match found {
-        Err(Stop::Reject(_)) => Ok(false),
+        Err(HandlerError::Reject(_)) => Ok(false),
         found => found,
     }
 }
 
 /// Returns the call whose permission a command needs. Revoking the caller's own token is a logout, which needs no admin.
-fn call_of(item: &Item) -> Call {
+fn call_to_authorize(item: &Item) -> Call {
     match &item.command {
         Command::Access(change) => match **change {
             AccessChange::RevokeToken { id } if item.principal == Principal::Token(id) => Call::Logout,
@@ -97,7 +97,7 @@ fn call_of(item: &Item) -> Call {
     }
 }
 
-fn only_for_nodes(problem: &str) -> Reject {
+fn node_queue_error(problem: &str) -> Reject {
     Reject::Denied {
         problem: format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}"),
     }
@@ -105,11 +105,11 @@ fn only_for_nodes(problem: &str) -> Reject {
 
 impl<V: View> Ctx<'_, V> {
     /// Returns what a principal may do. It is read once per entry, and again after access records have changed.
-    pub(super) fn access_of(&mut self, principal: Principal) -> Result<Rc<Access>, Stop> {
+    pub(super) fn load_access(&mut self, principal: Principal) -> Result<Rc<Access>, HandlerError> {
         if let Some(known) = self.callers.get(&principal) {
             return Ok(known.clone());
         }
-        let access = Rc::new(Access::at(&*self.staged, principal, || Ok(self.now()))??);
+        let access = Rc::new(Access::read_at(&*self.staged, principal, || Ok(self.now()))??);
         self.callers.insert(principal, access.clone());
         Ok(access)
     }

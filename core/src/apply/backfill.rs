@@ -1,8 +1,8 @@
 //! `Backfill`: creates runs for past occurrences, which the leader computed from the given generation.
 
-use super::ctx::{Ctx, Stop, require_generation, wrong_task};
-use super::runs::{NewRun, Place};
-use super::spool::shut_down;
+use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
+use super::runs::{InitialRunState, NewRun};
+use super::spool::shutdown_error;
 use crate::command::{Item, Reply};
 use crate::error::Reject;
 use crate::ids::TaskRef;
@@ -19,15 +19,15 @@ pub(super) fn backfill<V: View>(
     generation: u64,
     times: &[Timestamp],
     at_once: bool,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.is_some() {
-        return Err(shut_down());
+        return Err(shutdown_error());
     }
-    let id = ctx.resolve(task)?;
+    let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     if matches!(old.state, TaskState::Terminated | TaskState::Spooled) || old.kind != ScheduleKind::Periodic {
         let expected = "only a recurring task that was not dequeued can be backfilled";
-        return Err(wrong_task(id, &old, expected).into());
+        return Err(wrong_task_state(id, &old, expected).into());
     }
     require_generation(id, &old, generation)?;
     let alive = old.live.len() + old.deferred.len();
@@ -42,10 +42,10 @@ pub(super) fn backfill<V: View>(
     let mut status = old.clone();
     let mut created = Vec::with_capacity(times.len());
     for at in times {
-        let place = if at_once || status.is_turn_free() {
-            Place::Ready
+        let place = if at_once || status.can_start_sequential_run() {
+            InitialRunState::Ready
         } else {
-            Place::Deferred
+            InitialRunState::Deferred
         };
         let new = NewRun {
             occurrence: RunOrigin::Backfill(item.request.clone()),
@@ -54,7 +54,7 @@ pub(super) fn backfill<V: View>(
         };
         created.push(ctx.create_run(id, &mut status, new, place)?);
     }
-    ctx.settle(&mut status, None);
+    ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(Reply::Runs(created))
 }

@@ -1,7 +1,7 @@
 //! `SetCalendar`, `DeleteCalendar` and `SourceRead`. They move no cursors: calendars are applied when an occurrence is due.
 
-use super::ctx::{Ctx, Stop};
-use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many};
+use super::ctx::{Ctx, HandlerError};
+use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Fault, Reject};
@@ -14,11 +14,11 @@ pub(super) fn set<V: View>(
     (namespace, name): (&str, &str),
     spec: &CalendarSpec,
     generation: Option<u64>,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     let old = ctx.calendar(namespace, name)?;
-    refuse_changed(name, old.as_ref(), generation)?;
+    require_calendar_generation(name, old.as_ref(), generation)?;
     if old.is_none() {
-        count(ctx, namespace, 1)?;
+        update_calendar_count(ctx, namespace, 1)?;
     }
     let calendar = Calendar {
         spec: spec.clone(),
@@ -43,29 +43,29 @@ pub(super) fn delete<V: View>(
     namespace: &str,
     name: &str,
     generation: Option<u64>,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     let Some(old) = ctx.calendar(namespace, name)? else {
         return Err(Reject::not_found(format!("calendar {name:?} in namespace {namespace:?}")).into());
     };
-    refuse_changed(name, Some(&old), generation)?;
-    refuse_used(ctx, namespace, name)?;
+    require_calendar_generation(name, Some(&old), generation)?;
+    require_unused(ctx, namespace, name)?;
     ctx.delete(&Key::Calendar(namespace, name));
     if old.spec.source.is_some() {
         ctx.delete(&Key::SourceStatus(namespace, name));
     }
-    count(ctx, namespace, -1)?;
+    update_calendar_count(ctx, namespace, -1)?;
     next_generation(ctx);
     Ok(Reply::Done)
 }
 
 /// Records an attempt to read the source of a calendar. The calendar stays as it is, and so does its generation.
-pub(super) fn source_read<V: View>(
+pub(super) fn record_source_read<V: View>(
     ctx: &mut Ctx<'_, V>,
     (namespace, name): (&str, &str),
     generation: u64,
     problem: Option<&str>,
-) -> Result<Reply, Stop> {
-    refuse_changed(name, ctx.calendar(namespace, name)?.as_ref(), Some(generation))?;
+) -> Result<Reply, HandlerError> {
+    require_calendar_generation(name, ctx.calendar(namespace, name)?.as_ref(), Some(generation))?;
     let key = Key::SourceStatus(namespace, name);
     let Some(status) = ctx.get::<SourceStatus>(&key, Kind::SourceStatus)? else {
         return Err(Reject::not_found(format!("the source of calendar {name:?} in namespace {namespace:?}")).into());
@@ -84,7 +84,7 @@ fn next_generation<V: View>(ctx: &mut Ctx<'_, V>) -> u64 {
     ctx.meta.calendar_generation
 }
 
-fn refuse_changed(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> Result<(), Reject> {
+fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> Result<(), Reject> {
     let actual = old.map_or(0, |old| old.generation);
     match expected {
         Some(expected) if expected != actual => Err(Reject::Changed {
@@ -96,7 +96,7 @@ fn refuse_changed(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> 
     }
 }
 
-fn refuse_used<V: View>(ctx: &Ctx<'_, V>, namespace: &str, name: &str) -> Result<(), Stop> {
+fn require_unused<V: View>(ctx: &Ctx<'_, V>, namespace: &str, name: &str) -> Result<(), HandlerError> {
     let (from, to) = Key::calendar_uses_range(namespace, name);
     let most = limits::CALENDAR_USERS_NAMED_MAX;
     let users = ctx.staged.scan(Table::Calendars, &from, &to, most + 1)?;
@@ -119,11 +119,11 @@ fn refuse_used<V: View>(ctx: &Ctx<'_, V>, namespace: &str, name: &str) -> Result
 }
 
 /// Adjusts the number of calendars.
-fn count<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change: i64) -> Result<(), Stop> {
+fn update_calendar_count<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change: i64) -> Result<(), HandlerError> {
     let key = Key::CalendarCount(namespace);
     let before: u64 = ctx.get(&key, Kind::CalendarCount)?.unwrap_or(0);
     if change > 0 && (before >= limits::CALENDARS_MAX || ctx.meta.calendars >= limits::CALENDARS_TOTAL_MAX) {
-        return Err(Reject::invalid("name", too_many(before >= limits::CALENDARS_MAX)).into());
+        return Err(Reject::invalid("name", too_many_calendars_message(before >= limits::CALENDARS_MAX)).into());
     }
     let after = before.saturating_add_signed(change);
     ctx.meta.calendars = ctx.meta.calendars.saturating_add_signed(change);
@@ -141,7 +141,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Rejects a task that names a missing calendar.
-    pub(super) fn require_calendars(&self, namespace: &str, bounds: &Bounds) -> Result<(), Stop> {
+    pub(super) fn require_calendars(&self, namespace: &str, bounds: &Bounds) -> Result<(), HandlerError> {
         for name in &bounds.calendars {
             if self.calendar(namespace, name)?.is_none() {
                 let problem = format!(

@@ -1,15 +1,15 @@
 //! `Cancel` and `CancelAll`: end runs that have not ended yet.
 
-use super::ctx::{Ctx, Stop, wrong_run};
+use super::ctx::{Ctx, HandlerError, wrong_run_state};
 use crate::command::Reply;
 use crate::ids::{RunId, TaskRef};
 use crate::run::RunState;
 use crate::tables::View;
 
-pub(super) fn cancel<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, Stop> {
+pub(super) fn cancel<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
     let run = ctx.run(id)?;
     if run.state.is_terminal() {
-        return Err(wrong_run(&run, "it has already ended").into());
+        return Err(wrong_run_state(&run, "it has already ended").into());
     }
     let old = ctx.status(id.task)?;
     let mut status = old.clone();
@@ -21,8 +21,8 @@ pub(super) fn cancel<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, 
     })
 }
 
-pub(super) fn cancel_all<V: View>(ctx: &mut Ctx<'_, V>, task: &TaskRef) -> Result<Reply, Stop> {
-    let id = ctx.resolve(task)?;
+pub(super) fn cancel_all<V: View>(ctx: &mut Ctx<'_, V>, task: &TaskRef) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     // Deferred runs come first: the end of a live one would start them.
     let numbers = old.deferred.iter().chain(&old.live).chain(&old.lost);

@@ -1,13 +1,13 @@
 //! `ResetClock`: sets the time of the state back after a wrong clock moved it far ahead.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use crate::command::Reply;
 use crate::error::Reject;
 use crate::minute::start_of_minute;
 use crate::tables::{ClockReset, Key, Table, View};
 use crate::time::Timestamp;
 
-pub(super) fn reset<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, to: Timestamp) -> Result<Reply, Stop> {
+pub(super) fn reset<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, to: Timestamp) -> Result<Reply, HandlerError> {
     let from = ctx.now();
     if to >= from {
         return Err(Reject::wrong_state(

@@ -1,8 +1,8 @@
 //! `Complete`, `Nack` and `NotStarted`: ends an attempt, if the worker that holds it reports its current token.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use super::runs::end_attempt;
-use super::session::reporter;
+use super::session::update_reporting_session;
 use crate::command::Reply;
 use crate::error::{Fault, Reject};
 use crate::ids::{AttemptToken, RunId, SessionId};
@@ -14,18 +14,22 @@ use crate::tables::View;
 use crate::task::{Overlap, TaskState, TaskStatus};
 
 /// A worker's report about an attempt.
-pub(super) struct Report {
+pub(super) struct AttemptReport {
     pub(super) run: RunId,
     pub(super) token: AttemptToken,
     pub(super) session: SessionId,
     pub(super) position: Option<JournalPosition>,
 }
 
-pub(super) fn complete<V: View>(ctx: &mut Ctx<'_, V>, report: &Report, result: &RunResult) -> Result<Reply, Stop> {
+pub(super) fn complete<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    report: &AttemptReport,
+    result: &RunResult,
+) -> Result<Reply, HandlerError> {
     // Many tasks may follow the run.
-    ctx.refuse_in_full_entry()?;
+    ctx.require_entry_capacity()?;
     let (id, token) = (report.run, report.token);
-    let session = reporter(ctx, report.session, report.position)?;
+    let session = update_reporting_session(ctx, report.session, report.position)?;
     let Some(old) = ctx.find_run(id)? else {
         // Retention has deleted the run, so there is no record to flag.
         ctx.meta.stale_reports += 1;
@@ -35,40 +39,42 @@ pub(super) fn complete<V: View>(ctx: &mut Ctx<'_, V>, report: &Report, result: &
     let old_status = ctx.status(id.task)?;
     let mut status = old_status.clone();
     if !is_current(&old, token) {
-        stale(ctx, &mut status, &old, token, &session, result)?;
+        record_stale_report(ctx, &mut status, &old, token, &session, result)?;
         ctx.set_status(id.task, Some(&old_status), Some(&status))?;
         return Ok(Reply::Completed { current: false });
     }
     let mut new = old.clone();
-    record(&mut new, result);
+    record_result(&mut new, result);
     match &result.verdict {
         Verdict::Success => {
             end_attempt(&mut new, token, AttemptEnd::Success);
             ctx.end_run(&mut status, &old, new, RunState::Finished, String::new())?;
         }
-        Verdict::Failure { reason } => failed(ctx, &mut status, &old, new, token, truncate_reason(reason))?,
+        Verdict::Failure { reason } => handle_failure(ctx, &mut status, &old, new, token, truncate_reason(reason))?,
         Verdict::Snooze { delay_ms, reason } => {
             snooze(ctx, &mut status, &old, new, token, (*delay_ms, truncate_reason(reason)))?;
         }
         Verdict::Cancelled | Verdict::Abandoned { .. } if old.stopping.is_some() => {
             end_attempt(&mut new, token, AttemptEnd::Cancelled);
-            stopped(ctx, &mut status, &old, &new)?;
+            end_if_stopping(ctx, &mut status, &old, &new)?;
         }
         // The cluster did not request this: the worker killed the attempt itself.
         Verdict::Cancelled => {
             let reason = "killed by its worker";
-            abandoned(ctx, &mut status, &old, new, token, reason, false)?;
+            handle_abandoned_attempt(ctx, &mut status, &old, new, token, reason, false)?;
         }
-        Verdict::Abandoned { reason, stopping } => abandoned(ctx, &mut status, &old, new, token, reason, *stopping)?,
-        Verdict::Lost { reason } => lose(ctx, &mut status, &old, new, token, reason)?,
-        Verdict::Unknown { reason } => give_up(ctx, &mut status, &old, new, token, reason)?,
+        Verdict::Abandoned { reason, stopping } => {
+            handle_abandoned_attempt(ctx, &mut status, &old, new, token, reason, *stopping)?
+        }
+        Verdict::Lost { reason } => handle_worker_loss(ctx, &mut status, &old, new, token, reason)?,
+        Verdict::Unknown { reason } => handle_unknown_outcome(ctx, &mut status, &old, new, token, reason)?,
     }
     ctx.set_status(id.task, Some(&old_status), Some(&status))?;
     Ok(Reply::Completed { current: true })
 }
 
 /// Adds the worker's report of the attempt to the run's record.
-fn record(run: &mut Run, result: &RunResult) {
+fn record_result(run: &mut Run, result: &RunResult) {
     if matches!(result.verdict, Verdict::Lost { .. } | Verdict::Unknown { .. }) {
         // A restarted worker knows nothing about the attempt.
         return;
@@ -92,22 +98,22 @@ fn is_current(run: &Run, token: AttemptToken) -> bool {
     }
 }
 
-fn attempt(run: &Run, token: AttemptToken) -> Option<&Attempt> {
+fn find_attempt(run: &Run, token: AttemptToken) -> Option<&Attempt> {
     run.attempts.iter().rev().find(|attempt| attempt.token == token)
 }
 
 /// Whether an attempt is at-most-once. The record always describes the current attempt.
 fn is_at_most_once(run: &Run, token: AttemptToken) -> bool {
-    attempt(run, token).is_some_and(|attempt| attempt.at_most_once)
+    find_attempt(run, token).is_some_and(|attempt| attempt.at_most_once)
 }
 
 /// Whether another worker can follow the action of an attempt.
 fn can_be_followed(run: &Run, token: AttemptToken) -> bool {
-    attempt(run, token).is_some_and(|attempt| attempt.can_be_followed)
+    find_attempt(run, token).is_some_and(|attempt| attempt.can_be_followed)
 }
 
 /// Notes that the action of the current try may exist, so that the next attempt does not start an at-most-once action again.
-fn leave_to_follower(run: &mut Run, token: AttemptToken) {
+fn mark_try_as_followed(run: &mut Run, token: AttemptToken) {
     if can_be_followed(run, token) && is_at_most_once(run, token) {
         run.followed_try = Some(run.tries);
     }
@@ -118,7 +124,7 @@ fn leave_to_follower(run: &mut Run, token: AttemptToken) {
 fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Result<(), Reject> {
     let forgotten = usize::try_from(run.attempts_count).unwrap_or(usize::MAX) > run.attempts.len();
     let older = run.attempts.first().is_none_or(|oldest| token < oldest.token);
-    let given = match attempt(run, token) {
+    let given = match find_attempt(run, token) {
         Some(attempt) => attempt.journal == session.journal,
         None => forgotten && older,
     };
@@ -133,7 +139,7 @@ fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Resul
 }
 
 /// Records a report with an outdated token once; repeated reports are only acknowledged. The caller writes `status`.
-fn stale<V: View>(
+fn record_stale_report<V: View>(
     ctx: &mut Ctx<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
@@ -142,7 +148,7 @@ fn stale<V: View>(
     result: &RunResult,
 ) -> Result<(), Fault> {
     // Two workers that follow the same action are no overlap.
-    if is_recorded(old, token) || can_be_followed(old, token) {
+    if is_result_recorded(old, token) || can_be_followed(old, token) {
         return Ok(());
     }
     ctx.meta.stale_reports += 1;
@@ -156,13 +162,13 @@ fn stale<V: View>(
         worker: session.worker.clone(),
         verdict: result.verdict.as_str().to_owned(),
     };
-    ctx.ledger(old.id.task, status, fact);
+    ctx.append_ledger_line(old.id.task, status, fact);
     Ok(())
 }
 
 /// Whether the record of the run contains the reported end of an attempt.
-pub(super) fn is_recorded(run: &Run, token: AttemptToken) -> bool {
-    attempt(run, token).is_some_and(|attempt| {
+pub(super) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
+    find_attempt(run, token).is_some_and(|attempt| {
         !matches!(
             attempt.ended,
             None | Some(AttemptEnd::WorkerLost | AttemptEnd::Refused | AttemptEnd::Resolved)
@@ -171,13 +177,18 @@ pub(super) fn is_recorded(run: &Run, token: AttemptToken) -> bool {
 }
 
 /// Ends a run if it was asked to stop, and returns whether it was.
-fn stopped<V: View>(ctx: &mut Ctx<'_, V>, status: &mut TaskStatus, old: &Run, new: &Run) -> Result<bool, Fault> {
+fn end_if_stopping<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    status: &mut TaskStatus,
+    old: &Run,
+    new: &Run,
+) -> Result<bool, Fault> {
     let Some(end) = old.stopping else { return Ok(false) };
     ctx.end_run(status, old, new.clone(), end, old.reason.clone())?;
     Ok(true)
 }
 
-fn failed<V: View>(
+fn handle_failure<V: View>(
     ctx: &mut Ctx<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
@@ -186,7 +197,7 @@ fn failed<V: View>(
     reason: &str,
 ) -> Result<(), Fault> {
     end_attempt(&mut new, token, AttemptEnd::Failure);
-    if stopped(ctx, status, old, &new)? {
+    if end_if_stopping(ctx, status, old, &new)? {
         return Ok(());
     }
     let done = new.tries.saturating_sub(new.tries_before.unwrap_or(0));
@@ -208,7 +219,7 @@ fn snooze<V: View>(
     (delay_ms, reason): (u64, &str),
 ) -> Result<(), Fault> {
     end_attempt(&mut new, token, AttemptEnd::Snoozed);
-    leave_to_follower(&mut new, token);
+    mark_try_as_followed(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
     new.snoozes = new.snoozes.saturating_add(1);
     let delay = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
@@ -247,7 +258,7 @@ fn requeue<V: View>(
     delay_ms: u64,
     reason: String,
 ) -> Result<(), Fault> {
-    if stopped(ctx, status, old, &new)? {
+    if end_if_stopping(ctx, status, old, &new)? {
         return Ok(());
     }
     if status.state == TaskState::Terminated {
@@ -264,20 +275,20 @@ fn requeue<V: View>(
         (0, RunState::Lost { .. }) if others && status.policy.overlap != Overlap::Allow => RunState::Deferred,
         // The run still uses the group capacity it got when it became ready.
         (0, state) if state.uses_capacity() && status.pause.is_none() => RunState::Ready,
-        (0, _) => ctx.due_state(status, &new)?,
+        (0, _) => ctx.state_for_due_run(status, &new)?,
         _ => RunState::Delayed { until },
     };
     new.reason = reason;
     ctx.set_run(new.id, Some(old), Some(&new))?;
     if matches!(old.state, RunState::Lost { .. }) {
-        restore_lost(status, &new);
-        ctx.settle(status, None);
+        restore_lost_run(status, &new);
+        ctx.update_task_state(status, None);
     }
     Ok(())
 }
 
 /// Updates the task's lists after a lost run has returned. The caller writes `status`.
-pub(super) fn restore_lost(status: &mut TaskStatus, run: &Run) {
+pub(super) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
     let number = run.id.number;
     status.lost.retain(|lost| *lost != number);
     let list = if run.state == RunState::Deferred {
@@ -286,12 +297,12 @@ pub(super) fn restore_lost(status: &mut TaskStatus, run: &Run) {
         &mut status.live
     };
     if !list.contains(&number) {
-        super::retry::insert(list, number);
+        super::retry::insert_sorted(list, number);
     }
 }
 
 /// Handles an attempt that its worker ended by itself. No process is left, and the task itself has no outcome.
-fn abandoned<V: View>(
+fn handle_abandoned_attempt<V: View>(
     ctx: &mut Ctx<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
@@ -302,19 +313,19 @@ fn abandoned<V: View>(
 ) -> Result<(), Fault> {
     if is_at_most_once(old, token) && !can_be_followed(old, token) {
         // It has started and must not start again.
-        return failed(ctx, status, old, new, token, reason);
+        return handle_failure(ctx, status, old, new, token, reason);
     }
     if !stopping {
-        return lose(ctx, status, old, new, token, reason);
+        return handle_worker_loss(ctx, status, old, new, token, reason);
     }
     end_attempt(&mut new, token, AttemptEnd::WorkerStopped);
-    leave_to_follower(&mut new, token);
+    mark_try_as_followed(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
     requeue(ctx, status, old, new, 0, reason.to_owned())
 }
 
 /// Handles an attempt whose worker is lost. If another worker can follow its action, that goes on, and the run has lost nothing.
-pub(super) fn lose<V: View>(
+pub(super) fn handle_worker_loss<V: View>(
     ctx: &mut Ctx<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
@@ -323,10 +334,10 @@ pub(super) fn lose<V: View>(
     reason: &str,
 ) -> Result<(), Fault> {
     if !can_be_followed(old, token) || !matches!(old.state, RunState::Running { .. }) {
-        return give_up(ctx, status, old, new, token, reason);
+        return handle_unknown_outcome(ctx, status, old, new, token, reason);
     }
     end_attempt(&mut new, token, AttemptEnd::WorkerLost);
-    leave_to_follower(&mut new, token);
+    mark_try_as_followed(&mut new, token);
     new.tries = new.tries.saturating_sub(1);
     requeue(
         ctx,
@@ -339,7 +350,7 @@ pub(super) fn lose<V: View>(
 }
 
 /// Handles an attempt whose outcome is unknown. Losses are counted and limited apart from tries.
-fn give_up<V: View>(
+fn handle_unknown_outcome<V: View>(
     ctx: &mut Ctx<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
@@ -363,9 +374,9 @@ fn give_up<V: View>(
         return requeue(ctx, status, old, new, 0, reason.to_owned());
     }
     if is_at_most_once(old, token) {
-        return outcome_unknown(ctx, status, old, new, token, reason);
+        return mark_run_lost(ctx, status, old, new, token, reason);
     }
-    if attempt(old, token).is_some_and(|attempt| attempt.is_prefetched) {
+    if find_attempt(old, token).is_some_and(|attempt| attempt.is_prefetched) {
         return requeue(
             ctx,
             status,
@@ -376,16 +387,20 @@ fn give_up<V: View>(
         );
     }
     new.losses += 1;
-    if new.losses >= limits::LOSSES_MAX && old.stopping.is_none() {
+    if new.losses >= limits::WORKER_LOSSES_MAX && old.stopping.is_none() {
         return ctx.end_run(status, old, new, RunState::Failed, "worker_lost".to_owned());
     }
-    let reason = format!("worker lost ({} of {}): {reason}", new.losses, limits::LOSSES_MAX);
+    let reason = format!(
+        "worker lost ({} of {}): {reason}",
+        new.losses,
+        limits::WORKER_LOSSES_MAX
+    );
     requeue(ctx, status, old, new, 0, reason)
 }
 
 /// Marks a run as lost: an at-most-once attempt has started, and its outcome is unknown. A one-shot task counts as failed until the outcome
 /// is reported.
-fn outcome_unknown<V: View>(
+fn mark_run_lost<V: View>(
     ctx: &mut Ctx<'_, V>,
     status: &mut TaskStatus,
     old: &Run,
@@ -396,11 +411,11 @@ fn outcome_unknown<V: View>(
     new.state = RunState::Lost { token };
     new.reason = format!("{reason}; the start was granted, the outcome is unknown");
     ctx.set_run(new.id, Some(old), Some(&new))?;
-    super::retry::insert(&mut status.lost, new.id.number);
+    super::retry::insert_sorted(&mut status.lost, new.id.number);
     // So that a later success is notified as a recovery.
     status.recent.failing_since.get_or_insert(ctx.now());
     ctx.notify_of_run(status, &new, false);
-    status.leave_place(new.id.number);
+    status.remove_live_run(new.id.number);
     ctx.release_deferred(status, new.id.task)?;
     if status.lost.len() > limits::LOST_RUNS_MAX {
         let oldest = RunId {
@@ -412,22 +427,22 @@ fn outcome_unknown<V: View>(
             ctx.end_run(status, &run, run.clone(), RunState::Failed, reason)?;
         }
     }
-    ctx.settle(status, Some(new.state));
+    ctx.update_task_state(status, Some(new.state));
     Ok(())
 }
 
 /// Requeues a run that its worker did not and will not start. This uses up no try. With `reconcile` it also applies to lost runs. The
 /// worker's journal must not have lost the record of the start.
-pub(super) fn not_started<V: View>(
+pub(super) fn requeue_unstarted_run<V: View>(
     ctx: &mut Ctx<'_, V>,
-    report: &Report,
+    report: &AttemptReport,
     reason: &str,
     reconcile: bool,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     // A run that was cancelled ends here, and many tasks may follow it.
-    ctx.refuse_in_full_entry()?;
+    ctx.require_entry_capacity()?;
     let (id, token) = (report.run, report.token);
-    let session = reporter(ctx, report.session, report.position)?;
+    let session = update_reporting_session(ctx, report.session, report.position)?;
     let Some(old) = ctx.find_run(id)? else {
         return Ok(Reply::Completed { current: false });
     };
@@ -436,7 +451,7 @@ pub(super) fn not_started<V: View>(
     if !is_current(&old, token) || (lost && !reconcile) {
         return Ok(Reply::Completed { current: false });
     }
-    let granted_at = attempt(&old, token).map_or(0, |attempt| attempt.journal_length);
+    let granted_at = find_attempt(&old, token).map_or(0, |attempt| attempt.journal_length);
     if session.position.map_or(0, |position| position.length) < granted_at {
         return Err(Reject::OtherJournal {
             worker: session.worker,

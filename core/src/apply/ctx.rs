@@ -1,6 +1,6 @@
 //! The context of a handler: reads and writes records, counters and effects. `index.rs` maintains the indexes of tasks and runs.
 
-use super::audit::Lines;
+use super::audit::PendingAuditLines;
 use crate::access::{Access, Principal};
 use crate::codec::{Kind, encode};
 use crate::command::Effect;
@@ -29,20 +29,20 @@ pub struct Position {
 }
 
 /// Why a handler stopped: a replicated reply, or a fault of this node.
-pub(super) enum Stop {
+pub(super) enum HandlerError {
     Reject(Reject),
     Fault(Fault),
 }
 
-impl From<Reject> for Stop {
+impl From<Reject> for HandlerError {
     fn from(reject: Reject) -> Self {
-        Stop::Reject(reject)
+        HandlerError::Reject(reject)
     }
 }
 
-impl From<Fault> for Stop {
+impl From<Fault> for HandlerError {
     fn from(fault: Fault) -> Self {
-        Stop::Fault(fault)
+        HandlerError::Fault(fault)
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Ctx<'a, V> {
     /// Task that the command before the current one has created.
     pub(super) submitted: Option<TaskId>,
     /// Lines for the audit log.
-    pub(super) lines: Lines,
+    pub(super) lines: PendingAuditLines,
 }
 
 /// State that [`Ctx::rollback`] restores, besides the staged changes.
@@ -98,12 +98,12 @@ impl<'a, V: View> Ctx<'a, V> {
             effects: Vec::new(),
             changes_before: 0,
             time_unconfirmed: now == Timestamp::MIN,
-            caller: Rc::new(Access::of_leader()),
+            caller: Rc::new(Access::for_leader()),
             by: String::new(),
             trace: None,
             callers: BTreeMap::new(),
             submitted: None,
-            lines: Lines::default(),
+            lines: PendingAuditLines::default(),
         };
         ctx.close_minute()?;
         Ok(ctx)
@@ -131,19 +131,19 @@ impl<'a, V: View> Ctx<'a, V> {
     /// Writes the audit log and the counters, once per entry.
     pub(super) fn finish(mut self) {
         self.write_audit();
-        let written = self.staged.written();
+        let written = self.staged.changes_hash();
         if self.meta != self.stored || written != 0 {
-            self.meta.follow(self.at.index, written);
+            self.meta.update_history_hash(self.at.index, written);
             let key = Key::Meta;
             self.staged
                 .put(key.table(), key.encode(), encode(Kind::Meta, &self.meta));
         }
-        self.staged.mark();
+        self.staged.savepoint();
     }
 
-    pub(super) fn mark(&mut self) -> Savepoint {
-        self.staged.mark();
-        self.changes_before = self.staged.changes();
+    pub(super) fn savepoint(&mut self) -> Savepoint {
+        self.staged.savepoint();
+        self.changes_before = self.staged.change_count();
         Savepoint {
             meta: self.meta.clone(),
             next_position: self.next_position,
@@ -160,12 +160,12 @@ impl<'a, V: View> Ctx<'a, V> {
     /// Whether the current command has changed so much that it leaves its other items to a later entry. It has done at least one by then,
     /// so each entry makes progress.
     pub(super) fn is_round_full(&self) -> bool {
-        self.staged.changes() - self.changes_before >= limits::ROUND_CHANGES_MAX
+        self.staged.change_count() - self.changes_before >= limits::ROUND_CHANGES_MAX
     }
 
     /// Refuses the current command for now if those before it in the entry have changed very many records.
-    pub(super) fn refuse_in_full_entry(&self) -> Result<(), Reject> {
-        if self.staged.changes() < limits::ENTRY_CHANGES_MAX {
+    pub(super) fn require_entry_capacity(&self) -> Result<(), Reject> {
+        if self.staged.change_count() < limits::ENTRY_CHANGES_MAX {
             return Ok(());
         }
         let what = "the commands before this one change too many records at once";
@@ -178,7 +178,7 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 
     /// Whether new operations are spooled: the scheduler is shut down, or earlier operations are still in the spool.
-    pub(super) fn spooling(&self) -> bool {
+    pub(super) fn is_spooling(&self) -> bool {
         self.meta.shutdown.is_some() || self.meta.spool_len() > 0
     }
 
@@ -197,7 +197,7 @@ impl<'a, V: View> Ctx<'a, V> {
         token
     }
 
-    pub(super) fn effect(&mut self, effect: Effect) {
+    pub(super) fn emit_effect(&mut self, effect: Effect) {
         // Several runs of one command may wake the same duty.
         if self.effects.last() != Some(&effect) {
             self.effects.push(effect);
@@ -225,19 +225,19 @@ impl<'a, V: View> Ctx<'a, V> {
         self.staged.delete(key.table(), key.encode());
     }
 
-    pub(super) fn resolve(&self, task: &TaskRef) -> Result<TaskId, Stop> {
+    pub(super) fn resolve_task_ref(&self, task: &TaskRef) -> Result<TaskId, HandlerError> {
         match task {
             TaskRef::Id(id) => Ok(*id),
             TaskRef::Name { namespace, name } => {
-                self.caller.enters(namespace)?;
+                self.caller.check_namespace(namespace)?;
                 self.get(&Key::Name(namespace, name), Kind::NameEntry)?
                     .ok_or_else(|| Reject::unknown_task(task).into())
             }
         }
     }
 
-    pub(super) fn task(&self, id: TaskId) -> Result<Task, Stop> {
-        self.get(&Key::Task(id), Kind::Task)?.ok_or_else(|| no_task(id))
+    pub(super) fn task(&self, id: TaskId) -> Result<Task, HandlerError> {
+        self.get(&Key::Task(id), Kind::Task)?.ok_or_else(|| task_not_found(id))
     }
 
     pub(super) fn find_status(&self, id: TaskId) -> Result<Option<TaskStatus>, Fault> {
@@ -245,10 +245,10 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 
     /// Returns a task's status. A task to which the caller has no access looks like one that does not exist.
-    pub(super) fn status(&self, id: TaskId) -> Result<TaskStatus, Stop> {
+    pub(super) fn status(&self, id: TaskId) -> Result<TaskStatus, HandlerError> {
         let status = self.find_status(id)?;
         let visible = status.filter(|status| self.caller.can_access_namespace(&status.namespace));
-        visible.ok_or_else(|| no_task(id))
+        visible.ok_or_else(|| task_not_found(id))
     }
 
     pub(super) fn find_run(&self, id: RunId) -> Result<Option<Run>, Fault> {
@@ -256,7 +256,7 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 
     /// Returns a run. A run to which the caller has no access looks like one that does not exist.
-    pub(super) fn run(&self, id: RunId) -> Result<Run, Stop> {
+    pub(super) fn run(&self, id: RunId) -> Result<Run, HandlerError> {
         let visible = self
             .find_run(id)?
             .filter(|run| self.caller.can_access_namespace(&run.namespace));
@@ -264,17 +264,17 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 
     /// Appends a ledger line to a task and deletes the oldest one beyond the limit.
-    pub(super) fn ledger(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerFact) {
+    pub(super) fn append_ledger_line(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerFact) {
         match &fact {
             LedgerFact::Missed { count, .. } => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
                 self.meta.minute.missed = self.meta.minute.missed.saturating_add(*count);
-                status.recent.without_run(OccurrenceOutcome::Missed, *count);
+                status.recent.record_without_run(OccurrenceOutcome::Missed, *count);
             }
             LedgerFact::Skipped { .. } => {
                 self.meta.skipped += 1;
                 self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(1);
-                status.recent.without_run(OccurrenceOutcome::Skipped, 1);
+                status.recent.record_without_run(OccurrenceOutcome::Skipped, 1);
             }
             // `record_closed` counts closed occurrences, because only it knows how many are new.
             LedgerFact::DrainFailed { .. }
@@ -285,8 +285,8 @@ impl<'a, V: View> Ctx<'a, V> {
         let missed = matches!(fact, LedgerFact::Missed { .. } | LedgerFact::Skipped { .. });
         if missed {
             let line = status.ledger_lines;
-            self.effect(Effect::OccurrencesMissed { task, line });
-            self.notify_of_line(task, status, &fact);
+            self.emit_effect(Effect::OccurrencesMissed { task, line });
+            self.notify_of_missed_occurrences(task, status, &fact);
         }
         let line = LedgerLine { at: self.now(), fact };
         self.put(&Key::Ledger(task, status.ledger_lines), Kind::LedgerLine, &line);
@@ -297,17 +297,17 @@ impl<'a, V: View> Ctx<'a, V> {
     }
 }
 
-fn no_task(id: TaskId) -> Stop {
+fn task_not_found(id: TaskId) -> HandlerError {
     Reject::not_found(format!("task {id}")).into()
 }
 
 /// Returns the refusal of a command that the state of a task does not allow.
-pub(super) fn wrong_task(id: TaskId, status: &TaskStatus, expected: &str) -> Reject {
+pub(super) fn wrong_task_state(id: TaskId, status: &TaskStatus, expected: &str) -> Reject {
     Reject::wrong_state(format!("task {id}"), status.state.as_str(), expected)
 }
 
 /// Returns the refusal of a command that the state of a run does not allow.
-pub(super) fn wrong_run(run: &Run, expected: &str) -> Reject {
+pub(super) fn wrong_run_state(run: &Run, expected: &str) -> Reject {
     Reject::wrong_state(format!("run {}", run.id), run.state.as_str(), expected)
 }
 

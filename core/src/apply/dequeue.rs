@@ -1,7 +1,7 @@
 //! `Dequeue`: removes a task from the schedule and frees its name. Its history is kept according to its retention rules.
 
-use super::ctx::{Ctx, Stop, wrong_task};
-use super::submit::reply;
+use super::ctx::{Ctx, HandlerError, wrong_task_state};
+use super::submit::task_reply;
 use crate::command::{Reply, SpoolAction};
 use crate::error::Reject;
 use crate::ids::{TaskId, TaskRef};
@@ -14,18 +14,18 @@ pub(super) fn dequeue<V: View>(
     principal: &str,
     task: &TaskRef,
     kill: bool,
-) -> Result<Reply, Stop> {
-    let id = ctx.resolve(task)?;
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
     let status = ctx.status(id)?;
     refuse_terminated(id, &status)?;
-    if ctx.spooling() {
+    if ctx.is_spooling() {
         ctx.spool(principal, SpoolAction::Dequeue { task: id, kill });
-        return Ok(reply(id, ctx.task(id)?.spec.name, &status));
+        return Ok(task_reply(id, ctx.task(id)?.spec.name, &status));
     }
     dequeue_now(ctx, id, kill)
 }
 
-pub(super) fn dequeue_now<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, kill: bool) -> Result<Reply, Stop> {
+pub(super) fn dequeue_now<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, kill: bool) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
     refuse_terminated(id, &old)?;
     let task = ctx.task(id)?;
@@ -61,12 +61,12 @@ pub(super) fn dequeue_now<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, kill: bool)
         ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
     }
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(reply(id, task.spec.name, &status))
+    Ok(task_reply(id, task.spec.name, &status))
 }
 
 fn refuse_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Reject> {
     if status.state == TaskState::Terminated {
-        return Err(wrong_task(id, status, "it was already dequeued"));
+        return Err(wrong_task_state(id, status, "it was already dequeued"));
     }
     Ok(())
 }

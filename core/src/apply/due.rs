@@ -1,6 +1,6 @@
 //! `Due`: makes delayed runs ready, and stops runs that have not finished in time.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use crate::command::Reply;
 use crate::ids::RunId;
 use crate::limits;
@@ -30,7 +30,7 @@ fn deadline(run: &Run) -> Option<Timestamp> {
     Some(run.scheduled_at.plus_millis(within))
 }
 
-pub(super) fn due<V: View>(ctx: &mut Ctx<'_, V>, runs: &[RunId]) -> Result<Reply, Stop> {
+pub(super) fn process_due_runs<V: View>(ctx: &mut Ctx<'_, V>, runs: &[RunId]) -> Result<Reply, HandlerError> {
     let (mut count, mut more) = (0, false);
     for id in runs.iter().take(limits::ROUND_ITEMS_MAX) {
         if ctx.is_round_full() {
@@ -52,7 +52,7 @@ pub(super) fn due<V: View>(ctx: &mut Ctx<'_, V>, runs: &[RunId]) -> Result<Reply
             && (until <= ctx.now() || old.is_delayed_before_clock_reset(ctx.now()))
         {
             let mut new = old.clone();
-            new.state = ctx.due_state(&ctx.status(id.task)?, &old)?;
+            new.state = ctx.state_for_due_run(&ctx.status(id.task)?, &old)?;
             ctx.set_run(*id, Some(&old), Some(&new))?;
             count += 1;
         }

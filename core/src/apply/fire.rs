@@ -1,8 +1,8 @@
 //! `Fire`: turns due occurrences into runs or ledger lines and advances the cursor, in one step.
 
-use super::ctx::{Ctx, Stop};
-use super::runs::{NewRun, Place};
-use super::spool::shut_down;
+use super::ctx::{Ctx, HandlerError};
+use super::runs::{InitialRunState, NewRun};
+use super::spool::shutdown_error;
 use crate::command::{FireItem, Reply};
 use crate::ids::RunId;
 use crate::limits;
@@ -11,9 +11,13 @@ use crate::tables::{Burst, Meta, View};
 use crate::task::{NextRun, Overlap, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-pub(super) fn fire<V: View>(ctx: &mut Ctx<'_, V>, leader_since: Timestamp, items: &[FireItem]) -> Result<Reply, Stop> {
+pub(super) fn fire<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    leader_since: Timestamp,
+    items: &[FireItem],
+) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.is_some() {
-        return Err(shut_down());
+        return Err(shutdown_error());
     }
     let (mut runs, mut refused, mut closed) = (Vec::new(), 0, 0u64);
     let missed_before = ctx.meta.missed;
@@ -23,12 +27,12 @@ pub(super) fn fire<V: View>(ctx: &mut Ctx<'_, V>, leader_since: Timestamp, items
             continue;
         }
         match ctx.status(item.task) {
-            Ok(old) if acceptable(item, &old, &ctx.meta) => {
+            Ok(old) if is_valid_fire_item(item, &old, &ctx.meta) => {
                 fire_task(ctx, leader_since, item, &old, &mut runs)?;
                 closed = closed.saturating_add(item.closed.as_ref().map_or(0, |closed| closed.count));
             }
             // The task has changed since the plan, or the command is repeated. The ticker plans again.
-            Ok(_) | Err(Stop::Reject(_)) => refused += 1,
+            Ok(_) | Err(HandlerError::Reject(_)) => refused += 1,
             Err(fault) => return Err(fault),
         }
     }
@@ -40,7 +44,7 @@ pub(super) fn fire<V: View>(ctx: &mut Ctx<'_, V>, leader_since: Timestamp, items
     })
 }
 
-pub(super) fn burst<V: View>(ctx: &mut Ctx<'_, V>, has_more: bool) -> Reply {
+pub(super) fn update_burst<V: View>(ctx: &mut Ctx<'_, V>, has_more: bool) -> Reply {
     let last = ctx.now();
     let since = ctx.meta.burst_start_or_now(last);
     ctx.meta.burst = has_more.then_some(Burst { since, last });
@@ -48,7 +52,7 @@ pub(super) fn burst<V: View>(ctx: &mut Ctx<'_, V>, has_more: bool) -> Reply {
 }
 
 /// Whether the item still matches the task: same generation, cursor and calendars, no future occurrence, and an advancing cursor.
-fn acceptable(item: &FireItem, status: &TaskStatus, meta: &Meta) -> bool {
+fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &Meta) -> bool {
     let now = meta.now;
     let calendars_fit = status.bounds.calendars.is_empty() || item.calendars == meta.calendar_generation;
     let fits = calendars_fit
@@ -89,7 +93,7 @@ fn fire_task<V: View>(
     item: &FireItem,
     old: &TaskStatus,
     created: &mut Vec<RunId>,
-) -> Result<(), Stop> {
+) -> Result<(), HandlerError> {
     let id = item.task;
     let mut status = old.clone();
     status.next = item.next;
@@ -114,7 +118,7 @@ fn fire_task<V: View>(
         } else {
             RunOrigin::Scheduled
         };
-        let place = match place(&status, &occurrence, busy_before && !outage) {
+        let place = match apply_overlap_policy(&status, &occurrence, busy_before && !outage) {
             Ok(place) => place,
             Err(reason) => {
                 ctx.record_skipped(id, &mut status, *at, reason);
@@ -122,9 +126,13 @@ fn fire_task<V: View>(
             }
         };
         if status.policy.overlap == Overlap::Replace && !status.live.is_empty() {
-            ctx.stop_all(id, &mut status, "replaced by a later run")?;
+            ctx.stop_all_runs(id, &mut status, "replaced by a later run")?;
         }
-        let place = if status.live.is_empty() { Place::Ready } else { place };
+        let place = if status.live.is_empty() {
+            InitialRunState::Ready
+        } else {
+            place
+        };
         let new = NewRun {
             occurrence,
             scheduled_at: *at,
@@ -136,7 +144,7 @@ fn fire_task<V: View>(
         status.to_follow = left;
         status.next = NextRun::At(ctx.now());
     }
-    ctx.settle(&mut status, None);
+    ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(old), Some(&status))?;
     Ok(())
 }
@@ -145,21 +153,27 @@ fn fire_task<V: View>(
 ///
 /// Only a run from before this step may cause skips (`may_drop`). Catch-up runs of one step, and occurrences that came due without a
 /// leader, wait for each other instead. Catch-up runs wait regardless of the policy.
-fn place(status: &TaskStatus, occurrence: &RunOrigin, may_drop: bool) -> Result<Place, String> {
+fn apply_overlap_policy(
+    status: &TaskStatus,
+    occurrence: &RunOrigin,
+    may_drop: bool,
+) -> Result<InitialRunState, String> {
     let alive = status.live.len() + status.deferred.len();
     if alive >= limits::LIVE_RUNS_MAX {
         return Err(format!("the task has {alive} unfinished runs, which is the maximum"));
     }
     let Some(oldest) = status.live.first() else {
-        return Ok(Place::Ready);
+        return Ok(InitialRunState::Ready);
     };
     match status.policy.overlap {
-        Overlap::Allow if occurrence.takes_turns() && !status.is_turn_free() => Ok(Place::Deferred),
-        Overlap::Allow => Ok(Place::Ready),
+        Overlap::Allow if occurrence.is_sequential() && !status.can_start_sequential_run() => {
+            Ok(InitialRunState::Deferred)
+        }
+        Overlap::Allow => Ok(InitialRunState::Ready),
         Overlap::Skip if may_drop => Err(format!("run {oldest} has not ended, and the overlap policy is skip")),
         Overlap::QueueOne if may_drop && !status.deferred.is_empty() => {
             Err("one run is already waiting, and the overlap policy is queue-one".to_owned())
         }
-        Overlap::Skip | Overlap::QueueOne | Overlap::QueueAll | Overlap::Replace => Ok(Place::Deferred),
+        Overlap::Skip | Overlap::QueueOne | Overlap::QueueAll | Overlap::Replace => Ok(InitialRunState::Deferred),
     }
 }

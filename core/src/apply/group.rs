@@ -12,7 +12,7 @@ use crate::task::TaskStatus;
 
 impl<V: View> Ctx<'_, V> {
     /// Returns the new state of a run that is due and that no other run of its task holds up.
-    pub(super) fn due_state(&self, status: &TaskStatus, run: &Run) -> Result<RunState, Fault> {
+    pub(super) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, Fault> {
         if status.pause.is_some() {
             return Ok(RunState::Paused);
         }
@@ -65,8 +65,8 @@ impl<V: View> Ctx<'_, V> {
 
     /// Makes blocked runs ready, in order, while the group has capacity.
     fn unblock_runs(&mut self, namespace: &str, group: &str) -> Result<(), Fault> {
-        let (from, to) = Key::blocked_of(namespace, group);
-        for _ in 0..limits::ADMIT_MAX {
+        let (from, to) = Key::blocked_runs_range(namespace, group);
+        for _ in 0..limits::UNBLOCKED_RUNS_MAX {
             let Some((key, _)) = self.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
                 break;
             };

@@ -1,7 +1,7 @@
 //! `DeleteHistory`: deletes ended runs and ledger lines, in bounded steps. Also allowed while the scheduler is shut down, because it only
 //! affects the past.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -15,8 +15,8 @@ pub(super) fn delete<V: View>(
     task: &TaskRef,
     numbers: &[u64],
     lines_before: Option<Timestamp>,
-) -> Result<Reply, Stop> {
-    let id = ctx.resolve(task)?;
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     let mut status = old.clone();
     let mut runs = 0;
@@ -24,7 +24,7 @@ pub(super) fn delete<V: View>(
         let run = ctx.find_run(RunId::new(id, *number))?;
         // The run may have been retried since the caller read it.
         if let Some(run) = run.filter(|run| run.state.is_terminal()) {
-            ctx.forget_run(&mut status, &run)?;
+            ctx.delete_run(&mut status, &run)?;
             runs += 1;
         }
     }
@@ -37,7 +37,7 @@ pub(super) fn delete<V: View>(
 }
 
 /// Reads all ledger lines of the task, whose number is limited.
-fn delete_lines<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, before: Timestamp) -> Result<u64, Stop> {
+fn delete_lines<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, before: Timestamp) -> Result<u64, HandlerError> {
     let (from, to) = Key::ledger_range(id, 0);
     let most = usize::try_from(limits::LEDGER_LINES_MAX).unwrap_or(usize::MAX);
     let mut count = 0;

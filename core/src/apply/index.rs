@@ -2,7 +2,7 @@
 
 use super::ctx::Ctx;
 use super::due::due_at;
-use crate::calendar::used_by;
+use crate::calendar::calendars_in_use;
 use crate::codec::Kind;
 use crate::command::Effect;
 use crate::error::Fault;
@@ -13,7 +13,7 @@ use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Returns the index entry of a task: in the waiting queue by due time, or among the ended tasks by end time.
-pub(crate) fn index_of_task(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
+pub(crate) fn task_index_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
     match status.state {
         TaskState::Spooled => None,
         state if state.is_ended() => Some(Key::EndedTask(status.ended_at?, id)),
@@ -30,12 +30,12 @@ pub(crate) fn index_of_task(id: TaskId, status: &TaskStatus) -> Option<Key<'stat
 }
 
 /// Returns the entry of a task in the index of expiries.
-pub(crate) fn expiry_of_task(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
+pub(crate) fn task_expiry_key(id: TaskId, status: &TaskStatus) -> Option<Key<'static>> {
     Some(Key::Expiry(status.next_expiry()?, id))
 }
 
 /// Returns the times by which a task is sorted in the lists of [`TaskList::ALL`]; `None` for those that it is not in.
-pub(crate) fn times_in_lists(status: &TaskStatus) -> [Option<Timestamp>; TaskList::ALL.len()] {
+pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; TaskList::ALL.len()] {
     let ended_as = |state| status.ended_at.filter(|_| status.state == state);
     let paused_since = status.pause.as_ref().map(|pause| pause.since);
     TaskList::ALL.map(|list| match list {
@@ -52,11 +52,11 @@ pub(crate) fn times_in_lists(status: &TaskStatus) -> [Option<Timestamp>; TaskLis
 
 /// Returns the index entries of a run. One that has not ended is in the list of unfinished runs, in the list of its state, and in the waiting
 /// queue if `Due` concerns it.
-pub(crate) fn index_of_run(run: &Run) -> [Option<Key<'_>>; 3] {
+pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 3] {
     let (policy, at) = (&run.policy, run.scheduled_at);
     let list = match run.state {
         RunState::Ready => Some(Key::Ready(ReadyPosition {
-            class: run.class(),
+            class: run.requirements_class(),
             priority: policy.priority,
             due: at,
             run: run.id,
@@ -70,7 +70,7 @@ pub(crate) fn index_of_run(run: &Run) -> [Option<Key<'_>>; 3] {
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
         RunState::Finished | RunState::Failed | RunState::Terminated => {
-            let outcome = outcome_of(run.state);
+            let outcome = run_outcome(run.state);
             return [
                 run.ended_at.map(|ended| Key::Ended(outcome, at, run.id, ended)),
                 Some(Key::EndedOfTask(run.id.task, outcome, run.id.number)),
@@ -86,7 +86,7 @@ pub(crate) fn index_of_run(run: &Run) -> [Option<Key<'_>>; 3] {
 }
 
 /// Returns the index for an ended run.
-pub(crate) fn outcome_of(state: RunState) -> RunOutcome {
+pub(crate) fn run_outcome(state: RunState) -> RunOutcome {
     if state == RunState::Finished {
         RunOutcome::Finished
     } else {
@@ -104,17 +104,17 @@ impl<V: View> Ctx<'_, V> {
         old: Option<&TaskStatus>,
         new: Option<&TaskStatus>,
     ) -> Result<(), Fault> {
-        let before = old.and_then(|status| index_of_task(id, status));
-        let after = new.and_then(|status| index_of_task(id, status));
+        let before = old.and_then(|status| task_index_key(id, status));
+        let after = new.and_then(|status| task_index_key(id, status));
         self.move_key(&before, &after);
         // The ticker has passed this entry if the change is its own, like the end of a pause at a run time.
         if let Some(Key::Waiting(priority, at, _)) = after
             && before == after
             && at <= self.now()
         {
-            self.effect(Effect::Due { priority, at });
+            self.emit_effect(Effect::Due { priority, at });
         }
-        let expiry = |status: Option<&TaskStatus>| expiry_of_task(id, status?);
+        let expiry = |status: Option<&TaskStatus>| task_expiry_key(id, status?);
         self.move_key(&expiry(old), &expiry(new));
         let over = new.filter(|status| status.has_final_outcome() && status.dependents > 0);
         match (new, over) {
@@ -129,14 +129,14 @@ impl<V: View> Ctx<'_, V> {
         }
         self.update_calendar_uses(id, old, new);
         self.update_lists(id, old, new);
-        self.count_task(old, new)?;
+        self.update_task_count(old, new)?;
         let waits = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::Waiting(..))));
         self.meta.waiting = self.meta.waiting + waits(&after) - waits(&before);
         let is_over = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::EndedTask(..))));
         self.meta.ended_tasks = self.meta.ended_tasks + is_over(&after) - is_over(&before);
         self.meta.tasks = self.meta.tasks + u64::from(new.is_some()) - u64::from(old.is_some());
         if old.map(|s| (s.state, s.next)) != new.map(|s| (s.state, s.next)) {
-            self.effect(Effect::TaskChanged { task: id });
+            self.emit_effect(Effect::TaskChanged { task: id });
         }
         Ok(())
     }
@@ -157,15 +157,15 @@ impl<V: View> Ctx<'_, V> {
     fn put_index_key(&mut self, key: &Key<'_>) {
         self.put_key(key);
         match *key {
-            Key::Waiting(priority, at, _) => self.effect(Effect::Due { priority, at }),
-            Key::Ready(place) => self.effect(Effect::RunReady(place)),
+            Key::Waiting(priority, at, _) => self.emit_effect(Effect::Due { priority, at }),
+            Key::Ready(place) => self.emit_effect(Effect::RunReady(place)),
             _ => {}
         }
     }
 
     /// Updates the lists of tasks, of the task's namespace and of all.
     fn update_lists(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
-        let times = |status: Option<&TaskStatus>| status.map(times_in_lists).unwrap_or_default();
+        let times = |status: Option<&TaskStatus>| status.map(task_list_sort_times).unwrap_or_default();
         let (before, after) = (times(old), times(new));
         let Some(status) = new.or(old).filter(|_| before != after) else {
             return;
@@ -193,7 +193,7 @@ impl<V: View> Ctx<'_, V> {
 
     /// Updates the lists of calendar users.
     fn update_calendar_uses(&mut self, id: TaskId, old: Option<&TaskStatus>, new: Option<&TaskStatus>) {
-        let used = |status: Option<&'_ TaskStatus>| status.map(used_by).unwrap_or_default().to_vec();
+        let used = |status: Option<&'_ TaskStatus>| status.map(calendars_in_use).unwrap_or_default().to_vec();
         let (before, after) = (used(old), used(new));
         if before == after {
             return;
@@ -212,8 +212,8 @@ impl<V: View> Ctx<'_, V> {
 
     /// Writes or deletes (`None`) a run and updates its index entries. Group capacity that it frees goes to the next blocked run.
     pub(super) fn set_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) -> Result<(), Fault> {
-        let before = old.map(index_of_run).unwrap_or_default();
-        let after = new.map(index_of_run).unwrap_or_default();
+        let before = old.map(run_index_keys).unwrap_or_default();
+        let after = new.map(run_index_keys).unwrap_or_default();
         for key in before
             .iter()
             .flatten()
@@ -230,7 +230,7 @@ impl<V: View> Ctx<'_, V> {
         }
         let holder = |run: Option<&Run>| run?.state.holder();
         if let Some((token, session)) = holder(old).filter(|_| holder(old) != holder(new)) {
-            self.effect(Effect::AttemptEnded {
+            self.emit_effect(Effect::AttemptEnded {
                 run: id,
                 token,
                 session,
@@ -241,18 +241,18 @@ impl<V: View> Ctx<'_, V> {
             None => self.delete(&Key::Run(id)),
         }
         if let Some(run) = old {
-            *self.counter(run.state) -= 1;
+            *self.run_counter_mut(run.state) -= 1;
         }
         if let Some(run) = new {
-            *self.counter(run.state) += 1;
+            *self.run_counter_mut(run.state) += 1;
         }
         if old.map(|run| run.state) != new.map(|run| run.state) {
-            self.effect(Effect::RunChanged { run: id });
+            self.emit_effect(Effect::RunChanged { run: id });
         }
         self.update_group(old, new)
     }
 
-    fn counter(&mut self, state: RunState) -> &mut u64 {
+    fn run_counter_mut(&mut self, state: RunState) -> &mut u64 {
         match state {
             RunState::Ready => &mut self.meta.ready,
             RunState::Delayed { .. } | RunState::Deferred | RunState::Blocked | RunState::Paused => {

@@ -46,9 +46,9 @@ use crate::session::JournalPosition;
 use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
 pub use ctx::Position;
-use ctx::{Ctx, Stop};
+use ctx::{Ctx, HandlerError};
 
-pub(crate) use index::{expiry_of_task, index_of_run, index_of_task, times_in_lists};
+pub(crate) use index::{run_index_keys, task_expiry_key, task_index_key, task_list_sort_times};
 
 /// Applies an entry: stages its changes and returns one outcome per item, in order.
 ///
@@ -93,30 +93,30 @@ impl MemTables {
 }
 
 fn apply_item<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Outcome, Fault> {
-    let mark = ctx.mark();
-    match authorize::authorize(ctx, item).and_then(|()| requests::once(ctx, item, carry_out)) {
+    let mark = ctx.savepoint();
+    match authorize::authorize(ctx, item).and_then(|()| requests::apply_once(ctx, item, execute)) {
         Ok(reply) => Ok(Outcome {
             reply: Ok(reply),
             effects: ctx.take_effects(),
         }),
-        Err(Stop::Reject(reject)) => {
+        Err(HandlerError::Reject(reject)) => {
             ctx.rollback(mark);
             Ok(Outcome {
                 reply: Err(reject),
                 effects: Vec::new(),
             })
         }
-        Err(Stop::Fault(fault)) => Err(fault),
+        Err(HandlerError::Fault(fault)) => Err(fault),
     }
 }
 
-fn carry_out<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
+fn execute<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, HandlerError> {
     let reply = dispatch(ctx, item)?;
-    audit::note(ctx, item, &reply);
+    audit::record_command(ctx, item, &reply);
     Ok(reply)
 }
 
-fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
+fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, HandlerError> {
     let by = ctx.by.clone();
     match &item.command {
         Command::Submit { spec, policy, first } => submit::submit(ctx, &by, (spec, policy), *first),
@@ -143,8 +143,8 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
         Command::Start => switch::start(ctx),
         Command::Drain { items } => spool::release(ctx, items),
         Command::Fire { leader_since, items } => fire::fire(ctx, *leader_since, items),
-        Command::Burst { has_more } => Ok(fire::burst(ctx, *has_more)),
-        Command::Due { runs } => due::due(ctx, runs),
+        Command::Burst { has_more } => Ok(fire::update_burst(ctx, *has_more)),
+        Command::Due { runs } => due::process_due_runs(ctx, runs),
         Command::Assign { items } => assign::assign(ctx, items),
         Command::AssignSubmitted { session } => assign::assign_submitted(ctx, *session),
         Command::Grant {
@@ -159,20 +159,20 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
             session,
             position,
             result,
-        } => complete::complete(ctx, &report(*run, *token, *session, *position), result),
+        } => complete::complete(ctx, &attempt_report(*run, *token, *session, *position), result),
         Command::Nack {
             run,
             token,
             session,
             reason,
-        } => complete::not_started(ctx, &report(*run, *token, *session, None), reason, false),
+        } => complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, None), reason, false),
         Command::NotStarted {
             run,
             token,
             session,
             position,
             reason,
-        } => complete::not_started(ctx, &report(*run, *token, *session, *position), reason, true),
+        } => complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, *position), reason, true),
         Command::Resolve { run, resolution } => resolve::resolve(ctx, &by, *run, *resolution),
         Command::ResetClock { to } => clock::reset(ctx, &by, *to),
         Command::SetZoneData { version } => {
@@ -239,7 +239,7 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
             expired,
             oldest,
             requests_until,
-        } => retain::retain(ctx, expired, oldest, *requests_until),
+        } => retain::apply_retention(ctx, expired, oldest, *requests_until),
         Command::SetCalendar {
             namespace,
             name,
@@ -251,25 +251,32 @@ fn dispatch<V: View>(ctx: &mut Ctx<'_, V>, item: &Item) -> Result<Reply, Stop> {
             name,
             generation,
         } => calendar::delete(ctx, namespace, name, *generation),
-        Command::SearchedAgain { task, generation, next } => search::searched_again(ctx, *task, *generation, *next),
-        Command::Access(change) => access::change(ctx, change),
+        Command::SearchedAgain { task, generation, next } => {
+            search::store_search_result(ctx, *task, *generation, *next)
+        }
+        Command::Access(change) => access::apply_change(ctx, change),
         // The entry itself has closed the minute before.
         Command::Beat => Ok(Reply::Done),
-        Command::NoticesDone { numbers } => notice::done(ctx, numbers),
-        Command::Alarms { raised, over } => notice::alarms(ctx, raised, over),
+        Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
+        Command::Alarms { raised, over } => notice::update_alarms(ctx, raised, over),
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
-        Command::Restored { message } => upgrade::restored(ctx, message),
+        Command::Restored { message } => upgrade::mark_restored(ctx, message),
         Command::SourceRead {
             namespace,
             name,
             generation,
             problem,
-        } => calendar::source_read(ctx, (namespace, name), *generation, problem.as_deref()),
+        } => calendar::record_source_read(ctx, (namespace, name), *generation, problem.as_deref()),
     }
 }
 
-fn report(run: RunId, token: AttemptToken, session: SessionId, position: Option<JournalPosition>) -> complete::Report {
-    complete::Report {
+fn attempt_report(
+    run: RunId,
+    token: AttemptToken,
+    session: SessionId,
+    position: Option<JournalPosition>,
+) -> complete::AttemptReport {
+    complete::AttemptReport {
         run,
         token,
         session,

@@ -1,7 +1,7 @@
 //! `Move`: changes the start of a task; the leader computed the new schedule from the given generation.
 
-use super::ctx::{Ctx, Stop, require_generation, wrong_task};
-use super::submit::{queue, reply};
+use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
+use super::submit::{queue_task, task_reply};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Fault, Reject};
@@ -16,8 +16,8 @@ pub(super) fn move_task<V: View>(
     generation: u64,
     schedule: &Schedule,
     next: NextRun,
-) -> Result<Reply, Stop> {
-    let id = ctx.resolve(task)?;
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     refuse_ended(id, &old)?;
     require_generation(id, &old, generation)?;
@@ -30,7 +30,7 @@ pub(super) fn move_task<V: View>(
     status.generation += 1;
     reschedule(ctx, id, &mut status, schedule, Default::default(), next)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(reply(id, task.spec.name, &status))
+    Ok(task_reply(id, task.spec.name, &status))
 }
 
 /// Gives a task another schedule, with the parents and the ending that it waits for. A task in the spool stays there. The caller writes
@@ -56,8 +56,8 @@ pub(super) fn reschedule<V: View>(
         status.next = next;
         return Ok(());
     }
-    queue(ctx, id, status, schedule, next)?;
-    ctx.settle(status, None);
+    queue_task(ctx, id, status, schedule, next)?;
+    ctx.update_task_state(status, None);
     Ok(())
 }
 
@@ -65,7 +65,7 @@ fn refuse_ended(id: TaskId, status: &TaskStatus) -> Result<(), Reject> {
     let one_shot_started = status.kind == ScheduleKind::OneShot && status.state == TaskState::Running;
     if status.state.is_ended() || one_shot_started {
         let expected = "only a task that has not started or will run again can be moved; enqueue a new one";
-        return Err(wrong_task(id, status, expected));
+        return Err(wrong_task_state(id, status, expected));
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Notifications: each is stored with the change that causes it. Alarms.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::{Effect, Reply};
 use crate::config::Config;
@@ -37,7 +37,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Notifies the receivers of occurrences without a run, which the next ledger line records.
-    pub(super) fn notify_of_line(&mut self, task: TaskId, status: &TaskStatus, fact: &LedgerFact) {
+    pub(super) fn notify_of_missed_occurrences(&mut self, task: TaskId, status: &TaskStatus, fact: &LedgerFact) {
         let (first, last, count, reason) = match fact {
             LedgerFact::Missed {
                 first,
@@ -80,12 +80,12 @@ impl<V: View> Ctx<'_, V> {
             self.delete(&Key::Notice(self.meta.notice_head));
             self.meta.notice_head += 1;
         }
-        self.effect(Effect::WakeNotifier);
+        self.emit_effect(Effect::WakeNotifier);
     }
 }
 
 /// Deletes notifications, and moves the head behind those that are gone.
-pub(super) fn done<V: View>(ctx: &mut Ctx<'_, V>, numbers: &[u64]) -> Result<Reply, Stop> {
+pub(super) fn delete_notices<V: View>(ctx: &mut Ctx<'_, V>, numbers: &[u64]) -> Result<Reply, HandlerError> {
     let mut count = 0;
     for number in numbers.iter().take(limits::ROUND_ITEMS_MAX) {
         let key = Key::Notice(*number);
@@ -105,7 +105,11 @@ pub(super) fn done<V: View>(ctx: &mut Ctx<'_, V>, numbers: &[u64]) -> Result<Rep
 }
 
 /// Raises and ends alarms.
-pub(super) fn alarms<V: View>(ctx: &mut Ctx<'_, V>, raised: &[Alarm], over: &[String]) -> Result<Reply, Stop> {
+pub(super) fn update_alarms<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    raised: &[Alarm],
+    over: &[String],
+) -> Result<Reply, HandlerError> {
     let receivers = Config::read(&*ctx.staged)?.alarm_receivers().to_vec();
     let mut count = 0;
     for alarm in raised.iter().take(limits::ROUND_ITEMS_MAX) {
@@ -124,7 +128,7 @@ pub(super) fn alarms<V: View>(ctx: &mut Ctx<'_, V>, raised: &[Alarm], over: &[St
         if known.is_none() {
             ctx.meta.alarms += 1;
             count += 1;
-            tell(ctx, &receivers, &alarm, false);
+            notify_alarm_receivers(ctx, &receivers, &alarm, false);
         }
     }
     for name in over.iter().take(limits::ROUND_ITEMS_MAX) {
@@ -135,12 +139,12 @@ pub(super) fn alarms<V: View>(ctx: &mut Ctx<'_, V>, raised: &[Alarm], over: &[St
         ctx.delete(&key);
         ctx.meta.alarms -= 1;
         count += 1;
-        tell(ctx, &receivers, &alarm, true);
+        notify_alarm_receivers(ctx, &receivers, &alarm, true);
     }
     Ok(Reply::Count { count, more: false })
 }
 
-fn tell<V: View>(ctx: &mut Ctx<'_, V>, receivers: &[NotifyTarget], alarm: &Alarm, over: bool) {
+fn notify_alarm_receivers<V: View>(ctx: &mut Ctx<'_, V>, receivers: &[NotifyTarget], alarm: &Alarm, over: bool) {
     for to in receivers {
         let alarm = alarm.clone();
         ctx.notify(to, "", Event::Alarm { alarm, over });

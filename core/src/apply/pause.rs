@@ -1,7 +1,7 @@
 //! `Pause` and `Resume`: a paused task keeps its records, but is not fired, and none of its runs gets an attempt.
 
-use super::ctx::{Ctx, Stop, require_generation, wrong_task};
-use super::submit::{queue, reply};
+use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
+use super::submit::{queue_task, task_reply};
 use crate::command::{MissedRange, Reply};
 use crate::error::Reject;
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -16,11 +16,11 @@ pub(super) fn pause<V: View>(
     task: &TaskRef,
     until: Option<Timestamp>,
     note: &str,
-) -> Result<Reply, Stop> {
-    let id = ctx.resolve(task)?;
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     if old.state.is_ended() {
-        return Err(wrong_task(id, &old, "only a task that can still run can be paused").into());
+        return Err(wrong_task_state(id, &old, "only a task that can still run can be paused").into());
     }
     let now = ctx.now();
     if let Some(until) = until.filter(|until| *until <= now) {
@@ -35,9 +35,9 @@ pub(super) fn pause<V: View>(
         since,
     });
     status.generation += 1;
-    hold_or_release(ctx, id, &status)?;
+    pause_or_resume_runs(ctx, id, &status)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(reply(id, ctx.task(id)?.spec.name, &status))
+    Ok(task_reply(id, ctx.task(id)?.spec.name, &status))
 }
 
 pub(super) fn resume<V: View>(
@@ -46,11 +46,11 @@ pub(super) fn resume<V: View>(
     generation: u64,
     next: NextRun,
     paused: Option<&MissedRange>,
-) -> Result<Reply, Stop> {
-    let id = ctx.resolve(task)?;
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     if old.pause.is_none() {
-        return Err(wrong_task(id, &old, "it is not paused").into());
+        return Err(wrong_task_state(id, &old, "it is not paused").into());
     }
     require_generation(id, &old, generation)?;
     let task = ctx.task(id)?;
@@ -65,17 +65,17 @@ pub(super) fn resume<V: View>(
             // It keeps waiting for its parents, paused or not.
         } else if status.last_scheduled.is_none() || status.kind != ScheduleKind::OneShot {
             // A task for `now` that was paused before it ran still has its occurrence.
-            queue(ctx, id, &mut status, &task.spec.schedule, next)?;
+            queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
         }
-        ctx.settle(&mut status, None);
+        ctx.update_task_state(&mut status, None);
     }
-    hold_or_release(ctx, id, &status)?;
+    pause_or_resume_runs(ctx, id, &status)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(reply(id, task.spec.name, &status))
+    Ok(task_reply(id, task.spec.name, &status))
 }
 
 /// Gives the due runs of a task the state that fits its pause. [`crate::limits::LIVE_RUNS_MAX`] limits their number.
-fn hold_or_release<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &TaskStatus) -> Result<(), Stop> {
+fn pause_or_resume_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &TaskStatus) -> Result<(), HandlerError> {
     for number in &status.live {
         let old = ctx.run(RunId::new(task, *number))?;
         let changes = match old.state {
@@ -85,7 +85,7 @@ fn hold_or_release<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &TaskSta
         };
         if changes {
             let mut new = old.clone();
-            new.state = ctx.due_state(status, &old)?;
+            new.state = ctx.state_for_due_run(status, &old)?;
             ctx.set_run(old.id, Some(&old), Some(&new))?;
         }
     }

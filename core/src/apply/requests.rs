@@ -1,6 +1,6 @@
 //! Exactly-once requests: a repeated request gets the stored reply.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::{Item, Reply, StoredReply};
 use crate::config::Config;
@@ -10,10 +10,14 @@ use crate::limits;
 use crate::schedule::format_duration;
 use crate::tables::{Key, View};
 
-type Handler<'a, V> = fn(&mut Ctx<'a, V>, &Item) -> Result<Reply, Stop>;
+type Handler<'a, V> = fn(&mut Ctx<'a, V>, &Item) -> Result<Reply, HandlerError>;
 
 /// Applies a command unless its request has a stored reply. Rejects are not stored.
-pub(super) fn once<'a, V: View>(ctx: &mut Ctx<'a, V>, item: &Item, handler: Handler<'a, V>) -> Result<Reply, Stop> {
+pub(super) fn apply_once<'a, V: View>(
+    ctx: &mut Ctx<'a, V>,
+    item: &Item,
+    handler: Handler<'a, V>,
+) -> Result<Reply, HandlerError> {
     let Some(request) = &item.request else {
         return handler(ctx, item);
     };
@@ -42,18 +46,18 @@ pub(super) fn once<'a, V: View>(ctx: &mut Ctx<'a, V>, item: &Item, handler: Hand
     if let Some(known) = ctx.get::<StoredReply>(&stored, Kind::Reply)? {
         return Ok(known.into_matching_reply(call, content)?);
     }
-    ctx.refuse_in_full_entry()?;
+    ctx.require_entry_capacity()?;
     match request {
-        RequestKey::Client { .. } if ctx.meta.requests >= limits::REQUESTS_MAX => {
+        RequestKey::Client { .. } if ctx.meta.requests >= limits::STORED_REPLIES_MAX => {
             let what = format!(
                 "{} replies to recent requests are stored, which is the maximum",
-                limits::REQUESTS_MAX
+                limits::STORED_REPLIES_MAX
             );
             return Err(Reject::overloaded(what, 5000).into());
         }
         RequestKey::Client { .. } => ctx.meta.requests += 1,
         RequestKey::Caller { namespace, key } => {
-            let charged = charge(ctx, namespace)?;
+            let charged = charge_key_quota(ctx, namespace)?;
             let expiry = Key::CallerKeyExpiry(now.plus_millis(limits::CALLER_KEY_TTL_MS), namespace, key, owner);
             ctx.put(&expiry, Kind::RequestExpiry, &charged);
         }
@@ -65,14 +69,14 @@ pub(super) fn once<'a, V: View>(ctx: &mut Ctx<'a, V>, item: &Item, handler: Hand
 }
 
 /// Counts a caller's key for its namespace, and returns that. A caller without access to it uses up its own first namespace instead.
-fn charge<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str) -> Result<String, Stop> {
+fn charge_key_quota<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str) -> Result<String, HandlerError> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own
         .filter(|_| !ctx.caller.can_access_namespace(namespace))
         .map_or(namespace, String::as_str)
         .to_owned();
     let most = Config::read(&*ctx.staged)?.request_keys_max();
-    if count_keys(ctx, &charged, 1)? > most {
+    if update_key_count(ctx, &charged, 1)? > most {
         let what = format!(
             "namespace {charged:?} has used {most} request keys within {}, which is the maximum (setting request_keys_max)",
             format_duration(limits::CALLER_KEY_TTL_MS.unsigned_abs())
@@ -83,7 +87,7 @@ fn charge<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str) -> Result<String, Stop
 }
 
 /// Changes the number of a namespace's request keys, and returns it.
-pub(super) fn count_keys<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change: i64) -> Result<u64, Fault> {
+pub(super) fn update_key_count<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, change: i64) -> Result<u64, Fault> {
     let key = Key::KeyCount(namespace);
     let count = ctx
         .get(&key, Kind::KeyCount)?

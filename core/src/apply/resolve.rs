@@ -1,8 +1,8 @@
 //! `Resolve`: sets the outcome of a lost run, or of one whose worker is silent.
 
-use super::complete::restore_lost;
-use super::ctx::{Ctx, Stop, wrong_run, wrong_task};
-use super::runs::{Place, end_attempt};
+use super::complete::restore_lost_run;
+use super::ctx::{Ctx, HandlerError, wrong_run_state, wrong_task_state};
+use super::runs::{InitialRunState, end_attempt};
 use super::session::is_silent;
 use crate::command::{Reply, Resolution};
 use crate::ids::RunId;
@@ -15,13 +15,13 @@ pub(super) fn resolve<V: View>(
     principal: &str,
     id: RunId,
     resolution: Resolution,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     let old = ctx.run(id)?;
     let token = match old.state {
         RunState::Lost { token } => token,
         RunState::Running { token, session } if is_silent(ctx, session)? => token,
         _ => {
-            return Err(wrong_run(
+            return Err(wrong_run_state(
                 &old,
                 "only a run that is LOST, or whose worker is silent, can be resolved",
             )
@@ -39,13 +39,13 @@ pub(super) fn resolve<V: View>(
         resolution: resolution.as_str().to_owned(),
         principal: principal.to_owned(),
     };
-    ctx.ledger(id.task, &mut status, fact);
+    ctx.append_ledger_line(id.task, &mut status, fact);
     match resolution {
         Resolution::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,
         Resolution::Finished => ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?,
         Resolution::Retry => {
             if status.state == TaskState::Terminated {
-                return Err(wrong_task(id.task, &status, "runs of a dequeued task cannot be retried").into());
+                return Err(wrong_task_state(id.task, &status, "runs of a dequeued task cannot be retried").into());
             }
             new.reason = reason;
             new.stopping = None;
@@ -54,14 +54,14 @@ pub(super) fn resolve<V: View>(
                 // It keeps its place.
                 status.pause.as_ref().map_or(RunState::Ready, |_| RunState::Paused)
             } else {
-                match ctx.place_manual_run(id.task, &status)? {
-                    Place::Ready => ctx.due_state(&status, &new)?,
-                    Place::Deferred => RunState::Deferred,
+                match ctx.manual_run_state(id.task, &status)? {
+                    InitialRunState::Ready => ctx.state_for_due_run(&status, &new)?,
+                    InitialRunState::Deferred => RunState::Deferred,
                 }
             };
-            restore_lost(&mut status, &new);
+            restore_lost_run(&mut status, &new);
             ctx.set_run(id, Some(&old), Some(&new))?;
-            ctx.settle(&mut status, None);
+            ctx.update_task_state(&mut status, None);
         }
     }
     ctx.set_status(id.task, Some(&old_status), Some(&status))?;

@@ -1,7 +1,7 @@
 //! `Retain`: applies the retention rules, in bounded steps.
 
-use super::ctx::{Ctx, Stop};
-use super::requests::count_keys;
+use super::ctx::{Ctx, HandlerError};
+use super::requests::update_key_count;
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::config::Config;
@@ -10,19 +10,19 @@ use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::run::RunState;
 use crate::tables::{Key, Table, View, decode_record};
-use crate::task::{Oldest, RunOutcome, TaskStatus};
+use crate::task::{RetentionCursor, RunOutcome, TaskStatus};
 use crate::time::Timestamp;
 
 /// Ended runs per read of their index. Usually one has expired.
-const PAGE: usize = 8;
+const RUNS_PER_PAGE: usize = 8;
 const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
-pub(super) fn retain<V: View>(
+pub(super) fn apply_retention<V: View>(
     ctx: &mut Ctx<'_, V>,
     expired: &[TaskId],
     oldest: &[TaskId],
     requests_until: Timestamp,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     let mut count = 0;
     let ended_max = Config::read(&*ctx.staged)?.ended_tasks_max();
     for (position, id) in expired.iter().chain(oldest).enumerate().take(limits::ROUND_ITEMS_MAX) {
@@ -30,11 +30,11 @@ pub(super) fn retain<V: View>(
             break;
         }
         let too_many = position >= expired.len() && ctx.meta.ended_tasks > ended_max;
-        count += u64::from(retain_task(ctx, *id, too_many)?);
+        count += u64::from(prune_task(ctx, *id, too_many)?);
     }
     let is_cut = ctx.is_round_full();
-    count += ctx.retain_tokens()? + ctx.retain_audit()?;
-    let (dropped, more) = retain_requests(ctx, requests_until.min(ctx.now()))?;
+    count += ctx.prune_expired_tokens()? + ctx.prune_audit_log()?;
+    let (dropped, more) = prune_stored_replies(ctx, requests_until.min(ctx.now()))?;
     Ok(Reply::Count {
         count: count + dropped,
         more: more || is_cut,
@@ -42,7 +42,7 @@ pub(super) fn retain<V: View>(
 }
 
 /// Deletes what has expired of a task. Returns whether anything has changed.
-fn retain_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, too_many: bool) -> Result<bool, Stop> {
+fn prune_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, too_many: bool) -> Result<bool, HandlerError> {
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
@@ -72,23 +72,26 @@ fn expire_runs<V: View>(
 ) -> Result<(), Fault> {
     let age_ms = status.policy.retention.age_ms_max(outcome == RunOutcome::Finished);
     let until = ctx.now().plus_millis(-age_ms);
-    let Some(oldest) = status.oldest_of(outcome).filter(|oldest| oldest.ended_at <= until) else {
+    let Some(oldest) = status
+        .retention_cursor_mut(outcome)
+        .filter(|oldest| oldest.ended_at <= until)
+    else {
         return Ok(());
     };
     let (mut left, mut next, mut has_deleted) = (None, oldest.number, false);
-    for _ in 0..limits::LIVE_RUNS_MAX / PAGE {
-        let numbers = ctx.ended_numbers(id, outcome, next, PAGE)?;
-        let mut is_done = numbers.len() < PAGE;
+    for _ in 0..limits::LIVE_RUNS_MAX / RUNS_PER_PAGE {
+        let numbers = ctx.ended_run_numbers(id, outcome, next, RUNS_PER_PAGE)?;
+        let mut is_done = numbers.len() < RUNS_PER_PAGE;
         for number in numbers {
             let run = ctx.ended_run(RunId::new(id, number))?;
             let ended_at = run.ended_at.unwrap_or(until);
             next = number + 1;
             if ended_at <= until {
-                ctx.forget_run(status, &run)?;
+                ctx.delete_run(status, &run)?;
                 has_deleted = true;
                 continue;
             }
-            let bounds = Oldest { number, ended_at }.and(left);
+            let bounds = RetentionCursor { number, ended_at }.merge(left);
             left = Some(bounds);
             // Runs that ended in the future are from before the clock was set back, and say nothing about later ones.
             if run.scheduled_at >= bounds.ended_at && bounds.ended_at <= ctx.now() {
@@ -97,18 +100,18 @@ fn expire_runs<V: View>(
             }
         }
         if is_done {
-            *status.oldest_of(outcome) = left;
+            *status.retention_cursor_mut(outcome) = left;
             return Ok(());
         }
     }
     // The next step goes on. If a whole step has found only runs that stay, those behind them wait until one of these expires.
-    let rest = has_deleted.then_some(Oldest { number: next, ..oldest });
-    *status.oldest_of(outcome) = rest.map(|rest| rest.and(left)).or(left);
+    let rest = has_deleted.then_some(RetentionCursor { number: next, ..oldest });
+    *status.retention_cursor_mut(outcome) = rest.map(|rest| rest.merge(left)).or(left);
     Ok(())
 }
 
 /// Deletes an ended task and everything that belongs to it. One with many runs takes several steps.
-fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus) -> Result<(), Stop> {
+fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
     let mut status = old.clone();
     for number in &old.lost {
         if ctx.is_round_full() {
@@ -121,14 +124,14 @@ fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus
         }
     }
     for outcome in OUTCOMES {
-        let Some(oldest) = *status.oldest_of(outcome) else {
+        let Some(oldest) = *status.retention_cursor_mut(outcome) else {
             continue;
         };
-        for number in ctx.ended_numbers(id, outcome, oldest.number, limits::ROUND_ITEMS_MAX)? {
+        for number in ctx.ended_run_numbers(id, outcome, oldest.number, limits::ROUND_ITEMS_MAX)? {
             if ctx.is_round_full() {
                 break;
             }
-            ctx.forget_run(&mut status, &ctx.ended_run(RunId::new(id, number))?)?;
+            ctx.delete_run(&mut status, &ctx.ended_run(RunId::new(id, number))?)?;
         }
     }
     if status.finished_kept > 0 || status.failed_kept > 0 || !status.lost.is_empty() {
@@ -143,11 +146,11 @@ fn delete_ended_task<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskStatus
 }
 
 /// Deletes expired replies: counts them, then deletes them as one range.
-fn retain_requests<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u64, bool), Fault> {
-    const STEP: usize = 8 * limits::ROUND_ITEMS_MAX;
+fn prune_stored_replies<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u64, bool), Fault> {
+    const REPLIES_PER_STEP: usize = 8 * limits::ROUND_ITEMS_MAX;
     let (from, to) = Key::client_requests_range_until(until);
-    let expired = ctx.staged.scan(Table::Requests, &from, &to, STEP)?;
-    let mut more = expired.len() == STEP;
+    let expired = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;
+    let mut more = expired.len() == REPLIES_PER_STEP;
     let mut dropped = expired.len() as u64;
     if let Some((last, _)) = expired.last() {
         let mut to = last.clone();
@@ -160,8 +163,8 @@ fn retain_requests<V: View>(ctx: &mut Ctx<'_, V>, until: Timestamp) -> Result<(u
     more |= expired.len() == limits::ROUND_ITEMS_MAX;
     for (expiry, value) in expired {
         let charged: String = decode_record(Table::Requests, &expiry, Kind::RequestExpiry, &value)?;
-        count_keys(ctx, &charged, -1)?;
-        if let Some(key) = Key::caller_request_of_expiry(&expiry) {
+        update_key_count(ctx, &charged, -1)?;
+        if let Some(key) = Key::request_key_from_expiry(&expiry) {
             ctx.staged.delete(Table::Requests, key);
         }
         ctx.staged.delete(Table::Requests, expiry);

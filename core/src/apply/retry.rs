@@ -1,24 +1,24 @@
 //! `Retry`: gives a failed or terminated run a new round of tries.
 
-use super::ctx::{Ctx, Stop, wrong_run, wrong_task};
-use super::runs::Place;
+use super::ctx::{Ctx, HandlerError, wrong_run_state, wrong_task_state};
+use super::runs::InitialRunState;
 use crate::command::Reply;
 use crate::ids::RunId;
 use crate::run::RunState;
 use crate::tables::View;
 use crate::task::TaskState;
 
-pub(super) fn retry<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, Stop> {
+pub(super) fn retry<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
     let old_run = ctx.run(id)?;
     if !matches!(old_run.state, RunState::Failed | RunState::Terminated) {
         let expected = "only a FAILED or TERMINATED run can be retried; use `resolve` for a LOST one";
-        return Err(wrong_run(&old_run, expected).into());
+        return Err(wrong_run_state(&old_run, expected).into());
     }
     let old = ctx.status(id.task)?;
     if old.state == TaskState::Terminated {
-        return Err(wrong_task(id.task, &old, "runs of a dequeued task cannot be retried").into());
+        return Err(wrong_task_state(id.task, &old, "runs of a dequeued task cannot be retried").into());
     }
-    let place = ctx.place_manual_run(id.task, &old)?;
+    let place = ctx.manual_run_state(id.task, &old)?;
     let mut status = old.clone();
     let mut run = old_run.clone();
     run.tries_before = Some(run.tries);
@@ -28,19 +28,19 @@ pub(super) fn retry<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, S
     run.ended_at = None;
     run.reason = "retried by an operator".into();
     run.state = match place {
-        Place::Ready => {
-            insert(&mut status.live, id.number);
-            ctx.due_state(&status, &run)?
+        InitialRunState::Ready => {
+            insert_sorted(&mut status.live, id.number);
+            ctx.state_for_due_run(&status, &run)?
         }
-        Place::Deferred => {
-            insert(&mut status.deferred, id.number);
+        InitialRunState::Deferred => {
+            insert_sorted(&mut status.deferred, id.number);
             RunState::Deferred
         }
     };
     ctx.set_run(id, Some(&old_run), Some(&run))?;
     status.failed = status.failed.saturating_sub(1);
     status.failed_kept = status.failed_kept.saturating_sub(1);
-    ctx.settle(&mut status, None);
+    ctx.update_task_state(&mut status, None);
     ctx.set_status(id.task, Some(&old), Some(&status))?;
     Ok(Reply::Run {
         run: Some(id),
@@ -48,7 +48,7 @@ pub(super) fn retry<V: View>(ctx: &mut Ctx<'_, V>, id: RunId) -> Result<Reply, S
     })
 }
 
-pub(super) fn insert(numbers: &mut Vec<u64>, number: u64) {
+pub(super) fn insert_sorted(numbers: &mut Vec<u64>, number: u64) {
     let at = numbers.partition_point(|other| *other < number);
     numbers.insert(at, number);
 }

@@ -1,7 +1,7 @@
 //! The life cycle of a run within its task.
 
-use super::ctx::{Ctx, Stop};
-use super::index::outcome_of;
+use super::ctx::{Ctx, HandlerError};
+use super::index::run_outcome;
 use crate::codec::Kind;
 use crate::command::{ClosedRange, Effect, MissedRange};
 use crate::error::{Fault, Reject};
@@ -12,8 +12,8 @@ use crate::schedule::format_duration;
 use crate::session::Session;
 use crate::tables::{Key, Table, View, decode_u64};
 use crate::task::{
-    Delivery, ExecutionSite, NextRun, OccurrenceOutcome, Oldest, Overlap, Policy, RunOutcome, ScheduleKind, TaskState,
-    TaskStatus,
+    Delivery, ExecutionSite, NextRun, OccurrenceOutcome, Overlap, Policy, RetentionCursor, RunOutcome, ScheduleKind,
+    TaskState, TaskStatus,
 };
 use crate::time::Timestamp;
 
@@ -26,7 +26,7 @@ pub(super) struct NewRun {
 
 /// Initial state of a new run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum InitialRunState {
     Ready,
     Deferred,
 }
@@ -38,16 +38,16 @@ impl<V: View> Ctx<'_, V> {
         task: TaskId,
         status: &mut TaskStatus,
         new: NewRun,
-        place: Place,
+        place: InitialRunState,
     ) -> Result<RunId, Fault> {
         status.runs_created += 1;
         let id = RunId::new(task, status.runs_created);
         let state = match place {
-            Place::Ready => {
+            InitialRunState::Ready => {
                 status.live.push(id.number);
                 RunState::Ready
             }
-            Place::Deferred => {
+            InitialRunState::Deferred => {
                 status.deferred.push(id.number);
                 RunState::Deferred
             }
@@ -83,8 +83,8 @@ impl<V: View> Ctx<'_, V> {
             by: self.by.clone(),
             trace: self.trace,
         };
-        if place == Place::Ready {
-            self.release(status, &mut run)?;
+        if place == InitialRunState::Ready {
+            self.release_run(status, &mut run)?;
         }
         self.set_run(id, None, Some(&run))?;
         Ok(id)
@@ -92,8 +92,8 @@ impl<V: View> Ctx<'_, V> {
 
     /// Releases a run for which its task has no more obstacles. It becomes ready or blocked, or is delayed to keep the minimum interval
     /// between catch-up runs. The caller writes `status` and `run`.
-    fn release(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), Fault> {
-        if run.occurrence.takes_turns() {
+    fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), Fault> {
+        if run.occurrence.is_sequential() {
             status.turn = Some(run.id.number);
         }
         if run.occurrence == RunOrigin::CatchUp {
@@ -108,12 +108,16 @@ impl<V: View> Ctx<'_, V> {
                 return Ok(());
             }
         }
-        run.state = self.due_state(status, run)?;
+        run.state = self.state_for_due_run(status, run)?;
         Ok(())
     }
 
     /// Returns where a manual run goes under the overlap policy.
-    pub(super) fn place_manual_run(&mut self, id: TaskId, status: &TaskStatus) -> Result<Place, Stop> {
+    pub(super) fn manual_run_state(
+        &mut self,
+        id: TaskId,
+        status: &TaskStatus,
+    ) -> Result<InitialRunState, HandlerError> {
         if status.live.len() + status.deferred.len() >= limits::LIVE_RUNS_MAX {
             let what = format!(
                 "task {id} has {} unfinished runs, which is the maximum",
@@ -122,17 +126,17 @@ impl<V: View> Ctx<'_, V> {
             return Err(Reject::overloaded(what, 1000).into());
         }
         if status.live.is_empty() {
-            return Ok(Place::Ready);
+            return Ok(InitialRunState::Ready);
         }
         let busy = |expected: &str| Reject::wrong_state(format!("task {id}"), "RUNNING", expected);
         match status.policy.overlap {
-            Overlap::Allow => Ok(Place::Ready),
+            Overlap::Allow => Ok(InitialRunState::Ready),
             Overlap::Skip => Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into()),
             Overlap::QueueOne if !status.deferred.is_empty() => {
                 Err(busy("its overlap policy is queue-one, and one run is already waiting").into())
             }
-            Overlap::QueueOne | Overlap::QueueAll => Ok(Place::Deferred),
-            Overlap::Replace => Ok(Place::Deferred),
+            Overlap::QueueOne | Overlap::QueueAll => Ok(InitialRunState::Deferred),
+            Overlap::Replace => Ok(InitialRunState::Deferred),
         }
     }
 
@@ -153,25 +157,25 @@ impl<V: View> Ctx<'_, V> {
         self.set_run(new.id, Some(old), Some(&new))?;
         let recovered = status.recent.failing_since.is_some() && state == RunState::Finished;
         let now = self.now();
-        status.recent.run_ended(state, new.ran_ms, now);
-        self.meta.minute.run_ended(state);
+        status.recent.record_run_end(state, new.ran_ms, now);
+        self.meta.minute.count_run_end(state);
         self.notify_of_run(status, &new, recovered);
         if status.policy.heartbeat_url.is_some() {
-            self.effect(Effect::Heartbeat {
+            self.emit_effect(Effect::Heartbeat {
                 run: new.id,
                 ended: true,
             });
         }
-        self.effect(Effect::RunClosed { run: new.id, state });
+        self.emit_effect(Effect::RunClosed { run: new.id, state });
         status.live.retain(|number| *number != new.id.number);
         status.deferred.retain(|number| *number != new.id.number);
         if status.turn == Some(new.id.number) {
             status.turn = None;
         }
         status.lost.retain(|number| *number != new.id.number);
-        let (number, oldest) = (new.id.number, status.oldest_of(outcome_of(state)));
-        *oldest = Some(Oldest { number, ended_at: now }.and(*oldest));
-        match outcome_of(state) {
+        let (number, oldest) = (new.id.number, status.retention_cursor_mut(run_outcome(state)));
+        *oldest = Some(RetentionCursor { number, ended_at: now }.merge(*oldest));
+        match run_outcome(state) {
             RunOutcome::Finished => {
                 status.finished += 1;
                 status.finished_kept += 1;
@@ -182,7 +186,7 @@ impl<V: View> Ctx<'_, V> {
             }
         }
         self.release_deferred(status, new.id.task)?;
-        self.settle(status, Some(state));
+        self.update_task_state(status, Some(state));
         let recurs = status.kind != ScheduleKind::OneShot && status.state != TaskState::Terminated;
         if recurs && status.dependents > 0 {
             // A recurring task does not end: tasks that wait for it wait for its next run.
@@ -191,15 +195,15 @@ impl<V: View> Ctx<'_, V> {
             } else {
                 TaskState::Failed
             };
-            status.dependents = self.run_ended(new.id.task, ended)?;
+            status.dependents = self.update_dependents_after_run(new.id.task, ended)?;
         }
-        self.prune(status, new.id.task)
+        self.prune_ended_runs(status, new.id.task)
     }
 
     /// Releases the oldest deferred run if no other run is in its way. If runs may overlap, only runs that must run one after the other
     /// wait for each other.
     pub(super) fn release_deferred(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), Fault> {
-        if status.deferred.is_empty() || !status.is_turn_free() {
+        if status.deferred.is_empty() || !status.can_start_sequential_run() {
             return Ok(());
         }
         let number = status.deferred.remove(0);
@@ -208,7 +212,7 @@ impl<V: View> Ctx<'_, V> {
             return Err(Fault::Inconsistent(format!("deferred run {id} has no record")));
         };
         let mut new = old.clone();
-        self.release(status, &mut new)?;
+        self.release_run(status, &mut new)?;
         let at = status.live.partition_point(|other| *other < number);
         status.live.insert(at, number);
         self.set_run(id, Some(&old), Some(&new))?;
@@ -216,7 +220,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Updates a task's state from its runs and schedule. `ended` is the final state of a run that has just ended.
-    pub(super) fn settle(&mut self, status: &mut TaskStatus, ended: Option<RunState>) {
+    pub(super) fn update_task_state(&mut self, status: &mut TaskStatus, ended: Option<RunState>) {
         if matches!(status.state, TaskState::Terminated | TaskState::Spooled) {
             return;
         }
@@ -241,7 +245,7 @@ impl<V: View> Ctx<'_, V> {
 
     /// Deletes the oldest ended runs beyond the task's limits: normally one per ended run. After a change of the limits there may be many,
     /// of which each ended run deletes a part.
-    fn prune(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), Fault> {
+    fn prune_ended_runs(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), Fault> {
         let retention = status.policy.retention;
         for (outcome, max) in [
             (RunOutcome::Finished, retention.finished_max),
@@ -249,13 +253,13 @@ impl<V: View> Ctx<'_, V> {
         ] {
             // The newest run always stays, because `get` and `wait` read it.
             let max = max.max(1);
-            for _ in 0..limits::PRUNE_MAX {
+            for _ in 0..limits::PRUNED_RUNS_MAX {
                 let kept = if outcome == RunOutcome::Finished {
                     status.finished_kept
                 } else {
                     status.failed_kept
                 };
-                if kept <= max || !self.forget_oldest(status, task, outcome)? {
+                if kept <= max || !self.delete_oldest_run(status, task, outcome)? {
                     break;
                 }
             }
@@ -263,26 +267,26 @@ impl<V: View> Ctx<'_, V> {
         Ok(())
     }
 
-    fn forget_oldest(&mut self, status: &mut TaskStatus, task: TaskId, outcome: RunOutcome) -> Result<bool, Fault> {
-        let Some(oldest) = *status.oldest_of(outcome) else {
+    fn delete_oldest_run(&mut self, status: &mut TaskStatus, task: TaskId, outcome: RunOutcome) -> Result<bool, Fault> {
+        let Some(oldest) = *status.retention_cursor_mut(outcome) else {
             return Ok(false);
         };
         // Most runs end like the one before, which saves a scan.
         let run = match self.find_run(RunId::new(task, oldest.number))? {
-            Some(run) if run.state.is_terminal() && outcome_of(run.state) == outcome => run,
-            _ => match self.ended_numbers(task, outcome, oldest.number, 1)?.pop() {
+            Some(run) if run.state.is_terminal() && run_outcome(run.state) == outcome => run,
+            _ => match self.ended_run_numbers(task, outcome, oldest.number, 1)?.pop() {
                 Some(number) => self.ended_run(RunId::new(task, number))?,
                 None => return Ok(false),
             },
         };
         let number = run.id.number + 1;
-        *status.oldest_of(outcome) = Some(Oldest { number, ..oldest });
-        self.forget_run(status, &run)?;
+        *status.retention_cursor_mut(outcome) = Some(RetentionCursor { number, ..oldest });
+        self.delete_run(status, &run)?;
         Ok(true)
     }
 
     /// Returns the numbers of a task's ended runs with one outcome, from `first` on.
-    pub(super) fn ended_numbers(
+    pub(super) fn ended_run_numbers(
         &self,
         task: TaskId,
         outcome: RunOutcome,
@@ -305,9 +309,9 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Deletes the record of an ended run. The caller writes `status`.
-    pub(super) fn forget_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), Fault> {
+    pub(super) fn delete_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), Fault> {
         self.set_run(run.id, Some(run), None)?;
-        match outcome_of(run.state) {
+        match run_outcome(run.state) {
             RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
             RunOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
         }
@@ -332,7 +336,7 @@ impl<V: View> Ctx<'_, V> {
             new.reason = reason.to_owned();
             self.set_run(old.id, Some(old), Some(&new))?;
         }
-        self.effect(Effect::Kill {
+        self.emit_effect(Effect::Kill {
             run: old.id,
             token,
             session,
@@ -341,7 +345,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Cancels all runs of a task, deferred ones first so that none of them starts. The caller writes `status`.
-    pub(super) fn stop_all(&mut self, task: TaskId, status: &mut TaskStatus, reason: &str) -> Result<(), Fault> {
+    pub(super) fn stop_all_runs(&mut self, task: TaskId, status: &mut TaskStatus, reason: &str) -> Result<(), Fault> {
         let numbers: Vec<u64> = status.deferred.iter().chain(&status.live).copied().collect();
         for number in numbers {
             let id = RunId::new(task, number);
@@ -366,7 +370,7 @@ impl<V: View> Ctx<'_, V> {
             count: range.count,
             reason: range.reason.clone(),
         };
-        self.ledger(task, status, fact);
+        self.append_ledger_line(task, status, fact);
     }
 
     /// Records occurrences that a calendar closes. Extends the newest ledger line if they directly follow its occurrences. The caller
@@ -408,8 +412,10 @@ impl<V: View> Ctx<'_, V> {
         status.occurrences = status.occurrences.saturating_add(range.count);
         self.meta.skipped = self.meta.skipped.saturating_add(range.count);
         self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(range.count);
-        status.recent.without_run(OccurrenceOutcome::Skipped, range.count);
-        self.ledger(task, status, fact);
+        status
+            .recent
+            .record_without_run(OccurrenceOutcome::Skipped, range.count);
+        self.append_ledger_line(task, status, fact);
         Ok(())
     }
 
@@ -421,7 +427,7 @@ impl<V: View> Ctx<'_, V> {
         scheduled_at: Timestamp,
         reason: String,
     ) {
-        self.ledger(task, status, LedgerFact::Skipped { scheduled_at, reason });
+        self.append_ledger_line(task, status, LedgerFact::Skipped { scheduled_at, reason });
     }
 }
 

@@ -1,7 +1,7 @@
 //! Worker sessions: opened, reopened with the same journal, expired, closed.
 
-use super::complete::{is_recorded, lose};
-use super::ctx::{Ctx, Stop};
+use super::complete::{handle_worker_loss, is_result_recorded};
+use super::ctx::{Ctx, HandlerError};
 use crate::access::Principal;
 use crate::codec::Kind;
 use crate::command::{Effect, Reply};
@@ -24,7 +24,7 @@ pub(super) fn open<V: View>(
     session: Session,
     openings: &[u64],
     held: &[(RunId, AttemptToken)],
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     let (bound, journal) = (session.bound, session.journal);
     let current: Option<SessionId> = ctx.get(&Key::Journal(journal), Kind::JournalEntry)?;
     let rebound = match current {
@@ -35,7 +35,7 @@ pub(super) fn open<V: View>(
     };
     let id = match rebound {
         Some((id, live)) => {
-            if !ctx.caller.may_continue(&live) {
+            if !ctx.caller.can_resume_session(&live) {
                 let problem = format!(
                     "the session of worker {:?} belongs to another token; join with a new journal",
                     live.worker
@@ -44,7 +44,7 @@ pub(super) fn open<V: View>(
             }
             check_journal(&live, &session, openings)?;
             if live.worker != session.worker {
-                forget_name(ctx, id, &live.worker)?;
+                delete_worker_name(ctx, id, &live.worker)?;
                 ctx.put(&Key::Worker(&session.worker), Kind::WorkerEntry, &id);
             }
             let opened_at = live.opened_at;
@@ -64,7 +64,7 @@ pub(super) fn open<V: View>(
     };
     let mut dispositions = Vec::with_capacity(held.len().min(limits::HELD_TOKENS_MAX));
     for (run, token) in held.iter().take(limits::HELD_TOKENS_MAX) {
-        let disposition = dispose(ctx.find_run(*run)?.as_ref(), *token, id, journal);
+        let disposition = attempt_disposition(ctx.find_run(*run)?.as_ref(), *token, id, journal);
         dispositions.push((*run, *token, disposition));
     }
     Ok(Reply::Session {
@@ -84,7 +84,7 @@ fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<
     };
     match (live.position, opening.position) {
         (Some(known), None) => return other(format!("had {} records and is missing", known.length)),
-        (Some(known), Some(reported)) => check_growth(known, reported).or_else(other)?,
+        (Some(known), Some(reported)) => check_journal_growth(known, reported).or_else(other)?,
         (None, _) => {}
     }
     if live.opening != 0 && !openings.contains(&live.opening) {
@@ -94,7 +94,7 @@ fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<
 }
 
 /// Checks that a journal can have grown from `known` to `reported`.
-fn check_growth(known: JournalPosition, reported: JournalPosition) -> Result<(), String> {
+fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Result<(), String> {
     if reported.length < known.length {
         return Err(format!(
             "has {} records, but had {} before",
@@ -109,17 +109,17 @@ fn check_growth(known: JournalPosition, reported: JournalPosition) -> Result<(),
 
 /// Returns the reporting session and updates its journal position. Reports can arrive out of order, so a lower position is valid; the same
 /// length with another hash is not.
-pub(super) fn reporter<V: View>(
+pub(super) fn update_reporting_session<V: View>(
     ctx: &mut Ctx<'_, V>,
     id: SessionId,
     position: Option<JournalPosition>,
-) -> Result<Session, Stop> {
-    let mut session = live(ctx, id)?;
+) -> Result<Session, HandlerError> {
+    let mut session = load_session(ctx, id)?;
     let (Some(reported), Some(known)) = (position, session.position) else {
         return Ok(session);
     };
     if reported.length >= known.length {
-        if let Err(problem) = check_growth(known, reported) {
+        if let Err(problem) = check_journal_growth(known, reported) {
             return Err(Reject::OtherJournal {
                 worker: session.worker,
                 problem,
@@ -134,7 +134,7 @@ pub(super) fn reporter<V: View>(
     Ok(session)
 }
 
-fn dispose(run: Option<&Run>, token: AttemptToken, session: SessionId, journal: u128) -> Disposition {
+fn attempt_disposition(run: Option<&Run>, token: AttemptToken, session: SessionId, journal: u128) -> Disposition {
     let Some(run) = run else { return Disposition::Stale };
     if run.state.holder() == Some((token, session)) {
         return if run.stopping.is_some() {
@@ -155,7 +155,7 @@ fn dispose(run: Option<&Run>, token: AttemptToken, session: SessionId, journal: 
             Disposition::Continue
         };
     }
-    if own && is_recorded(run, token) {
+    if own && is_result_recorded(run, token) {
         Disposition::Recorded
     } else {
         Disposition::Stale
@@ -171,8 +171,8 @@ pub(super) fn expire<V: View>(
     id: SessionId,
     bound: AttemptToken,
     silent_ms: u64,
-) -> Result<Reply, Stop> {
-    let mut session = live_since(ctx, id, bound)?;
+) -> Result<Reply, HandlerError> {
+    let mut session = load_session_unless_reopened(ctx, id, bound)?;
     let mut silence = session.silence.unwrap_or(Silence {
         since: ctx
             .now()
@@ -187,7 +187,7 @@ pub(super) fn expire<V: View>(
         silence.next_ms = u64::MAX;
     }
     let mut count = 0;
-    for (seen, run) in held(ctx, id, from, limits::EXPIRE_RUNS_MAX + 1)?
+    for (seen, run) in held_run_ids(ctx, id, from, limits::EXPIRE_RUNS_MAX + 1)?
         .into_iter()
         .enumerate()
     {
@@ -203,7 +203,7 @@ pub(super) fn expire<V: View>(
         if ends_ms > silence.ms {
             silence.next_ms = silence.next_ms.min(ends_ms);
         } else {
-            take_back(ctx, &run, token, "its worker was silent until its lease expired")?;
+            reclaim_run(ctx, &run, token, "its worker was silent until its lease expired")?;
             count += 1;
         }
     }
@@ -223,10 +223,10 @@ pub(super) fn close<V: View>(
     id: SessionId,
     bound: AttemptToken,
     kept: &BTreeSet<RunId>,
-) -> Result<Reply, Stop> {
-    let session = live_since(ctx, id, bound)?;
+) -> Result<Reply, HandlerError> {
+    let session = load_session_unless_reopened(ctx, id, bound)?;
     let most = kept.len().min(limits::HELD_TOKENS_MAX) + limits::EXPIRE_RUNS_MAX + 1;
-    let mut others = held(ctx, id, None, most)?;
+    let mut others = held_run_ids(ctx, id, None, most)?;
     others.retain(|run| !kept.contains(run));
     let mut count = 0;
     for run in others.iter().take(limits::EXPIRE_RUNS_MAX) {
@@ -234,7 +234,7 @@ pub(super) fn close<V: View>(
             break;
         }
         let (run, token) = held_run(ctx, *run)?;
-        take_back(ctx, &run, token, "its worker has left")?;
+        reclaim_run(ctx, &run, token, "its worker has left")?;
         count += 1;
     }
     close_or_remove(ctx, id, session)?;
@@ -243,7 +243,12 @@ pub(super) fn close<V: View>(
 }
 
 /// Returns the first runs of a session, beginning with `first`.
-fn held<V: View>(ctx: &Ctx<'_, V>, id: SessionId, first: Option<RunId>, most: usize) -> Result<Vec<RunId>, Fault> {
+fn held_run_ids<V: View>(
+    ctx: &Ctx<'_, V>,
+    id: SessionId,
+    first: Option<RunId>,
+    most: usize,
+) -> Result<Vec<RunId>, Fault> {
     let (from, to) = Key::session_runs_range(id);
     let from = first.map_or(from, |run| Key::Running(id, run).encode());
     let keys = ctx.staged.scan(Table::Running, &from, &to, most)?;
@@ -257,16 +262,21 @@ fn held_run<V: View>(ctx: &Ctx<'_, V>, id: RunId) -> Result<(Run, AttemptToken),
     held.ok_or_else(|| Fault::Inconsistent(format!("run {id} is in the running list but has no session")))
 }
 
-fn take_back<V: View>(ctx: &mut Ctx<'_, V>, run: &Run, token: AttemptToken, reason: &str) -> Result<(), Stop> {
+fn reclaim_run<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    run: &Run,
+    token: AttemptToken,
+    reason: &str,
+) -> Result<(), HandlerError> {
     let old_status = ctx.status(run.id.task)?;
     let mut status = old_status.clone();
-    lose(ctx, &mut status, run, run.clone(), token, reason)?;
+    handle_worker_loss(ctx, &mut status, run, run.clone(), token, reason)?;
     Ok(ctx.set_status(run.id.task, Some(&old_status), Some(&status))?)
 }
 
 /// Deletes a session without runs. Any other gets no new ones. Returns whether it stays.
 fn close_or_remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, mut session: Session) -> Result<bool, Fault> {
-    let stays = !held(ctx, id, None, 1)?.is_empty();
+    let stays = !held_run_ids(ctx, id, None, 1)?.is_empty();
     if stays {
         session.closing = true;
         ctx.put(&Key::Session(id), Kind::Session, &session);
@@ -282,7 +292,7 @@ pub(super) fn is_silent<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<bool
     Ok(session.is_some_and(|session| session.silence.is_some()))
 }
 
-fn live<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, Stop> {
+fn load_session<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, HandlerError> {
     let session: Option<Session> = ctx.get(&Key::Session(id), Kind::Session)?;
     let caller = ctx.caller.principal;
     // A worker can only act on its own session.
@@ -291,8 +301,12 @@ fn live<V: View>(ctx: &Ctx<'_, V>, id: SessionId) -> Result<Session, Stop> {
 }
 
 /// Returns a session whose newest opening is still `bound`.
-fn live_since<V: View>(ctx: &Ctx<'_, V>, id: SessionId, bound: AttemptToken) -> Result<Session, Stop> {
-    let session = live(ctx, id)?;
+fn load_session_unless_reopened<V: View>(
+    ctx: &Ctx<'_, V>,
+    id: SessionId,
+    bound: AttemptToken,
+) -> Result<Session, HandlerError> {
+    let session = load_session(ctx, id)?;
     if session.bound == bound {
         return Ok(session);
     }
@@ -309,13 +323,13 @@ fn remove<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, session: &Session) -> Re
     ctx.meta.slots -= u64::from(session.slots);
     ctx.delete(&Key::Session(id));
     ctx.delete(&Key::Journal(session.journal));
-    forget_name(ctx, id, &session.worker)?;
-    ctx.effect(Effect::SessionEnded { session: id });
+    delete_worker_name(ctx, id, &session.worker)?;
+    ctx.emit_effect(Effect::SessionEnded { session: id });
     Ok(())
 }
 
 /// Removes the name of a session, unless a newer session has it.
-fn forget_name<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, worker: &str) -> Result<(), Fault> {
+fn delete_worker_name<V: View>(ctx: &mut Ctx<'_, V>, id: SessionId, worker: &str) -> Result<(), Fault> {
     let worker = Key::Worker(worker);
     if ctx.get::<SessionId>(&worker, Kind::WorkerEntry)? == Some(id) {
         ctx.delete(&worker);

@@ -1,6 +1,6 @@
 //! `Drain` and `ClearSpool`: releases or deletes operations that were accepted while the scheduler was shut down.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use super::{dequeue, submit, trigger};
 use crate::codec::Kind;
 use crate::command::{DrainItem, Effect, Reply, SpoolAction, SpoolOp};
@@ -12,9 +12,9 @@ use crate::tables::{Key, View};
 use crate::task::{NextRun, TaskState};
 
 /// Applies the oldest operations, in order, with the run times that the leader recomputed.
-pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[DrainItem]) -> Result<Reply, Stop> {
+pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[DrainItem]) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.is_some() {
-        return Err(shut_down());
+        return Err(shutdown_error());
     }
     let mut count = 0;
     for item in items.iter().take(limits::ROUND_ITEMS_MAX) {
@@ -42,13 +42,13 @@ pub(super) fn release<V: View>(ctx: &mut Ctx<'_, V>, items: &[DrainItem]) -> Res
     }
     let more = ctx.meta.spool_len() > 0;
     if more {
-        ctx.effect(Effect::WakeDrain);
+        ctx.emit_effect(Effect::WakeDrain);
     }
     Ok(Reply::Count { count, more })
 }
 
 /// Applies a spooled operation. If it is rejected, writes a ledger line.
-fn apply_operation<V: View>(ctx: &mut Ctx<'_, V>, op: &SpoolOp, next: NextRun) -> Result<(), Stop> {
+fn apply_operation<V: View>(ctx: &mut Ctx<'_, V>, op: &SpoolOp, next: NextRun) -> Result<(), HandlerError> {
     let id = op.action.task();
     ctx.by.clone_from(&op.principal);
     ctx.trace = op.trace;
@@ -60,14 +60,14 @@ fn apply_operation<V: View>(ctx: &mut Ctx<'_, V>, op: &SpoolOp, next: NextRun) -
     match done {
         Ok(_) => Ok(()),
         // These handlers validate before they change anything, so there is nothing to roll back.
-        Err(Stop::Reject(reject)) => {
+        Err(HandlerError::Reject(reject)) => {
             let Some(old) = ctx.find_status(id)? else {
                 // Its `enqueue` was cleared from the spool, so the task has no ledger to write to.
                 return Ok(());
             };
             let mut status = old.clone();
             let reason = format!("{}: {reject}", op.action.kind());
-            ctx.ledger(id, &mut status, LedgerFact::DrainFailed { reason });
+            ctx.append_ledger_line(id, &mut status, LedgerFact::DrainFailed { reason });
             ctx.set_status(id, Some(&old), Some(&status))?;
             Ok(())
         }
@@ -75,20 +75,20 @@ fn apply_operation<V: View>(ctx: &mut Ctx<'_, V>, op: &SpoolOp, next: NextRun) -
     }
 }
 
-fn enqueue<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, next: NextRun) -> Result<(), Stop> {
+fn enqueue<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
     let task = ctx.task(id)?;
     let old = ctx.status(id)?;
     let mut status = old.clone();
-    submit::queue(ctx, id, &mut status, &task.spec.schedule, next)?;
+    submit::queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
     if status.pause.is_none() {
-        ctx.settle(&mut status, None);
+        ctx.update_task_state(&mut status, None);
     }
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(())
 }
 
 /// Deletes operations. With an `enqueue`, also deletes its task.
-pub(super) fn clear<V: View>(ctx: &mut Ctx<'_, V>, upto: u64) -> Result<Reply, Stop> {
+pub(super) fn clear<V: View>(ctx: &mut Ctx<'_, V>, upto: u64) -> Result<Reply, HandlerError> {
     let mut count = 0;
     while ctx.meta.spool_head < upto.min(ctx.meta.spool_tail)
         && count < limits::ROUND_ITEMS_MAX as u64
@@ -110,13 +110,13 @@ pub(super) fn clear<V: View>(ctx: &mut Ctx<'_, V>, upto: u64) -> Result<Reply, S
     })
 }
 
-pub(super) fn shut_down() -> Stop {
+pub(super) fn shutdown_error() -> HandlerError {
     Reject::wrong_state("the scheduler", "shut down", "start it first").into()
 }
 
 impl<V: View> Ctx<'_, V> {
     /// Deletes a task, its name and its labels. The caller deletes its runs and ledger lines.
-    pub(super) fn delete_task(&mut self, id: TaskId) -> Result<(), Stop> {
+    pub(super) fn delete_task(&mut self, id: TaskId) -> Result<(), HandlerError> {
         let task = self.task(id)?;
         let status = self.status(id)?;
         if let Some(name) = &task.spec.name {

@@ -1,7 +1,7 @@
 //! `Submit`: accepts a task into the waiting queue, or into the spool if that is in use.
 
-use super::ctx::{Ctx, Stop};
-use super::runs::{NewRun, Place};
+use super::ctx::{Ctx, HandlerError};
+use super::runs::{InitialRunState, NewRun};
 use crate::codec::Kind;
 use crate::command::{Effect, Reply, SpoolAction};
 use crate::error::{Fault, Reject};
@@ -9,7 +9,7 @@ use crate::ids::TaskId;
 use crate::run::RunOrigin;
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, View};
-use crate::task::{NextRun, Policy, Recent, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::task::{NextRun, Policy, RecentActivity, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;
@@ -28,7 +28,7 @@ pub(super) fn submit<V: View>(
     principal: &str,
     (spec, policy): (&TaskSpec, &Policy),
     first: NextRun,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     ctx.require_task_quota(&spec.namespace)?;
     let id = TaskId(ctx.meta.last_task + 1);
     if let Some(name) = &spec.name {
@@ -54,14 +54,14 @@ pub(super) fn submit<V: View>(
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
         ctx.find_parents(&mut status, parents, *on)?;
     }
-    if ctx.spooling() {
+    if ctx.is_spooling() {
         ctx.set_status(id, None, Some(&status))?;
         ctx.spool(principal, SpoolAction::Enqueue(id));
     } else {
-        queue(ctx, id, &mut status, &spec.schedule, first)?;
+        queue_task(ctx, id, &mut status, &spec.schedule, first)?;
         ctx.set_status(id, None, Some(&status))?;
     }
-    Ok(reply(id, spec.name.clone(), &status))
+    Ok(task_reply(id, spec.name.clone(), &status))
 }
 
 fn new_status(spec: &TaskSpec, policy: &Policy, next: NextRun) -> TaskStatus {
@@ -87,7 +87,7 @@ fn new_status(spec: &TaskSpec, policy: &Policy, next: NextRun) -> TaskStatus {
         lost: Vec::new(),
         finished: 0,
         failed: 0,
-        recent: Recent::default(),
+        recent: RecentActivity::default(),
         finished_kept: 0,
         failed_kept: 0,
         oldest: [None; 2],
@@ -100,7 +100,7 @@ fn new_status(spec: &TaskSpec, policy: &Policy, next: NextRun) -> TaskStatus {
 }
 
 /// Moves a task into the waiting queue, or creates its run if it is due now. The caller writes `status`.
-pub(super) fn queue<V: View>(
+pub(super) fn queue_task<V: View>(
     ctx: &mut Ctx<'_, V>,
     id: TaskId,
     status: &mut TaskStatus,
@@ -128,14 +128,14 @@ pub(super) fn queue<V: View>(
             scheduled_at: now,
             params: Vec::new(),
         };
-        ctx.create_run(id, status, new, Place::Ready)?;
+        ctx.create_run(id, status, new, InitialRunState::Ready)?;
         status.state = TaskState::Running;
     }
     Ok(())
 }
 
 /// Returns the reply that describes a task.
-pub(super) fn reply(id: TaskId, name: Option<String>, status: &TaskStatus) -> Reply {
+pub(super) fn task_reply(id: TaskId, name: Option<String>, status: &TaskStatus) -> Reply {
     Reply::Task {
         id,
         name,
@@ -158,7 +158,7 @@ impl<V: View> Ctx<'_, V> {
         self.put(&Key::Spool(self.meta.spool_tail), Kind::SpoolOp, &op);
         self.meta.spool_tail += 1;
         if self.meta.shutdown.is_none() {
-            self.effect(Effect::WakeDrain);
+            self.emit_effect(Effect::WakeDrain);
         }
     }
 }

@@ -19,12 +19,12 @@ use crate::time::Timestamp;
 use std::cell::Cell;
 
 /// Most records that the end of a task changes, with all its runs.
-const TASK_CHANGES: usize = 6 * LIVE_RUNS_MAX;
+const TASK_CHANGES_MAX: usize = 6 * LIVE_RUNS_MAX;
 /// Most records that the last item of any other round changes.
-const ITEM_CHANGES: usize = 500;
+const ITEM_CHANGES_MAX: usize = 500;
 const DAY_MS: i64 = 86_400_000;
 
-fn at(ms: i64) -> Timestamp {
+fn at_ms(ms: i64) -> Timestamp {
     Timestamp::from_millis(ms)
 }
 
@@ -37,9 +37,9 @@ struct State {
     reads: Cell<(usize, usize)>,
 }
 
-struct Counting<'a>(&'a MemTables, &'a Cell<(usize, usize)>);
+struct CountingView<'a>(&'a MemTables, &'a Cell<(usize, usize)>);
 
-impl View for Counting<'_> {
+impl View for CountingView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
         self.1.update(|(gets, scans)| (gets + 1, scans));
         self.0.get(table, key)
@@ -75,14 +75,14 @@ impl State {
         self.index += 1;
         let entry = Entry {
             term: 1,
-            now: at(self.now),
+            now: at_ms(self.now),
             items,
         };
         let position = Position {
             index: self.index,
             term: 1,
         };
-        let mut staged = StagedView::new(Counting(&self.tables, &self.reads));
+        let mut staged = StagedView::new(CountingView(&self.tables, &self.reads));
         let outcomes = apply_entry(&mut staged, position, &entry).unwrap();
         let changes = staged.into_changes();
         let ranges = changes.iter().filter(|c| matches!(c, Change::DeleteRange { .. }));
@@ -95,7 +95,7 @@ impl State {
         (outcomes.into_iter().map(|outcome| outcome.reply).collect(), count)
     }
 
-    fn one(&mut self, command: Command) -> (Reply, usize) {
+    fn apply_one(&mut self, command: Command) -> (Reply, usize) {
         let (mut replies, changes) = self.apply(vec![Item::internal(command)]);
         (replies.remove(0).unwrap(), changes)
     }
@@ -106,14 +106,14 @@ impl State {
             policy: Box::new(policy),
             first,
         };
-        match self.one(submit).0 {
+        match self.apply_one(submit).0 {
             Reply::Task { id, .. } => id,
             other => panic!("{other:?}"),
         }
     }
 
     /// Adds a recurring task whose runs may overlap.
-    fn recurring(&mut self, finish_within_ms: Option<u64>) -> TaskId {
+    fn add_recurring_task(&mut self, finish_within_ms: Option<u64>) -> TaskId {
         let schedule = Schedule::Every {
             every_ms: 1000,
             anchor: Timestamp::EPOCH,
@@ -124,25 +124,25 @@ impl State {
         };
         policy.retention.failed_max = 10_000;
         policy.run.finish_within_ms = finish_within_ms;
-        self.submit(schedule, policy, NextRun::At(at(1000)))
+        self.submit(schedule, policy, NextRun::At(at_ms(1000)))
     }
 
     /// Adds a task with as many unfinished runs as it can have.
-    fn busy(&mut self) -> TaskId {
-        let task = self.recurring(None);
+    fn add_task_with_max_runs(&mut self) -> TaskId {
+        let task = self.add_recurring_task(None);
         let backfill = Command::Backfill {
             task: TaskRef::Id(task),
             generation: 1,
-            times: (0..LIVE_RUNS_MAX as i64).map(at).collect(),
+            times: (0..LIVE_RUNS_MAX as i64).map(at_ms).collect(),
             at_once: true,
         };
-        self.one(backfill);
+        self.apply_one(backfill);
         task
     }
 
     /// Adds a task with 320 runs that are ready, and tasks that follow each of them.
-    fn followed(&mut self, finish_within_ms: Option<u64>, followers: usize) -> Vec<RunId> {
-        let task = self.recurring(finish_within_ms);
+    fn add_task_with_dependents(&mut self, finish_within_ms: Option<u64>, followers: usize) -> Vec<RunId> {
+        let task = self.add_recurring_task(finish_within_ms);
         for _ in 0..followers {
             let schedule = Schedule::After {
                 parents: vec![TaskRef::Id(task)],
@@ -153,9 +153,9 @@ impl State {
         }
         let mut runs = Vec::new();
         for _ in 0..5 {
-            let items = vec![due(task, self.now)];
+            let items = vec![full_fire_item(task, self.now)];
             self.now += 1000;
-            let (Reply::Fired { runs: created, .. }, _) = self.one(fire(items)) else {
+            let (Reply::Fired { runs: created, .. }, _) = self.apply_one(fire(items)) else {
                 panic!("not fired");
             };
             runs.extend(created);
@@ -165,7 +165,7 @@ impl State {
     }
 
     /// Opens the session of a worker that holds these attempts. Returns the session, its opening, and what to do with each attempt.
-    fn open(&mut self, held: &[(RunId, AttemptToken)]) -> (SessionId, AttemptToken, Vec<Disposition>) {
+    fn open_session(&mut self, held: &[(RunId, AttemptToken)]) -> (SessionId, AttemptToken, Vec<Disposition>) {
         let open = Command::SessionOpen {
             worker: "w".into(),
             journal: 1,
@@ -177,7 +177,7 @@ impl State {
             position: None,
             openings: Vec::new(),
         };
-        match self.one(open).0 {
+        match self.apply_one(open).0 {
             Reply::Session {
                 id,
                 bound,
@@ -195,7 +195,7 @@ impl State {
         let mut attempts = Vec::new();
         for part in runs.chunks(ROUND_ITEMS_MAX) {
             let items = part.iter().map(|run| AssignItem::new(*run, session)).collect();
-            let (Reply::Assigned(tokens), _) = self.one(Command::Assign { items }) else {
+            let (Reply::Assigned(tokens), _) = self.apply_one(Command::Assign { items }) else {
                 panic!("not assigned");
             };
             attempts.extend(part.iter().copied().zip(tokens.into_iter().flatten()));
@@ -210,14 +210,14 @@ impl State {
 }
 
 /// The most runs that one task can get at once, all from the second after `from`.
-fn due(task: TaskId, from: i64) -> FireItem {
+fn full_fire_item(task: TaskId, from: i64) -> FireItem {
     FireItem {
         task,
         generation: 1,
-        cursor: at(from),
-        runs: (0..FIRE_RUNS_MAX as i64).map(|n| at(from + n)).collect(),
+        cursor: at_ms(from),
+        runs: (0..FIRE_RUNS_MAX as i64).map(|n| at_ms(from + n)).collect(),
         missed: None,
-        next: NextRun::At(at(from + 1000)),
+        next: NextRun::At(at_ms(from + 1000)),
         closed: None,
         calendars: 0,
     }
@@ -238,10 +238,10 @@ fn dequeue(task: TaskId) -> Command {
 }
 
 /// Repeats a command until nothing is left. Returns how much was done, and in how many entries.
-fn repeat(state: &mut State, command: &Command, changes_max: usize) -> (u64, u32) {
+fn repeat_until_done(state: &mut State, command: &Command, changes_max: usize) -> (u64, u32) {
     let (mut done, mut entries) = (0, 0);
     loop {
-        let (reply, changes) = state.one(command.clone());
+        let (reply, changes) = state.apply_one(command.clone());
         assert!(changes <= changes_max, "{changes} changes in one entry");
         let Reply::Count { count, more } = reply else {
             panic!("{reply:?}");
@@ -257,9 +257,9 @@ fn repeat(state: &mut State, command: &Command, changes_max: usize) -> (u64, u32
 #[test]
 fn retention_deletes_many_runs_in_several_entries() {
     let mut state = State::new();
-    let tasks: Vec<TaskId> = (0..20).map(|_| state.busy()).collect();
+    let tasks: Vec<TaskId> = (0..20).map(|_| state.add_task_with_max_runs()).collect();
     for task in &tasks {
-        state.one(dequeue(*task));
+        state.apply_one(dequeue(*task));
     }
     state.now += 30 * DAY_MS;
     let retain = Command::Retain {
@@ -267,12 +267,12 @@ fn retention_deletes_many_runs_in_several_entries() {
         oldest: Vec::new(),
         requests_until: Timestamp::EPOCH,
     };
-    let most = ROUND_CHANGES_MAX + ITEM_CHANGES;
-    let (_, entries) = repeat(&mut state, &retain, most);
+    let most = ROUND_CHANGES_MAX + ITEM_CHANGES_MAX;
+    let (_, entries) = repeat_until_done(&mut state, &retain, most);
     assert!(entries > 1);
     // A task with more runs than one step deletes needs several.
     while state.meta().tasks > 0 {
-        repeat(&mut state, &retain, most);
+        repeat_until_done(&mut state, &retain, most);
     }
     assert_eq!(state.meta().failed, 0);
     state.check();
@@ -281,14 +281,14 @@ fn retention_deletes_many_runs_in_several_entries() {
 #[test]
 fn tasks_that_are_due_with_many_runs_are_fired_in_several_entries() {
     let mut state = State::new();
-    let tasks: Vec<TaskId> = (0..150).map(|_| state.recurring(None)).collect();
-    let items: Vec<FireItem> = tasks.iter().map(|task| due(*task, 1000)).collect();
+    let tasks: Vec<TaskId> = (0..150).map(|_| state.add_recurring_task(None)).collect();
+    let items: Vec<FireItem> = tasks.iter().map(|task| full_fire_item(*task, 1000)).collect();
     state.now = 2000;
     let mut created = 0;
     for is_first in [true, false] {
-        let (reply, changes) = state.one(fire(items.clone()));
+        let (reply, changes) = state.apply_one(fire(items.clone()));
         assert!(
-            changes <= ROUND_CHANGES_MAX + ITEM_CHANGES,
+            changes <= ROUND_CHANGES_MAX + ITEM_CHANGES_MAX,
             "{changes} changes in one entry"
         );
         let Reply::Fired { runs, refused, .. } = reply else {
@@ -304,12 +304,12 @@ fn tasks_that_are_due_with_many_runs_are_fired_in_several_entries() {
 #[test]
 fn a_spool_with_large_operations_is_released_in_several_entries() {
     let mut state = State::new();
-    let tasks: Vec<TaskId> = (0..8).map(|_| state.busy()).collect();
-    state.one(Command::Shutdown { message: String::new() });
+    let tasks: Vec<TaskId> = (0..8).map(|_| state.add_task_with_max_runs()).collect();
+    state.apply_one(Command::Shutdown { message: String::new() });
     for task in tasks {
-        state.one(dequeue(task));
+        state.apply_one(dequeue(task));
     }
-    state.one(Command::Start);
+    state.apply_one(Command::Start);
     let meta = state.meta();
     let items = (meta.spool_head..meta.spool_tail).map(|seq| DrainItem {
         seq,
@@ -317,7 +317,7 @@ fn a_spool_with_large_operations_is_released_in_several_entries() {
         next: NextRun::Never,
     });
     let drain = Command::Drain { items: items.collect() };
-    let (done, entries) = repeat(&mut state, &drain, ROUND_CHANGES_MAX + TASK_CHANGES);
+    let (done, entries) = repeat_until_done(&mut state, &drain, ROUND_CHANGES_MAX + TASK_CHANGES_MAX);
     assert!(done == 8 && entries > 1, "{done} in {entries}");
     state.check();
 }
@@ -325,8 +325,8 @@ fn a_spool_with_large_operations_is_released_in_several_entries() {
 #[test]
 fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
     let mut state = State::new();
-    let parent = state.submit(Schedule::Now, Policy::default(), NextRun::At(at(1000)));
-    state.one(Command::Shutdown { message: String::new() });
+    let parent = state.submit(Schedule::Now, Policy::default(), NextRun::At(at_ms(1000)));
+    state.apply_one(Command::Shutdown { message: String::new() });
     for _ in 0..=DEPENDENTS_MAX {
         let (parents, on) = (vec![TaskRef::Id(parent)], RequiredOutcome::Any);
         state.submit(
@@ -339,7 +339,7 @@ fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
             NextRun::Never,
         );
     }
-    state.one(Command::Start);
+    state.apply_one(Command::Start);
     for _ in 0..DEPENDENTS_MAX.div_ceil(ROUND_ITEMS_MAX as u32) {
         let meta = state.meta();
         let items = (meta.spool_head..meta.spool_tail)
@@ -349,23 +349,23 @@ fn tasks_from_the_spool_cannot_exceed_the_limit_of_dependents() {
                 generation: 1,
                 next: NextRun::Never,
             });
-        state.one(Command::Drain { items: items.collect() });
+        state.apply_one(Command::Drain { items: items.collect() });
     }
     assert_eq!(state.meta().waiting, 1, "the last one is due, in order to fail");
-    state.one(dequeue(parent));
+    state.apply_one(dequeue(parent));
     assert_eq!(state.meta().waiting, u64::from(DEPENDENTS_MAX) + 1);
     state.check();
 }
 
 #[test]
-fn runs_that_many_tasks_follow_are_stopped_in_several_entries() {
+fn overdue_runs_with_many_dependents_are_stopped_in_several_entries() {
     let mut state = State::new();
-    let runs = state.followed(Some(1000), 100);
+    let runs = state.add_task_with_dependents(Some(1000), 100);
     state.now += 10_000;
     let due = Command::Due { runs: runs.clone() };
-    let (reply, changes) = state.one(due.clone());
+    let (reply, changes) = state.apply_one(due.clone());
     assert!(
-        changes <= ROUND_CHANGES_MAX + ITEM_CHANGES,
+        changes <= ROUND_CHANGES_MAX + ITEM_CHANGES_MAX,
         "{changes} changes in one entry"
     );
     let Reply::Count {
@@ -376,7 +376,7 @@ fn runs_that_many_tasks_follow_are_stopped_in_several_entries() {
         panic!("{reply:?}");
     };
     // Those that have ended do not count again.
-    let (Reply::Count { count, more: false }, _) = state.one(due) else {
+    let (Reply::Count { count, more: false }, _) = state.apply_one(due) else {
         panic!("more than two entries");
     };
     assert_eq!(first + count, runs.len() as u64);
@@ -384,10 +384,10 @@ fn runs_that_many_tasks_follow_are_stopped_in_several_entries() {
 }
 
 #[test]
-fn a_lost_worker_with_runs_that_many_tasks_follow_ends_in_several_entries() {
+fn session_expiry_with_many_dependents_spans_several_entries() {
     let mut state = State::new();
-    let runs = state.followed(None, 100);
-    let (session, bound, _) = state.open(&[]);
+    let runs = state.add_task_with_dependents(None, 100);
+    let (session, bound, _) = state.open_session(&[]);
     state.assign(&runs, session);
     let cancel = runs.iter().map(|run| Item::internal(Command::Cancel { run: *run }));
     state.apply(cancel.collect());
@@ -396,13 +396,13 @@ fn a_lost_worker_with_runs_that_many_tasks_follow_ends_in_several_entries() {
         bound,
         silent_ms: u64::MAX,
     };
-    let (done, entries) = repeat(&mut state, &expire, ROUND_CHANGES_MAX + ITEM_CHANGES);
+    let (done, entries) = repeat_until_done(&mut state, &expire, ROUND_CHANGES_MAX + ITEM_CHANGES_MAX);
     assert!(done == runs.len() as u64 && entries > 1, "{done} in {entries}");
     state.check();
 }
 
 #[test]
-fn an_expiry_continues_behind_runs_whose_leases_last() {
+fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let mut state = State::new();
     let policy = Policy {
         lease_ms: Some(60_000),
@@ -418,7 +418,7 @@ fn an_expiry_continues_behind_runs_whose_leases_last() {
     };
     state.apply((0..LIVE_RUNS_MAX).map(|_| trigger()).collect());
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
-    let (session, bound, _) = state.open(&[]);
+    let (session, bound, _) = state.open_session(&[]);
     let held = state.assign(&runs, session);
     let granted = EXPIRE_RUNS_MAX + 10;
     let grant = |&(run, token): &(RunId, AttemptToken)| {
@@ -445,31 +445,31 @@ fn an_expiry_continues_behind_runs_whose_leases_last() {
         (62_000, 10, true),
         (62_000, first, false),
     ] {
-        assert_eq!(state.one(expire(silent_ms)).0, Reply::Count { count, more });
+        assert_eq!(state.apply_one(expire(silent_ms)).0, Reply::Count { count, more });
     }
     state.check();
 }
 
 #[test]
-fn a_worker_that_returns_during_its_expiry_continues_what_was_not_taken_back() {
+fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
     let mut state = State::new();
-    let task = state.busy();
+    let task = state.add_task_with_max_runs();
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
-    let (session, bound, _) = state.open(&[]);
+    let (session, bound, _) = state.open_session(&[]);
     let held = state.assign(&runs, session);
     let expire = Command::SessionExpire {
         session,
         bound,
         silent_ms: u64::MAX,
     };
-    let (Reply::Count { more: true, .. }, _) = state.one(expire.clone()) else {
+    let (Reply::Count { more: true, .. }, _) = state.apply_one(expire.clone()) else {
         panic!("expired in one entry");
     };
     let mut expected = vec![Disposition::Stale; EXPIRE_RUNS_MAX];
     expected.resize(runs.len(), Disposition::Continue);
     // The worker may lose its connection again, and the rest of the expiry comes late.
     for _ in 0..2 {
-        let (reopened, _, dispositions) = state.open(&held);
+        let (reopened, _, dispositions) = state.open_session(&held);
         assert!(reopened == session && dispositions == expected, "{dispositions:?}");
         let (replies, _) = state.apply(vec![Item::internal(expire.clone())]);
         assert!(matches!(replies[..], [Err(Reject::WrongState { .. })]), "{replies:?}");
@@ -479,10 +479,10 @@ fn a_worker_that_returns_during_its_expiry_continues_what_was_not_taken_back() {
 }
 
 #[test]
-fn reports_of_runs_that_many_tasks_follow_are_recorded_in_several_entries() {
+fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
     let mut state = State::new();
-    let runs = state.followed(None, 400);
-    let (session, ..) = state.open(&[]);
+    let runs = state.add_task_with_dependents(None, 400);
+    let (session, ..) = state.open_session(&[]);
     let report = |(run, token)| {
         Item::internal(Command::Complete {
             run,
@@ -492,8 +492,8 @@ fn reports_of_runs_that_many_tasks_follow_are_recorded_in_several_entries() {
             result: Box::new(RunResult {
                 verdict: Verdict::Success,
                 exit_code: None,
-                started_at: at(1000),
-                ended_at: at(1000),
+                started_at: at_ms(1000),
+                ended_at: at_ms(1000),
                 output_tail: Vec::new(),
                 result: Vec::new(),
             }),
@@ -524,12 +524,12 @@ fn reports_of_runs_that_many_tasks_follow_are_recorded_in_several_entries() {
 #[test]
 fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
     let mut state = State::new();
-    let tasks: Vec<TaskId> = (0..25).map(|_| state.busy()).collect();
+    let tasks: Vec<TaskId> = (0..25).map(|_| state.add_task_with_max_runs()).collect();
     let requests: Vec<Item> = (0..)
         .zip(&tasks)
         .map(|(nonce, task)| Item {
             request: Some(RequestKey::Client {
-                expires_at: at(60_000),
+                expires_at: at_ms(60_000),
                 nonce,
             }),
             ..Item::internal(dequeue(*task))
@@ -537,7 +537,7 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
         .collect();
     let (replies, changes) = state.apply(requests.clone());
     assert!(
-        changes <= ENTRY_CHANGES_MAX + TASK_CHANGES,
+        changes <= ENTRY_CHANGES_MAX + TASK_CHANGES_MAX,
         "{changes} changes in one entry"
     );
     let refused: Vec<&Reject> = replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
@@ -555,15 +555,15 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
 fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
     const TASKS: usize = 100;
     let mut state = State::new();
-    let tasks: Vec<TaskId> = (0..TASKS).map(|_| state.recurring(None)).collect();
-    let (session, ..) = state.open(&[]);
+    let tasks: Vec<TaskId> = (0..TASKS).map(|_| state.add_recurring_task(None)).collect();
+    let (session, ..) = state.open_session(&[]);
     let mut cost = ((0, 0), 0);
     for round in 0..=Policy::default().retention.finished_max {
         state.reads.take();
         let now = state.now;
         let once = |task: &TaskId| FireItem {
-            runs: vec![at(now)],
-            ..due(*task, now)
+            runs: vec![at_ms(now)],
+            ..full_fire_item(*task, now)
         };
         let runs: Vec<RunId> = tasks
             .iter()
@@ -581,7 +581,7 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
                 token: token.unwrap(),
                 session,
                 position: None,
-                result: Box::new(RunResult::new(Verdict::Success, at(now), at(now))),
+                result: Box::new(RunResult::new(Verdict::Success, at_ms(now), at_ms(now))),
             })
         };
         let (_, ended) = state.apply(runs.into_iter().zip(tokens).map(complete).collect());

@@ -1,6 +1,6 @@
 //! `Trigger`: creates a run now, independent of the schedule.
 
-use super::ctx::{Ctx, Stop, wrong_task};
+use super::ctx::{Ctx, HandlerError, wrong_task_state};
 use super::runs::NewRun;
 use crate::command::{Item, Reply, SpoolAction};
 use crate::error::Reject;
@@ -14,10 +14,10 @@ pub(super) fn trigger<V: View>(
     item: &Item,
     task: &TaskRef,
     params: &[(String, String)],
-) -> Result<Reply, Stop> {
-    let id = ctx.resolve(task)?;
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
     refuse_terminated(id, &ctx.status(id)?)?;
-    if ctx.spooling() {
+    if ctx.is_spooling() {
         let action = SpoolAction::Trigger {
             task: id,
             params: params.to_vec(),
@@ -35,17 +35,17 @@ pub(super) fn trigger_now<V: View>(
     id: TaskId,
     params: &[(String, String)],
     request: Option<RequestKey>,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
     refuse_terminated(id, &old)?;
-    let place = ctx.place_manual_run(id, &old)?;
+    let place = ctx.manual_run_state(id, &old)?;
     let mut status = old.clone();
     if status.policy.overlap == Overlap::Replace {
-        ctx.stop_all(id, &mut status, "replaced by a manual run")?;
+        ctx.stop_all_runs(id, &mut status, "replaced by a manual run")?;
     }
     // Cancelling may have ended the conflicting runs immediately.
     let place = if status.live.is_empty() {
-        super::runs::Place::Ready
+        super::runs::InitialRunState::Ready
     } else {
         place
     };
@@ -55,7 +55,7 @@ pub(super) fn trigger_now<V: View>(
         params: params.to_vec(),
     };
     let run = ctx.create_run(id, &mut status, new, place)?;
-    ctx.settle(&mut status, None);
+    ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(Reply::Run {
         run: Some(run),
@@ -66,7 +66,7 @@ pub(super) fn trigger_now<V: View>(
 fn refuse_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Reject> {
     if status.state == TaskState::Terminated {
         let expected = "a dequeued task cannot run; enqueue a new one";
-        return Err(wrong_task(id, status, expected));
+        return Err(wrong_task_state(id, status, expected));
     }
     Ok(())
 }

@@ -3,9 +3,9 @@
 //! An attempt that has started keeps the old definition. Later tries, waiting runs and future occurrences use the new one; waiting runs are
 //! requeued accordingly.
 
-use super::ctx::{Ctx, Stop, require_generation, wrong_task};
+use super::ctx::{Ctx, HandlerError, require_generation, wrong_task_state};
 use super::move_task::reschedule;
-use super::submit::reply;
+use super::submit::task_reply;
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Fault, Reject};
@@ -23,8 +23,8 @@ pub(super) fn update<V: View>(
     generation: u64,
     (spec, policy): (&TaskSpec, &Policy),
     next: Option<NextRun>,
-) -> Result<Reply, Stop> {
-    let id = ctx.resolve(task)?;
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
     let stored = ctx.task(id)?;
     if !old.state.is_ended() {
@@ -41,10 +41,10 @@ pub(super) fn update<V: View>(
             unchanged: true,
         });
     }
-    check(ctx, id, &old, &stored, spec, next.is_some())?;
-    let waits_for = parents(ctx, id, &old, spec, next.is_some())?;
+    check_update(ctx, id, &old, &stored, spec, next.is_some())?;
+    let waits_for = resolve_new_parents(ctx, id, &old, spec, next.is_some())?;
     let mut status = old.clone();
-    rename(ctx, id, &stored.spec, spec);
+    update_name_and_label_indexes(ctx, id, &stored.spec, spec);
     let task = Task {
         spec: spec.clone(),
         ..stored
@@ -61,18 +61,18 @@ pub(super) fn update<V: View>(
         reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
     }
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(reply(id, task.spec.name, &status))
+    Ok(task_reply(id, task.spec.name, &status))
 }
 
-fn check<V: View>(
+fn check_update<V: View>(
     ctx: &Ctx<'_, V>,
     id: TaskId,
     status: &TaskStatus,
     stored: &Task,
     spec: &TaskSpec,
     reschedule: bool,
-) -> Result<(), Stop> {
-    let wrong = |expected: &str| wrong_task(id, status, expected);
+) -> Result<(), HandlerError> {
+    let wrong = |expected: &str| wrong_task_state(id, status, expected);
     if status.state.is_ended() {
         return Err(wrong("only a task that can still run can be changed; enqueue a new one").into());
     }
@@ -98,13 +98,13 @@ fn check<V: View>(
 }
 
 /// Returns the parents and the required ending of the new schedule, if the schedule changes.
-fn parents<V: View>(
+fn resolve_new_parents<V: View>(
     ctx: &Ctx<'_, V>,
     id: TaskId,
     status: &TaskStatus,
     spec: &TaskSpec,
     reschedule: bool,
-) -> Result<(Vec<TaskId>, RequiredOutcome), Stop> {
+) -> Result<(Vec<TaskId>, RequiredOutcome), HandlerError> {
     match &spec.schedule {
         Schedule::After { parents, on, each: _ } if reschedule => {
             let mut wanted = status.clone();
@@ -119,7 +119,7 @@ fn parents<V: View>(
 }
 
 /// Updates the index of names and labels.
-fn rename<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskSpec, new: &TaskSpec) {
+fn update_name_and_label_indexes<V: View>(ctx: &mut Ctx<'_, V>, id: TaskId, old: &TaskSpec, new: &TaskSpec) {
     if old.name != new.name {
         if let Some(name) = &old.name {
             ctx.delete(&Key::Name(&old.namespace, name));
@@ -158,7 +158,7 @@ fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &Ta
         new.policy = status.policy.run.clone();
         new.queue = status.queue.clone();
         if matches!(new.state, RunState::Ready | RunState::Blocked) {
-            new.state = ctx.due_state(status, &new)?;
+            new.state = ctx.state_for_due_run(status, &new)?;
         }
         ctx.set_run(id, None, Some(&new))?;
     }
@@ -166,8 +166,8 @@ fn requeue_waiting_runs<V: View>(ctx: &mut Ctx<'_, V>, task: TaskId, status: &Ta
 }
 
 /// Rejects an update after which tasks would wait for each other forever. New tasks cannot cause this, because no task waits for them yet.
-fn refuse_cycle<V: View>(ctx: &Ctx<'_, V>, id: TaskId, wanted: &TaskStatus) -> Result<(), Stop> {
-    let refuse = |problem: String| Stop::from(Reject::invalid("schedule.after", problem));
+fn refuse_cycle<V: View>(ctx: &Ctx<'_, V>, id: TaskId, wanted: &TaskStatus) -> Result<(), HandlerError> {
+    let refuse = |problem: String| HandlerError::from(Reject::invalid("schedule.after", problem));
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
     let mut open: Vec<TaskId> = wanted.waits_for.clone();
     while let Some(parent) = open.pop() {

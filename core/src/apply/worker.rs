@@ -1,6 +1,6 @@
 //! `DrainWorker` and `UndrainWorker`: stops and resumes the assignment of runs to a worker.
 
-use super::ctx::{Ctx, Stop};
+use super::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::{Effect, Reply};
 use crate::error::{Fault, Reject};
@@ -11,7 +11,12 @@ use crate::tables::{Key, Table, View};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
 /// Draining a drained worker changes nothing.
-pub(super) fn drain<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, worker: &str, note: &str) -> Result<Reply, Stop> {
+pub(super) fn drain<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    principal: &str,
+    worker: &str,
+    note: &str,
+) -> Result<Reply, HandlerError> {
     if is_drained(ctx, worker)? {
         return Ok(Reply::Done);
     }
@@ -37,7 +42,7 @@ pub(super) fn drain<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, worker: &str
         note: note.to_owned(),
     };
     ctx.put(&Key::Drained(worker), Kind::Drained, &record);
-    ctx.effect(Effect::WorkerDrained {
+    ctx.emit_effect(Effect::WorkerDrained {
         worker: worker.to_owned(),
         drained: true,
     });
@@ -45,13 +50,13 @@ pub(super) fn drain<V: View>(ctx: &mut Ctx<'_, V>, principal: &str, worker: &str
 }
 
 /// Ends a drain. It also applies to another worker that takes the name.
-pub(super) fn undrain<V: View>(ctx: &mut Ctx<'_, V>, worker: &str) -> Result<Reply, Stop> {
+pub(super) fn undrain<V: View>(ctx: &mut Ctx<'_, V>, worker: &str) -> Result<Reply, HandlerError> {
     if !is_drained(ctx, worker)? {
         require_worker(ctx, worker)?;
         return Ok(Reply::Done);
     }
     ctx.delete(&Key::Drained(worker));
-    ctx.effect(Effect::WorkerDrained {
+    ctx.emit_effect(Effect::WorkerDrained {
         worker: worker.to_owned(),
         drained: false,
     });
@@ -66,7 +71,7 @@ pub(super) fn is_drained<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<bool
 }
 
 /// Rejects unknown worker names, which are usually typing errors.
-fn require_worker<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<(), Stop> {
+fn require_worker<V: View>(ctx: &Ctx<'_, V>, worker: &str) -> Result<(), HandlerError> {
     match ctx.get::<SessionId>(&Key::Worker(worker), Kind::WorkerEntry)? {
         Some(_) => Ok(()),
         None => Err(Reject::not_found(format!("worker {worker:?}")).into()),

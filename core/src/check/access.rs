@@ -1,6 +1,6 @@
 //! Invariants of access records and of the audit log.
 
-use super::{Location, State, is_within};
+use super::{RecordLocation, State, is_in_key_range};
 use crate::access::{AccessToken, AuditLine, ClusterKeyRecord, Namespace, Secret};
 use crate::codec::Kind;
 use crate::error::Fault;
@@ -17,16 +17,16 @@ pub(super) struct Records {
 
 impl Records {
     /// Inserts or replaces a record. Decodes all of them, so that damaged ones are found.
-    pub(super) fn put(&mut self, at: &Location<'_>, value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn put(&mut self, at: &RecordLocation<'_>, value: &[u8]) -> Result<(), Fault> {
         let (table, key) = (at.table, at.key);
-        if is_within(key, Key::access_tokens_range(0)) {
+        if is_in_key_range(key, Key::access_tokens_range(0)) {
             at.insert(&mut self.tokens, decode_access_token, Kind::AccessToken, value)?;
-        } else if is_within(key, Key::task_counts()) {
+        } else if is_in_key_range(key, Key::task_counts_range()) {
             let count = decode_record(table, key, Kind::TaskCount, value)?;
             self.task_counts.insert(key.to_vec(), count);
-        } else if is_within(key, Key::namespaces_range()) {
+        } else if is_in_key_range(key, Key::namespaces_range()) {
             let _: Namespace = decode_record(table, key, Kind::Namespace, value)?;
-        } else if is_within(key, Key::all_secrets_range()) {
+        } else if is_in_key_range(key, Key::all_secrets_range()) {
             let _: Secret = decode_record(table, key, Kind::Secret, value)?;
         } else if key == Key::Trust.encode() {
             let _: ClusterKeyRecord = decode_record(table, key, Kind::Trust, value)?;
@@ -34,8 +34,8 @@ impl Records {
         Ok(())
     }
 
-    pub(super) fn delete(&mut self, at: &Location<'_>) -> Result<(), Fault> {
-        if is_within(at.key, Key::access_tokens_range(0)) {
+    pub(super) fn delete(&mut self, at: &RecordLocation<'_>) -> Result<(), Fault> {
+        if is_in_key_range(at.key, Key::access_tokens_range(0)) {
             at.remove(&mut self.tokens, decode_access_token)?;
         }
         self.task_counts.remove(at.key);
@@ -62,7 +62,7 @@ pub(super) fn access_records_are_indexed(state: &State, findings: &mut Vec<Strin
     }
     let expiry = |(id, token): (&u64, &AccessToken)| Some(Key::TokenExpiry(token.expires_at?, *id).encode());
     let expected: BTreeSet<Vec<u8>> = tokens.iter().filter_map(expiry).collect();
-    let (from, to) = Key::token_expiries_until(crate::time::Timestamp::MAX);
+    let (from, to) = Key::token_expiries_range_until(crate::time::Timestamp::MAX);
     let listed: BTreeSet<Vec<u8>> = state.index(Table::Access).range(from..to).cloned().collect();
     if listed != expected {
         findings.push("the index of expiries differs from the tokens".to_owned());
@@ -86,14 +86,14 @@ pub(super) fn namespaces_count_their_tasks(state: &State, findings: &mut Vec<Str
 /// # Errors
 /// When the tables cannot be read or a line cannot be decoded.
 pub fn check_audit(view: &impl View) -> Result<Vec<String>, Fault> {
-    const PAGE: usize = 1024;
+    const PAGE_SIZE: usize = 1024;
     let meta: Meta = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     let mut findings = Vec::new();
     for (log, head) in AuditLog::ALL.into_iter().zip(meta.audit) {
         let (mut number, mut previous) = (head.first, None);
         loop {
             let (from, to) = Key::audit_range_from(log, if number == head.first { 0 } else { number });
-            let page = view.scan(Table::Audit, &from, &to, PAGE)?;
+            let page = view.scan(Table::Audit, &from, &to, PAGE_SIZE)?;
             for (key, value) in &page {
                 let line: AuditLine = decode_record(Table::Audit, key, Kind::AuditLine, value)?;
                 if *key != Key::Audit(log, number).encode() {
@@ -107,7 +107,7 @@ pub fn check_audit(view: &impl View) -> Result<Vec<String>, Fault> {
                 previous = Some(line.hash());
                 number += 1;
             }
-            if page.len() < PAGE || !findings.is_empty() {
+            if page.len() < PAGE_SIZE || !findings.is_empty() {
                 break;
             }
         }

@@ -117,7 +117,7 @@ impl AccessChange {
     }
 
     /// Returns what the change concerns, for the audit log; `None` for bookkeeping.
-    pub(crate) fn object(&self, reply: &Reply) -> Option<String> {
+    pub(crate) fn describe_changed_object(&self, reply: &Reply) -> Option<String> {
         Some(match (self, reply) {
             (AccessChange::CreateToken(token), Reply::AccessToken { id }) => format!("token {id} {}", token.name),
             (AccessChange::Login { .. }, Reply::AccessToken { id }) => format!("token {id}"),

@@ -163,13 +163,13 @@ fn public_addresses_and_names_are_allowed() {
         "127.0.0.1.example.org",
     ] {
         assert_eq!(EgressRule::PUBLIC.check_host(&host(spelling)), Ok(()), "{spelling}");
-        let listed = EgressRule::only(Base::Listed).check_host(&host(spelling));
+        let listed = EgressRule::from_scope(AddressScope::Listed).check_host(&host(spelling));
         assert_eq!(listed.is_ok(), spelling.ends_with(char::is_alphabetic), "{spelling}");
     }
 }
 
 #[test]
-fn entries_open_what_they_name() {
+fn rule_entries_allow_only_their_own_ranges() {
     // (rule, allowed, refused)
     let rules: BTreeMap<&str, (&[&str], &[&str])> = BTreeMap::from([
         (
@@ -223,7 +223,7 @@ fn entries_open_what_they_name() {
 }
 
 #[test]
-fn rules_that_make_no_sense_are_refused() {
+fn malformed_rules_are_rejected() {
     for (rule, expected) in [
         ("", "for example 10.0.0.0/8"),
         ("intranet", "public, private or none"),

@@ -26,7 +26,7 @@ fn calendars(lists: &[(&str, &[(i64, i64)])]) -> Calendars {
 }
 
 /// Formats the decisions: `run 100`, `missed 100..120/3`, `closed a 100..110/2`.
-fn lines(item: &FireItem) -> Vec<String> {
+fn format_decisions(item: &FireItem) -> Vec<String> {
     let s = |at: Timestamp| at.as_millis() / 1000;
     let mut lines = Vec::new();
     if let Some(missed) = &item.missed {
@@ -51,12 +51,17 @@ fn lines(item: &FireItem) -> Vec<String> {
 }
 
 /// Plans until nothing is due; each item continues where the previous one ended.
-fn all(mut status: TaskStatus, recurrence: &Recurrence, calendars: &Calendars, now: i64) -> (Vec<String>, NextRun) {
+fn plan_all_due(
+    mut status: TaskStatus,
+    recurrence: &Recurrence,
+    calendars: &Calendars,
+    now: i64,
+) -> (Vec<String>, NextRun) {
     let mut found = Vec::new();
     while let Some(item) = plan_fire(TaskId(1), &status, &mut Occurrences::new(recurrence, calendars), t(now)) {
         assert_eq!(item.calendars, calendars.generation());
         assert!(found.len() < 100, "{found:?}");
-        found.extend(lines(&item));
+        found.extend(format_decisions(&item));
         status.occurrences += item.runs.len() as u64
             + item.missed.map_or(0, |missed| missed.count)
             + item.closed.map_or(0, |closed| closed.count);
@@ -170,7 +175,7 @@ fn closed_occurrences_are_listed_apart_from_missed_ones() {
         let mut status = status(ScheduleKind::Periodic, t(100), policy);
         status.bounds.count = count;
         let calendars = calendars(&[("a", closed)]);
-        let (found, next) = all(status, &every(10).1, &calendars, now);
+        let (found, next) = plan_all_due(status, &every(10).1, &calendars, now);
         let what = format!("{closed:?}, now {now}, {missed:?}, {count:?}");
         assert_eq!(found, expected, "{what}");
         let expected = match count {
@@ -185,7 +190,7 @@ fn closed_occurrences_are_listed_apart_from_missed_ones() {
 fn first_closing_calendar_is_named() {
     let calendars = calendars(&[("a", &[(120, 130)]), ("b", &[(100, 150)])]);
     let status = status(ScheduleKind::Periodic, t(100), Policy::default());
-    let (found, _) = all(status, &every(10).1, &calendars, 125);
+    let (found, _) = plan_all_due(status, &every(10).1, &calendars, 125);
     // The line of `b` continues: each line names one calendar, and each occurrence is in one line.
     assert_eq!(found, ["closed b 100..120/3"]);
 }
@@ -230,7 +235,7 @@ fn one_shot_in_closed_time_is_refused_or_missed() {
     assert_eq!(first(70, true), Ok(NextRun::At(t(70))));
     assert!(first(55, true).is_err());
     let status = status(ScheduleKind::OneShot, t(50), Policy::default());
-    let (found, next) = all(status, &recurrence, &calendars, 50);
+    let (found, next) = plan_all_due(status, &recurrence, &calendars, 50);
     assert_eq!((found, next), (vec!["missed 50..50/1".to_owned()], NextRun::Never));
 }
 
@@ -279,7 +284,7 @@ fn plan_at_search_limit_decides_one_occurrence() {
             "{}",
             due.steps_taken()
         );
-        if due.met_bound() {
+        if due.hit_step_limit() {
             assert_eq!(
                 (item.runs.len(), item.missed.is_none()),
                 (runs, runs == 1),

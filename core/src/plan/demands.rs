@@ -23,7 +23,7 @@ impl WorkerRequirements {
     /// Returns the demands of a run.
     pub fn from_run(run: &Run) -> Self {
         Self {
-            avoid: run.avoids().map(str::to_owned),
+            avoid: run.worker_to_avoid().map(str::to_owned),
             ..Self::for_new_run(&run.namespace, run.queue.as_deref(), &run.policy.placement)
         }
     }
@@ -52,6 +52,9 @@ impl WorkerRequirements {
 
     /// Returns how far a worker is from the best one: the preferred labels that it lacks, then whether it is to be avoided.
     pub fn preference_penalty(&self, worker: &str, labels: &BTreeMap<String, String>) -> (usize, bool) {
-        (self.placement.misses(labels), self.avoid.as_deref() == Some(worker))
+        (
+            self.placement.count_missing_preferred(labels),
+            self.avoid.as_deref() == Some(worker),
+        )
     }
 }

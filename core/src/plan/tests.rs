@@ -1,6 +1,6 @@
 use super::*;
 use crate::schedule::{Bounds, Jitter, RequiredOutcome, Zones};
-use crate::task::{Policy, Recent, ScheduleKind, TaskState};
+use crate::task::{Policy, RecentActivity, ScheduleKind, TaskState};
 
 pub(super) struct NoZones;
 impl Zones for NoZones {
@@ -46,7 +46,7 @@ pub(super) fn status(kind: ScheduleKind, cursor: Timestamp, policy: Policy) -> T
         lost: vec![],
         finished: 0,
         failed: 0,
-        recent: Recent::default(),
+        recent: RecentActivity::default(),
         finished_kept: 0,
         failed_kept: 0,
         oldest: [None; 2],
@@ -73,7 +73,7 @@ pub(super) fn seconds(times: &[Timestamp]) -> Vec<i64> {
 
 /// (cursor, now, missed-run policy, grace period) -> runs, missed first..last/count, next; every ten seconds, times in seconds.
 #[test]
-fn periodic_tasks_after_an_outage() {
+fn periodic_tasks_follow_missed_run_policy_after_outage() {
     type Row = (i64, i64, MissedRunPolicy, u64, Vec<i64>, Option<(i64, i64, u64)>, i64);
     let rows: Vec<Row> = vec![
         (100, 100, MissedRunPolicy::Latest, 3600, vec![100], None, 110),
@@ -157,7 +157,7 @@ fn periodic_tasks_after_an_outage() {
 }
 
 #[test]
-fn latest_runs_when_nothing_fresh_is_due() {
+fn policy_latest_runs_newest_missed_occurrence_if_none_is_on_time() {
     let (_, recurrence) = every(100);
     let policy = Policy {
         missed: MissedRunPolicy::Latest,
@@ -192,7 +192,7 @@ fn many_due_occurrences_need_several_plans() {
 }
 
 #[test]
-fn one_shots_are_late_or_missed() {
+fn overdue_one_shot_runs_or_is_missed_by_policy_and_grace() {
     let (_, recurrence) = every(1);
     for (late_s, missed, runs) in [
         (0, MissedRunPolicy::Skip, true),
@@ -232,7 +232,7 @@ fn one_shots_are_late_or_missed() {
 }
 
 #[test]
-fn first_run_times() {
+fn first_run_in_the_past_requires_grace_period_or_late_ok() {
     let at = |s| {
         let schedule = Schedule::At(t(s));
         let recurrence = Recurrence::compile(&schedule, "t", &NoZones).expect("compiles");

@@ -7,8 +7,8 @@
 use super::civil::{self, DAY_S};
 use super::days::Days;
 use super::positions::Positions;
-use super::search::{Miss, Seek, Steps};
-use super::times::Times;
+use super::search::{SearchError, SearchResult, Steps};
+use super::times::TimesOfDay;
 
 /// Cost of counting the days of a period, in steps.
 const COUNT_STEPS: u32 = 4;
@@ -31,10 +31,10 @@ pub(super) enum Period {
 
 impl Period {
     /// Returns the number of the period that contains a day.
-    fn of(self, day: i64) -> i64 {
+    fn number_for_day(self, day: i64) -> i64 {
         match self {
-            Period::Year => civil::year_of(day),
-            Period::Month => civil::month_of(day),
+            Period::Year => civil::year_from_day(day),
+            Period::Month => civil::month_from_day(day),
             // Day -3, a Monday, is the first day of week 0 for weeks that start on Monday.
             Period::Week { start } => (day + 3 - i64::from(start)).div_euclid(7),
             Period::Day => day,
@@ -54,7 +54,7 @@ impl Period {
 
 /// A wall-clock rule.
 #[derive(Clone, Debug)]
-pub(super) struct Calendar {
+pub(super) struct WallClockRule {
     /// Unit of the interval.
     pub(super) period: Period,
     /// Interval in periods, at least 1.
@@ -62,7 +62,7 @@ pub(super) struct Calendar {
     /// The selected days.
     pub(super) days: Days,
     /// The selected times of day.
-    pub(super) times: Times,
+    pub(super) times: TimesOfDay,
     /// The members of each period that BYSETPOS keeps.
     pub(super) positions: Positions,
     /// Start of the rule, as a local second. No occurrence is earlier.
@@ -71,19 +71,23 @@ pub(super) struct Calendar {
     pub(super) end: i64,
 }
 
-impl Calendar {
+impl WallClockRule {
     /// Returns the first occurrence at or after local second `from`.
-    pub(super) fn next(&self, from: i64, steps: &mut Steps) -> Seek {
+    pub(super) fn next(&self, from: i64, steps: &mut Steps) -> SearchResult {
         let from = from.max(self.start);
         let found = if self.positions.keeps_all() {
-            self.next_of_all(from, steps)
+            self.next_without_positions(from, steps)
         } else {
-            self.next_of_positions(from, steps)
+            self.next_with_positions(from, steps)
         }?;
-        if found <= self.end { Ok(found) } else { Err(Miss::End) }
+        if found <= self.end {
+            Ok(found)
+        } else {
+            Err(SearchError::End)
+        }
     }
 
-    fn next_of_all(&self, from: i64, steps: &mut Steps) -> Seek {
+    fn next_without_positions(&self, from: i64, steps: &mut Steps) -> SearchResult {
         let first = from.div_euclid(DAY_S);
         let mut day = self.next_day(first, steps)?;
         if day == first {
@@ -95,13 +99,13 @@ impl Calendar {
         Ok(day * DAY_S + self.times.first())
     }
 
-    fn next_of_positions(&self, from: i64, steps: &mut Steps) -> Seek {
+    fn next_with_positions(&self, from: i64, steps: &mut Steps) -> SearchResult {
         let mut day = from.div_euclid(DAY_S);
         loop {
             // The occurrence is on a selected day: evaluate the whole period of the next one.
             day = self.next_day(day, steps)?;
-            steps.take(self.positions.cost(), day * DAY_S)?;
-            let (first, end) = self.bounds(day);
+            steps.consume(self.positions.cost(), day * DAY_S)?;
+            let (first, end) = self.period_bounds(day);
             let per_day = self.times.len();
             let set_len = self.days.count(first, end) * per_day;
             if let Some(index) = self.positions.next(set_len, self.rank(first, from))
@@ -129,13 +133,13 @@ impl Calendar {
     }
 
     /// Returns the first day of the period that contains `day`, and the first day after it.
-    fn bounds(&self, day: i64) -> (i64, i64) {
-        let number = self.period.of(day);
+    fn period_bounds(&self, day: i64) -> (i64, i64) {
+        let number = self.period.number_for_day(day);
         (self.period.start(number), self.period.start(number + 1))
     }
 
     /// Returns the first selected day from `day` on in a period of the rule.
-    fn next_day(&self, day: i64, steps: &mut Steps) -> Seek {
+    fn next_day(&self, day: i64, steps: &mut Steps) -> SearchResult {
         let last = self.end.div_euclid(DAY_S).min(civil::LAST_DAY);
         let mut day = day;
         loop {
@@ -143,45 +147,49 @@ impl Calendar {
             if self.interval == 1 {
                 return Ok(day);
             }
-            let number = self.period.of(day);
-            let first = self.period.of(self.start.div_euclid(DAY_S));
+            let number = self.period.number_for_day(day);
+            let first = self.period.number_for_day(self.start.div_euclid(DAY_S));
             match (number - first).rem_euclid(self.interval) {
                 0 => return Ok(day),
                 over => day = self.period.start(number + self.interval - over),
             }
             if day > last {
-                return Err(Miss::End);
+                return Err(SearchError::End);
             }
-            steps.take(1, day * DAY_S)?;
+            steps.consume(1, day * DAY_S)?;
         }
     }
 
     /// Whether BYSETPOS removes every member of every period.
-    pub(super) fn keeps_none(&self) -> bool {
+    pub(super) fn positions_exclude_all(&self) -> bool {
         if self.positions.keeps_all() {
             return false;
         }
         let days = match self.period {
-            Period::Year => self.days.most_in(false),
-            Period::Month => self.days.most_in(true),
+            Period::Year => self.days.max_days_per_period(false),
+            Period::Month => self.days.max_days_per_period(true),
             Period::Week { .. } => self.days.weekdays().count_ones().into(),
             Period::Day => 1,
         };
-        self.positions.keep_none(days, self.times.len())
+        self.positions.excludes_all(days, self.times.len())
     }
 
     /// Returns the nth occurrence, counted from 1.
-    pub(super) fn nth(&self, number: u64, steps: &mut Steps) -> Seek {
+    pub(super) fn nth(&self, number: u64, steps: &mut Steps) -> SearchResult {
         let found = if self.positions.keeps_all() {
-            self.nth_of_all(number, steps)
+            self.nth_without_positions(number, steps)
         } else {
-            self.nth_of_positions(number, steps)
+            self.nth_with_positions(number, steps)
         }?;
-        if found <= self.end { Ok(found) } else { Err(Miss::End) }
+        if found <= self.end {
+            Ok(found)
+        } else {
+            Err(SearchError::End)
+        }
     }
 
     /// Counts by days, because each day has the same times; skips the times before the start on the first day.
-    fn nth_of_all(&self, number: u64, steps: &mut Steps) -> Seek {
+    fn nth_without_positions(&self, number: u64, steps: &mut Steps) -> SearchResult {
         let first = self.start.div_euclid(DAY_S);
         let on_first = self.next_day(first, steps)? == first;
         let skipped = if on_first {
@@ -195,23 +203,23 @@ impl Calendar {
     }
 
     /// Counts the members that BYSETPOS keeps in each period.
-    fn nth_of_positions(&self, number: u64, steps: &mut Steps) -> Seek {
+    fn nth_with_positions(&self, number: u64, steps: &mut Steps) -> SearchResult {
         let mut left = number;
         let mut day = self.start.div_euclid(DAY_S);
         loop {
             day = self.next_day(day, steps)?;
-            steps.take(self.positions.cost(), day * DAY_S)?;
-            let (first, end) = self.bounds(day);
+            steps.consume(self.positions.cost(), day * DAY_S)?;
+            let (first, end) = self.period_bounds(day);
             let set_len = self.days.count(first, end) * self.times.len();
             let mut from = self.rank(first, self.start);
             while let Some(index) = self.positions.next(set_len, from) {
-                steps.take(self.positions.cost(), day * DAY_S)?;
+                steps.consume(self.positions.cost(), day * DAY_S)?;
                 left -= 1;
                 if left == 0 {
                     let day = self
                         .days
                         .select(first, end, index / self.times.len())
-                        .ok_or(Miss::End)?;
+                        .ok_or(SearchError::End)?;
                     return Ok(day * DAY_S + self.times.select(index % self.times.len()));
                 }
                 from = index + 1;
@@ -221,20 +229,20 @@ impl Calendar {
     }
 
     /// Returns the nth selected day, counted from 0 on the day the rule begins.
-    fn nth_day(&self, number: u64, steps: &mut Steps) -> Seek {
+    fn nth_day(&self, number: u64, steps: &mut Steps) -> SearchResult {
         let mut left = number;
         let mut day = self.start.div_euclid(DAY_S);
         loop {
             day = self.next_day(day, steps)?;
             // Without an interval, whole years can be counted at once.
             let end = match self.interval {
-                1 => civil::year_start(civil::year_of(day) + 1),
-                _ => self.bounds(day).1,
+                1 => civil::year_start(civil::year_from_day(day) + 1),
+                _ => self.period_bounds(day).1,
             };
-            steps.take(COUNT_STEPS, day * DAY_S)?;
+            steps.consume(COUNT_STEPS, day * DAY_S)?;
             match left.checked_sub(self.days.count(day, end)) {
                 Some(rest) => (left, day) = (rest, end),
-                None => return self.days.select(day, end, left).ok_or(Miss::End),
+                None => return self.days.select(day, end, left).ok_or(SearchError::End),
             }
         }
     }

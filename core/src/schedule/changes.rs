@@ -1,12 +1,12 @@
 //! Clock changes (daylight saving time) that affect a schedule, for display.
 
-use super::rule::{RuleSet, Wall};
+use super::rule::{LocalTimeRule, RuleSet};
 use super::search::Steps;
-use super::{Fold, Gap, Kind, Recurrence, format_duration, seconds, words};
+use super::{Fold, Gap, Kind, Recurrence, format_duration, to_unix_seconds, words};
 use crate::time::Timestamp;
 
 /// Local times listed per clock change; the rest is "and more".
-const READINGS_SHOWN: usize = 4;
+const LISTED_TIMES_MAX: usize = 4;
 /// Clock changes to examine: most zones have two a year, Morocco four.
 const CHANGES_MAX: usize = 64;
 
@@ -40,9 +40,9 @@ impl Recurrence {
         let Kind::Rules(set) = &self.kind else {
             return ClockBehavior::Untouched;
         };
-        match set.zone().next_change(seconds(from)) {
-            Some(change) if change < seconds(to) => {
-                if set.walls().next().is_some() {
+        match set.zone().next_change(to_unix_seconds(from)) {
+            Some(change) if change < to_unix_seconds(to) => {
+                if set.wall_clock_rules().next().is_some() {
                     ClockBehavior::Wall
                 } else {
                     ClockBehavior::Absolute
@@ -60,50 +60,53 @@ impl Recurrence {
             return Vec::new();
         };
         let to = to.min(self.until.plus_millis(1));
-        let mut at = seconds(from.max(self.not_before));
+        let mut at = to_unix_seconds(from.max(self.not_before));
         let mut found = Vec::new();
         for _ in 0..CHANGES_MAX {
             match set.zone().next_change(at) {
-                Some(change) if change < seconds(to) => at = change,
+                Some(change) if change < to_unix_seconds(to) => at = change,
                 _ => break,
             }
-            found.extend(touched(set, at, zone));
+            found.extend(describe_clock_change(set, at, zone));
         }
         found
     }
 }
 
 /// Returns the effect of a clock change, if it has any.
-fn touched(set: &RuleSet, change: i64, zone: &str) -> Option<ClockChange> {
+fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<ClockChange> {
     let (before, after) = (set.zone().offset_at(change - 1), set.zone().offset_at(change));
     let gap = after > before;
     // The local times that are skipped or repeated.
     let (first, end) = (change + before.min(after), change + before.max(after));
-    let mut readings: Vec<i64> = set.walls().flat_map(|wall| readings(&wall, first, end)).collect();
+    let mut readings: Vec<i64> = set
+        .wall_clock_rules()
+        .flat_map(|wall| local_times_in_range(&wall, first, end))
+        .collect();
     readings.sort_unstable();
     readings.dedup();
-    let runs_at = |reading: i64| set.zone().instant_of(reading, set.dst());
+    let runs_at = |reading: i64| set.zone().local_to_instant(reading, set.dst());
     readings.retain(|reading| !runs_at(*reading).is_some_and(|at| set.is_excluded(at)));
     let shown: Vec<String> = readings
         .iter()
-        .take(READINGS_SHOWN)
-        .map(|at| words::time(*at))
+        .take(LISTED_TIMES_MAX)
+        .map(|at| words::format_time(*at))
         .collect();
-    let (date, runs_at) = (words::date(*readings.first()?), runs_at(readings[0]));
+    let (date, runs_at) = (words::format_date(*readings.first()?), runs_at(readings[0]));
     let times = if readings.len() > shown.len() {
         format!("{} and more", shown.join(", "))
     } else {
-        words::list(&shown, "and")
+        words::format_list(&shown, "and")
     };
     let several = readings.len() > 1;
     let say = |one: &'static str, many: &'static str| if several { many } else { one };
     let text = if gap {
         let runs = match set.dst().gap() {
             Gap::Shift => {
-                let then = if words::date(end) == date {
-                    words::time(end)
+                let then = if words::format_date(end) == date {
+                    words::format_time(end)
                 } else {
-                    format!("{} {}", words::date(end), words::time(end))
+                    format!("{} {}", words::format_date(end), words::format_time(end))
                 };
                 format!("{} {then} instead", say("runs at", "one run at"))
             }
@@ -134,11 +137,11 @@ fn touched(set: &RuleSet, change: i64, zone: &str) -> Option<ClockChange> {
 }
 
 /// Returns the first occurrences from local second `first` on and before `end`, at most one more than are shown.
-fn readings(wall: &Wall<'_>, first: i64, end: i64) -> Vec<i64> {
-    let steps = &mut Steps::new(Steps::MOST);
+fn local_times_in_range(wall: &LocalTimeRule<'_>, first: i64, end: i64) -> Vec<i64> {
+    let steps = &mut Steps::new(Steps::PER_SEARCH_MAX);
     let mut found = Vec::new();
     let mut from = first;
-    while found.len() <= READINGS_SHOWN
+    while found.len() <= LISTED_TIMES_MAX
         && let Some(reading) = wall.next(from, steps).filter(|reading| *reading < end)
     {
         found.push(reading);

@@ -16,7 +16,7 @@ const MONTH_STARTS: [[u16; 13]; 2] = [
 ];
 
 /// Returns the weekday (Monday is 0).
-pub(super) fn weekday_of(day: i64) -> u8 {
+pub(super) fn weekday_from_day(day: i64) -> u8 {
     // 1970-01-01 was a Thursday; the remainder is below 7.
     (day + 3).rem_euclid(7) as u8
 }
@@ -45,7 +45,7 @@ pub(super) fn month_start(month: i64) -> i64 {
 }
 
 /// Returns the year that contains a day.
-pub(super) fn year_of(day: i64) -> i64 {
+pub(super) fn year_from_day(day: i64) -> i64 {
     // 400 years have 146,097 days. The estimate is off by one year at most.
     let year = (day - FIRST_DAY).div_euclid(146_097) * 400 + (day - FIRST_DAY).rem_euclid(146_097) * 400 / 146_097 + 1;
     if year_start(year) > day {
@@ -58,8 +58,8 @@ pub(super) fn year_of(day: i64) -> i64 {
 }
 
 /// Returns the month that contains a day, counted from January of year 0.
-pub(super) fn month_of(day: i64) -> i64 {
-    let year = year_of(day);
+pub(super) fn month_from_day(day: i64) -> i64 {
+    let year = year_from_day(day);
     let (month, _) = month_and_day(is_leap(year), day - year_start(year));
     year * 12 + i64::from(month) - 1
 }
@@ -76,7 +76,7 @@ pub(super) fn month_and_day(leap: bool, day_of_year: i64) -> (u8, u8) {
 }
 
 /// Returns the day of a date, or `None` if the date does not exist or is outside of years 1 to 9999.
-pub(super) fn day_of(year: i64, month: u8, day: u8) -> Option<i64> {
+pub(super) fn day_from_date(year: i64, month: u8, day: u8) -> Option<i64> {
     if !(1..=9999).contains(&year) || !(1..=12).contains(&month) || day == 0 {
         return None;
     }
@@ -110,21 +110,25 @@ mod tests {
         let epoch = chrono::NaiveDate::from_ymd_opt(1970, 1, 1).expect("a date");
         for day in (FIRST_DAY..=LAST_DAY).step_by(7).chain(-1000..40_000) {
             let date = epoch + chrono::Duration::days(day);
-            let year = year_of(day);
+            let year = year_from_day(day);
             assert_eq!(year, i64::from(date.year()), "{date}");
             assert_eq!(
-                u32::from(weekday_of(day)),
+                u32::from(weekday_from_day(day)),
                 date.weekday().num_days_from_monday(),
                 "{date}"
             );
             let (month, dom) = month_and_day(is_leap(year), day - year_start(year));
             assert_eq!((u32::from(month), u32::from(dom)), (date.month(), date.day()), "{date}");
-            assert_eq!(day_of(year, month, dom), Some(day));
-            assert_eq!(month_of(day), year * 12 + i64::from(month) - 1);
-            assert!(month_start(month_of(day)) <= day && day < month_start(month_of(day) + 1));
+            assert_eq!(day_from_date(year, month, dom), Some(day));
+            assert_eq!(month_from_day(day), year * 12 + i64::from(month) - 1);
+            assert!(month_start(month_from_day(day)) <= day && day < month_start(month_from_day(day) + 1));
         }
         assert_eq!(
-            (year_of(FIRST_DAY), year_of(LAST_DAY), year_of(LAST_DAY + 1)),
+            (
+                year_from_day(FIRST_DAY),
+                year_from_day(LAST_DAY),
+                year_from_day(LAST_DAY + 1)
+            ),
             (1, 9999, 10_000)
         );
     }
@@ -145,7 +149,7 @@ mod tests {
             (2038, 4, 25),
             (2285, 3, 22),
         ] {
-            assert_eq!(Some(easter(year)), day_of(year, month, day), "{year}");
+            assert_eq!(Some(easter(year)), day_from_date(year, month, day), "{year}");
         }
     }
 
@@ -159,7 +163,7 @@ mod tests {
             (2026, 1, 0),
             (0, 1, 1),
         ] {
-            assert_eq!(day_of(year, month, day), None, "{year}-{month}-{day}");
+            assert_eq!(day_from_date(year, month, day), None, "{year}-{month}-{day}");
         }
     }
 }

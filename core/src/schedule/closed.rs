@@ -14,7 +14,7 @@ pub struct Interval {
 }
 
 /// Joins touching and overlapping intervals, which must ascend, and drops empty ones.
-pub(crate) fn joined(intervals: Vec<Interval>) -> Vec<Interval> {
+pub(crate) fn merge_intervals(intervals: Vec<Interval>) -> Vec<Interval> {
     let mut joined: Vec<Interval> = Vec::with_capacity(intervals.len());
     for interval in intervals.into_iter().filter(|interval| interval.from < interval.to) {
         match joined.last_mut() {
@@ -69,7 +69,7 @@ impl Calendars {
     }
 
     /// Returns the end of the last closed interval of each calendar that has any.
-    pub fn ends(&self) -> impl Iterator<Item = (&str, Timestamp)> {
+    pub fn last_closed_times(&self) -> impl Iterator<Item = (&str, Timestamp)> {
         self.named
             .iter()
             .filter_map(|(name, closed)| Some((name.as_str(), closed.0.last()?.to)))

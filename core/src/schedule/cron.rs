@@ -3,8 +3,8 @@
 use super::civil;
 use super::days::{DaySet, Days, YearKind, Years};
 use super::duration::parse_duration;
-use super::error::{ScheduleError, quoted};
-use super::times::{HOURS, Times};
+use super::error::{ScheduleError, truncate_for_message};
+use super::times::{ALL_HOURS, TimesOfDay};
 use crate::hash::{Fnv, mix};
 
 /// Longest expression in bytes: enough for complete lists in all fields.
@@ -13,7 +13,7 @@ const EXPR_BYTES_MAX: usize = 4096;
 const EXPRS_MAX: usize = 16;
 
 /// The `@` words, and the fields they stand for.
-const WORDS: [(&str, &str); 7] = [
+const ALIASES: [(&str, &str); 7] = [
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),
     ("@monthly", "0 0 1 * *"),
@@ -38,7 +38,7 @@ pub(super) struct Fields {
     /// The days.
     pub(super) days: Days,
     /// The times of each day.
-    pub(super) times: Times,
+    pub(super) times: TimesOfDay,
     /// Whether the hours are fixed. Such a rule follows the wall clock, any other absolute time.
     pub(super) fixed_hours: bool,
     /// The day fields, for `explain`.
@@ -84,18 +84,18 @@ impl Fields {
     fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let lower = text.trim().to_ascii_lowercase();
         if lower.starts_with('@') {
-            return Self::read_word(&lower, text, key);
+            return Self::parse_alias(&lower, text, key);
         }
         let fields: Vec<&str> = lower.split_ascii_whitespace().collect();
         match fields[..] {
             [minute, hour, day, month, weekday] => {
-                Self::read_fields(["0", minute, hour, day, month, weekday], "*", text, key)
+                Self::parse_fields(["0", minute, hour, day, month, weekday], "*", text, key)
             }
             [second, minute, hour, day, month, weekday] => {
-                Self::read_fields([second, minute, hour, day, month, weekday], "*", text, key)
+                Self::parse_fields([second, minute, hour, day, month, weekday], "*", text, key)
             }
             [second, minute, hour, day, month, weekday, year] => {
-                Self::read_fields([second, minute, hour, day, month, weekday], year, text, key)
+                Self::parse_fields([second, minute, hour, day, month, weekday], year, text, key)
             }
             _ => Err(ScheduleError::invalid(
                 "cron",
@@ -107,8 +107,8 @@ impl Fields {
         }
     }
 
-    fn read_word(word: &str, text: &str, key: &str) -> Result<Self, ScheduleError> {
-        match WORDS.iter().find(|(name, _)| *name == word) {
+    fn parse_alias(word: &str, text: &str, key: &str) -> Result<Self, ScheduleError> {
+        match ALIASES.iter().find(|(name, _)| *name == word) {
             Some((_, fields)) => Self::parse(fields, key),
             None => Err(ScheduleError::invalid(
                 "cron",
@@ -119,14 +119,14 @@ impl Fields {
         }
     }
 
-    fn read_fields(fields: [&str; 6], year: &str, text: &str, key: &str) -> Result<Self, ScheduleError> {
+    fn parse_fields(fields: [&str; 6], year: &str, text: &str, key: &str) -> Result<Self, ScheduleError> {
         let [second, minute, hour, day, month, weekday] = fields;
-        let hours = SECOND_TO_HOUR[2].parse(hour, key)?;
-        let times = Times {
+        let hours = TIME_FIELDS[2].parse(hour, key)?;
+        let times = TimesOfDay {
             // Field HOUR reads at most 24 bits.
             hours: hours.bits as u32,
-            minutes: SECOND_TO_HOUR[1].parse(minute, key)?.bits,
-            seconds: SECOND_TO_HOUR[0].parse(second, key)?.bits,
+            minutes: TIME_FIELDS[1].parse(minute, key)?.bits,
+            seconds: TIME_FIELDS[0].parse(second, key)?.bits,
         };
         let rule = DayRule {
             // At most bit 12.
@@ -134,17 +134,17 @@ impl Fields {
             month_days: MonthDays::parse(day, key)?,
             weekdays: Weekdays::parse(weekday.strip_prefix('+').unwrap_or(weekday), key)?,
             both: weekday.starts_with('+'),
-            years: read_years(year)?,
+            years: parse_years(year)?,
         };
         let days = rule.days();
-        if days.is_never() {
+        if days.is_empty() {
             return Err(ScheduleError::Impossible {
                 form: "cron",
-                rule: quoted(text),
+                rule: truncate_for_message(text),
                 why: "no year has a day that satisfies all its fields, like 30 February".to_owned(),
             });
         }
-        let fixed_hours = !hours.stepped && times.hours != HOURS;
+        let fixed_hours = !hours.stepped && times.hours != ALL_HOURS;
         Ok(Self {
             days,
             times,
@@ -171,7 +171,7 @@ const MONTHS: [&str; 12] = [
 ];
 const WEEKDAYS: [&str; 8] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
-const SECOND_TO_HOUR: [Field; 3] = [
+const TIME_FIELDS: [Field; 3] = [
     Field {
         name: "second",
         least: 0,
@@ -225,7 +225,7 @@ const WEEKDAY: Field = Field {
 
 /// The numbers that a field selects.
 #[derive(Clone, Copy, Default)]
-struct Numbers {
+struct FieldValues {
     /// Bit n is number n.
     bits: u64,
     /// Whether it contains a `*`, a `?` or an `H` with a step: such a field means an interval, not fixed values.
@@ -238,10 +238,10 @@ impl Field {
     }
 
     /// Parses a list.
-    fn parse(&self, text: &str, key: &str) -> Result<Numbers, ScheduleError> {
-        let mut numbers = Numbers::default();
+    fn parse(&self, text: &str, key: &str) -> Result<FieldValues, ScheduleError> {
+        let mut numbers = FieldValues::default();
         for item in text.split(',') {
-            let read = self.read_item(item, key)?;
+            let read = self.parse_item(item, key)?;
             numbers.bits |= read.bits;
             numbers.stepped |= read.stepped;
         }
@@ -249,14 +249,17 @@ impl Field {
     }
 
     /// Parses `*`, `?`, `n`, `a-b`, `H`, `H(a-b)`, each with an optional `/step`.
-    fn read_item(&self, item: &str, key: &str) -> Result<Numbers, ScheduleError> {
+    fn parse_item(&self, item: &str, key: &str) -> Result<FieldValues, ScheduleError> {
         let bad = || self.invalid(item);
         let (range, step) = match item.split_once('/') {
-            Some((range, step)) => (range, Some(small_number(step).filter(|s| *s > 0).ok_or_else(bad)?)),
+            Some((range, step)) => (
+                range,
+                Some(parse_small_number(step).filter(|s| *s > 0).ok_or_else(bad)?),
+            ),
             None => (item, None),
         };
         if let Some(bounds) = range.strip_prefix('h') {
-            return self.read_hash(bounds, step, key).ok_or_else(bad);
+            return self.parse_hash(bounds, step, key).ok_or_else(bad);
         }
         let wildcard = matches!(range, "*" | "?");
         // 0 and 7 are both Sunday: without this, a wildcard with a step would count it twice.
@@ -264,9 +267,12 @@ impl Field {
         let (first, last) = if wildcard {
             (self.least, most)
         } else if let Some((first, last)) = range.split_once('-') {
-            (self.number(first).ok_or_else(bad)?, self.number(last).ok_or_else(bad)?)
+            (
+                self.parse_number(first).ok_or_else(bad)?,
+                self.parse_number(last).ok_or_else(bad)?,
+            )
         } else {
-            let only = self.number(range).ok_or_else(bad)?;
+            let only = self.parse_number(range).ok_or_else(bad)?;
             (only, if step.is_some() { most.max(only) } else { only })
         };
         let bits = if first <= last {
@@ -277,29 +283,29 @@ impl Field {
         } else {
             return Err(bad());
         };
-        Ok(Numbers {
+        Ok(FieldValues {
             bits,
             stepped: wildcard,
         })
     }
 
     /// Parses the part after an `H`.
-    fn read_hash(&self, bounds: &str, step: Option<u8>, key: &str) -> Option<Numbers> {
+    fn parse_hash(&self, bounds: &str, step: Option<u8>, key: &str) -> Option<FieldValues> {
         let (first, last) = match bounds {
             "" => (self.least, self.hash_most),
             _ => {
                 let (first, last) = bounds.strip_prefix('(')?.strip_suffix(')')?.split_once('-')?;
-                (self.number(first)?, self.number(last)?)
+                (self.parse_number(first)?, self.parse_number(last)?)
             }
         };
         let size = last.checked_sub(first)? + 1;
         let hash = |among: u8| (stable_hash(key, self.name) % u64::from(among)) as u8;
         Some(match step {
-            None => Numbers {
+            None => FieldValues {
                 bits: 1 << (first + hash(size)),
                 stepped: false,
             },
-            Some(step) => Numbers {
+            Some(step) => FieldValues {
                 bits: stepped_bits(first + hash(step.min(size)), last, step),
                 stepped: bounds.is_empty(),
             },
@@ -307,17 +313,17 @@ impl Field {
     }
 
     /// Parses a number or a name.
-    fn number(&self, text: &str) -> Option<u8> {
+    fn parse_number(&self, text: &str) -> Option<u8> {
         if let Some(at) = self.names.iter().position(|name| *name == text) {
             // At most twelve names.
             return Some(self.least + at as u8);
         }
-        small_number(text).filter(|n| (self.least..=self.most).contains(n))
+        parse_small_number(text).filter(|n| (self.least..=self.most).contains(n))
     }
 }
 
 /// Parses the year field; `None` allows all years.
-fn read_years(text: &str) -> Result<Option<Years>, ScheduleError> {
+fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
     if matches!(text, "*" | "?") {
         return Ok(None);
     }
@@ -333,7 +339,7 @@ fn read_years(text: &str) -> Result<Option<Years>, ScheduleError> {
             None => (year(range), Some(*Years::RANGE.end())),
         };
         let (first, last) = (first.ok_or_else(bad)?, last.ok_or_else(bad)?);
-        let step = small_number(step).filter(|step| *step > 0).ok_or_else(bad)?;
+        let step = parse_small_number(step).filter(|step| *step > 0).ok_or_else(bad)?;
         if first > last {
             return Err(bad());
         }
@@ -351,7 +357,7 @@ fn is_wildcard(text: &str) -> bool {
 }
 
 /// Parses a number of one or two digits.
-fn small_number(text: &str) -> Option<u8> {
+fn parse_small_number(text: &str) -> Option<u8> {
     ((1..=2).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit()))
         .then(|| text.parse().ok())
         .flatten()
@@ -402,16 +408,16 @@ impl MonthDays {
                     None => (back, &mut field.back),
                 };
                 let back = match back.strip_prefix('-') {
-                    Some(days) => small_number(days).filter(|n| *n <= 30).ok_or_else(bad)?,
+                    Some(days) => parse_small_number(days).filter(|n| *n <= 30).ok_or_else(bad)?,
                     None if back.is_empty() => 0,
                     None => return Err(bad()),
                 };
                 *days |= 1 << back;
             } else if let Some(day) = item.strip_suffix('w') {
-                field.nearest |= 1 << MONTH_DAY.number(day).ok_or_else(bad)?;
+                field.nearest |= 1 << MONTH_DAY.parse_number(day).ok_or_else(bad)?;
             } else {
                 // At most bit 31.
-                field.days |= MONTH_DAY.read_item(item, key)?.bits as u32;
+                field.days |= MONTH_DAY.parse_item(item, key)?.bits as u32;
             }
         }
         Ok(field)
@@ -460,13 +466,15 @@ impl Weekdays {
         for item in text.split(',') {
             let bad = || WEEKDAY.invalid(item);
             if let Some((day, nth)) = item.split_once('#') {
-                let day = WEEKDAY.number(day).ok_or_else(bad)?;
-                let nth = small_number(nth).filter(|n| (1..=5).contains(n)).ok_or_else(bad)?;
+                let day = WEEKDAY.parse_number(day).ok_or_else(bad)?;
+                let nth = parse_small_number(nth)
+                    .filter(|n| (1..=5).contains(n))
+                    .ok_or_else(bad)?;
                 field.nth[usize::from(ours(day))] |= 1 << nth;
             } else if let Some(day) = item.strip_suffix('l') {
-                field.last |= 1 << ours(WEEKDAY.number(day).ok_or_else(bad)?);
+                field.last |= 1 << ours(WEEKDAY.parse_number(day).ok_or_else(bad)?);
             } else {
-                let bits = WEEKDAY.read_item(item, key)?.bits;
+                let bits = WEEKDAY.parse_item(item, key)?.bits;
                 (0..=7u8)
                     .filter(|day| bits & (1 << day) != 0)
                     .for_each(|day| field.days |= 1 << ours(day));
@@ -499,7 +507,8 @@ pub(super) struct DayRule {
 impl DayRule {
     /// Returns the selected days of all years. Those of a month depend only on its length and its first weekday.
     fn days(&self) -> Days {
-        let by_shape = [28, 29, 30, 31].map(|length| [0, 1, 2, 3, 4, 5, 6].map(|first| self.of_month(length, first)));
+        let by_shape =
+            [28, 29, 30, 31].map(|length| [0, 1, 2, 3, 4, 5, 6].map(|first| self.days_in_month(length, first)));
         let of_year = |kind: YearKind| {
             let starts = civil::month_starts(kind.leap);
             let mut days = DaySet::default();
@@ -510,12 +519,12 @@ impl DayRule {
             }
             days
         };
-        Days::new(of_year, Vec::new()).in_years(self.years)
+        Days::new(of_year, Vec::new()).with_years(self.years)
     }
 
     /// Returns the selected days of a month; bit 0 is the first. As in every cron, if both day fields are restricted, a day needs to match
     /// only one of them, unless a `+` says otherwise.
-    fn of_month(&self, length: i64, first_weekday: i64) -> u32 {
+    fn days_in_month(&self, length: i64, first_weekday: i64) -> u32 {
         let both = self.both || self.month_days.wildcard || self.weekdays.wildcard;
         let weekday_of = |day: i64| (first_weekday + day - 1).rem_euclid(7) as u8;
         let is_selected = |day: &i64| {

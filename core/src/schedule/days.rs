@@ -4,7 +4,7 @@
 //! the year before. All kinds are computed when the rule is compiled, so that a search only reads bits.
 
 use super::civil::{self, DAY_S};
-use super::search::{Miss, Seek, Steps};
+use super::search::{SearchError, SearchResult, Steps};
 
 /// A set of days of one year; day 0 is 1 January.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -31,12 +31,12 @@ impl DaySet {
     }
 
     /// Returns the intersection.
-    pub(super) fn and(self, other: Self) -> Self {
+    pub(super) fn intersection(self, other: Self) -> Self {
         Self(std::array::from_fn(|i| self.0[i] & other.0[i]))
     }
 
     /// Returns the union.
-    pub(super) fn or(self, other: Self) -> Self {
+    pub(super) fn union(self, other: Self) -> Self {
         Self(std::array::from_fn(|i| self.0[i] | other.0[i]))
     }
 
@@ -120,13 +120,13 @@ impl YearKind {
         }
     }
 
-    fn index_of(year: i64, start: i64) -> usize {
+    fn index_for_year(year: i64, start: i64) -> usize {
         let shape = match (civil::is_leap(year), civil::is_leap(year - 1)) {
             (true, _) => 2,
             (false, true) => 1,
             (false, false) => 0,
         };
-        usize::from(civil::weekday_of(start)) * 3 + shape
+        usize::from(civil::weekday_from_day(start)) * 3 + shape
     }
 
     /// Returns the length of the year.
@@ -212,7 +212,7 @@ impl Days {
             if !kind.leap {
                 let mut year = DaySet::ALL;
                 year.0[5] &= !(1 << 45);
-                *days = days.and(year);
+                *days = days.intersection(year);
             }
         }
         Self {
@@ -223,7 +223,7 @@ impl Days {
     }
 
     /// Removes the days of all other years.
-    pub(super) fn in_years(self, years: Option<Years>) -> Self {
+    pub(super) fn with_years(self, years: Option<Years>) -> Self {
         Self { years, ..self }
     }
 
@@ -234,12 +234,12 @@ impl Days {
     }
 
     /// Whether no year has a selected day, Easter aside.
-    pub(super) fn is_never(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.kinds.iter().all(DaySet::is_empty)
     }
 
     /// Whether every day is selected.
-    pub(super) fn is_always(&self) -> bool {
+    pub(super) fn contains_every_day(&self) -> bool {
         self.easter.is_empty()
             && self.years.is_none()
             && self
@@ -250,7 +250,7 @@ impl Days {
     }
 
     /// Returns the largest number of selected days in a month, or in a year.
-    pub(super) fn most_in(&self, months: bool) -> u64 {
+    pub(super) fn max_days_per_period(&self, months: bool) -> u64 {
         let most_of = |(index, days): (usize, &DaySet)| {
             let starts = civil::month_starts(YearKind::from_index(index).leap);
             match months {
@@ -281,7 +281,7 @@ impl Days {
 
     /// Returns the year that contains a day.
     pub(super) fn year_at(&self, day: i64) -> Year {
-        let number = civil::year_of(day);
+        let number = civil::year_from_day(day);
         self.year(number, civil::year_start(number))
     }
 
@@ -289,7 +289,7 @@ impl Days {
     fn year(&self, number: i64, start: i64) -> Year {
         let mut days = match &self.years {
             Some(years) if !years.contains(number) => DaySet::default(),
-            _ => self.kinds[YearKind::index_of(number, start)],
+            _ => self.kinds[YearKind::index_for_year(number, start)],
         };
         if !self.easter.is_empty() && !days.is_empty() {
             let mut around = DaySet::default();
@@ -299,7 +299,7 @@ impl Days {
                     around.insert(sunday + i64::from(*offset));
                 }
             }
-            days = days.and(around);
+            days = days.intersection(around);
         }
         Year {
             number,
@@ -319,18 +319,18 @@ impl Days {
     }
 
     /// Returns the first selected day in `day..=last`.
-    pub(super) fn next(&self, day: i64, last: i64, steps: &mut Steps) -> Seek {
+    pub(super) fn next(&self, day: i64, last: i64, steps: &mut Steps) -> SearchResult {
         if day > last {
-            return Err(Miss::End);
+            return Err(SearchError::End);
         }
         let mut year = self.year_at(day);
         self.next_from(&mut year, day, last, steps)
     }
 
     /// Returns the first selected day in `day..=last`. `year` may be any year, and becomes the year of the result.
-    pub(super) fn next_from(&self, year: &mut Year, day: i64, last: i64, steps: &mut Steps) -> Seek {
+    pub(super) fn next_from(&self, year: &mut Year, day: i64, last: i64, steps: &mut Steps) -> SearchResult {
         if day > last {
-            return Err(Miss::End);
+            return Err(SearchError::End);
         }
         if !(year.start..year.end).contains(&day) {
             *year = self.year_at(day);
@@ -339,14 +339,18 @@ impl Days {
         loop {
             if let Some(found) = year.days.next(from) {
                 let found = year.start + found;
-                return if found <= last { Ok(found) } else { Err(Miss::End) };
+                return if found <= last {
+                    Ok(found)
+                } else {
+                    Err(SearchError::End)
+                };
             }
             *year = self.year_after(year);
             from = 0;
             if year.start > last {
-                return Err(Miss::End);
+                return Err(SearchError::End);
             }
-            steps.take(1, year.start * DAY_S)?;
+            steps.consume(1, year.start * DAY_S)?;
         }
     }
 
@@ -400,7 +404,7 @@ mod tests {
         for (number, day) in each.iter().enumerate() {
             assert_eq!(days.select(from, to, number as u64), Some(*day));
             assert_eq!(days.next(*day, to, &mut Steps::new(1)), Ok(*day));
-            let next = each.get(number + 1).copied().ok_or(Miss::End);
+            let next = each.get(number + 1).copied().ok_or(SearchError::End);
             assert_eq!(days.next(day + 1, to - 1, &mut Steps::new(9)), next);
         }
         assert_eq!(days.select(from, to, each.len() as u64), None);
@@ -411,13 +415,13 @@ mod tests {
     #[test]
     fn all_days_follow_the_length_of_the_year() {
         let all = Days::new(|_| DaySet::ALL, Vec::new());
-        assert!(all.is_always());
+        assert!(all.contains_every_day());
         assert_eq!(
             all.count(civil::year_start(2023), civil::year_start(2027)),
             365 + 366 + 365 + 365
         );
         let easter = Days::new(|_| DaySet::ALL, vec![0, 1]);
-        assert!(!easter.is_always() && !easter.is_never());
+        assert!(!easter.contains_every_day() && !easter.is_empty());
         assert_eq!(easter.count(civil::year_start(2023), civil::year_start(2027)), 8);
     }
 }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 /// Longest text of a duration in bytes.
 const DURATION_BYTES_MAX: usize = 64;
 /// Expected format, for error messages.
-const EXPECTED: &str = "a duration such as 500ms, 1s, 90m, 1h30m, 2d, 1w or PT5M";
+const EXPECTED_FORMAT: &str = "a duration such as 500ms, 1s, 90m, 1h30m, 2d, 1w or PT5M";
 
 /// Units from long to short, in milliseconds.
 const UNITS: [(&str, u64); 6] = [
@@ -42,7 +42,7 @@ pub fn format_approx_duration(ms: u64) -> String {
 /// When the text is malformed, has fractions of a millisecond, or exceeds 64 bits of milliseconds.
 pub fn parse_duration(text: &str) -> Result<u64, ScheduleError> {
     let trimmed = text.trim();
-    let bad = || ScheduleError::invalid("duration", "value", text, EXPECTED);
+    let bad = || ScheduleError::invalid("duration", "value", text, EXPECTED_FORMAT);
     if trimmed.is_empty() || trimmed.len() > DURATION_BYTES_MAX || !trimmed.is_ascii() {
         return Err(bad());
     }
@@ -88,7 +88,7 @@ fn parse_units(text: &str, units: &[(&str, u64)]) -> Option<u64> {
         let unit_len = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(unit_len);
         let at = allowed.iter().position(|(name, _)| *name == unit)?;
-        total = total.checked_add(scaled(number, allowed[at].1)?)?;
+        total = total.checked_add(parse_scaled_number(number, allowed[at].1)?)?;
         allowed = &allowed[at + 1..];
         rest = tail.trim_start();
     }
@@ -96,7 +96,7 @@ fn parse_units(text: &str, units: &[(&str, u64)]) -> Option<u64> {
 }
 
 /// Returns `number`, which may have a decimal fraction, times `unit_ms`; `None` if the result is not a whole number.
-fn scaled(number: &str, unit_ms: u64) -> Option<u64> {
+fn parse_scaled_number(number: &str, unit_ms: u64) -> Option<u64> {
     let (whole, fraction) = match number.split_once('.') {
         Some((_, "")) => return None,
         Some((whole, fraction)) => (whole, fraction),

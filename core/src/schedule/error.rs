@@ -81,7 +81,7 @@ pub enum ScheduleError {
 const QUOTED_CHARS_MAX: usize = 60;
 
 /// Returns `text`, shortened for use in a message.
-pub(crate) fn quoted(text: &str) -> String {
+pub(crate) fn truncate_for_message(text: &str) -> String {
     match text.char_indices().nth(QUOTED_CHARS_MAX) {
         Some((cut, _)) => format!("{}…", &text[..cut]),
         None => text.to_owned(),
@@ -99,7 +99,7 @@ impl ScheduleError {
         Self::Invalid {
             form,
             part: part.into(),
-            value: quoted(value),
+            value: truncate_for_message(value),
             expected: expected.into(),
         }
     }

@@ -7,19 +7,19 @@ use super::bounds::RequiredOutcome;
 use super::civil::{self, DAY_S};
 use super::cron::{Cron, DayRule, Fields};
 use super::error::ScheduleError;
-use super::parts::{Parts, Until};
-use super::short_months::{EVERY_MONTH, skipped};
-use super::times::{HOURS, SIXTY};
-use super::words::{self, counted, every, list, ordinal};
+use super::parts::{RruleParts, Until};
+use super::short_months::{EVERY_MONTH, skipped_period_name};
+use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS};
+use super::words::{self, format_interval, format_list, format_ordinal, format_unit_values};
 use super::zone::Zone;
-use super::{Recurrence, Schedule, Zones, format_duration, seconds};
+use super::{Recurrence, Schedule, Zones, format_duration, to_unix_seconds};
 use crate::time::Timestamp;
 use rrule::Frequency;
 
 /// Note for rules that select only a fifth weekday.
-const MONTHS_SKIPPED: &str = " (months without it are skipped)";
+const SKIPPED_MONTHS_NOTE: &str = " (months without it are skipped)";
 /// Dates that are listed; more are only counted.
-const DATES_SHOWN: usize = 3;
+const LISTED_DATES_MAX: usize = 3;
 
 /// Describes a schedule in one line.
 ///
@@ -46,7 +46,7 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
                 RequiredOutcome::Failure => "that fails",
                 RequiredOutcome::Any => "",
             };
-            format!("after each run of {} {how}", list(&parents, "or"))
+            format!("after each run of {} {how}", format_list(&parents, "or"))
                 .trim_end()
                 .to_owned()
         }
@@ -70,11 +70,11 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
                 format_instant(*event)
             )
         }
-        Schedule::Every { every_ms, anchor } => interval(*every_ms, *anchor),
+        Schedule::Every { every_ms, anchor } => describe_interval(*every_ms, *anchor),
         Schedule::Cron { expr, zone, .. } => match Cron::parse(expr, hash_key)? {
-            Cron::Every(every_ms) => interval(every_ms, Timestamp::EPOCH),
+            Cron::Every(every_ms) => describe_interval(every_ms, Timestamp::EPOCH),
             Cron::Fields(fields) => {
-                let each: Vec<String> = fields.iter().map(cron).collect();
+                let each: Vec<String> = fields.iter().map(describe_cron).collect();
                 format!("{}, {zone}", each.join("; and "))
             }
         },
@@ -87,25 +87,25 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
             ..
         } => {
             let zone = Zone::find(name, zones)?;
-            let start = seconds(*dtstart);
+            let start = to_unix_seconds(*dtstart);
             let local = start + zone.offset_at(start);
             let each: Result<Vec<String>, ScheduleError> = rules
                 .iter()
-                .map(|rule| Ok(rrule(&Parts::parse(rule)?, local, *dtstart)))
+                .map(|rule| Ok(describe_rrule(&RruleParts::parse(rule)?, local, *dtstart)))
                 .collect();
             let mut text = each?.join("; and ");
-            text.push_str(&dates("and also", rdates));
-            text.push_str(&dates("but not", exdates));
+            text.push_str(&describe_dates("and also", rdates));
+            text.push_str(&describe_dates("but not", exdates));
             format!("{text}, {name}")
         }
     })
 }
 
 /// Describes a cron expression.
-fn cron(fields: &Fields) -> String {
+fn describe_cron(fields: &Fields) -> String {
     let Fields { rule, times, .. } = fields;
-    let when = words::times(times.hours, times.minutes, times.seconds);
-    let (days, months) = cron_days(rule);
+    let when = words::format_times(times.hours, times.minutes, times.seconds);
+    let (days, months) = describe_cron_days(rule);
     let daily = if days.is_empty() && when.starts_with("at") {
         "every day "
     } else {
@@ -117,7 +117,7 @@ fn cron(fields: &Fields) -> String {
             [first, .., last] if last - first + 1 == years.len() as i64 => format!(", from {first} to {last}"),
             _ => {
                 let years: Vec<String> = years.iter().map(i64::to_string).collect();
-                format!(", in {}", list(&years, "and"))
+                format!(", in {}", format_list(&years, "and"))
             }
         }
     });
@@ -129,7 +129,7 @@ fn format_instant(at: Timestamp) -> String {
     at.to_string().replace(".000Z", "Z")
 }
 
-fn interval(every_ms: u64, anchor: Timestamp) -> String {
+fn describe_interval(every_ms: u64, anchor: Timestamp) -> String {
     format!(
         "every {}, counted from {}",
         format_duration(every_ms),
@@ -137,31 +137,31 @@ fn interval(every_ms: u64, anchor: Timestamp) -> String {
     )
 }
 
-fn dates(how: &str, dates: &[Timestamp]) -> String {
+fn describe_dates(how: &str, dates: &[Timestamp]) -> String {
     match dates.len() {
         0 => String::new(),
-        1..=DATES_SHOWN => {
+        1..=LISTED_DATES_MAX => {
             let shown: Vec<String> = dates.iter().map(|date| format_instant(*date)).collect();
-            format!(", {how} at {}", list(&shown, "and"))
+            format!(", {how} at {}", format_list(&shown, "and"))
         }
         many => format!(", {how} at {many} given instants"),
     }
 }
 
 /// Notes which months or years are skipped because they lack a selected day.
-fn short_months(days: u32, months: u16) -> String {
-    skipped(days, months).map_or_else(String::new, |what| format!(" ({what} without it are skipped)"))
+fn short_months_note(days: u32, months: u16) -> String {
+    skipped_period_name(days, months).map_or_else(String::new, |what| format!(" ({what} without it are skipped)"))
 }
 
 /// Describes the day fields and the month field of a cron expression; empty without restrictions.
-fn cron_days(rule: &DayRule) -> (String, String) {
+fn describe_cron_days(rule: &DayRule) -> (String, String) {
     let mut by_day = Vec::new();
     let days = &rule.month_days;
     if days.days != 0 {
         by_day.push(format!(
             "{} of the month{}",
-            counted("day", u64::from(days.days)),
-            short_months(days.days, rule.months)
+            format_unit_values("day", u64::from(days.days)),
+            short_months_note(days.days, rule.months)
         ));
     }
     for back in (0..31).filter(|n| days.back >> n & 1 == 1) {
@@ -184,11 +184,11 @@ fn cron_days(rule: &DayRule) -> (String, String) {
     let mut by_weekday = Vec::new();
     let weekdays = &rule.weekdays;
     if weekdays.days != 0 {
-        by_weekday.push(words::weekdays(weekdays.days));
+        by_weekday.push(words::format_weekdays(weekdays.days));
     }
     for (number, name) in words::WEEKDAYS.iter().enumerate() {
         for nth in (1..=5).filter(|n| weekdays.nth[number] >> n & 1 == 1) {
-            by_weekday.push(format!("the {} {name} of the month", ordinal(nth)));
+            by_weekday.push(format!("the {} {name} of the month", format_ordinal(nth)));
         }
         if weekdays.last >> number & 1 == 1 {
             by_weekday.push(format!("the last {name} of the month"));
@@ -197,44 +197,48 @@ fn cron_days(rule: &DayRule) -> (String, String) {
     if let [only] = &mut by_weekday[..]
         && weekdays.nth.iter().any(|nth| nth >> 5 & 1 == 1)
     {
-        only.push_str(MONTHS_SKIPPED);
+        only.push_str(SKIPPED_MONTHS_NOTE);
     }
     let either = match (days.wildcard, weekdays.wildcard) {
         (true, true) => Vec::new(),
         (false, true) => by_day,
         (true, false) => by_weekday,
-        (false, false) if rule.both => vec![format!("{}, only on {}", list(&by_weekday, "or"), list(&by_day, "or"))],
+        (false, false) if rule.both => vec![format!(
+            "{}, only on {}",
+            format_list(&by_weekday, "or"),
+            format_list(&by_day, "or")
+        )],
         // A day needs to match only one of the fields.
         (false, false) => [by_day, by_weekday].concat(),
     };
     let on = if either.is_empty() {
         String::new()
     } else {
-        format!(" on {}", list(&either, "or"))
+        format!(" on {}", format_list(&either, "or"))
     };
     let months = match rule.months {
         EVERY_MONTH => String::new(),
-        some => format!(" in {}", words::months(some)),
+        some => format!(" in {}", words::format_months(some)),
     };
     (on, months)
 }
 
 /// Describes an RRULE; `local` is the local time at its start.
-fn rrule(parts: &Parts, local: i64, dtstart: Timestamp) -> String {
+fn describe_rrule(parts: &RruleParts, local: i64, dtstart: Timestamp) -> String {
     let (mut text, implied) = match parts.freq {
-        Frequency::Hourly | Frequency::Minutely | Frequency::Secondly => absolute(parts),
-        _ => (on_the_wall(parts, local), false),
+        Frequency::Hourly | Frequency::Minutely | Frequency::Secondly => describe_absolute_frequency(parts),
+        _ => (describe_wall_clock_frequency(parts, local), false),
     };
-    for (number, filter) in day_filters(parts, local).into_iter().enumerate() {
+    for (number, filter) in describe_day_filters(parts, local).into_iter().enumerate() {
         let only = if number == 0 { "" } else { "and only " };
         text.push_str(&format!(" {only}{filter}"));
     }
     if !parts.positions.is_empty() {
-        let positions: Vec<String> = parts.positions.iter().map(|n| ordinal(i64::from(*n))).collect();
-        let period = unit(parts.freq);
+        let positions: Vec<String> = parts.positions.iter().map(|n| format_ordinal(i64::from(*n))).collect();
+        let period = unit_name(parts.freq);
         text.push_str(&format!(
             ", of these the {} in each {period}",
-            list(&positions, "and the")
+            format_list(&positions, "and the")
         ));
     }
     if parts.interval > 1 || implied {
@@ -258,14 +262,18 @@ fn rrule(parts: &Parts, local: i64, dtstart: Timestamp) -> String {
             ));
         }
         Some(Until::Local(at)) => {
-            text.push_str(&format!(", until {} {} local time", words::date(at), words::time(at)));
+            text.push_str(&format!(
+                ", until {} {} local time",
+                words::format_date(at),
+                words::format_time(at)
+            ));
         }
         None => {}
     }
     text
 }
 
-fn unit(freq: Frequency) -> &'static str {
+fn unit_name(freq: Frequency) -> &'static str {
     match freq {
         Frequency::Yearly => "year",
         Frequency::Monthly => "month",
@@ -278,24 +286,27 @@ fn unit(freq: Frequency) -> &'static str {
 }
 
 /// Describes the frequency and the times of a wall-clock rule.
-fn on_the_wall(parts: &Parts, local: i64) -> String {
+fn describe_wall_clock_frequency(parts: &RruleParts, local: i64) -> String {
     let second = local.rem_euclid(DAY_S);
     let or_start = |mask: u64, value: i64| if mask != 0 { mask } else { 1 << value };
-    let times = words::times(
+    let times = words::format_times(
         // The mask has 24 bits.
         or_start(u64::from(parts.hours), second / 3600) as u32,
         or_start(parts.minutes, second / 60 % 60),
         or_start(parts.seconds, second % 60),
     );
     let comma = if times.starts_with("every") { "," } else { "" };
-    format!("{}{comma} {times}", every(parts.interval, unit(parts.freq)))
+    format!(
+        "{}{comma} {times}",
+        format_interval(parts.interval, unit_name(parts.freq))
+    )
 }
 
 /// Describes the frequency of a rule on absolute time. Also returns whether its minutes or seconds come from the start.
-fn absolute(parts: &Parts) -> (String, bool) {
-    let mut text = every(parts.interval, unit(parts.freq));
+fn describe_absolute_frequency(parts: &RruleParts) -> (String, bool) {
+    let mut text = format_interval(parts.interval, unit_name(parts.freq));
     let (minutes, seconds) = (parts.minutes != 0, parts.seconds != 0);
-    let at = |unit: &str, mask: u64| counted(unit, mask);
+    let at = |unit: &str, mask: u64| format_unit_values(unit, mask);
     let implied = match parts.freq {
         Frequency::Hourly => {
             let given = [(minutes, "minute", parts.minutes), (seconds, "second", parts.seconds)];
@@ -317,66 +328,70 @@ fn absolute(parts: &Parts) -> (String, bool) {
         }
         _ => false,
     };
-    if parts.freq == Frequency::Secondly && seconds && parts.seconds != SIXTY {
+    if parts.freq == Frequency::Secondly && seconds && parts.seconds != ALL_MINUTES_OR_SECONDS {
         text.push_str(&format!(", only at {}", at("second", parts.seconds)));
     }
-    if parts.freq != Frequency::Hourly && minutes && parts.minutes != SIXTY {
+    if parts.freq != Frequency::Hourly && minutes && parts.minutes != ALL_MINUTES_OR_SECONDS {
         text.push_str(&format!(", only in {}", at("minute", parts.minutes)));
     }
-    if parts.hours != 0 && parts.hours != HOURS {
+    if parts.hours != 0 && parts.hours != ALL_HOURS {
         text.push_str(&format!(", only in {}", at("hour", u64::from(parts.hours))));
     }
     (text, implied)
 }
 
 /// Describes the conditions for a day. Each entry is one condition, and all must hold.
-fn day_filters(parts: &Parts, local: i64) -> Vec<String> {
+fn describe_day_filters(parts: &RruleParts, local: i64) -> Vec<String> {
     let mut filters = Vec::new();
-    let signed = |numbers: &[i16]| -> Vec<String> { numbers.iter().map(|n| ordinal(i64::from(*n))).collect() };
+    let signed = |numbers: &[i16]| -> Vec<String> { numbers.iter().map(|n| format_ordinal(i64::from(*n))).collect() };
     if parts.weekdays != 0 || !parts.nth_weekdays.is_empty() {
-        filters.push(weekday_filter(parts));
+        filters.push(describe_weekday_filter(parts));
     }
     if parts.month_days != 0 || parts.month_days_back != 0 {
         let mut days = Vec::new();
         if parts.month_days != 0 {
-            days.push(counted("day", u64::from(parts.month_days)));
+            days.push(format_unit_values("day", u64::from(parts.month_days)));
         }
         let back = (1..32).filter(|n| parts.month_days_back >> n & 1 == 1);
-        days.extend(back.map(|n| format!("the {} day", ordinal(-n))));
+        days.extend(back.map(|n| format!("the {} day", format_ordinal(-n))));
         filters.push(format!(
             "on {} of the month{}",
-            list(&days, "and"),
-            short_months(parts.month_days, parts.months)
+            format_list(&days, "and"),
+            short_months_note(parts.month_days, parts.months)
         ));
     }
     if !parts.year_days.is_empty() {
         filters.push(format!(
             "on the {} day of the year",
-            list(&signed(&parts.year_days), "and")
+            format_list(&signed(&parts.year_days), "and")
         ));
     }
     if !parts.week_numbers.is_empty() {
         let first = words::WEEKDAYS[usize::from(parts.week_start)];
-        let weeks = list(&signed(&parts.week_numbers), "and");
+        let weeks = format_list(&signed(&parts.week_numbers), "and");
         filters.push(format!("in the {weeks} week of the year, weeks beginning on {first}"));
     }
     if !parts.easter.is_empty() {
-        let days: Vec<String> = parts.easter.iter().map(|offset| easter(*offset)).collect();
-        filters.push(format!("on {}", list(&days, "and")));
+        let days: Vec<String> = parts
+            .easter
+            .iter()
+            .map(|offset| describe_easter_offset(*offset))
+            .collect();
+        filters.push(format!("on {}", format_list(&days, "and")));
     }
     if filters.is_empty() {
-        filters.extend(implied_day(parts, local));
+        filters.extend(describe_implied_day(parts, local));
     } else if parts.months != 0 {
-        filters.push(format!("in {}", words::months(parts.months)));
+        filters.push(format!("in {}", words::format_months(parts.months)));
     }
     if filters.is_empty() && parts.months != 0 {
-        filters.push(format!("in {}", words::months(parts.months)));
+        filters.push(format!("in {}", words::format_months(parts.months)));
     }
     filters
 }
 
 /// Describes BYDAY.
-fn weekday_filter(parts: &Parts) -> String {
+fn describe_weekday_filter(parts: &RruleParts) -> String {
     let of = if parts.freq == Frequency::Yearly && parts.months == 0 {
         "year"
     } else {
@@ -384,21 +399,21 @@ fn weekday_filter(parts: &Parts) -> String {
     };
     let mut days = Vec::new();
     if parts.weekdays != 0 {
-        days.push(words::weekdays(parts.weekdays));
+        days.push(words::format_weekdays(parts.weekdays));
     }
     let nth = parts.nth_weekdays.iter();
     days.extend(nth.map(|(n, day)| {
         let name = words::WEEKDAYS[usize::from(*day)];
-        format!("the {} {name} of the {of}", ordinal(i64::from(*n)))
+        format!("the {} {name} of the {of}", format_ordinal(i64::from(*n)))
     }));
     let skipped = match parts.nth_weekdays[..] {
-        [(5 | -5, _)] if parts.weekdays == 0 && of == "month" => MONTHS_SKIPPED,
+        [(5 | -5, _)] if parts.weekdays == 0 && of == "month" => SKIPPED_MONTHS_NOTE,
         _ => "",
     };
-    format!("on {}{skipped}", list(&days, "and"))
+    format!("on {}{skipped}", format_list(&days, "and"))
 }
 
-fn easter(offset: i16) -> String {
+fn describe_easter_offset(offset: i16) -> String {
     let days = offset.unsigned_abs();
     let unit = if days == 1 { "day" } else { "days" };
     match offset {
@@ -409,26 +424,26 @@ fn easter(offset: i16) -> String {
 }
 
 /// Describes the day that a rule without day parts takes from its start.
-fn implied_day(parts: &Parts, local: i64) -> Option<String> {
+fn describe_implied_day(parts: &RruleParts, local: i64) -> Option<String> {
     let day = local.div_euclid(DAY_S);
-    let year = civil::year_of(day);
+    let year = civil::year_from_day(day);
     let (month, month_day) = civil::month_and_day(civil::is_leap(year), day - civil::year_start(year));
     let months = match parts.months {
         0 => String::new(),
-        some => format!(" in {}", words::months(some)),
+        some => format!(" in {}", words::format_months(some)),
     };
     match parts.freq {
         Frequency::Yearly if parts.months == 0 => {
             let name = words::MONTHS[usize::from(month) - 1];
-            let short = short_months(1 << month_day, 1 << month);
+            let short = short_months_note(1 << month_day, 1 << month);
             Some(format!("on {month_day} {name}{short}"))
         }
         Frequency::Yearly | Frequency::Monthly => {
-            let short = short_months(1 << month_day, parts.months);
+            let short = short_months_note(1 << month_day, parts.months);
             Some(format!("on day {month_day} of the month{months}{short}"))
         }
         Frequency::Weekly => {
-            let name = words::WEEKDAYS[usize::from(civil::weekday_of(day))];
+            let name = words::WEEKDAYS[usize::from(civil::weekday_from_day(day))];
             Some(format!("on {name}{months}"))
         }
         _ => None,

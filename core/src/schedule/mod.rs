@@ -30,7 +30,7 @@ mod zone;
 
 pub use bounds::{Bounds, ClosedTimePolicy, Jitter, RequiredOutcome};
 pub use changes::{ClockBehavior, ClockChange};
-pub(crate) use closed::joined;
+pub(crate) use closed::merge_intervals;
 pub use closed::{Calendars, ClosedTimes, Interval};
 pub use dst::{DstPolicy, Fold, Gap};
 pub use duration::{format_approx_duration, format_duration, parse_duration};
@@ -44,9 +44,9 @@ use crate::hash::mix;
 use crate::ids::TaskRef;
 use crate::time::Timestamp;
 use cron::Cron;
-use open_days::OpenDays;
+use open_days::OpenDayPolicy;
 use rule::{Rule, RuleSet};
-use search::{Miss, Steps};
+use search::{SearchError, Steps};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub enum Schedule {
     Now,
     /// Once, at an instant.
     At(Timestamp),
-    /// Once, after a delay. The leader resolves it to [`At`](Self::At) before it is stored, see [`Schedule::resolved`].
+    /// Once, after a delay. The leader resolves it to [`At`](Self::At) before it is stored, see [`Schedule::resolve_delay`].
     In {
         /// The delay from the moment of acceptance, in milliseconds.
         delay_ms: u64,
@@ -160,7 +160,7 @@ pub struct Recurrence {
     jitter: Option<Jitter>,
     on_closed: ClosedTimePolicy,
     /// Moves occurrences to open days; `None` without calendars.
-    open_days: Option<OpenDays>,
+    open_days: Option<OpenDayPolicy>,
 }
 
 #[derive(Clone, Debug)]
@@ -219,7 +219,7 @@ impl Recurrence {
             } => {
                 let zone = Zone::find(zone, zones)?;
                 let rules = compile_rules(rules, *dtstart, &zone, *dst)?;
-                let (rdates, exdates) = (dates("RDATE", rdates)?, dates("EXDATE", exdates)?);
+                let (rdates, exdates) = (dates_to_seconds("RDATE", rdates)?, dates_to_seconds("EXDATE", exdates)?);
                 Kind::Rules(Arc::new(RuleSet::new(rules, rdates, exdates, zone, *dst)))
             }
         };
@@ -240,29 +240,29 @@ impl Recurrence {
             self.not_before = bounds.not_before.unwrap_or(self.not_before);
             self.jitter = bounds.jitter;
             self.on_closed = bounds.on_closed;
-            self = self.ending(bounds.until.unwrap_or(Timestamp::MAX));
+            self = self.with_end(bounds.until.unwrap_or(Timestamp::MAX));
         }
         self
     }
 
     /// Drops occurrences after `until`.
     #[must_use]
-    pub fn ending(mut self, until: Timestamp) -> Self {
+    pub fn with_end(mut self, until: Timestamp) -> Self {
         self.until = self.until.min(until);
         self
     }
 
     /// Returns the first occurrence strictly after `after`.
     pub fn next_after(&self, after: Timestamp) -> NextOccurrence {
-        self.search(after, &Budget::for_one_question())
+        self.search(after, &Budget::for_single_query())
     }
 
     /// Returns the first occurrence strictly after `after`, within a step budget.
     fn search(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
         let after = after.max(self.not_before.plus_millis(-1));
         let next = match self.jitter {
-            None => self.open_after(after, budget),
-            Some(jitter) => self.jittered_after(jitter, after, budget),
+            None => self.next_on_open_day_after(after, budget),
+            Some(jitter) => self.next_jittered_after(jitter, after, budget),
         };
         match next {
             NextOccurrence::At(at) if at > self.until => NextOccurrence::Exhausted,
@@ -272,23 +272,23 @@ impl Recurrence {
     }
 
     /// Returns the first jittered occurrence after `after`. It may belong to a nominal occurrence before `after`.
-    fn jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &Budget) -> NextOccurrence {
+    fn next_jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &Budget) -> NextOccurrence {
         let reach = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
-        let nominal = |after| self.open_after(after, budget);
-        if let Some(before) = latest(nominal, after.plus_millis(1 - reach), after.plus_millis(1)) {
-            let at = self.jittered(jitter, before, budget);
+        let nominal = |after| self.next_on_open_day_after(after, budget);
+        if let Some(before) = find_last_occurrence(nominal, after.plus_millis(1 - reach), after.plus_millis(1)) {
+            let at = self.apply_jitter(jitter, before, budget);
             if at > after {
                 return NextOccurrence::At(at);
             }
         }
-        match self.open_after(after, budget) {
-            NextOccurrence::At(at) => NextOccurrence::At(self.jittered(jitter, at, budget)),
+        match self.next_on_open_day_after(after, budget) {
+            NextOccurrence::At(at) => NextOccurrence::At(self.apply_jitter(jitter, at, budget)),
             next => next,
         }
     }
 
-    fn jittered(&self, jitter: Jitter, nominal: Timestamp, budget: &Budget) -> Timestamp {
-        let most = match self.open_after(nominal, budget) {
+    fn apply_jitter(&self, jitter: Jitter, nominal: Timestamp, budget: &Budget) -> Timestamp {
+        let most = match self.next_on_open_day_after(nominal, budget) {
             NextOccurrence::At(next) => jitter.ms.min(next.millis_since(nominal).unsigned_abs()),
             NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => jitter.ms,
         };
@@ -299,11 +299,11 @@ impl Recurrence {
     }
 
     /// Returns the first occurrence strictly after `after`, before jitter and calendars.
-    fn nominal_after(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
+    fn next_nominal_after(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
         let Some(steps) = budget.grant() else {
             return NextOccurrence::GaveUp { searched_until: after };
         };
-        let granted = steps.left();
+        let granted = steps.remaining();
         match &self.kind {
             Kind::AfterAcceptance { .. } | Kind::Manual => NextOccurrence::Exhausted,
             Kind::Once(at) if *at > after => NextOccurrence::At(*at),
@@ -315,7 +315,7 @@ impl Recurrence {
             Kind::Rules(set) => {
                 let mut steps = steps;
                 let next = next_of_rules(set, after, &mut steps);
-                budget.spend(granted, steps.left());
+                budget.spend(granted, steps.remaining());
                 next
             }
         }
@@ -338,7 +338,7 @@ impl Recurrence {
     /// Moves occurrences on closed days to open ones, if the task's bounds ask for it.
     #[must_use]
     pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
-        self.open_days = (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty()).then(|| OpenDays {
+        self.open_days = (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty()).then(|| OpenDayPolicy {
             on_closed: self.on_closed,
             calendars: Arc::new(calendars.clone()),
         });
@@ -366,12 +366,16 @@ impl Recurrence {
 
     /// Returns the last occurrence at or after `from` and before `to`. Costs about forty searches.
     pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        latest(|after| self.next_after(after), from, to)
+        find_last_occurrence(|after| self.next_after(after), from, to)
     }
 }
 
 /// Returns the last occurrence at or after `from` and before `to`, by bisection.
-fn latest(next_after: impl Fn(Timestamp) -> NextOccurrence, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
+fn find_last_occurrence(
+    next_after: impl Fn(Timestamp) -> NextOccurrence,
+    from: Timestamp,
+    to: Timestamp,
+) -> Option<Timestamp> {
     let within = |after: Timestamp| next_after(after).at().filter(|at| *at < to);
     let mut low = from.plus_millis(-1);
     let mut latest = within(low)?;
@@ -404,14 +408,14 @@ fn compile_rules(
     check_size("the number of rules", rules.len(), RULES_MAX)?;
     rules
         .iter()
-        .map(|rule| Rule::from_rrule(rule, seconds(dtstart), zone, dst))
+        .map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst))
         .collect()
 }
 
 /// Returns the dates in whole seconds, the resolution of iCalendar.
-fn dates(part: &'static str, dates: &[Timestamp]) -> Result<Vec<i64>, ScheduleError> {
+fn dates_to_seconds(part: &'static str, dates: &[Timestamp]) -> Result<Vec<i64>, ScheduleError> {
     check_size(part, dates.len(), DATES_MAX)?;
-    Ok(dates.iter().map(|date| seconds(*date)).collect())
+    Ok(dates.iter().map(|date| to_unix_seconds(*date)).collect())
 }
 
 fn check_size(what: &'static str, size: usize, most: usize) -> Result<(), ScheduleError> {
@@ -427,17 +431,17 @@ fn check_size(what: &'static str, size: usize, most: usize) -> Result<(), Schedu
 }
 
 /// Returns whole seconds since the epoch.
-fn seconds(at: Timestamp) -> i64 {
+fn to_unix_seconds(at: Timestamp) -> i64 {
     at.as_millis().div_euclid(1000)
 }
 
 /// Returns the first occurrence of a rule set after `after`.
 fn next_of_rules(set: &RuleSet, after: Timestamp, steps: &mut Steps) -> NextOccurrence {
     let at = |second: i64| Timestamp::from_millis(second.saturating_mul(1000));
-    match set.next(seconds(after) + 1, steps) {
+    match set.next(to_unix_seconds(after) + 1, steps) {
         Ok(second) => NextOccurrence::At(at(second)),
-        Err(Miss::End) => NextOccurrence::Exhausted,
-        Err(Miss::Budget { until }) => NextOccurrence::GaveUp {
+        Err(SearchError::End) => NextOccurrence::Exhausted,
+        Err(SearchError::Budget { until }) => NextOccurrence::GaveUp {
             searched_until: at(until).max(after),
         },
     }

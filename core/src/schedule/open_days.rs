@@ -9,36 +9,36 @@ use super::civil::DAY_S;
 use super::closed::Calendars;
 use super::within::Budget;
 use super::zone::Zone;
-use super::{DstPolicy, Kind, NextOccurrence, Recurrence, seconds};
+use super::{DstPolicy, Kind, NextOccurrence, Recurrence, to_unix_seconds};
 use crate::time::Timestamp;
 use std::sync::Arc;
 
 /// Largest distance of a move, in days. Without an open day in this range, the occurrence stays and is skipped.
-const DAYS_MAX: i64 = 366;
+const MOVE_DAYS_MAX: i64 = 366;
 
 /// How occurrences move to open days.
 #[derive(Clone, Debug)]
-pub(super) struct OpenDays {
+pub(super) struct OpenDayPolicy {
     pub(super) on_closed: ClosedTimePolicy,
     pub(super) calendars: Arc<Calendars>,
 }
 
 impl Recurrence {
     /// Returns the first occurrence strictly after `after`, moved to an open day if necessary.
-    pub(super) fn open_after(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
+    pub(super) fn next_on_open_day_after(&self, after: Timestamp, budget: &Budget) -> NextOccurrence {
         let (Some(open_days), Kind::Rules(set)) = (&self.open_days, &self.kind) else {
-            return self.nominal_after(after, budget);
+            return self.next_nominal_after(after, budget);
         };
-        let days = Days {
+        let days = OpenDayFinder {
             zone: set.zone(),
             dst: set.dst(),
             calendars: &open_days.calendars,
         };
         let is_before = open_days.on_closed == ClosedTimePolicy::Before;
         // Occurrences that move back start after `after`. Those that move forward can start before the closed days around `after`.
-        let mut from = if is_before { after } else { days.begin_of_closed(after) };
+        let mut from = if is_before { after } else { days.search_start(after) };
         loop {
-            let next = self.nominal_after(from, budget);
+            let next = self.next_nominal_after(from, budget);
             let NextOccurrence::At(nominal) = next else { return next };
             let moved = days.nearest_open(nominal, if is_before { -1 } else { 1 });
             if moved > after {
@@ -53,12 +53,12 @@ impl Recurrence {
         let Kind::Rules(set) = &self.kind else {
             return Some("requires occurrences at a time of day, not an interval");
         };
-        let budget = Budget::for_one_question();
+        let budget = Budget::for_single_query();
         let day = |at: Timestamp| {
-            let second = seconds(at);
+            let second = to_unix_seconds(at);
             (second + set.zone().offset_at(second)).div_euclid(DAY_S)
         };
-        let mut next = self.nominal_after(from, &budget);
+        let mut next = self.next_nominal_after(from, &budget);
         let mut last = None;
         // Enough for two weeks, to cover rules that differ by weekday.
         for _ in 0..14 {
@@ -67,29 +67,29 @@ impl Recurrence {
                 return Some("requires at most one occurrence a day");
             }
             last = Some(day(at));
-            next = self.nominal_after(at, &budget);
+            next = self.next_nominal_after(at, &budget);
         }
         None
     }
 }
 
 /// The open and closed days of a schedule, in local time.
-struct Days<'a> {
+struct OpenDayFinder<'a> {
     zone: &'a Zone,
     dst: DstPolicy,
     calendars: &'a Calendars,
 }
 
-impl Days<'_> {
+impl OpenDayFinder<'_> {
     /// Returns `at` if it is open, else the same time on the nearest open day in this direction.
     fn nearest_open(&self, at: Timestamp, direction: i64) -> Timestamp {
         if self.calendars.closed_interval_at(at).is_none() {
             return at;
         }
-        let second = seconds(at);
+        let second = to_unix_seconds(at);
         let local = second + self.zone.offset_at(second);
-        let others = (1..=DAYS_MAX).filter_map(|days| {
-            let instant = self.zone.instant_of(local + direction * days * DAY_S, self.dst)?;
+        let others = (1..=MOVE_DAYS_MAX).filter_map(|days| {
+            let instant = self.zone.local_to_instant(local + direction * days * DAY_S, self.dst)?;
             Some(Timestamp::from_millis(instant.saturating_mul(1000)))
         });
         let mut open = others.filter(|at| self.calendars.closed_interval_at(*at).is_none());
@@ -97,7 +97,7 @@ impl Days<'_> {
     }
 
     /// Returns an instant before which no occurrence moves past `at`.
-    fn begin_of_closed(&self, at: Timestamp) -> Timestamp {
+    fn search_start(&self, at: Timestamp) -> Timestamp {
         // Two extra days, because a day can be open at one time and closed at another.
         self.nearest_open(at, -1).plus_millis(-2 * DAY_S * 1000)
     }

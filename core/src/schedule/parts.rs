@@ -29,7 +29,7 @@ pub(super) enum Until {
 
 /// The parts of an RRULE. A missing list is empty, a missing mask is 0.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Parts {
+pub(super) struct RruleParts {
     pub(super) freq: Frequency,
     pub(super) interval: i64,
     pub(super) count: Option<u64>,
@@ -55,7 +55,7 @@ pub(super) struct Parts {
     pub(super) positions: Vec<i16>,
 }
 
-impl Parts {
+impl RruleParts {
     /// Parses a rule such as `FREQ=DAILY;BYHOUR=9`. The prefix `RRULE:` is optional, and case is ignored.
     ///
     /// # Errors
@@ -75,7 +75,7 @@ impl Parts {
         let mut pairs: Vec<(&str, &str)> = Vec::new();
         for piece in body.split(';') {
             let (name, value) = match piece.split_once('=') {
-                Some((name, value)) => (canonical(name.trim()), value.trim()),
+                Some((name, value)) => (canonical_part_name(name.trim()), value.trim()),
                 None => return Err(invalid("part", piece, "NAME=VALUE, for example FREQ=DAILY")),
             };
             if pairs.iter().any(|(seen, _)| *seen == name) {
@@ -126,13 +126,13 @@ impl Parts {
     fn set(&mut self, name: &str, value: &str) -> Result<(), ScheduleError> {
         match name {
             "FREQ" => {}
-            "INTERVAL" => self.interval = read_number(name, value, INTERVAL_MAX)? as i64,
-            "COUNT" => self.count = Some(read_number(name, value, COUNT_MAX)?),
-            "UNTIL" => self.until = Some(read_until(value)?),
-            "WKST" => self.week_start = read_weekday(name, value)?,
-            "BYMONTH" => self.months = read_mask(name, value, 1, 12)? as u16,
+            "INTERVAL" => self.interval = parse_number(name, value, INTERVAL_MAX)? as i64,
+            "COUNT" => self.count = Some(parse_number(name, value, COUNT_MAX)?),
+            "UNTIL" => self.until = Some(parse_until(value)?),
+            "WKST" => self.week_start = parse_weekday(name, value)?,
+            "BYMONTH" => self.months = parse_mask(name, value, 1, 12)? as u16,
             "BYMONTHDAY" => {
-                for day in read_list(name, value, 31, false)? {
+                for day in parse_list(name, value, 31, false)? {
                     let mask = if day > 0 {
                         &mut self.month_days
                     } else {
@@ -141,14 +141,14 @@ impl Parts {
                     *mask |= 1 << day.unsigned_abs();
                 }
             }
-            "BYYEARDAY" => self.year_days = read_list(name, value, 366, false)?,
-            "BYWEEKNO" => self.week_numbers = read_list(name, value, 53, false)?,
-            "BYEASTER" => self.easter = read_list(name, value, EASTER_OFFSET_MAX, true)?,
-            "BYSETPOS" => self.positions = read_list(name, value, 366, false)?,
+            "BYYEARDAY" => self.year_days = parse_list(name, value, 366, false)?,
+            "BYWEEKNO" => self.week_numbers = parse_list(name, value, 53, false)?,
+            "BYEASTER" => self.easter = parse_list(name, value, EASTER_OFFSET_MAX, true)?,
+            "BYSETPOS" => self.positions = parse_list(name, value, 366, false)?,
             "BYDAY" => self.set_weekdays(value)?,
-            "BYHOUR" => self.hours = read_mask(name, value, 0, 23)? as u32,
-            "BYMINUTE" => self.minutes = read_mask(name, value, 0, 59)?,
-            "BYSECOND" => self.seconds = read_mask(name, value, 0, 59)?,
+            "BYHOUR" => self.hours = parse_mask(name, value, 0, 23)? as u32,
+            "BYMINUTE" => self.minutes = parse_mask(name, value, 0, 59)?,
+            "BYSECOND" => self.seconds = parse_mask(name, value, 0, 59)?,
             _ => {
                 return Err(invalid(
                     "part",
@@ -165,13 +165,13 @@ impl Parts {
         for item in value.split(',').map(str::trim) {
             let split = item.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(item.len());
             let (ordinal, day) = item.split_at(split);
-            let weekday = read_weekday("BYDAY", day)
+            let weekday = parse_weekday("BYDAY", day)
                 .map_err(|_| invalid("BYDAY", item, "weekdays such as MO or, monthly and yearly, 2MO or -1FR"))?;
             if ordinal.is_empty() {
                 self.weekdays |= 1 << weekday;
                 continue;
             }
-            let nth = (read_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53)).ok_or_else(|| {
+            let nth = (parse_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53)).ok_or_else(|| {
                 invalid(
                     "BYDAY",
                     item,
@@ -205,7 +205,7 @@ impl Parts {
 }
 
 /// Returns the standard name of a part.
-fn canonical(name: &str) -> &str {
+fn canonical_part_name(name: &str) -> &str {
     if name == "BYWEEKDAY" { "BYDAY" } else { name }
 }
 
@@ -222,7 +222,7 @@ fn contradiction(what: String, instead: impl Into<String>) -> ScheduleError {
 }
 
 /// Parses a weekday without an ordinal. Monday is 0.
-fn read_weekday(part: &str, value: &str) -> Result<u8, ScheduleError> {
+fn parse_weekday(part: &str, value: &str) -> Result<u8, ScheduleError> {
     // The crate takes any text before the name for "no ordinal", so it gets only the name.
     match (value.len() == 2 && value.is_ascii()).then(|| value.parse()) {
         Some(Ok(NWeekday::Every(weekday))) => Ok(weekday as u8),
@@ -231,7 +231,7 @@ fn read_weekday(part: &str, value: &str) -> Result<u8, ScheduleError> {
 }
 
 /// Parses a number from 1 to `most`.
-fn read_number(part: &str, value: &str, most: u64) -> Result<u64, ScheduleError> {
+fn parse_number(part: &str, value: &str, most: u64) -> Result<u64, ScheduleError> {
     let number = value
         .bytes()
         .all(|b| b.is_ascii_digit())
@@ -247,17 +247,17 @@ fn read_number(part: &str, value: &str, most: u64) -> Result<u64, ScheduleError>
 }
 
 /// Parses a whole number with an optional sign.
-fn read_signed(text: &str) -> Option<i64> {
+fn parse_signed(text: &str) -> Option<i64> {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
     let plain = !digits.is_empty() && digits.len() <= 6 && digits.bytes().all(|b| b.is_ascii_digit());
     plain.then(|| text.parse().ok()).flatten()
 }
 
 /// Parses a list of numbers from `-most` to `most`, without duplicates.
-fn read_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>, ScheduleError> {
+fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>, ScheduleError> {
     let mut list = Vec::new();
     for item in value.split(',').map(str::trim) {
-        let number = read_signed(item)
+        let number = parse_signed(item)
             .filter(|n| n.abs() <= most && (zero || *n != 0))
             .ok_or_else(|| {
                 let without = if zero { "" } else { " without 0" };
@@ -276,10 +276,10 @@ fn read_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>,
 }
 
 /// Parses a list of numbers from `least` to `most`, which is at most 63, into a mask.
-fn read_mask(part: &str, value: &str, least: i64, most: i64) -> Result<u64, ScheduleError> {
+fn parse_mask(part: &str, value: &str, least: i64, most: i64) -> Result<u64, ScheduleError> {
     let mut mask = 0u64;
     for item in value.split(',').map(str::trim) {
-        let number = read_signed(item)
+        let number = parse_signed(item)
             .filter(|n| (least..=most).contains(n))
             .ok_or_else(|| {
                 invalid(
@@ -293,7 +293,7 @@ fn read_mask(part: &str, value: &str, least: i64, most: i64) -> Result<u64, Sche
     Ok(mask)
 }
 
-fn read_until(value: &str) -> Result<Until, ScheduleError> {
+fn parse_until(value: &str) -> Result<Until, ScheduleError> {
     let bad = || {
         invalid(
             "UNTIL",
@@ -311,7 +311,7 @@ fn read_until(value: &str) -> Result<Until, ScheduleError> {
     let number = |from: usize, to: usize| text.get(from..to).and_then(|digits| digits.parse::<u8>().ok());
     let date = || {
         let year = text.get(..4)?.parse::<i64>().ok()?;
-        civil::day_of(year, number(4, 6)?, number(6, 8)?)
+        civil::day_from_date(year, number(4, 6)?, number(6, 8)?)
     };
     let time = || match text.len() {
         8 if !utc => Some(0),

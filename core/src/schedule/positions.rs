@@ -38,7 +38,7 @@ impl Positions {
     }
 
     /// Whether nothing is kept in any period of up to `days` days with `per_day` members each.
-    pub(super) fn keep_none(&self, days: u64, per_day: u64) -> bool {
+    pub(super) fn excludes_all(&self, days: u64, per_day: u64) -> bool {
         // The longest period has every position that a shorter one has.
         self.next(days * per_day, 0).is_none()
     }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_existing_positions() {
+    fn positions_beyond_the_period_length_are_ignored() {
         let all = Positions::default();
         assert_eq!(
             (all.next(3, 0), all.next(3, 2), all.next(3, 3), all.count(7)),

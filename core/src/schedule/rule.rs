@@ -1,23 +1,23 @@
 //! Compiled rules, and sets of rules and dates. Both return instants.
 
-use super::calendar::{Calendar, Period};
+use super::calendar::{Period, WallClockRule};
 use super::civil::DAY_S;
 use super::cron::Fields;
 use super::days::Days;
 use super::dst::{DstPolicy, Fold, Gap};
-use super::error::{ScheduleError, quoted};
-use super::parts::{Parts, Until};
+use super::error::{ScheduleError, truncate_for_message};
+use super::parts::{RruleParts, Until};
 use super::positions::Positions;
-use super::search::{Miss, Seek, Steps};
-use super::slots::{Slots, Unit};
-use super::times::{HOURS, SIXTY, Times};
+use super::search::{SearchError, SearchResult, Steps};
+use super::slots::{AbsoluteRule, Unit};
+use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS, TimesOfDay};
 use super::yearly;
 use super::zone::Zone;
 use crate::time::Timestamp;
 use rrule::Frequency;
 
 /// Cost of mapping a local time to an instant, in steps.
-const READING_STEPS: u32 = 8;
+const ZONE_LOOKUP_STEPS: u32 = 8;
 
 /// A compiled rule with its limits, as instants in seconds.
 #[derive(Clone, Debug)]
@@ -31,8 +31,8 @@ pub(super) struct Rule {
 
 #[derive(Clone, Debug)]
 enum Engine {
-    Wall(Calendar),
-    Absolute(Slots),
+    Wall(WallClockRule),
+    Absolute(AbsoluteRule),
 }
 
 impl Rule {
@@ -42,7 +42,7 @@ impl Rule {
     ///
     /// When the rule is malformed, never occurs, or costs too many steps.
     pub(super) fn from_rrule(text: &str, begin: i64, zone: &Zone, dst: DstPolicy) -> Result<Self, ScheduleError> {
-        let parts = Parts::parse(text)?;
+        let parts = RruleParts::parse(text)?;
         let local = begin + zone.offset_at(begin);
         let on_wall_clock = parts.freq <= Frequency::Daily;
         let end = match parts.until {
@@ -54,15 +54,15 @@ impl Rule {
                     // In a gap or a fold, the earliest possible instant.
                     _ => DstPolicy::Shift,
                 };
-                zone.instant_of(until, policy).unwrap_or(until)
+                zone.local_to_instant(until, policy).unwrap_or(until)
             }
             None => zone.last_instant(),
         };
         let end = end.min(zone.last_instant());
         let engine = if on_wall_clock {
-            Engine::Wall(calendar(&parts, local))
+            Engine::Wall(compile_wall_clock_rule(&parts, local))
         } else {
-            Engine::Absolute(slots(&parts, begin, local, zone))
+            Engine::Absolute(compile_absolute_rule(&parts, begin, local, zone))
         };
         let mut rule = Self { engine, begin, end };
         rule.check_possible(text, zone)?;
@@ -84,7 +84,7 @@ impl Rule {
         let end = days.last().map_or(i64::MAX, |last| (last + 2) * DAY_S);
         let begin = super::civil::FIRST_DAY * DAY_S;
         let engine = if on_wall_clock {
-            Engine::Wall(Calendar {
+            Engine::Wall(WallClockRule {
                 period: Period::Day,
                 interval: 1,
                 days,
@@ -94,7 +94,7 @@ impl Rule {
                 end: i64::MAX,
             })
         } else {
-            Engine::Absolute(Slots::new(
+            Engine::Absolute(AbsoluteRule::new(
                 Unit::Second,
                 1,
                 days,
@@ -111,32 +111,39 @@ impl Rule {
     }
 
     /// Returns the first occurrence at or after instant `from`.
-    pub(super) fn next(&self, from: i64, zone: &Zone, dst: DstPolicy, steps: &mut Steps) -> Seek {
+    pub(super) fn next(&self, from: i64, zone: &Zone, dst: DstPolicy, steps: &mut Steps) -> SearchResult {
         let from = from.max(self.begin);
         if from > self.end {
-            return Err(Miss::End);
+            return Err(SearchError::End);
         }
         match &self.engine {
-            Engine::Wall(calendar) => self.next_on_wall(calendar, from, zone, dst, steps),
+            Engine::Wall(calendar) => self.next_by_wall_clock(calendar, from, zone, dst, steps),
             Engine::Absolute(slots) => slots.next(from, self.end, zone, steps),
         }
     }
 
     /// Local times are absolute time plus a constant until the clock changes, so the search treats each such stretch like UTC.
-    fn next_on_wall(&self, calendar: &Calendar, from: i64, zone: &Zone, dst: DstPolicy, steps: &mut Steps) -> Seek {
+    fn next_by_wall_clock(
+        &self,
+        calendar: &WallClockRule,
+        from: i64,
+        zone: &Zone,
+        dst: DstPolicy,
+        steps: &mut Steps,
+    ) -> SearchResult {
         let mut from = from;
         loop {
-            let stretch = zone.stretch_at(from);
+            let stretch = zone.offset_period_at(from);
             let mut next = |local: i64| match calendar.next(local, steps) {
                 Ok(found) => Ok(Some(found)),
-                Err(Miss::End) => Ok(None),
+                Err(SearchError::End) => Ok(None),
                 // No offset exceeds a day, so a search that continues from there misses nothing.
-                Err(Miss::Budget { until }) if !zone.is_utc() => Err(Miss::Budget {
+                Err(SearchError::Budget { until }) if !zone.is_utc() => Err(SearchError::Budget {
                     until: (until - DAY_S).max(from - 1),
                 }),
                 Err(miss) => Err(miss),
             };
-            let (first, end) = stretch.locals(from, dst.fold());
+            let (first, end) = stretch.local_range(from, dst.fold());
             let regular = next(first)?.filter(|local| *local < end);
             let skipped = match (stretch.start, dst.gap()) {
                 (Some((change, before)), Gap::Shift) if before < stretch.offset && from == change => {
@@ -151,31 +158,35 @@ impl Rule {
             };
             let regular = regular.map(|local| local - stretch.offset);
             if let Some(found) = regular.into_iter().chain(skipped).min() {
-                return if found <= self.end { Ok(found) } else { Err(Miss::End) };
+                return if found <= self.end {
+                    Ok(found)
+                } else {
+                    Err(SearchError::End)
+                };
             }
             let Some((change, offset)) = stretch.end else {
-                return Err(Miss::End);
+                return Err(SearchError::End);
             };
             // Leaves out the clock changes long before the next local time.
             let Some(local) = next(change + stretch.offset.min(offset))? else {
-                return Err(Miss::End);
+                return Err(SearchError::End);
             };
             from = change.max(local - DAY_S);
-            steps.take(READING_STEPS, from - 1)?;
+            steps.consume(ZONE_LOOKUP_STEPS, from - 1)?;
         }
     }
 
     /// Rejects rules that cannot occur, as far as this is known without a search.
     fn check_possible(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         let (days, keeps_none, misses) = match &self.engine {
-            Engine::Wall(calendar) => (&calendar.days, calendar.keeps_none(), false),
+            Engine::Wall(calendar) => (&calendar.days, calendar.positions_exclude_all(), false),
             Engine::Absolute(slots) => (
                 slots.days(),
-                slots.keeps_none(),
-                zone.is_utc() && slots.misses_weekdays(),
+                slots.positions_exclude_all(),
+                zone.is_utc() && slots.never_reaches_selected_weekdays(),
             ),
         };
-        let why = if days.is_never() {
+        let why = if days.is_empty() {
             "no year has a day that satisfies all its parts, like 30 February"
         } else if keeps_none {
             "BYSETPOS exceeds the number of times in every period"
@@ -186,7 +197,7 @@ impl Rule {
         };
         Err(ScheduleError::Impossible {
             form: "rrule",
-            rule: quoted(text),
+            rule: truncate_for_message(text),
             why: why.to_owned(),
         })
     }
@@ -194,19 +205,24 @@ impl Rule {
     /// Rejects a rule without any occurrence.
     fn check_occurs(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         // With `Shift`, occurrences in gaps count too: a rule that only occurs in gaps is accepted.
-        match self.next(self.begin, zone, DstPolicy::Shift, &mut Steps::new(Steps::MOST)) {
+        match self.next(
+            self.begin,
+            zone,
+            DstPolicy::Shift,
+            &mut Steps::new(Steps::PER_SEARCH_MAX),
+        ) {
             Ok(_) => Ok(()),
-            Err(Miss::End) => Err(ScheduleError::Impossible {
+            Err(SearchError::End) => Err(ScheduleError::Impossible {
                 form: "rrule",
-                rule: quoted(text),
+                rule: truncate_for_message(text),
                 why: format!(
                     "no time from its start to {} satisfies all its parts and its interval",
                     Timestamp::from_millis(self.end.saturating_mul(1000))
                 ),
             }),
-            Err(Miss::Budget { until }) => Err(ScheduleError::TooCostly {
+            Err(SearchError::Budget { until }) => Err(ScheduleError::TooCostly {
                 form: "rrule",
-                rule: quoted(text),
+                rule: truncate_for_message(text),
                 why: format!(
                     "no occurrence found until {}; check whether its parts contradict each other",
                     Timestamp::from_millis(until.saturating_mul(1000))
@@ -220,15 +236,15 @@ impl Rule {
     /// Occurrences that are shifted out of a gap count, even if they coincide with another one. Dropped ones do not, as in RFC 5545, and
     /// repeated ones count twice.
     fn bound_by_count(&mut self, count: u64, text: &str, zone: &Zone, dst: DstPolicy) -> Result<(), ScheduleError> {
-        let steps = &mut Steps::new(Steps::MOST);
+        let steps = &mut Steps::new(Steps::PER_SEARCH_MAX);
         let walking = (dst.gap() == Gap::Skip || dst.fold() == Fold::Both) && !zone.is_utc();
         let last = match &self.engine {
             Engine::Wall(calendar) if walking => {
-                let mut last = self.next_on_wall(calendar, self.begin, zone, dst, steps);
+                let mut last = self.next_by_wall_clock(calendar, self.begin, zone, dst, steps);
                 let mut left = count - 1;
                 while let (Ok(found), true) = (last, left > 0) {
-                    let taken = steps.take(READING_STEPS, found);
-                    last = taken.and_then(|()| self.next_on_wall(calendar, found + 1, zone, dst, steps));
+                    let taken = steps.consume(ZONE_LOOKUP_STEPS, found);
+                    last = taken.and_then(|()| self.next_by_wall_clock(calendar, found + 1, zone, dst, steps));
                     left -= 1;
                 }
                 last
@@ -240,11 +256,11 @@ impl Rule {
             (Ok(last), Engine::Wall(calendar)) if !walking => calendar.end = last,
             (Ok(last), _) => self.end = last,
             // COUNT exceeds the number of occurrences before the end of the calendar.
-            (Err(Miss::End), _) => {}
-            (Err(Miss::Budget { .. }), _) => {
+            (Err(SearchError::End), _) => {}
+            (Err(SearchError::Budget { .. }), _) => {
                 return Err(ScheduleError::TooCostly {
                     form: "rrule",
-                    rule: quoted(text),
+                    rule: truncate_for_message(text),
                     why: format!("COUNT={count} takes too long to evaluate; use UNTIL instead"),
                 });
             }
@@ -254,7 +270,7 @@ impl Rule {
 }
 
 /// Takes missing day parts from the start of the rule, like python-dateutil.
-fn with_default_days(parts: &Parts, local: i64) -> Parts {
+fn with_default_days(parts: &RruleParts, local: i64) -> RruleParts {
     let mut parts = parts.clone();
     let given = !parts.week_numbers.is_empty()
         || !parts.year_days.is_empty()
@@ -267,7 +283,7 @@ fn with_default_days(parts: &Parts, local: i64) -> Parts {
         return parts;
     }
     let day = local.div_euclid(DAY_S);
-    let year = super::civil::year_of(day);
+    let year = super::civil::year_from_day(day);
     let (month, month_day) =
         super::civil::month_and_day(super::civil::is_leap(year), day - super::civil::year_start(year));
     match parts.freq {
@@ -278,37 +294,37 @@ fn with_default_days(parts: &Parts, local: i64) -> Parts {
             parts.month_days = 1 << month_day;
         }
         Frequency::Monthly => parts.month_days = 1 << month_day,
-        Frequency::Weekly => parts.weekdays = 1 << super::civil::weekday_of(day),
+        Frequency::Weekly => parts.weekdays = 1 << super::civil::weekday_from_day(day),
         _ => {}
     }
     parts
 }
 
-fn days(parts: &Parts) -> Days {
-    Days::new(|kind| yearly::days_of(parts, kind), parts.easter.clone())
+fn compile_days(parts: &RruleParts) -> Days {
+    Days::new(|kind| yearly::matching_days(parts, kind), parts.easter.clone())
 }
 
 /// Returns the selected days on the weekday of the start: an interval of whole weeks never reaches another weekday. This exposes
 /// contradictions in the rule and makes searches shorter.
-fn days_on_weekday(parts: &Parts, local: i64) -> Days {
-    let weekday = super::civil::weekday_of(local.div_euclid(DAY_S));
-    let on_it = Parts {
+fn days_on_weekday(parts: &RruleParts, local: i64) -> Days {
+    let weekday = super::civil::weekday_from_day(local.div_euclid(DAY_S));
+    let on_it = RruleParts {
         weekdays: 1 << weekday,
-        ..Parts::with_freq(Frequency::Daily)
+        ..RruleParts::with_freq(Frequency::Daily)
     };
-    let days = |kind| yearly::days_of(parts, kind).and(yearly::days_of(&on_it, kind));
+    let days = |kind| yearly::matching_days(parts, kind).intersection(yearly::matching_days(&on_it, kind));
     Days::new(days, parts.easter.clone())
 }
 
 /// Returns the mask, or if it is 0, the bit of the value at the start.
-fn or_bit(mask: u64, value: i64) -> u64 {
+fn mask_or_default_bit(mask: u64, value: i64) -> u64 {
     if mask != 0 { mask } else { 1 << value }
 }
 
-fn calendar(parts: &Parts, local: i64) -> Calendar {
+fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
     let second = local.rem_euclid(DAY_S);
     let parts = with_default_days(parts, local);
-    Calendar {
+    WallClockRule {
         period: match parts.freq {
             Frequency::Yearly => Period::Year,
             Frequency::Monthly => Period::Month,
@@ -320,13 +336,13 @@ fn calendar(parts: &Parts, local: i64) -> Calendar {
         interval: parts.interval,
         days: match parts.freq {
             Frequency::Daily if parts.interval % 7 == 0 => days_on_weekday(&parts, local),
-            _ => days(&parts),
+            _ => compile_days(&parts),
         },
-        times: Times {
+        times: TimesOfDay {
             // The mask has 24 bits.
-            hours: or_bit(u64::from(parts.hours), second / 3600) as u32,
-            minutes: or_bit(parts.minutes, second / 60 % 60),
-            seconds: or_bit(parts.seconds, second % 60),
+            hours: mask_or_default_bit(u64::from(parts.hours), second / 3600) as u32,
+            minutes: mask_or_default_bit(parts.minutes, second / 60 % 60),
+            seconds: mask_or_default_bit(parts.seconds, second % 60),
         },
         positions: Positions::new(parts.positions.clone()),
         start: local,
@@ -339,9 +355,9 @@ fn calendar(parts: &Parts, local: i64) -> Calendar {
 
 /// Missing parts are taken from the start and kept at that distance in absolute time: an hourly rule without BYMINUTE and BYSECOND occurs
 /// every 3600 seconds, even if the zone's offset changes by part of an hour.
-fn slots(parts: &Parts, begin: i64, local: i64, zone: &Zone) -> Slots {
-    let hours = if parts.hours != 0 { parts.hours } else { HOURS };
-    let all = |mask: u64| if mask != 0 { mask } else { SIXTY };
+fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone) -> AbsoluteRule {
+    let hours = if parts.hours != 0 { parts.hours } else { ALL_HOURS };
+    let all = |mask: u64| if mask != 0 { mask } else { ALL_MINUTES_OR_SECONDS };
     let (unit, interval) = match parts.freq {
         Frequency::Hourly if parts.minutes != 0 => (Unit::Hour, parts.interval),
         Frequency::Hourly if parts.seconds != 0 => (Unit::Minute, parts.interval * 60),
@@ -351,10 +367,10 @@ fn slots(parts: &Parts, begin: i64, local: i64, zone: &Zone) -> Slots {
         _ => (Unit::Second, parts.interval),
     };
     let seconds = match unit {
-        Unit::Hour => or_bit(parts.seconds, local.rem_euclid(60)),
+        Unit::Hour => mask_or_default_bit(parts.seconds, local.rem_euclid(60)),
         Unit::Minute | Unit::Second => all(parts.seconds),
     };
-    let times = Times {
+    let times = TimesOfDay {
         hours,
         minutes: all(parts.minutes),
         seconds,
@@ -365,23 +381,23 @@ fn slots(parts: &Parts, begin: i64, local: i64, zone: &Zone) -> Slots {
     let days = if weekly {
         days_on_weekday(parts, local)
     } else {
-        days(parts)
+        compile_days(parts)
     };
-    Slots::new(unit, interval, days, times, positions, (begin, local))
+    AbsoluteRule::new(unit, interval, days, times, positions, (begin, local))
 }
 
 /// A wall-clock rule that returns local times instead of instants.
-pub(super) struct Wall<'a> {
-    calendar: &'a Calendar,
+pub(super) struct LocalTimeRule<'a> {
+    calendar: &'a WallClockRule,
     rule: &'a Rule,
     zone: &'a Zone,
 }
 
-impl Wall<'_> {
+impl LocalTimeRule<'_> {
     /// Returns the first occurrence at or after `local`, as a local second, if a search finds one.
     pub(super) fn next(&self, local: i64, steps: &mut Steps) -> Option<i64> {
         let found = self.calendar.next(local, steps).ok()?;
-        let instant = self.zone.instant_of(found, DstPolicy::Shift)?;
+        let instant = self.zone.local_to_instant(found, DstPolicy::Shift)?;
         (self.rule.begin..=self.rule.end).contains(&instant).then_some(found)
     }
 }
@@ -431,9 +447,9 @@ impl RuleSet {
     }
 
     /// Returns the wall-clock rules.
-    pub(super) fn walls(&self) -> impl Iterator<Item = Wall<'_>> {
+    pub(super) fn wall_clock_rules(&self) -> impl Iterator<Item = LocalTimeRule<'_>> {
         self.rules.iter().filter_map(|rule| match &rule.engine {
-            Engine::Wall(calendar) => Some(Wall {
+            Engine::Wall(calendar) => Some(LocalTimeRule {
                 calendar,
                 rule,
                 zone: &self.zone,
@@ -443,7 +459,7 @@ impl RuleSet {
     }
 
     /// Returns the first occurrence at or after instant `from`.
-    pub(super) fn next(&self, from: i64, steps: &mut Steps) -> Seek {
+    pub(super) fn next(&self, from: i64, steps: &mut Steps) -> SearchResult {
         let mut from = from;
         loop {
             let found = self.next_included(from, steps)?;
@@ -451,12 +467,12 @@ impl RuleSet {
                 return Ok(found);
             }
             from = found + 1;
-            steps.take(1, found)?;
+            steps.consume(1, found)?;
         }
     }
 
     /// Returns the first occurrence at or after `from`, before EXDATEs are applied.
-    fn next_included(&self, from: i64, steps: &mut Steps) -> Seek {
+    fn next_included(&self, from: i64, steps: &mut Steps) -> SearchResult {
         let mut earliest = self
             .rdates
             .get(self.rdates.partition_point(|date| *date < from))
@@ -465,15 +481,17 @@ impl RuleSet {
         for rule in &self.rules {
             match rule.next(from, &self.zone, self.dst, steps) {
                 Ok(found) => earliest = Some(earliest.map_or(found, |e| e.min(found))),
-                Err(Miss::Budget { until }) => unsearched = Some(unsearched.map_or(until, |u: i64| u.min(until))),
-                Err(Miss::End) => {}
+                Err(SearchError::Budget { until }) => {
+                    unsearched = Some(unsearched.map_or(until, |u: i64| u.min(until)))
+                }
+                Err(SearchError::End) => {}
             }
         }
         match (earliest, unsearched) {
-            (Some(found), Some(until)) if found > until => Err(Miss::Budget { until }),
+            (Some(found), Some(until)) if found > until => Err(SearchError::Budget { until }),
             (Some(found), _) => Ok(found),
-            (None, Some(until)) => Err(Miss::Budget { until }),
-            (None, None) => Err(Miss::End),
+            (None, Some(until)) => Err(SearchError::Budget { until }),
+            (None, None) => Err(SearchError::End),
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Limits of a search.
 
 /// The result of a search: a day or a second.
-pub(super) type Seek = Result<i64, Miss>;
+pub(super) type SearchResult = Result<i64, SearchError>;
 
 /// Why a search found nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Miss {
+pub(super) enum SearchError {
     /// There are no more occurrences.
     End,
     /// The search ran out of steps. Nothing lies before second `until`, which is local or absolute like the search itself.
@@ -24,7 +24,7 @@ pub(super) struct Steps(u32);
 
 impl Steps {
     /// Limit for one search: keeps the slowest rule well below ten milliseconds.
-    pub(super) const MOST: u32 = 100_000;
+    pub(super) const PER_SEARCH_MAX: u32 = 100_000;
 
     /// Returns a limit of this many steps.
     pub(super) fn new(steps: u32) -> Self {
@@ -32,7 +32,7 @@ impl Steps {
     }
 
     /// Returns the number of remaining steps.
-    pub(super) fn left(&self) -> u32 {
+    pub(super) fn remaining(&self) -> u32 {
         self.0
     }
 
@@ -41,7 +41,7 @@ impl Steps {
     /// # Errors
     ///
     /// When no steps are left.
-    pub(super) fn take(&mut self, count: u32, until: i64) -> Result<(), Miss> {
+    pub(super) fn consume(&mut self, count: u32, until: i64) -> Result<(), SearchError> {
         match self.0.checked_sub(count) {
             Some(left) => {
                 self.0 = left;
@@ -49,7 +49,7 @@ impl Steps {
             }
             None => {
                 self.0 = 0;
-                Err(Miss::Budget { until })
+                Err(SearchError::Budget { until })
             }
         }
     }

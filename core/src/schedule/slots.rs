@@ -7,15 +7,15 @@
 use super::civil::{self, DAY_S};
 use super::days::Days;
 use super::positions::Positions;
-use super::search::{Miss, Seek, Steps};
-use super::times::Times;
+use super::search::{SearchError, SearchResult, Steps};
+use super::times::TimesOfDay;
 use super::zone::Zone;
 
 /// Cost of a stretch in steps: finding its end costs that much more than evaluating a day.
-const STRETCH_STEPS: u32 = 40;
+const OFFSET_PERIOD_STEPS: u32 = 40;
 
 /// Slots of a week to examine at most when a rule is compiled.
-const WEEK_LOOKS_MAX: i64 = 20_000;
+const WEEK_SLOTS_CHECKED_MAX: i64 = 20_000;
 
 /// The length of a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,16 +41,16 @@ impl Unit {
 
 /// A rule on absolute time.
 #[derive(Clone, Debug)]
-pub(super) struct Slots {
+pub(super) struct AbsoluteRule {
     unit: Unit,
     /// The slots that the interval selects.
-    grid: Grid,
+    grid: SlotGrid,
     /// The selected days.
     days: Days,
     /// The slots of a day that pass the filter, by their first seconds.
-    filter: Times,
+    filter: TimesOfDay,
     /// The seconds of each slot at which the rule occurs, as seconds of the first slot of a day.
-    expand: Times,
+    expand: TimesOfDay,
     positions: Positions,
     /// Start of the first slot, in absolute time.
     origin: i64,
@@ -60,34 +60,34 @@ pub(super) struct Slots {
 
 /// A period without offset changes: local seconds `from..to`.
 #[derive(Clone, Copy)]
-struct Stretch {
+struct LocalTimeRange {
     from: i64,
     to: i64,
     offset: i64,
 }
 
-impl Slots {
+impl AbsoluteRule {
     /// Returns a rule that starts at `start` in absolute time; `local_start` is the local time at that instant.
     pub(super) fn new(
         unit: Unit,
         interval: i64,
         days: Days,
-        times: Times,
+        times: TimesOfDay,
         positions: Positions,
         (start, local_start): (i64, i64),
     ) -> Self {
         let (filter, expand) = match unit {
             Unit::Hour => (
-                Times {
+                TimesOfDay {
                     minutes: 1,
                     seconds: 1,
                     ..times
                 },
-                Times { hours: 1, ..times },
+                TimesOfDay { hours: 1, ..times },
             ),
             Unit::Minute => (
-                Times { seconds: 1, ..times },
-                Times {
+                TimesOfDay { seconds: 1, ..times },
+                TimesOfDay {
                     hours: 1,
                     minutes: 1,
                     ..times
@@ -95,7 +95,7 @@ impl Slots {
             ),
             Unit::Second => (
                 times,
-                Times {
+                TimesOfDay {
                     hours: 1,
                     minutes: 1,
                     seconds: 1,
@@ -105,7 +105,7 @@ impl Slots {
         let origin = start - local_start.rem_euclid(unit.seconds());
         Self {
             unit,
-            grid: Grid::new(interval, unit, filter),
+            grid: SlotGrid::new(interval, unit, filter),
             days,
             filter,
             expand,
@@ -121,17 +121,17 @@ impl Slots {
     }
 
     /// Returns the first occurrence in `from..=end`, which are instants.
-    pub(super) fn next(&self, from: i64, end: i64, zone: &Zone, steps: &mut Steps) -> Seek {
+    pub(super) fn next(&self, from: i64, end: i64, zone: &Zone, steps: &mut Steps) -> SearchResult {
         self.nth_from(from, 1, end, zone, steps)
     }
 
     /// Returns the nth occurrence in `from..=end`, counted from 1.
-    fn nth_from(&self, from: i64, number: u64, end: i64, zone: &Zone, steps: &mut Steps) -> Seek {
+    fn nth_from(&self, from: i64, number: u64, end: i64, zone: &Zone, steps: &mut Steps) -> SearchResult {
         let mut from = from.max(self.start);
         let mut left = number;
         loop {
             if from > end {
-                return Err(Miss::End);
+                return Err(SearchError::End);
             }
             let offset = zone.offset_at(from);
             let change = zone.next_change(from);
@@ -139,72 +139,74 @@ impl Slots {
                 .unwrap_or(i64::MAX)
                 .min(end.saturating_add(1))
                 .saturating_add(offset);
-            let mut stretch = Stretch {
+            let mut stretch = LocalTimeRange {
                 from: from + offset,
                 to,
                 offset,
             };
             let missed = loop {
-                match self.next_in(stretch, steps) {
+                match self.next_in_range(stretch, steps) {
                     Ok(found) if left == 1 => return Ok(found - offset),
                     Ok(found) => {
                         left -= 1;
                         stretch.from = found + 1;
-                        steps.take(2, found - offset)?;
+                        steps.consume(2, found - offset)?;
                     }
                     Err(missed) => break missed,
                 }
             };
             match (missed, change) {
-                (Miss::Budget { until }, _) => return Err(Miss::Budget { until: until - offset }),
-                (Miss::End, Some(change)) => from = change,
-                (Miss::End, None) => return Err(Miss::End),
+                (SearchError::Budget { until }, _) => return Err(SearchError::Budget { until: until - offset }),
+                (SearchError::End, Some(change)) => from = change,
+                (SearchError::End, None) => return Err(SearchError::End),
             }
-            steps.take(STRETCH_STEPS, from)?;
+            steps.consume(OFFSET_PERIOD_STEPS, from)?;
         }
     }
 
     /// Returns the first occurrence in a stretch, as a local second.
-    fn next_in(&self, stretch: Stretch, steps: &mut Steps) -> Seek {
+    fn next_in_range(&self, stretch: LocalTimeRange, steps: &mut Steps) -> SearchResult {
         let size = self.unit.seconds();
         let phase = (self.origin + stretch.offset)
             .div_euclid(size)
             .rem_euclid(self.grid.interval);
-        if !self.grid.hits(phase) || self.keeps_none() {
-            return Err(Miss::End);
+        if !self.grid.can_pass_filter(phase) || self.positions_exclude_all() {
+            return Err(SearchError::End);
         }
         let mut from = stretch.from;
         loop {
             let slot = self.next_slot(from.div_euclid(size), stretch.to, phase, steps)? * size;
-            match self.next_within(slot, from) {
+            match self.next_in_slot(slot, from) {
                 Some(found) if found < stretch.to => return Ok(found),
-                Some(_) => return Err(Miss::End),
+                Some(_) => return Err(SearchError::End),
                 None => from = slot + size,
             }
-            steps.take(1, from)?;
+            steps.consume(1, from)?;
         }
     }
 
     /// Whether BYSETPOS removes every member of a slot.
-    pub(super) fn keeps_none(&self) -> bool {
+    pub(super) fn positions_exclude_all(&self) -> bool {
         self.positions.next(self.expand.len(), 0).is_none()
     }
 
     /// Whether, in UTC, the interval never selects a slot that passes the filter on a selected weekday.
     ///
     /// The slots of a week repeat, so one week is enough. If that takes too many steps, this returns false and a search decides.
-    pub(super) fn misses_weekdays(&self) -> bool {
+    pub(super) fn never_reaches_selected_weekdays(&self) -> bool {
         let per_day = self.grid.slots;
         let divisor = gcd(self.grid.interval, 7 * per_day);
         let weekdays = self.days.weekdays();
-        if divisor == 1 || weekdays == 0b111_1111 || 7 * per_day / divisor > WEEK_LOOKS_MAX {
+        if divisor == 1 || weekdays == 0b111_1111 || 7 * per_day / divisor > WEEK_SLOTS_CHECKED_MAX {
             return false;
         }
         let size = self.unit.seconds();
         let mut slot = self.origin.div_euclid(size).rem_euclid(divisor);
         while slot < 7 * per_day {
             let second = slot % per_day * size;
-            if weekdays & (1 << civil::weekday_of(slot / per_day)) != 0 && self.filter.next(second) == Some(second) {
+            if weekdays & (1 << civil::weekday_from_day(slot / per_day)) != 0
+                && self.filter.next(second) == Some(second)
+            {
                 return false;
             }
             slot += divisor;
@@ -213,14 +215,14 @@ impl Slots {
     }
 
     /// Returns the first occurrence at or after `from` in the slot that starts at `slot`.
-    fn next_within(&self, slot: i64, from: i64) -> Option<i64> {
+    fn next_in_slot(&self, slot: i64, from: i64) -> Option<i64> {
         let rank = if from <= slot { 0 } else { self.expand.rank(from - slot) };
         let index = self.positions.next(self.expand.len(), rank)?;
         Some(slot + self.expand.select(index))
     }
 
     /// Returns the first slot of the rule from `slot` on that starts before local second `to`.
-    fn next_slot(&self, slot: i64, to: i64, phase: i64, steps: &mut Steps) -> Seek {
+    fn next_slot(&self, slot: i64, to: i64, phase: i64, steps: &mut Steps) -> SearchResult {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
         let last = (to - 1).div_euclid(DAY_S).min(civil::LAST_DAY);
@@ -232,13 +234,13 @@ impl Slots {
             slot = slot.max(selected * per_day);
             let (candidate, is_slot) = self.next_candidate(slot, phase);
             if candidate * size >= to {
-                return Err(Miss::End);
+                return Err(SearchError::End);
             }
             if is_slot && candidate.div_euclid(per_day) == selected {
                 return Ok(candidate);
             }
             slot = candidate;
-            steps.take(self.grid.cost(), slot * size)?;
+            steps.consume(self.grid.cost(), slot * size)?;
         }
     }
 
@@ -263,9 +265,9 @@ impl Slots {
     }
 
     /// Returns the nth occurrence, counted from 1 and not after instant `end`.
-    pub(super) fn nth(&self, number: u64, end: i64, zone: &Zone, steps: &mut Steps) -> Seek {
+    pub(super) fn nth(&self, number: u64, end: i64, zone: &Zone, steps: &mut Steps) -> SearchResult {
         if let Some(found) = self.nth_unfiltered(number) {
-            return if found <= end { Ok(found) } else { Err(Miss::End) };
+            return if found <= end { Ok(found) } else { Err(SearchError::End) };
         }
         let (from, counted) = zone
             .is_utc()
@@ -278,8 +280,8 @@ impl Slots {
     /// Returns the nth occurrence of a rule without BY-parts, by arithmetic in any zone.
     fn nth_unfiltered(&self, number: u64) -> Option<i64> {
         let plain = self.unit == Unit::Second
-            && self.filter == Times::ALL
-            && self.days.is_always()
+            && self.filter == TimesOfDay::ALL
+            && self.days.contains_every_day()
             && self.positions.count(1) == 1;
         // A saturated result is beyond every search limit.
         let distance = i64::try_from(number - 1)
@@ -334,7 +336,7 @@ impl Slots {
             }
             counted += in_year * per_day;
             day = next_year;
-            if day > civil::LAST_DAY || steps.take(1, day * DAY_S).is_err() {
+            if day > civil::LAST_DAY || steps.consume(1, day * DAY_S).is_err() {
                 return None;
             }
         }
@@ -350,7 +352,7 @@ const MEMBERS_MAX: u64 = 32;
 /// interval ever selects a slot that passes the filter (two-second steps from an even second never reach an odd one), and when it does
 /// so next.
 #[derive(Clone, Debug)]
-struct Grid {
+struct SlotGrid {
     /// Interval in slots, at least 1.
     interval: i64,
     /// Slots per day.
@@ -365,8 +367,8 @@ struct Grid {
     inverse: i64,
 }
 
-impl Grid {
-    fn new(interval: i64, unit: Unit, filter: Times) -> Self {
+impl SlotGrid {
+    fn new(interval: i64, unit: Unit, filter: TimesOfDay) -> Self {
         let slots = DAY_S / unit.seconds();
         let divisor = gcd(interval, slots);
         let mut remainders = Vec::new();
@@ -385,7 +387,7 @@ impl Grid {
                 second = filter.next(found + 1);
             }
         }
-        let inverse = inverse(interval / divisor, slots / divisor);
+        let inverse = modular_inverse(interval / divisor, slots / divisor);
         Self {
             interval,
             slots,
@@ -403,7 +405,7 @@ impl Grid {
     }
 
     /// Whether the filter passes any slot with this phase, modulo the interval.
-    fn hits(&self, phase: i64) -> bool {
+    fn can_pass_filter(&self, phase: i64) -> bool {
         if self.remainders.is_empty() {
             return true;
         }
@@ -424,7 +426,7 @@ impl Grid {
 }
 
 /// Returns the modular inverse of `number`; `number` and `modulus` are coprime.
-fn inverse(number: i64, modulus: i64) -> i64 {
+fn modular_inverse(number: i64, modulus: i64) -> i64 {
     let (mut old, mut rest) = (number % modulus, modulus);
     let (mut factor, mut next) = (1, 0);
     while rest != 0 {

@@ -2,7 +2,7 @@
 
 /// A set of seconds of the day. Every selected hour has the same minutes, and every selected minute the same seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Times {
+pub(super) struct TimesOfDay {
     /// Bit h is hour h. None of the three masks is empty.
     pub(super) hours: u32,
     /// Bit m is minute m.
@@ -12,16 +12,16 @@ pub(super) struct Times {
 }
 
 /// All hours.
-pub(super) const HOURS: u32 = (1 << 24) - 1;
+pub(super) const ALL_HOURS: u32 = (1 << 24) - 1;
 /// All minutes, or all seconds.
-pub(super) const SIXTY: u64 = (1 << 60) - 1;
+pub(super) const ALL_MINUTES_OR_SECONDS: u64 = (1 << 60) - 1;
 
-impl Times {
+impl TimesOfDay {
     /// Every second of the day.
     pub(super) const ALL: Self = Self {
-        hours: HOURS,
-        minutes: SIXTY,
-        seconds: SIXTY,
+        hours: ALL_HOURS,
+        minutes: ALL_MINUTES_OR_SECONDS,
+        seconds: ALL_MINUTES_OR_SECONDS,
     };
 
     /// Returns the number of seconds in the set.
@@ -41,19 +41,19 @@ impl Times {
         if second >= 86_400 {
             return None;
         }
-        let (hour, minute, second) = split(second);
+        let (hour, minute, second) = to_hms(second);
         if self.hours & (1 << hour) != 0 {
             if self.minutes & (1 << minute) != 0
-                && let Some(found) = from_bit(self.seconds, second)
+                && let Some(found) = next_set_bit(self.seconds, second)
             {
-                return Some(join(hour, minute, found));
+                return Some(from_hms(hour, minute, found));
             }
-            if let Some(found) = from_bit(self.minutes, minute + 1) {
-                return Some(join(hour, found, self.seconds.trailing_zeros()));
+            if let Some(found) = next_set_bit(self.minutes, minute + 1) {
+                return Some(from_hms(hour, found, self.seconds.trailing_zeros()));
             }
         }
-        let found = from_bit(u64::from(self.hours), hour + 1)?;
-        Some(join(
+        let found = next_set_bit(u64::from(self.hours), hour + 1)?;
+        Some(from_hms(
             found,
             self.minutes.trailing_zeros(),
             self.seconds.trailing_zeros(),
@@ -65,14 +65,14 @@ impl Times {
         if second >= 86_400 {
             return self.len();
         }
-        let (hour, minute, second) = split(second);
+        let (hour, minute, second) = to_hms(second);
         let mut before = (self.hours & ((1 << hour) - 1)).count_ones() * self.minutes.count_ones();
         if self.hours & (1 << hour) == 0 {
             return u64::from(before * self.seconds.count_ones());
         }
-        before = (before + below(self.minutes, minute)) * self.seconds.count_ones();
+        before = (before + count_bits_below(self.minutes, minute)) * self.seconds.count_ones();
         if self.minutes & (1 << minute) != 0 {
-            before += below(self.seconds, second);
+            before += count_bits_below(self.seconds, second);
         }
         u64::from(before)
     }
@@ -83,28 +83,28 @@ impl Times {
         let per_hour = u64::from(self.minutes.count_ones()) * per_minute;
         let hour = nth_bit(u64::from(self.hours), number / per_hour);
         let minute = nth_bit(self.minutes, number % per_hour / per_minute);
-        join(hour, minute, nth_bit(self.seconds, number % per_minute))
+        from_hms(hour, minute, nth_bit(self.seconds, number % per_minute))
     }
 }
 
 /// Splits a second of the day, which is below 86,400, into hour, minute and second.
-fn split(second: i64) -> (u32, u32, u32) {
+fn to_hms(second: i64) -> (u32, u32, u32) {
     let second = second as u32;
     (second / 3600, second / 60 % 60, second % 60)
 }
 
-fn join(hour: u32, minute: u32, second: u32) -> i64 {
+fn from_hms(hour: u32, minute: u32, second: u32) -> i64 {
     i64::from(hour * 3600 + minute * 60 + second)
 }
 
 /// Returns the lowest set bit from `bit` on, which is at most 60.
-fn from_bit(bits: u64, bit: u32) -> Option<u32> {
+fn next_set_bit(bits: u64, bit: u32) -> Option<u32> {
     let rest = bits >> bit << bit;
     (rest != 0).then(|| rest.trailing_zeros())
 }
 
 /// Counts the set bits below `bit`, which is at most 60.
-fn below(bits: u64, bit: u32) -> u32 {
+fn count_bits_below(bits: u64, bit: u32) -> u32 {
     (bits & ((1 << bit) - 1)).count_ones()
 }
 
@@ -123,26 +123,26 @@ mod tests {
     #[test]
     fn matches_a_second_by_second_loop() {
         for times in [
-            Times::ALL,
-            Times {
+            TimesOfDay::ALL,
+            TimesOfDay {
                 hours: 1 << 23,
                 minutes: 1 << 59,
                 seconds: 1 << 59,
             },
-            Times {
+            TimesOfDay {
                 hours: 0b1000_0001,
                 minutes: 1 | 1 << 30,
                 seconds: 0b11,
             },
-            Times {
-                hours: HOURS,
+            TimesOfDay {
+                hours: ALL_HOURS,
                 minutes: 1 << 7,
                 seconds: 1 << 40 | 1,
             },
         ] {
             let each: Vec<i64> = (0..86_400)
                 .filter(|s| {
-                    let (h, m, s) = split(*s);
+                    let (h, m, s) = to_hms(*s);
                     times.hours >> h & 1 == 1 && times.minutes >> m & 1 == 1 && times.seconds >> s & 1 == 1
                 })
                 .collect();

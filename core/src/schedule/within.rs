@@ -11,7 +11,7 @@ use crate::time::Timestamp;
 use std::cell::Cell;
 
 /// Step limit for all searches of one decision: less than a tenth of a second with the slowest rule.
-pub const DECISION_STEPS_MAX: u32 = 10 * Steps::MOST;
+pub const DECISION_STEPS_MAX: u32 = 10 * Steps::PER_SEARCH_MAX;
 
 /// Step limit shared by several searches.
 #[derive(Debug)]
@@ -30,16 +30,16 @@ impl Budget {
     }
 
     /// Returns the budget for a single question, such as the next occurrence.
-    pub(super) fn for_one_question() -> Self {
+    pub(super) fn for_single_query() -> Self {
         // With jitter, a single question takes about forty searches.
-        Self::new(64 * Steps::MOST)
+        Self::new(64 * Steps::PER_SEARCH_MAX)
     }
 
     /// Returns the steps for the next search, or `None` if the budget is used up.
     pub(super) fn grant(&self) -> Option<Steps> {
         match self.left.get() {
             0 => None,
-            left => Some(Steps::new(left.min(Steps::MOST))),
+            left => Some(Steps::new(left.min(Steps::PER_SEARCH_MAX))),
         }
     }
 
@@ -50,7 +50,7 @@ impl Budget {
     }
 
     /// Records that an answer is incomplete.
-    pub(super) fn note_incomplete(&self) {
+    pub(super) fn mark_incomplete(&self) {
         self.incomplete.set(true);
     }
 }
@@ -85,11 +85,11 @@ impl<'a> Occurrences<'a> {
 
     /// Drops occurrences after `until`.
     pub fn set_end(&mut self, until: Timestamp) {
-        self.recurrence = self.recurrence.clone().ending(until);
+        self.recurrence = self.recurrence.clone().with_end(until);
     }
 
     /// Whether any answer so far is incomplete because the budget ran out.
-    pub fn met_bound(&self) -> bool {
+    pub fn hit_step_limit(&self) -> bool {
         self.budget.incomplete.get()
     }
 
@@ -109,8 +109,8 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Like [`next_after`](Self::next_after), but records an incomplete answer if the search gave up before `to`.
-    pub fn next_known(&self, after: Timestamp, to: Timestamp) -> NextOccurrence {
-        self.known(self.next_after(after), to)
+    pub fn next_after_checked(&self, after: Timestamp, to: Timestamp) -> NextOccurrence {
+        self.flag_if_incomplete(self.next_after(after), to)
     }
 
     /// Returns the first occurrence after an instant that no calendar closes.
@@ -129,12 +129,12 @@ impl<'a> Occurrences<'a> {
 
     /// Returns the last occurrence in `from..to`, on open or closed times.
     pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        super::latest(|after| self.known(self.next_after(after), to), from, to)
+        super::find_last_occurrence(|after| self.flag_if_incomplete(self.next_after(after), to), from, to)
     }
 
     /// Returns the last occurrence in `from..to` that no calendar closes.
     pub fn latest_open_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        super::latest(|after| self.known(self.next_open(after), to), from, to)
+        super::find_last_occurrence(|after| self.flag_if_incomplete(self.next_open(after), to), from, to)
     }
 
     /// Counts the occurrences in `from..to`, on open or closed times. Also returns whether the count is complete: it stops at `most`, and
@@ -156,9 +156,9 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Records an incomplete answer if the search gave up before `to`.
-    fn known(&self, next: NextOccurrence, to: Timestamp) -> NextOccurrence {
+    fn flag_if_incomplete(&self, next: NextOccurrence, to: Timestamp) -> NextOccurrence {
         if matches!(next, NextOccurrence::GaveUp { searched_until } if searched_until < to) {
-            self.budget.note_incomplete();
+            self.budget.mark_incomplete();
         }
         next
     }

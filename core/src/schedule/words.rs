@@ -1,7 +1,7 @@
 //! Numbers, days and times in plain English, for [`explain`](super::explain).
 
 use super::civil::{self, DAY_S};
-use super::times::{HOURS, SIXTY};
+use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS};
 
 /// Names of the weekdays, from Monday.
 pub(super) const WEEKDAYS: [&str; 7] = [
@@ -34,10 +34,10 @@ const WORKDAYS: u8 = 0b1_1111;
 /// Saturday and Sunday.
 const WEEKEND: u8 = 0b110_0000;
 /// Largest number of times of day to list one by one.
-const TIMES_MAX: u32 = 6;
+const LISTED_TIMES_MAX: u32 = 6;
 
 /// Formats `a`, `a and b`, `a, b and c`.
-pub(super) fn list(items: &[String], last: &str) -> String {
+pub(super) fn format_list(items: &[String], last: &str) -> String {
     match items {
         [] => String::new(),
         [only] => only.clone(),
@@ -46,7 +46,7 @@ pub(super) fn list(items: &[String], last: &str) -> String {
 }
 
 /// Formats `1st`, `2nd`, `11th`; negative numbers as `last`, `2nd last`.
-pub(super) fn ordinal(n: i64) -> String {
+pub(super) fn format_ordinal(n: i64) -> String {
     if n == -1 {
         return "last".to_owned();
     }
@@ -62,7 +62,7 @@ pub(super) fn ordinal(n: i64) -> String {
 }
 
 /// Formats the numbers of the set bits; three or more in a row become a range.
-pub(super) fn numbers(bits: u64, name: impl Fn(u32) -> String) -> String {
+pub(super) fn format_bit_ranges(bits: u64, name: impl Fn(u32) -> String) -> String {
     let mut items = Vec::new();
     let mut rest = bits;
     while rest != 0 {
@@ -76,31 +76,31 @@ pub(super) fn numbers(bits: u64, name: impl Fn(u32) -> String) -> String {
         let end = first + length;
         rest = if end > 63 { 0 } else { rest >> end << end };
     }
-    list(&items, "and")
+    format_list(&items, "and")
 }
 
 /// Formats `minute 5` or `minutes 0 and 30`.
-pub(super) fn counted(unit: &str, bits: u64) -> String {
+pub(super) fn format_unit_values(unit: &str, bits: u64) -> String {
     let plural = if bits.count_ones() == 1 { "" } else { "s" };
-    format!("{unit}{plural} {}", numbers(bits, |n| n.to_string()))
+    format!("{unit}{plural} {}", format_bit_ranges(bits, |n| n.to_string()))
 }
 
 /// Formats the weekdays of a mask that starts with Monday.
-pub(super) fn weekdays(mask: u8) -> String {
+pub(super) fn format_weekdays(mask: u8) -> String {
     match mask {
         WORKDAYS => "weekdays".to_owned(),
         WEEKEND => "weekends".to_owned(),
-        _ => numbers(u64::from(mask), |day| WEEKDAYS[day as usize].to_owned()),
+        _ => format_bit_ranges(u64::from(mask), |day| WEEKDAYS[day as usize].to_owned()),
     }
 }
 
 /// Formats the months of a mask; bit 1 is January.
-pub(super) fn months(mask: u16) -> String {
-    numbers(u64::from(mask), |month| MONTHS[month as usize - 1].to_owned())
+pub(super) fn format_months(mask: u16) -> String {
+    format_bit_ranges(u64::from(mask), |month| MONTHS[month as usize - 1].to_owned())
 }
 
 /// Formats `every minute` or `every 5 minutes`.
-pub(super) fn every(interval: i64, unit: &str) -> String {
+pub(super) fn format_interval(interval: i64, unit: &str) -> String {
     match interval {
         1 => format!("every {unit}"),
         n => format!("every {n} {unit}s"),
@@ -108,21 +108,21 @@ pub(super) fn every(interval: i64, unit: &str) -> String {
 }
 
 /// Returns the step of a mask that has every nth number from 0 to 59, if the step divides 60.
-fn step(mask: u64) -> Option<u32> {
+fn uniform_step(mask: u64) -> Option<u32> {
     (1..=30).find(|n| 60 % n == 0 && (0..60).step_by(*n as usize).fold(0u64, |bits, at| bits | 1 << at) == mask)
 }
 
 /// Formats times of day: `at 02:30`, `every 15 minutes in hours 9 to 17`.
-pub(super) fn times(hours: u32, minutes: u64, seconds: u64) -> String {
-    if hours == HOURS {
-        let within = within_hours(minutes, seconds);
+pub(super) fn format_times(hours: u32, minutes: u64, seconds: u64) -> String {
+    if hours == ALL_HOURS {
+        let within = format_minutes_and_seconds(minutes, seconds);
         return if within.starts_with("every") {
             within
         } else {
             format!("every hour {within}")
         };
     }
-    if hours.count_ones() * minutes.count_ones() * seconds.count_ones() <= TIMES_MAX {
+    if hours.count_ones() * minutes.count_ones() * seconds.count_ones() <= LISTED_TIMES_MAX {
         let each = |bits: u64| (0..60u32).filter(move |n| bits >> n & 1 == 1);
         let mut times = Vec::new();
         for hour in each(u64::from(hours)) {
@@ -133,39 +133,39 @@ pub(super) fn times(hours: u32, minutes: u64, seconds: u64) -> String {
                 }));
             }
         }
-        return format!("at {}", list(&times, "and"));
+        return format!("at {}", format_list(&times, "and"));
     }
     format!(
         "{} in {}",
-        within_hours(minutes, seconds),
-        counted("hour", u64::from(hours))
+        format_minutes_and_seconds(minutes, seconds),
+        format_unit_values("hour", u64::from(hours))
     )
 }
 
 /// Formats the minutes and seconds of each hour.
-fn within_hours(minutes: u64, seconds: u64) -> String {
-    let often = |mask: u64, unit: &str| step(mask).map(|n| every(i64::from(n), unit));
-    let minute = || counted("minute", minutes);
+fn format_minutes_and_seconds(minutes: u64, seconds: u64) -> String {
+    let often = |mask: u64, unit: &str| uniform_step(mask).map(|n| format_interval(i64::from(n), unit));
+    let minute = || format_unit_values("minute", minutes);
     match (often(minutes, "minute"), often(seconds, "second")) {
-        (_, Some(second)) if minutes == SIXTY => second,
+        (_, Some(second)) if minutes == ALL_MINUTES_OR_SECONDS => second,
         (_, Some(second)) => format!("{second} in {}", minute()),
         (Some(often), None) if seconds == 1 => often,
-        (Some(often), None) => format!("{often} at {}", counted("second", seconds)),
+        (Some(often), None) => format!("{often} at {}", format_unit_values("second", seconds)),
         (None, None) if seconds == 1 => format!("at {}", minute()),
-        (None, None) => format!("at {}, {}", minute(), counted("second", seconds)),
+        (None, None) => format!("at {}, {}", minute(), format_unit_values("second", seconds)),
     }
 }
 
 /// Formats the date of a local second.
-pub(super) fn date(local: i64) -> String {
+pub(super) fn format_date(local: i64) -> String {
     let day = local.div_euclid(DAY_S);
-    let year = civil::year_of(day);
+    let year = civil::year_from_day(day);
     let (month, day) = civil::month_and_day(civil::is_leap(year), day - civil::year_start(year));
     format!("{year:04}-{month:02}-{day:02}")
 }
 
 /// Formats the time of day of a local second, without seconds if they are 0.
-pub(super) fn time(local: i64) -> String {
+pub(super) fn format_time(local: i64) -> String {
     let second = local.rem_euclid(DAY_S);
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
     match second {

@@ -7,26 +7,26 @@
 
 use super::civil;
 use super::days::{DaySet, YearKind};
-use super::parts::Parts;
+use super::parts::RruleParts;
 use rrule::Frequency;
 
 /// Returns the days that match all BY-parts except BYEASTER in a year of this kind.
-pub(super) fn days_of(parts: &Parts, kind: YearKind) -> DaySet {
+pub(super) fn matching_days(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = all_days(kind);
     if parts.months != 0 {
-        days = days.and(in_months(parts, kind));
+        days = days.intersection(days_by_month(parts, kind));
     }
     if parts.month_days != 0 || parts.month_days_back != 0 {
-        days = days.and(on_month_days(parts, kind));
+        days = days.intersection(days_by_month_day(parts, kind));
     }
     if !parts.year_days.is_empty() {
-        days = days.and(on_year_days(parts, kind));
+        days = days.intersection(days_by_year_day(parts, kind));
     }
     if !parts.week_numbers.is_empty() {
-        days = days.and(in_weeks(parts, kind));
+        days = days.intersection(days_by_week_number(parts, kind));
     }
     if parts.weekdays != 0 || !parts.nth_weekdays.is_empty() {
-        days = days.and(on_weekdays(parts, kind).or(on_nth_weekdays(parts, kind)));
+        days = days.intersection(days_by_weekday(parts, kind).union(days_by_nth_weekday(parts, kind)));
     }
     days
 }
@@ -44,25 +44,25 @@ fn all_days(kind: YearKind) -> DaySet {
     days_where(kind, |_| true)
 }
 
-fn in_months(parts: &Parts, kind: YearKind) -> DaySet {
+fn days_by_month(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
-    for (first, last) in months_of(parts.months, kind) {
+    for (first, last) in month_ranges(parts.months, kind) {
         (first..=last).for_each(|day| days.insert(day));
     }
     days
 }
 
 /// Returns the first and the last day of each month in the mask, or of all months if the mask is 0.
-fn months_of(mask: u16, kind: YearKind) -> impl Iterator<Item = (i64, i64)> {
+fn month_ranges(mask: u16, kind: YearKind) -> impl Iterator<Item = (i64, i64)> {
     let starts = civil::month_starts(kind.leap);
     (1..=12usize)
         .filter(move |month| mask == 0 || mask & (1 << month) != 0)
         .map(move |month| (i64::from(starts[month - 1]), i64::from(starts[month]) - 1))
 }
 
-fn on_month_days(parts: &Parts, kind: YearKind) -> DaySet {
+fn days_by_month_day(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
-    for (first, last) in months_of(0, kind) {
+    for (first, last) in month_ranges(0, kind) {
         for day in first..=last {
             let forward = parts.month_days & (1 << (day - first + 1)) != 0;
             let back = parts.month_days_back & (1 << (last - day + 1)) != 0;
@@ -74,7 +74,7 @@ fn on_month_days(parts: &Parts, kind: YearKind) -> DaySet {
     days
 }
 
-fn on_year_days(parts: &Parts, kind: YearKind) -> DaySet {
+fn days_by_year_day(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
     for number in parts.year_days.iter().map(|number| i64::from(*number)) {
         let day = if number > 0 { number - 1 } else { kind.days() + number };
@@ -85,12 +85,12 @@ fn on_year_days(parts: &Parts, kind: YearKind) -> DaySet {
     days
 }
 
-fn on_weekdays(parts: &Parts, kind: YearKind) -> DaySet {
+fn days_by_weekday(parts: &RruleParts, kind: YearKind) -> DaySet {
     days_where(kind, |day| parts.weekdays & (1 << kind.weekday(day)) != 0)
 }
 
 /// Ordinals count within the month, or within the year for a YEARLY rule without BYMONTH.
-fn on_nth_weekdays(parts: &Parts, kind: YearKind) -> DaySet {
+fn days_by_nth_weekday(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
     let mut mark = |first: i64, last: i64| {
         for (nth, weekday) in &parts.nth_weekdays {
@@ -110,7 +110,7 @@ fn on_nth_weekdays(parts: &Parts, kind: YearKind) -> DaySet {
     if parts.freq == Frequency::Yearly && parts.months == 0 {
         mark(0, kind.days() - 1);
     } else {
-        months_of(parts.months, kind).for_each(|(first, last)| mark(first, last));
+        month_ranges(parts.months, kind).for_each(|(first, last)| mark(first, last));
     }
     days
 }
@@ -126,7 +126,7 @@ struct Weeks {
 }
 
 impl Weeks {
-    fn of(kind: YearKind, start: u8) -> Self {
+    fn new(kind: YearKind, start: u8) -> Self {
         let first_start = i64::from((7 + start - kind.jan1) % 7);
         let (first, days) = if first_start >= 4 {
             (0, kind.days() + i64::from((7 + kind.jan1 - start) % 7))
@@ -156,10 +156,10 @@ impl Weeks {
 }
 
 /// BYWEEKNO, also in weeks that belong to two years.
-fn in_weeks(parts: &Parts, kind: YearKind) -> DaySet {
+fn days_by_week_number(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
     let start = parts.week_start;
-    let weeks = Weeks::of(kind, start);
+    let weeks = Weeks::new(kind, start);
     let mut mark = |from: i64| {
         for day in from..from + 7 {
             if day < kind.days() {
@@ -182,14 +182,14 @@ fn in_weeks(parts: &Parts, kind: YearKind) -> DaySet {
         mark(weeks.start(weeks.count + 1));
     }
     // The first days of this year can belong to the last week of the year before.
-    if weeks.first > 0 && (has(-1) || has(weeks_before(kind, start))) {
+    if weeks.first > 0 && (has(-1) || has(weeks_in_previous_year(kind, start))) {
         (0..weeks.first).for_each(|day| days.insert(day));
     }
     days
 }
 
 /// Returns the number of weeks of the year before.
-fn weeks_before(kind: YearKind, start: u8) -> i64 {
+fn weeks_in_previous_year(kind: YearKind, start: u8) -> i64 {
     let days = 365 + i64::from(kind.after_leap);
     let before = YearKind {
         jan1: kind.weekday(-days),
@@ -197,5 +197,5 @@ fn weeks_before(kind: YearKind, start: u8) -> i64 {
         // Refers to the year before that one; its weeks do not depend on it.
         after_leap: false,
     };
-    Weeks::of(before, start).count
+    Weeks::new(before, start).count
 }

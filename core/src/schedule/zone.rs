@@ -2,7 +2,7 @@
 
 use super::civil::{DAY_S, FIRST_DAY, LAST_DAY};
 use super::dst::{DstPolicy, Fold, Gap};
-use super::error::{ScheduleError, quoted};
+use super::error::{ScheduleError, truncate_for_message};
 use crate::time::Timestamp;
 use jiff::tz::TimeZone;
 
@@ -26,7 +26,7 @@ pub(super) enum Zone {
 
 /// The meaning of a local time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Reading {
+pub(super) enum LocalTimeMapping {
     /// The local time exists.
     At {
         /// The instant at which it first occurs, in seconds.
@@ -44,11 +44,11 @@ pub(super) enum Reading {
 }
 
 /// The longest time before a clock change, or after it, in which local times are skipped or repeated: no offset changes by more.
-const CHANGE_MAX: i64 = 2 * OFFSET_MAX;
+const OFFSET_CHANGE_MAX: i64 = 2 * OFFSET_MAX;
 
 /// A period without clock changes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stretch {
+pub(super) struct OffsetPeriod {
     /// The offset from UTC, in seconds.
     pub(super) offset: i64,
     /// The clock change at its start, if that is recent: the instant, and the offset before it.
@@ -57,9 +57,9 @@ pub(super) struct Stretch {
     pub(super) end: Option<(i64, i64)>,
 }
 
-impl Stretch {
+impl OffsetPeriod {
     /// Returns the local times that run from an instant in this period to its end: the first one, and the end of them.
-    pub(super) fn locals(&self, from: i64, fold: Fold) -> (i64, i64) {
+    pub(super) fn local_range(&self, from: i64, fold: Fold) -> (i64, i64) {
         let first = match (self.start, fold) {
             // Leaves out the second pass of a fold.
             (Some((change, before)), Fold::First) => change + before,
@@ -88,7 +88,9 @@ impl Zone {
         match zones.zone(name) {
             Some(zone) if zone.to_fixed_offset().is_ok_and(|offset| offset.seconds() == 0) => Ok(Self::Utc),
             Some(zone) => Ok(Self::Named(zone)),
-            None => Err(ScheduleError::UnknownZone { zone: quoted(name) }),
+            None => Err(ScheduleError::UnknownZone {
+                zone: truncate_for_message(name),
+            }),
         }
     }
 
@@ -107,7 +109,7 @@ impl Zone {
     pub(super) fn offset_at(&self, instant: i64) -> i64 {
         match self {
             Zone::Utc => 0,
-            Zone::Named(zone) => i64::from(zone.to_offset(timestamp(instant)).seconds()),
+            Zone::Named(zone) => i64::from(zone.to_offset(to_jiff_timestamp(instant)).seconds()),
         }
     }
 
@@ -116,16 +118,16 @@ impl Zone {
         match self {
             Zone::Utc => None,
             Zone::Named(zone) => zone
-                .following(timestamp(instant))
+                .following(to_jiff_timestamp(instant))
                 .next()
                 .map(|t| t.timestamp().as_second()),
         }
     }
 
     /// Returns the period without clock changes that contains an instant.
-    pub(super) fn stretch_at(&self, instant: i64) -> Stretch {
-        let from = instant - CHANGE_MAX;
-        let mut stretch = Stretch {
+    pub(super) fn offset_period_at(&self, instant: i64) -> OffsetPeriod {
+        let from = instant - OFFSET_CHANGE_MAX;
+        let mut stretch = OffsetPeriod {
             offset: self.offset_at(from),
             start: None,
             end: None,
@@ -133,7 +135,7 @@ impl Zone {
         let Zone::Named(zone) = self else {
             return stretch;
         };
-        for change in zone.following(timestamp(from)) {
+        for change in zone.following(to_jiff_timestamp(from)) {
             let (at, offset) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
             if at > instant {
                 stretch.end = Some((at, offset));
@@ -149,45 +151,45 @@ impl Zone {
     ///
     /// Uses only the offsets of instants and their changes. jiff can also look up a local time directly, but near the last listed change,
     /// where the rule for later years takes over, its answers contradict those offsets.
-    pub(super) fn read(&self, local: i64) -> Reading {
+    pub(super) fn map_local_time(&self, local: i64) -> LocalTimeMapping {
         let Zone::Named(zone) = self else {
-            return Reading::At {
+            return LocalTimeMapping::At {
                 first: local,
                 second: None,
             };
         };
         let mut offset = self.offset_at(local - OFFSET_MAX);
-        for change in zone.following(timestamp(local - OFFSET_MAX)) {
+        for change in zone.following(to_jiff_timestamp(local - OFFSET_MAX)) {
             let (instant, next) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
             if local < instant + offset {
                 let repeats = local >= instant + next;
-                return Reading::At {
+                return LocalTimeMapping::At {
                     first: local - offset,
                     second: repeats.then_some(local - next),
                 };
             }
             if local < instant + next {
-                return Reading::Gap {
+                return LocalTimeMapping::Gap {
                     end: instant,
                     later: local - offset,
                 };
             }
             offset = next;
         }
-        Reading::At {
+        LocalTimeMapping::At {
             first: local - offset,
             second: None,
         }
     }
 
     /// Returns the first instant of a wall-clock occurrence, or `None` if it is dropped.
-    pub(super) fn instant_of(&self, local: i64, dst: DstPolicy) -> Option<i64> {
-        match self.read(local) {
-            Reading::At { first, second } => Some(match dst.fold() {
+    pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
+        match self.map_local_time(local) {
+            LocalTimeMapping::At { first, second } => Some(match dst.fold() {
                 Fold::First | Fold::Both => first,
                 Fold::Second => second.unwrap_or(first),
             }),
-            Reading::Gap { end, later } => match dst.gap() {
+            LocalTimeMapping::Gap { end, later } => match dst.gap() {
                 Gap::Shift => Some(end),
                 Gap::Later => Some(later),
                 Gap::Skip => None,
@@ -206,9 +208,9 @@ pub fn day_bounds(days: &[i32], zone: &str, zones: &dyn Zones) -> Result<Vec<(Ti
     let zone = Zone::find(zone, zones)?;
     let begins = |day: i64| {
         let local = day * DAY_S;
-        let second = match zone.read(local) {
-            Reading::At { first, .. } => first,
-            Reading::Gap { end, .. } => end,
+        let second = match zone.map_local_time(local) {
+            LocalTimeMapping::At { first, .. } => first,
+            LocalTimeMapping::Gap { end, .. } => end,
         };
         Timestamp::from_millis(second.saturating_mul(1000))
     };
@@ -217,7 +219,7 @@ pub fn day_bounds(days: &[i32], zone: &str, zones: &dyn Zones) -> Result<Vec<(Ti
 }
 
 /// Converts an instant to jiff's type, clamped to the searched years.
-fn timestamp(second: i64) -> jiff::Timestamp {
+fn to_jiff_timestamp(second: i64) -> jiff::Timestamp {
     let second = second.clamp((FIRST_DAY - 2) * DAY_S, (LAST_DAY - 1) * DAY_S);
     // Cannot fail: the clamped range is within jiff's range.
     jiff::Timestamp::from_second(second).unwrap_or(jiff::Timestamp::UNIX_EPOCH)

@@ -61,7 +61,7 @@ pub fn run<S: Store>(mut make: impl FnMut() -> S) -> Result<(), Fault> {
 
 const TABLE: Table = Table::Runs;
 /// Sorts after every key in these tests.
-const END: &[u8] = &[0xff; 40];
+const END_KEY: &[u8] = &[0xff; 40];
 
 fn put(key: &[u8], value: &[u8]) -> Change {
     Change::Put {
@@ -93,15 +93,15 @@ fn pairs(of: &[(&str, &str)]) -> Vec<Pair> {
 }
 
 fn dump(view: &impl View, table: Table) -> Result<Vec<Pair>, Fault> {
-    view.scan(table, b"", END, 1_000_000)
+    view.scan(table, b"", END_KEY, 1_000_000)
 }
 
 fn empty_tables_return_nothing(store: impl Store) -> Result<(), Fault> {
     let view = store.view()?;
     for table in Table::ALL {
         assert_eq!(view.get(table, b"a")?, None, "empty {table:?}");
-        assert_eq!(view.scan(table, b"", END, 10)?, [], "empty {table:?}");
-        assert_eq!(view.scan_back(table, b"", END, 10)?, [], "empty {table:?}");
+        assert_eq!(view.scan(table, b"", END_KEY, 10)?, [], "empty {table:?}");
+        assert_eq!(view.scan_back(table, b"", END_KEY, 10)?, [], "empty {table:?}");
     }
     Ok(())
 }
@@ -132,7 +132,7 @@ fn tables_are_independent(mut store: impl Store) -> Result<(), Fault> {
     store.write(vec![Change::DeleteRange {
         table: Table::Spool,
         from: Vec::new(),
-        to: END.to_vec(),
+        to: END_KEY.to_vec(),
     }])?;
     let view = store.view()?;
     for table in Table::ALL {
@@ -213,7 +213,7 @@ fn changes_of_a_batch_apply_in_order(mut store: impl Store) -> Result<(), Fault>
         pairs(&[("b", "2"), ("d", "1"), ("x", "2")]),
         "in order"
     );
-    store.write(vec![delete_range(b"", END), put(b"c", b"9")])?;
+    store.write(vec![delete_range(b"", END_KEY), put(b"c", b"9")])?;
     assert_eq!(
         dump(&store.view()?, TABLE)?,
         pairs(&[("c", "9")]),
@@ -246,7 +246,7 @@ fn views_are_snapshots(mut store: impl Store) -> Result<(), Fault> {
     let before = store.view()?;
     store.write(vec![put(b"a", b"2"), delete(b"b"), put(b"c", b"2")])?;
     let between = store.view()?;
-    store.write(vec![delete_range(b"", END)])?;
+    store.write(vec![delete_range(b"", END_KEY)])?;
     assert_eq!(
         dump(&before, TABLE)?,
         pairs(&[("a", "1"), ("b", "1")]),
@@ -263,10 +263,10 @@ fn views_are_snapshots(mut store: impl Store) -> Result<(), Fault> {
 }
 
 /// A linear congruential generator, so that failures can be reproduced.
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
+impl TestRng {
+    fn below(&mut self, sides: u64) -> u64 {
         self.0 = self
             .0
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -276,16 +276,16 @@ impl Dice {
 
     fn key(&mut self) -> Vec<u8> {
         // Few keys, so that changes collide.
-        self.roll(60).to_be_bytes()[6..].to_vec()
+        self.below(60).to_be_bytes()[6..].to_vec()
     }
 
     fn table(&mut self) -> Table {
-        [Table::Waiting, Table::Ready, Table::Runs][self.roll(3) as usize]
+        [Table::Waiting, Table::Ready, Table::Runs][self.below(3) as usize]
     }
 
     fn change(&mut self) -> Change {
         let table = self.table();
-        match self.roll(10) {
+        match self.below(10) {
             0 => Change::DeleteRange {
                 table,
                 from: self.key(),
@@ -295,19 +295,19 @@ impl Dice {
             _ => Change::Put {
                 table,
                 key: self.key(),
-                value: self.roll(1000).to_be_bytes().to_vec(),
+                value: self.below(1000).to_be_bytes().to_vec(),
             },
         }
     }
 }
 
 /// Compares all tables, and some random scans.
-fn assert_same(view: &impl View, model: &MemTables, dice: &mut Dice, case: &str) -> Result<(), Fault> {
+fn assert_same(view: &impl View, model: &MemTables, dice: &mut TestRng, case: &str) -> Result<(), Fault> {
     for table in Table::ALL {
         assert_eq!(dump(view, table)?, model.dump(table), "{case}: {table:?}");
     }
     for _ in 0..6 {
-        let (table, from, to, limit) = (dice.table(), dice.key(), dice.key(), dice.roll(20) as usize);
+        let (table, from, to, limit) = (dice.table(), dice.key(), dice.key(), dice.below(20) as usize);
         assert_eq!(
             view.scan(table, &from, &to, limit)?,
             model.scan(table, &from, &to, limit)?,
@@ -324,9 +324,9 @@ fn assert_same(view: &impl View, model: &MemTables, dice: &mut Dice, case: &str)
 }
 
 fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<(), Fault> {
-    let (mut model, mut dice) = (MemTables::new(), Dice(seed));
+    let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
     for _ in 0..40 {
-        let size = dice.roll(25);
+        let size = dice.below(25);
         let batch: Changes = (0..size).map(|_| dice.change()).collect();
         model.write(batch.clone());
         store.write(batch)?;
@@ -336,12 +336,12 @@ fn random_batches_match_the_model(mut store: impl Store, seed: u64) -> Result<()
 }
 
 fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Result<(), Fault> {
-    let (mut model, mut dice) = (MemTables::new(), Dice(seed));
+    let (mut model, mut dice) = (MemTables::new(), TestRng(seed));
     for _ in 0..20 {
         let mut staged = StagedView::new(store.view()?);
-        for _ in 0..dice.roll(6) {
+        for _ in 0..dice.below(6) {
             // The changes of one command: kept or rolled back together.
-            let changes: Changes = (0..dice.roll(8)).map(|_| dice.change()).collect();
+            let changes: Changes = (0..dice.below(8)).map(|_| dice.change()).collect();
             for change in changes.clone() {
                 match change {
                     Change::Put { table, key, value } => staged.put(table, key, value),
@@ -349,10 +349,10 @@ fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Res
                     Change::DeleteRange { table, from, to } => staged.delete_range(table, from, to),
                 }
             }
-            if dice.roll(3) == 0 {
+            if dice.below(3) == 0 {
                 staged.rollback();
             } else {
-                staged.mark();
+                staged.savepoint();
                 model.write(changes);
             }
             assert_same(&staged, &model, &mut dice, "staged")?;

@@ -2,15 +2,15 @@
 
 use std::cmp::Ordering;
 
-const WORDS: usize = 5;
+const HEAD_WORDS: usize = 5;
 /// Bytes that need no allocation: enough for all keys without a text. The last byte of the words is their number.
-const HEAD_BYTES: usize = 8 * WORDS - 1;
+const HEAD_BYTES: usize = 8 * HEAD_WORDS - 1;
 
 /// A key whose first bytes are stored as numbers. Keys are ordered like their bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InlineKey {
     /// The first bytes, big-endian and padded with zeros, then their number, which tells padding from zeros of the key.
-    head: [u64; WORDS],
+    head: [u64; HEAD_WORDS],
     tail: Box<[u8]>,
 }
 
@@ -19,7 +19,7 @@ impl InlineKey {
     #[inline]
     pub fn new(key: &[u8]) -> Self {
         let (head, tail) = key.split_at(key.len().min(HEAD_BYTES));
-        let mut words = [[0; 8]; WORDS];
+        let mut words = [[0; 8]; HEAD_WORDS];
         let bytes = words.as_flattened_mut();
         bytes[..head.len()].copy_from_slice(head);
         bytes[HEAD_BYTES] = head.len() as u8;

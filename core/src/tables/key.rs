@@ -18,7 +18,7 @@ pub enum WaitingEntry {
 /// The place of a run in the ready list, which is ordered by these fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadyPosition {
-    /// See [`crate::run::Run::class`].
+    /// See [`crate::run::Run::requirements_class`].
     pub class: u64,
     /// The highest comes first.
     pub priority: i8,
@@ -147,52 +147,52 @@ pub enum Key<'a> {
 }
 
 /// Returns bytes that sort like the signed number.
-fn time(t: Timestamp) -> [u8; 8] {
+fn encode_time(t: Timestamp) -> [u8; 8] {
     ((t.as_millis() as u64) ^ (1 << 63)).to_be_bytes()
 }
 
-fn untime(bytes: [u8; 8]) -> Timestamp {
+fn decode_time(bytes: [u8; 8]) -> Timestamp {
     Timestamp::from_millis((u64::from_be_bytes(bytes) ^ (1 << 63)) as i64)
 }
 
-fn run(out: &mut Vec<u8>, id: RunId) {
+fn push_run_id(out: &mut Vec<u8>, id: RunId) {
     out.extend_from_slice(&id.task.0.to_be_bytes());
     out.extend_from_slice(&id.number.to_be_bytes());
 }
 
-fn session(out: &mut Vec<u8>, id: SessionId) {
+fn push_session_id(out: &mut Vec<u8>, id: SessionId) {
     out.extend_from_slice(&id.0.index.to_be_bytes());
     out.extend_from_slice(&id.0.position.to_be_bytes());
 }
 
 /// Appends text and a terminator. Names with control characters are rejected on submit, so no text contains the terminator.
-fn text(out: &mut Vec<u8>, s: &str) {
+fn push_text(out: &mut Vec<u8>, s: &str) {
     out.extend_from_slice(s.as_bytes());
     out.push(0);
 }
 
 /// Returns a byte by which higher priorities sort first: -128..=127 becomes 255..=0.
-fn rank(priority: i8) -> u8 {
+fn encode_priority(priority: i8) -> u8 {
     (127 - i16::from(priority)) as u8
 }
 
 /// Appends the sort order of the ready list.
-fn order(out: &mut Vec<u8>, priority: i8, due: Timestamp, id: RunId) {
-    out.push(rank(priority));
-    out.extend_from_slice(&time(due));
-    run(out, id);
+fn push_ready_order(out: &mut Vec<u8>, priority: i8, due: Timestamp, id: RunId) {
+    out.push(encode_priority(priority));
+    out.extend_from_slice(&encode_time(due));
+    push_run_id(out, id);
 }
 
 /// Appends a tag and texts.
-fn texts(out: &mut Vec<u8>, tag: u8, texts: &[&str]) {
+fn push_tagged_texts(out: &mut Vec<u8>, tag: u8, texts: &[&str]) {
     out.push(tag);
     for s in texts {
-        text(out, s);
+        push_text(out, s);
     }
 }
 
 /// Returns the range of the keys that begin with this prefix, whose last byte is the terminator of a text.
-fn beginning_with(prefix: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
+fn prefix_range(prefix: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
     let mut to = prefix.clone();
     // The first key after all of them has 1 in place of the terminator, 0.
     to.pop();
@@ -201,19 +201,19 @@ fn beginning_with(prefix: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Returns the range of the keys with this tag whose time is at or before `until`.
-fn tagged_until(tag: u8, until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+fn tag_range_until(tag: u8, until: Timestamp) -> (Vec<u8>, Vec<u8>) {
     let mut to = vec![tag];
-    to.extend_from_slice(&time(until.plus_millis(1)));
+    to.extend_from_slice(&encode_time(until.plus_millis(1)));
     (vec![tag], to)
 }
 
 /// Appends the prefix of a list of tasks, which ends with 0.
-fn task_list(out: &mut Vec<u8>, list: TaskList, namespace: Option<&str>) {
+fn push_task_list_prefix(out: &mut Vec<u8>, list: TaskList, namespace: Option<&str>) {
     out.push(list as u8);
     match namespace {
         // No name is empty, so none collides with this.
         None => out.push(0),
-        Some(namespace) => text(out, namespace),
+        Some(namespace) => push_text(out, namespace),
     }
 }
 
@@ -288,11 +288,11 @@ impl Key<'_> {
         let mut out = Vec::with_capacity(40);
         match *self {
             Key::Task(id) | Key::Status(id) => out.extend_from_slice(&id.0.to_be_bytes()),
-            Key::Run(id) => run(&mut out, id),
+            Key::Run(id) => push_run_id(&mut out, id),
             Key::Spool(seq) => out.extend_from_slice(&seq.to_be_bytes()),
             Key::Waiting(priority, due, what) => {
-                out.push(rank(priority));
-                out.extend_from_slice(&time(due));
+                out.push(encode_priority(priority));
+                out.extend_from_slice(&encode_time(due));
                 match what {
                     WaitingEntry::Task(id) => {
                         out.push(TAG_WAITING_TASK);
@@ -300,34 +300,34 @@ impl Key<'_> {
                     }
                     WaitingEntry::Run(id) => {
                         out.push(TAG_WAITING_RUN);
-                        run(&mut out, id);
+                        push_run_id(&mut out, id);
                     }
                 }
             }
             Key::Ready(place) => {
                 out.extend_from_slice(&place.class.to_be_bytes());
-                order(&mut out, place.priority, place.due, place.run);
+                push_ready_order(&mut out, place.priority, place.due, place.run);
             }
             Key::Running(holder, id) => {
                 out.push(TAG_RUNNING);
-                session(&mut out, holder);
-                run(&mut out, id);
+                push_session_id(&mut out, holder);
+                push_run_id(&mut out, id);
             }
             Key::Lost(id) => {
                 out.push(TAG_LOST);
-                run(&mut out, id);
+                push_run_id(&mut out, id);
             }
             Key::Unfinished(due, id) => {
                 out.push(TAG_UNFINISHED);
-                out.extend_from_slice(&time(due));
-                run(&mut out, id);
+                out.extend_from_slice(&encode_time(due));
+                push_run_id(&mut out, id);
             }
             Key::Ended(outcome, due, id, ended) => {
                 out.push(TAG_ENDED);
                 out.push(outcome as u8);
-                out.extend_from_slice(&time(due));
-                run(&mut out, id);
-                out.extend_from_slice(&time(ended));
+                out.extend_from_slice(&encode_time(due));
+                push_run_id(&mut out, id);
+                out.extend_from_slice(&encode_time(ended));
             }
             Key::EndedOfTask(task, outcome, number) => {
                 out.push(TAG_ENDED_OF_TASK);
@@ -341,7 +341,7 @@ impl Key<'_> {
                 } else {
                     TAG_ENDED_TASK
                 });
-                out.extend_from_slice(&time(at));
+                out.extend_from_slice(&encode_time(at));
                 out.extend_from_slice(&task.0.to_be_bytes());
             }
             Key::Ledger(task, line) => {
@@ -349,19 +349,19 @@ impl Key<'_> {
                 out.extend_from_slice(&line.to_be_bytes());
             }
             Key::Name(namespace, name) => {
-                text(&mut out, namespace);
-                text(&mut out, name);
+                push_text(&mut out, namespace);
+                push_text(&mut out, name);
             }
             Key::Label(namespace, label, value, task) => {
-                text(&mut out, namespace);
-                text(&mut out, label);
-                text(&mut out, value);
+                push_text(&mut out, namespace);
+                push_text(&mut out, label);
+                push_text(&mut out, value);
                 out.extend_from_slice(&task.0.to_be_bytes());
             }
-            Key::Group(namespace, name) => texts(&mut out, TAG_GROUP, &[namespace, name]),
+            Key::Group(namespace, name) => push_tagged_texts(&mut out, TAG_GROUP, &[namespace, name]),
             Key::Blocked(namespace, name, priority, due, id) => {
-                texts(&mut out, TAG_BLOCKED, &[namespace, name]);
-                order(&mut out, priority, due, id);
+                push_tagged_texts(&mut out, TAG_BLOCKED, &[namespace, name]);
+                push_ready_order(&mut out, priority, due, id);
             }
             Key::Dependent(parent, child) => {
                 out.push(TAG_DEPENDENT);
@@ -370,72 +370,72 @@ impl Key<'_> {
             }
             Key::Session(id) => {
                 out.push(TAG_SESSION);
-                session(&mut out, id);
+                push_session_id(&mut out, id);
             }
-            Key::Worker(name) => texts(&mut out, TAG_WORKER, &[name]),
+            Key::Worker(name) => push_tagged_texts(&mut out, TAG_WORKER, &[name]),
             Key::Journal(journal) => {
                 out.push(TAG_JOURNAL);
                 out.extend_from_slice(&journal.to_be_bytes());
             }
-            Key::Drained(worker) => texts(&mut out, TAG_DRAINED, &[worker]),
+            Key::Drained(worker) => push_tagged_texts(&mut out, TAG_DRAINED, &[worker]),
             Key::Request(RequestKey::Client { expires_at, nonce }, owner) => {
                 out.push(TAG_CLIENT_REQUEST);
-                out.extend_from_slice(&time(*expires_at));
+                out.extend_from_slice(&encode_time(*expires_at));
                 out.extend_from_slice(&nonce.to_be_bytes());
                 out.extend_from_slice(&owner.to_be_bytes());
             }
             Key::Request(RequestKey::Caller { namespace, key }, owner) => {
-                texts(&mut out, TAG_CALLER_REQUEST, &[namespace, key]);
+                push_tagged_texts(&mut out, TAG_CALLER_REQUEST, &[namespace, key]);
                 out.extend_from_slice(&owner.to_be_bytes());
             }
             Key::CallerKeyExpiry(at, namespace, key, owner) => {
                 out.push(TAG_CALLER_EXPIRY);
-                out.extend_from_slice(&time(at));
-                text(&mut out, namespace);
-                text(&mut out, key);
+                out.extend_from_slice(&encode_time(at));
+                push_text(&mut out, namespace);
+                push_text(&mut out, key);
                 out.extend_from_slice(&owner.to_be_bytes());
             }
-            Key::KeyCount(namespace) => texts(&mut out, TAG_KEY_COUNT, &[namespace]),
+            Key::KeyCount(namespace) => push_tagged_texts(&mut out, TAG_KEY_COUNT, &[namespace]),
             Key::Meta => out.push(0),
             Key::Config => out.push(1),
-            Key::Calendar(namespace, name) => texts(&mut out, TAG_CALENDAR, &[namespace, name]),
-            Key::CalendarCount(namespace) => texts(&mut out, TAG_CALENDAR_COUNT, &[namespace]),
+            Key::Calendar(namespace, name) => push_tagged_texts(&mut out, TAG_CALENDAR, &[namespace, name]),
+            Key::CalendarCount(namespace) => push_tagged_texts(&mut out, TAG_CALENDAR_COUNT, &[namespace]),
             Key::CalendarUse(namespace, name, task) => {
-                texts(&mut out, TAG_CALENDAR_USE, &[namespace, name]);
+                push_tagged_texts(&mut out, TAG_CALENDAR_USE, &[namespace, name]);
                 out.extend_from_slice(&task.0.to_be_bytes());
             }
-            Key::SourceStatus(namespace, name) => texts(&mut out, TAG_SOURCE_STATUS, &[namespace, name]),
+            Key::SourceStatus(namespace, name) => push_tagged_texts(&mut out, TAG_SOURCE_STATUS, &[namespace, name]),
             Key::AccessToken(id) => {
                 out.push(TAG_ACCESS_TOKEN);
                 out.extend_from_slice(&id.to_be_bytes());
             }
             Key::TokenExpiry(at, id) => {
                 out.push(TAG_TOKEN_EXPIRY);
-                out.extend_from_slice(&time(at));
+                out.extend_from_slice(&encode_time(at));
                 out.extend_from_slice(&id.to_be_bytes());
             }
-            Key::Namespace(name) => texts(&mut out, TAG_NAMESPACE, &[name]),
-            Key::TaskCount(namespace) => texts(&mut out, TAG_TASK_COUNT, &[namespace]),
-            Key::Secret(namespace, name) => texts(&mut out, TAG_SECRET, &[namespace, name]),
+            Key::Namespace(name) => push_tagged_texts(&mut out, TAG_NAMESPACE, &[name]),
+            Key::TaskCount(namespace) => push_tagged_texts(&mut out, TAG_TASK_COUNT, &[namespace]),
+            Key::Secret(namespace, name) => push_tagged_texts(&mut out, TAG_SECRET, &[namespace, name]),
             Key::Trust => out.push(TAG_TRUST),
             Key::Audit(log, number) => {
                 out.push(log as u8);
                 out.extend_from_slice(&number.to_be_bytes());
             }
             Key::Listed(list, namespace, at, task) => {
-                task_list(&mut out, list, namespace);
-                out.extend_from_slice(&time(at));
+                push_task_list_prefix(&mut out, list, namespace);
+                out.extend_from_slice(&encode_time(at));
                 out.extend_from_slice(&task.0.to_be_bytes());
             }
             Key::Minute(begins) => {
                 out.push(TAG_MINUTE);
-                out.extend_from_slice(&time(begins));
+                out.extend_from_slice(&encode_time(begins));
             }
             Key::Notice(number) => {
                 out.push(TAG_NOTICE);
                 out.extend_from_slice(&number.to_be_bytes());
             }
-            Key::Alarm(name) => texts(&mut out, TAG_ALARM, &[name]),
+            Key::Alarm(name) => push_tagged_texts(&mut out, TAG_ALARM, &[name]),
         }
         out
     }
@@ -443,8 +443,8 @@ impl Key<'_> {
     /// Returns the range of a list of tasks: those of a namespace, or all. They are in ascending order of time.
     pub fn task_list_range(list: TaskList, namespace: Option<&str>) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(32);
-        task_list(&mut from, list, namespace);
-        beginning_with(from)
+        push_task_list_prefix(&mut from, list, namespace);
+        prefix_range(from)
     }
 
     /// Returns the range of the minutes that begin at or after `from` and before `to`.
@@ -455,14 +455,14 @@ impl Key<'_> {
     /// Returns the range of the entries of the waiting queue with one priority that are due at or after `from`.
     pub fn waiting_range_from(priority: i8, from: Timestamp) -> (Vec<u8>, Vec<u8>) {
         (
-            [&[rank(priority)][..], &time(from)].concat(),
-            vec![rank(priority), 0xff],
+            [&[encode_priority(priority)][..], &encode_time(from)].concat(),
+            vec![encode_priority(priority), 0xff],
         )
     }
 
     /// Returns the range for [`scan_waiting`] of all entries due at or before `until`.
     pub fn waiting_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
-        (Vec::new(), time(until.plus_millis(1)).to_vec())
+        (Vec::new(), encode_time(until.plus_millis(1)).to_vec())
     }
 
     /// Returns the range of a task's runs from number `first` on.
@@ -476,9 +476,9 @@ impl Key<'_> {
     /// Returns the range of a session's runs.
     pub fn session_runs_range(id: SessionId) -> (Vec<u8>, Vec<u8>) {
         let mut from = vec![TAG_RUNNING];
-        session(&mut from, id);
+        push_session_id(&mut from, id);
         let mut to = vec![TAG_RUNNING];
-        session(
+        push_session_id(
             &mut to,
             SessionId(AttemptToken {
                 index: id.0.index,
@@ -525,12 +525,12 @@ impl Key<'_> {
 
     /// Returns the range of the tasks that ended at or before `until`.
     pub fn ended_tasks_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
-        tagged_until(TAG_ENDED_TASK, until)
+        tag_range_until(TAG_ENDED_TASK, until)
     }
 
     /// Returns the range of the tasks whose next expiry is at or before `until`.
     pub fn task_expiries_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
-        tagged_until(TAG_EXPIRY, until)
+        tag_range_until(TAG_EXPIRY, until)
     }
 
     /// Returns the range of a task's ledger lines from number `first` on.
@@ -541,7 +541,7 @@ impl Key<'_> {
     /// Returns the range of the task names of a namespace that begin with `prefix`.
     pub fn task_names_range(namespace: &str, prefix: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
-        text(&mut from, namespace);
+        push_text(&mut from, namespace);
         from.extend_from_slice(prefix.as_bytes());
         // No UTF-8 text has this byte.
         let to = [from.as_slice(), &[0xff]].concat();
@@ -559,9 +559,9 @@ impl Key<'_> {
     /// Returns the range of all tasks of a namespace with a label, whatever its value.
     pub fn label_range(namespace: &str, label: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(namespace.len() + label.len() + 2);
-        text(&mut from, namespace);
-        text(&mut from, label);
-        beginning_with(from)
+        push_text(&mut from, namespace);
+        push_text(&mut from, label);
+        prefix_range(from)
     }
 
     /// Returns the start of the labels of all namespaces after this one.
@@ -570,7 +570,7 @@ impl Key<'_> {
     }
 
     /// Returns the range of one class of the ready list.
-    pub fn ready_of(class: u64) -> (Vec<u8>, Vec<u8>) {
+    pub fn ready_class_range(class: u64) -> (Vec<u8>, Vec<u8>) {
         let to = match class.checked_add(1) {
             Some(next) => next.to_be_bytes().to_vec(),
             None => vec![0xff; 9],
@@ -585,10 +585,10 @@ impl Key<'_> {
     }
 
     /// Returns the range of a group's blocked runs.
-    pub fn blocked_of(namespace: &str, name: &str) -> (Vec<u8>, Vec<u8>) {
+    pub fn blocked_runs_range(namespace: &str, name: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
-        texts(&mut from, TAG_BLOCKED, &[namespace, name]);
-        beginning_with(from)
+        push_tagged_texts(&mut from, TAG_BLOCKED, &[namespace, name]);
+        prefix_range(from)
     }
 
     /// Whether a key is that of a blocked run.
@@ -597,14 +597,14 @@ impl Key<'_> {
     }
 
     /// Returns the range of the tasks that wait for a task.
-    pub fn dependents_of(parent: TaskId) -> (Vec<u8>, Vec<u8>) {
+    pub fn dependents_range(parent: TaskId) -> (Vec<u8>, Vec<u8>) {
         let mut to = vec![TAG_DEPENDENT];
         to.extend_from_slice(&(parent.0 + 1).to_be_bytes());
         (Key::Dependent(parent, TaskId(0)).encode(), to)
     }
 
     /// Returns the range of all tasks that wait for other tasks.
-    pub fn dependents_all() -> (Vec<u8>, Vec<u8>) {
+    pub fn all_dependents_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_DEPENDENT], vec![TAG_DEPENDENT + 1])
     }
 
@@ -616,12 +616,12 @@ impl Key<'_> {
     /// Returns the range of a namespace's calendars.
     pub fn calendars_range(namespace: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
-        texts(&mut from, TAG_CALENDAR, &[namespace]);
-        beginning_with(from)
+        push_tagged_texts(&mut from, TAG_CALENDAR, &[namespace]);
+        prefix_range(from)
     }
 
     /// Returns the range of the calendar counts of all namespaces.
-    pub fn calendar_counts() -> (Vec<u8>, Vec<u8>) {
+    pub fn calendar_counts_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_CALENDAR_COUNT], vec![TAG_CALENDAR_COUNT + 1])
     }
 
@@ -648,8 +648,8 @@ impl Key<'_> {
     }
 
     /// Returns the range of the access tokens that expired at or before `until`.
-    pub fn token_expiries_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
-        tagged_until(TAG_TOKEN_EXPIRY, until)
+    pub fn token_expiries_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
+        tag_range_until(TAG_TOKEN_EXPIRY, until)
     }
 
     /// Returns the range of all namespaces with rules.
@@ -658,7 +658,7 @@ impl Key<'_> {
     }
 
     /// Returns the range of the task counts of all namespaces.
-    pub fn task_counts() -> (Vec<u8>, Vec<u8>) {
+    pub fn task_counts_range() -> (Vec<u8>, Vec<u8>) {
         (vec![TAG_TASK_COUNT], vec![TAG_TASK_COUNT + 1])
     }
 
@@ -670,8 +670,8 @@ impl Key<'_> {
     /// Returns the range of a namespace's secrets.
     pub fn secrets_range(namespace: &str) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::with_capacity(64);
-        texts(&mut from, TAG_SECRET, &[namespace]);
-        beginning_with(from)
+        push_tagged_texts(&mut from, TAG_SECRET, &[namespace]);
+        prefix_range(from)
     }
 
     /// Returns the range of the lines of a part of the audit log from a number on.
@@ -696,12 +696,12 @@ impl Key<'_> {
 
     /// Returns the range of replies to the client library that expired at or before `until`.
     pub fn client_requests_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
-        tagged_until(TAG_CLIENT_REQUEST, until)
+        tag_range_until(TAG_CLIENT_REQUEST, until)
     }
 
     /// Returns the range of caller keys that expire at or before `until`.
     pub fn caller_expiries_range_until(until: Timestamp) -> (Vec<u8>, Vec<u8>) {
-        tagged_until(TAG_CALLER_EXPIRY, until)
+        tag_range_until(TAG_CALLER_EXPIRY, until)
     }
 
     /// Returns the range of the numbers of request keys of all namespaces.
@@ -710,7 +710,7 @@ impl Key<'_> {
     }
 
     /// Returns the key of the reply that an expiry entry refers to: the same, without the time.
-    pub fn caller_request_of_expiry(expiry: &[u8]) -> Option<Vec<u8>> {
+    pub fn request_key_from_expiry(expiry: &[u8]) -> Option<Vec<u8>> {
         let names = expiry.get(9..)?;
         let mut key = vec![TAG_CALLER_REQUEST];
         key.extend_from_slice(names);
@@ -727,10 +727,10 @@ fn run_at(bytes: &[u8], at: usize) -> Option<RunId> {
 }
 
 fn time_at(bytes: &[u8], at: usize) -> Option<Timestamp> {
-    Some(untime(bytes.get(at..at + 8)?.try_into().ok()?))
+    Some(decode_time(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-fn two_texts(tag: u8, key: &[u8]) -> Option<(&str, &str)> {
+fn decode_two_texts(tag: u8, key: &[u8]) -> Option<(&str, &str)> {
     let rest = key.strip_prefix(&[tag])?;
     std::str::from_utf8(rest).ok()?.strip_suffix('\0')?.split_once('\0')
 }
@@ -840,7 +840,7 @@ pub fn decode_minute(key: &[u8]) -> Option<Timestamp> {
 
 /// Decodes the key of a group's capacity into namespace and name.
 pub fn decode_group(key: &[u8]) -> Option<(&str, &str)> {
-    two_texts(TAG_GROUP, key)
+    decode_two_texts(TAG_GROUP, key)
 }
 
 /// Decodes the key of a label into namespace, label, value and task.
@@ -858,12 +858,12 @@ pub fn decode_label(key: &[u8]) -> Option<(&str, &str, &str, TaskId)> {
 
 /// Decodes the key of a calendar into namespace and name.
 pub fn decode_calendar(key: &[u8]) -> Option<(&str, &str)> {
-    two_texts(TAG_CALENDAR, key)
+    decode_two_texts(TAG_CALENDAR, key)
 }
 
 /// Decodes the key of a source's status into namespace and name of the calendar.
 pub fn decode_source_status(key: &[u8]) -> Option<(&str, &str)> {
-    two_texts(TAG_SOURCE_STATUS, key)
+    decode_two_texts(TAG_SOURCE_STATUS, key)
 }
 
 /// Decodes the number at the end of the key of an access token, or of its expiry.
@@ -873,20 +873,20 @@ pub fn decode_access_token(key: &[u8]) -> Option<u64> {
 
 /// Decodes the key of a secret into namespace and name.
 pub fn decode_secret(key: &[u8]) -> Option<(&str, &str)> {
-    two_texts(TAG_SECRET, key)
+    decode_two_texts(TAG_SECRET, key)
 }
 
 /// Decodes the key of a namespace.
 pub fn decode_namespace(key: &[u8]) -> Option<&str> {
-    one_text(TAG_NAMESPACE, key)
+    decode_one_text(TAG_NAMESPACE, key)
 }
 
 /// Decodes the key of a number of request keys into its namespace.
 pub fn decode_key_count(key: &[u8]) -> Option<&str> {
-    one_text(TAG_KEY_COUNT, key)
+    decode_one_text(TAG_KEY_COUNT, key)
 }
 
-fn one_text(tag: u8, key: &[u8]) -> Option<&str> {
+fn decode_one_text(tag: u8, key: &[u8]) -> Option<&str> {
     let rest = key.strip_prefix(&[tag])?;
     std::str::from_utf8(rest).ok()?.strip_suffix('\0')
 }

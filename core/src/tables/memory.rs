@@ -64,7 +64,7 @@ impl MemTables {
     }
 }
 
-fn owned((key, value): (&Vec<u8>, &Vec<u8>)) -> Pair {
+fn to_owned_pair((key, value): (&Vec<u8>, &Vec<u8>)) -> Pair {
     (key.clone(), value.clone())
 }
 
@@ -76,14 +76,14 @@ impl View for MemTables {
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
         Ok(self
             .range(table, from, to)
-            .map(|r| r.take(limit).map(owned).collect())
+            .map(|r| r.take(limit).map(to_owned_pair).collect())
             .unwrap_or_default())
     }
 
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
         Ok(self
             .range(table, from, to)
-            .map(|r| r.rev().take(limit).map(owned).collect())
+            .map(|r| r.rev().take(limit).map(to_owned_pair).collect())
             .unwrap_or_default())
     }
 }

@@ -25,7 +25,7 @@ pub use staged::{Change, Changes, StagedView};
 use crate::codec::{Kind, encode};
 use crate::error::Fault;
 use crate::hash::Fnv;
-use crate::limits::{BURST_WAIT_MS_MAX, COMPARE_ENTRIES, COMPARE_POINTS, MISSED_THRESHOLD_MS};
+use crate::limits::{BURST_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, COMPARE_POINTS_KEPT, MISSED_THRESHOLD_MS};
 use crate::minute::MinuteTotals;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -241,7 +241,7 @@ pub struct Meta {
     /// Hash of all changes of the tables since the beginning of the cluster.
     pub history: u64,
     /// Newest points at which replicas compare their [`history`](Self::history), the oldest first. Unused ones have index 0.
-    pub compare: [ComparePoint; COMPARE_POINTS],
+    pub compare: [ComparePoint; COMPARE_POINTS_KEPT],
 }
 
 /// The hash of all changes up to a log index. It is the same on every replica.
@@ -291,17 +291,17 @@ impl Meta {
     }
 
     /// Continues the history with the changes of an entry, and remembers it at the first entry of each interval.
-    pub(crate) fn follow(&mut self, index: u64, written: u64) {
+    pub(crate) fn update_history_hash(&mut self, index: u64, written: u64) {
         let mut hash = Fnv::default();
         hash.add(&written.to_be_bytes());
         // Every record ends with its checksum. This one contains the history so far.
         let counters = encode(Kind::Meta, &*self);
         hash.add(&counters[counters.len() - 4..]);
         self.history = hash.finish();
-        let newest = self.compare[COMPARE_POINTS - 1].index;
-        if index / COMPARE_ENTRIES > newest / COMPARE_ENTRIES {
+        let newest = self.compare[COMPARE_POINTS_KEPT - 1].index;
+        if index / COMPARE_INTERVAL_ENTRIES > newest / COMPARE_INTERVAL_ENTRIES {
             self.compare.rotate_left(1);
-            self.compare[COMPARE_POINTS - 1] = ComparePoint {
+            self.compare[COMPARE_POINTS_KEPT - 1] = ComparePoint {
                 index,
                 hash: self.history,
             };

@@ -23,10 +23,10 @@ pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>, kind: K
 /// # Errors
 /// When the value cannot be decoded. The fault names table and key.
 pub fn decode_record<T: DeserializeOwned>(table: Table, key: &[u8], kind: Kind, value: &[u8]) -> Result<T, Fault> {
-    decode(kind, value).map_err(|e| damaged(table, key, e.to_string()))
+    decode(kind, value).map_err(|e| damaged_record_fault(table, key, e.to_string()))
 }
 
-fn damaged(table: Table, key: &[u8], problem: String) -> Fault {
+fn damaged_record_fault(table: Table, key: &[u8], problem: String) -> Fault {
     Fault::Damaged {
         table: table.name(),
         key: hex(key),

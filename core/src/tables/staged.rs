@@ -58,7 +58,7 @@ pub struct StagedView<V> {
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
     /// Hash of the changes of the current entry, in order. Unlike the changes in a batch, they do not depend on which entries share it.
     written: u64,
-    /// The hash and the number of ranges at the last [`mark`](Self::mark).
+    /// The hash and the number of ranges at the last [`mark`](Self::savepoint).
     kept: (u64, usize),
     /// Number of changes of the current entry, including those that were undone.
     changes: usize,
@@ -77,24 +77,24 @@ impl<V: View> StagedView<V> {
         }
     }
 
-    /// Begins an entry: [`written`](Self::written) and [`changes`](Self::changes) cover the changes from here on.
+    /// Begins an entry: [`written`](Self::changes_hash) and [`changes`](Self::change_count) cover the changes from here on.
     pub(crate) fn begin_entry(&mut self) {
         (self.written, self.changes) = (0, 0);
-        self.mark();
+        self.savepoint();
     }
 
     /// Returns the number of changes of the current entry. Like their hash, it is the same on every replica.
-    pub(crate) fn changes(&self) -> usize {
+    pub(crate) fn change_count(&self) -> usize {
         self.changes
     }
 
     /// Returns a hash of the changes of the current entry, or 0 if it has none. Every replica that has the same tables has the same hash.
-    pub(crate) fn written(&self) -> u64 {
+    pub(crate) fn changes_hash(&self) -> u64 {
         self.written
     }
 
     /// Counts a change and adds it to the hash. Of a record, its length and the checksum at its end are enough.
-    fn note(&mut self, table: Table, key: &[u8], value: &[u8]) {
+    fn record_change(&mut self, table: Table, key: &[u8], value: &[u8]) {
         let checksum = value.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
         let key = u64::from(crc32c::crc32c(key)) << 32 | u64::from(checksum);
         self.written = mix(mix(self.written ^ key) ^ ((value.len() as u64 + 1) << 8 | table as u64));
@@ -103,14 +103,14 @@ impl<V: View> StagedView<V> {
 
     /// Sets a key.
     pub fn put(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
-        self.note(table, &key, &value);
+        self.record_change(table, &key, &value);
         self.writes[table as usize].push(key, Some(value));
     }
 
     /// Removes a key.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
         // No value has this length.
-        self.note(table, &key, &[0; 3]);
+        self.record_change(table, &key, &[0; 3]);
         self.writes[table as usize].push(key, None);
     }
 
@@ -129,17 +129,17 @@ impl<V: View> StagedView<V> {
         for key in inside.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             writes.push(key, None);
         }
-        self.note(table, &from, &to);
+        self.record_change(table, &from, &to);
         self.ranges.push((table, from, to));
     }
 
     /// Keeps what is staged so far: the command was applied.
-    pub fn mark(&mut self) {
-        self.writes.iter_mut().for_each(Writes::mark);
+    pub fn savepoint(&mut self) {
+        self.writes.iter_mut().for_each(Writes::savepoint);
         self.kept = (self.written, self.ranges.len());
     }
 
-    /// Undoes everything since the last [`mark`](Self::mark): the command was rejected.
+    /// Undoes everything since the last [`mark`](Self::savepoint): the command was rejected.
     pub fn rollback(&mut self) {
         self.writes.iter_mut().for_each(Writes::rollback);
         self.written = self.kept.0;
@@ -167,7 +167,7 @@ impl<V: View> StagedView<V> {
             .any(|(t, from, to)| *t == table && key >= from.as_slice() && key < to.as_slice())
     }
 
-    fn merged(&self, table: Table, from: &[u8], to: &[u8], limit: usize, back: bool) -> Result<Vec<Pair>, Fault> {
+    fn scan_merged(&self, table: Table, from: &[u8], to: &[u8], limit: usize, back: bool) -> Result<Vec<Pair>, Fault> {
         if from >= to || limit == 0 {
             return Ok(Vec::new());
         }
@@ -235,11 +235,11 @@ impl<V: View> View for StagedView<V> {
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
-        self.merged(table, from, to, limit, false)
+        self.scan_merged(table, from, to, limit, false)
     }
 
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
-        self.merged(table, from, to, limit, true)
+        self.scan_merged(table, from, to, limit, true)
     }
 }
 
@@ -249,7 +249,7 @@ mod tests {
     use crate::apply::{Position, apply_entry};
     use crate::codec::Kind;
     use crate::command::{Command, Entry, Item};
-    use crate::limits::COMPARE_ENTRIES;
+    use crate::limits::COMPARE_INTERVAL_ENTRIES;
     use crate::tables::{Key, MemTables, Meta, read_record};
     use crate::time::Timestamp;
 
@@ -278,7 +278,7 @@ mod tests {
     /// Applies entries, with so many in a batch, and returns the counters.
     fn apply(entries: &[Entry], batch: usize) -> Meta {
         let mut tables = MemTables::new();
-        let mut index = COMPARE_ENTRIES - 2;
+        let mut index = COMPARE_INTERVAL_ENTRIES - 2;
         for batch in entries.chunks(batch) {
             let mut staged = StagedView::new(&tables);
             for entry in batch {
@@ -292,12 +292,16 @@ mod tests {
     }
 
     #[test]
-    fn the_history_depends_on_the_changes_and_not_on_the_batches() {
+    fn history_hash_depends_on_changes_but_not_on_batching() {
         let entries = ["a", "b", "c"].map(entry);
         let one = apply(&entries, 1);
         assert_eq!(one, apply(&entries, 3));
         let points = one.compare.map(|point| point.index);
-        assert_eq!(points, [0, 0, 0, COMPARE_ENTRIES], "one point for each interval");
+        assert_eq!(
+            points,
+            [0, 0, 0, COMPARE_INTERVAL_ENTRIES],
+            "one point for each interval"
+        );
         let other = apply(&["a", "x", "c"].map(entry), 1);
         assert_ne!(one.compare, other.compare);
         assert_ne!(one.history, other.history);

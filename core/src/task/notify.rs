@@ -78,7 +78,7 @@ impl NotifyTarget {
 
 /// A receiver of notifications about a task's runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Notify {
+pub struct NotifyRule {
     /// Of what.
     pub on: NotifyEvent,
     /// Receiver.

@@ -35,7 +35,7 @@ impl Placement {
     }
 
     /// Returns how many of the preferred labels are missing.
-    pub fn misses(&self, labels: &BTreeMap<String, String>) -> usize {
+    pub fn count_missing_preferred(&self, labels: &BTreeMap<String, String>) -> usize {
         self.prefer
             .iter()
             .filter(|(label, value)| labels.get(*label) != Some(*value))

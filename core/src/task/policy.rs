@@ -4,10 +4,12 @@
 //! in the docs all read the row, so a new policy needs no other declaration.
 //!
 //! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader settles
-//! all policies: the other policies come from the cluster's settings, and then stay fixed ([`TaskSpec::settle`]).
+//! all policies: the other policies come from the cluster's settings, and then stay fixed ([`TaskSpec::resolve_policy`]).
 
 use super::value::Value;
-use super::{Delivery, ExecutionSite, Group, MissedRunPolicy, Notify, Overlap, Placement, Retention, TaskSpec, Tries};
+use super::{
+    Delivery, ExecutionSite, Group, MissedRunPolicy, NotifyRule, Overlap, Placement, Retention, RetryPolicy, TaskSpec,
+};
 use crate::error::Reject;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
 use crate::text::{closest_match, truncate_for_message};
@@ -26,7 +28,7 @@ pub struct Policy {
     /// Handling of runs of the task that would overlap.
     pub overlap: Overlap,
     /// Failed runs.
-    pub tries: Tries,
+    pub tries: RetryPolicy,
     /// Handling of an unknown outcome; always set in a settled policy.
     pub delivery: Option<Delivery>,
     /// How long the cluster waits for a silent worker, in milliseconds. The default depends on `site` and on the schedule.
@@ -38,7 +40,7 @@ pub struct Policy {
     /// History.
     pub retention: Retention,
     /// Notifications.
-    pub notify: Vec<Notify>,
+    pub notify: Vec<NotifyRule>,
     /// Address of a monitoring service that is notified when each run starts and ends. It raises an alarm when a notification is missing.
     pub heartbeat_url: Option<String>,
     /// Policies that each run copies.
@@ -65,7 +67,7 @@ impl Default for Policy {
             missed: MissedRunPolicy::default(),
             catch_up_every_ms: 0,
             overlap: Overlap::default(),
-            tries: Tries::default(),
+            tries: RetryPolicy::default(),
             delivery: None,
             lease_ms: None,
             site: ExecutionSite::default(),
@@ -214,7 +216,7 @@ impl PolicyField {
     }
 
     /// Reads a value. A list gets one more item.
-    fn read(&self, policy: &mut Policy, text: &str) -> Result<(), Reject> {
+    fn parse_into(&self, policy: &mut Policy, text: &str) -> Result<(), Reject> {
         let read = (self.value_in)(policy).parse(text.trim());
         read.map_err(|problem| {
             let problem = format!("{problem}; expected for example {}", self.example);
@@ -224,7 +226,7 @@ impl PolicyField {
 
     /// Returns the value as text: one for each item of a list, and none for a policy that does not apply.
     pub fn format_values(&self, policy: &Policy) -> Vec<String> {
-        (self.value_in)(&mut policy.clone()).write()
+        (self.value_in)(&mut policy.clone()).format()
     }
 }
 
@@ -246,7 +248,7 @@ impl PolicySpec {
             if !is_new && !matches!(field.form(), PolicyForm::List | PolicyForm::Map) {
                 return Err(Reject::invalid(format!("policy.{}", field.name), "is given twice"));
             }
-            field.read(&mut policy, text.as_ref())?;
+            field.parse_into(&mut policy, text.as_ref())?;
             if is_new {
                 fields.push(field);
             }
@@ -258,7 +260,7 @@ impl PolicySpec {
     /// Replaces the value of one policy.
     ///
     /// # Errors
-    /// As [`PolicySpec::read`].
+    /// As [`PolicySpec::parse`].
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), Reject> {
         self.0.extend(Self::parse([(name, text)])?.0);
         Ok(())
@@ -267,7 +269,7 @@ impl PolicySpec {
     /// Adds an item to a policy that is a list.
     ///
     /// # Errors
-    /// As [`PolicySpec::read`]; nothing has changed then.
+    /// As [`PolicySpec::parse`]; nothing has changed then.
     pub fn add(&mut self, name: &str, text: &str) -> Result<(), Reject> {
         *self = Self::parse(self.pairs().chain([(name, text)]))?;
         Ok(())
@@ -299,10 +301,10 @@ impl PolicySpec {
     ///
     /// # Errors
     /// When a newer release has stored a policy that this one does not know.
-    pub fn over(&self, defaults: &Policy) -> Result<Policy, Reject> {
+    pub fn apply_to_defaults(&self, defaults: &Policy) -> Result<Policy, Reject> {
         let mut policy = defaults.clone();
         for (name, text) in self.pairs() {
-            PolicyField::from_name(name)?.read(&mut policy, text)?;
+            PolicyField::from_name(name)?.parse_into(&mut policy, text)?;
         }
         if self.get("keep_for").is_some() && self.get(KEEP_FAILED_FOR).is_none() {
             policy.retention.failed_age_ms_max = policy.retention.finished_age_ms_max;
@@ -328,7 +330,7 @@ impl TaskSpec {
     pub fn resolve_policy(&self, defaults: &Policy) -> Result<Policy, Reject> {
         let asks_for = |name: &str| self.policy.get(name).is_some();
         let invalid = |name: &str, problem: &str| Reject::invalid(format!("policy.{name}"), problem);
-        let mut policy = self.policy.over(defaults)?;
+        let mut policy = self.policy.apply_to_defaults(defaults)?;
         // A task that asks for several tries implies that starting again does no harm.
         let asks_for_tries = asks_for("tries") && policy.tries.max > 1;
         // The cluster's tries are meant for commands. They must not repeat a mail or a POST.
@@ -358,7 +360,7 @@ impl TaskSpec {
         for field in self.policy.fields_using_defaults() {
             for text in field.format_values(settled) {
                 // A value that was written as text can always be read back.
-                let read = field.read(&mut kept, &text);
+                let read = field.parse_into(&mut kept, &text);
                 debug_assert!(read.is_ok(), "{read:?}");
             }
         }
@@ -380,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn every_policy_reads_what_it_writes_and_rejects_nonsense() {
+    fn every_policy_round_trips_and_rejects_invalid_text() {
         for field in POLICIES {
             let spec = PolicySpec::parse([(field.name, field.example)]).unwrap();
             assert_eq!(
@@ -388,7 +390,7 @@ mod tests {
                 Some(field.example),
                 "the example is in canonical form"
             );
-            let settled = spec.over(&Policy::default()).unwrap();
+            let settled = spec.apply_to_defaults(&Policy::default()).unwrap();
             assert_eq!(field.format_values(&settled), [field.example]);
             assert_ne!(
                 settled,
@@ -449,16 +451,16 @@ mod tests {
     }
 
     #[test]
-    fn what_a_task_does_not_state_comes_from_the_cluster_and_stays() {
+    fn unset_policies_use_cluster_defaults_and_keep_them_on_update() {
         let cluster = PolicySpec::parse([("tries", "5"), ("priority", "9")]).unwrap();
-        let cluster = cluster.over(&Policy::default()).unwrap();
+        let cluster = cluster.apply_to_defaults(&Policy::default()).unwrap();
         let first = task(&[("priority", "1"), ("keep_for", "1d")]);
         let settled = first.resolve_policy(&cluster).unwrap();
         assert_eq!((settled.tries.max, settled.run.priority), (5, 1));
         assert_eq!(settled.retention.failed_age_ms_max, 24 * 60 * 60 * 1000);
         // The defaults change. Policies that were left to the cluster stay; those that are no longer stated are settled again.
         let later = PolicySpec::parse([("tries", "7"), ("priority", "9")]).unwrap();
-        let later = later.over(&Policy::default()).unwrap();
+        let later = later.apply_to_defaults(&Policy::default()).unwrap();
         let second = task(&[])
             .resolve_policy(&first.defaults_for_update(&settled, &later))
             .unwrap();

@@ -45,11 +45,11 @@ impl OccurrenceOutcome {
 
 /// The marks of the newest occurrences, four bits each. The newest is in the lowest bits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Strip(u64);
+pub struct OutcomeHistory(u64);
 
-impl Strip {
+impl OutcomeHistory {
     /// Number of marks that are kept.
-    pub const MARKS_MAX: u32 = 16;
+    pub const OUTCOMES_MAX: u32 = 16;
 
     /// Adds a mark. The oldest one beyond the limit is forgotten.
     pub fn push(&mut self, mark: OccurrenceOutcome) {
@@ -58,7 +58,7 @@ impl Strip {
 
     /// Returns the marks, newest first.
     pub fn outcomes(self) -> impl Iterator<Item = OccurrenceOutcome> {
-        let bits = (0..Self::MARKS_MAX).map(move |n| self.0 >> (4 * n) & 0xf);
+        let bits = (0..Self::OUTCOMES_MAX).map(move |n| self.0 >> (4 * n) & 0xf);
         bits.map_while(|bits| OccurrenceOutcome::ALL.into_iter().find(|mark| *mark as u64 == bits))
     }
 
@@ -72,9 +72,9 @@ impl Strip {
 
 /// The recent past of a task. Before the first run, each field takes one byte.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Recent {
+pub struct RecentActivity {
     /// Newest occurrences.
-    pub strip: Strip,
+    pub strip: OutcomeHistory,
     /// End of the newest run that finished.
     pub finished_at: Option<Timestamp>,
     /// End of the newest run that failed.
@@ -87,16 +87,16 @@ pub struct Recent {
     pub usual_ms: Option<u64>,
 }
 
-impl Recent {
+impl RecentActivity {
     /// Records the end of a run.
-    pub(crate) fn run_ended(&mut self, state: RunState, ran_ms: Option<u64>, now: Timestamp) {
+    pub(crate) fn record_run_end(&mut self, state: RunState, ran_ms: Option<u64>, now: Timestamp) {
         match state {
             RunState::Finished => {
                 self.strip.push(OccurrenceOutcome::Finished);
                 self.finished_at = Some(now);
                 self.failing_since = None;
                 if let Some(ran) = ran_ms {
-                    self.usual_ms = Some(average(self.usual_ms.unwrap_or(ran), ran));
+                    self.usual_ms = Some(moving_average(self.usual_ms.unwrap_or(ran), ran));
                 }
             }
             RunState::Failed => {
@@ -110,15 +110,15 @@ impl Recent {
     }
 
     /// Records occurrences without a run.
-    pub(crate) fn without_run(&mut self, mark: OccurrenceOutcome, count: u64) {
-        for _ in 0..count.min(Strip::MARKS_MAX.into()) {
+    pub(crate) fn record_without_run(&mut self, mark: OccurrenceOutcome, count: u64) {
+        for _ in 0..count.min(OutcomeHistory::OUTCOMES_MAX.into()) {
             self.strip.push(mark);
         }
     }
 }
 
 /// Returns the moving average after one more value, which counts for an eighth.
-fn average(before: u64, value: u64) -> u64 {
+fn moving_average(before: u64, value: u64) -> u64 {
     let sum = before.saturating_mul(7).saturating_add(value);
     sum.saturating_add(4) / 8
 }
@@ -138,15 +138,15 @@ impl TaskStatus {
 mod tests {
     use super::*;
 
-    fn strip(marks: &[OccurrenceOutcome]) -> Strip {
-        let mut strip = Strip::default();
+    fn strip(marks: &[OccurrenceOutcome]) -> OutcomeHistory {
+        let mut strip = OutcomeHistory::default();
         marks.iter().for_each(|mark| strip.push(*mark));
         strip
     }
 
     #[test]
-    fn the_newest_marks_are_kept_in_order() {
-        assert_eq!(Strip::default().outcomes().count(), 0);
+    fn history_keeps_newest_outcomes_in_order() {
+        assert_eq!(OutcomeHistory::default().outcomes().count(), 0);
         let mut marks: Vec<OccurrenceOutcome> = OccurrenceOutcome::ALL.into_iter().cycle().take(40).collect();
         let strip = strip(&marks);
         marks.reverse();
@@ -168,10 +168,10 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_duration_follows_slowly() {
-        let mut recent = Recent::default();
+    fn usual_duration_is_a_moving_average() {
+        let mut recent = RecentActivity::default();
         let mut end = |ran| {
-            recent.run_ended(RunState::Finished, Some(ran), Timestamp::EPOCH);
+            recent.record_run_end(RunState::Finished, Some(ran), Timestamp::EPOCH);
             recent.usual_ms
         };
         assert_eq!(end(1000), Some(1000));

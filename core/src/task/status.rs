@@ -18,17 +18,17 @@ pub struct Pause {
 
 /// Lower bounds of the kept runs with one outcome. Retention starts here, without a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Oldest {
+pub struct RetentionCursor {
     /// No kept run has a lower number.
     pub number: u64,
     /// Retention by age has nothing to delete before a run with this end expires.
     pub ended_at: Timestamp,
 }
 
-impl Oldest {
+impl RetentionCursor {
     /// Returns the bounds of these runs and those of `other`.
     #[must_use]
-    pub fn and(self, other: Option<Self>) -> Self {
+    pub fn merge(self, other: Option<Self>) -> Self {
         let other = other.unwrap_or(self);
         Self {
             number: self.number.min(other.number),
@@ -39,7 +39,7 @@ impl Oldest {
 
 impl TaskStatus {
     /// Returns the bounds of the kept runs with an outcome. They exist at least while such runs do.
-    pub fn oldest_of(&mut self, outcome: RunOutcome) -> &mut Option<Oldest> {
+    pub fn retention_cursor_mut(&mut self, outcome: RunOutcome) -> &mut Option<RetentionCursor> {
         &mut self.oldest[usize::from(outcome == RunOutcome::Failed)]
     }
 
@@ -62,7 +62,7 @@ impl TaskStatus {
     }
 
     /// Whether the next run of a backfill or catch-up may start. If runs may overlap, it waits only for runs of that kind.
-    pub fn is_turn_free(&self) -> bool {
+    pub fn can_start_sequential_run(&self) -> bool {
         match self.policy.overlap {
             Overlap::Allow => self.turn.is_none(),
             Overlap::Skip | Overlap::QueueOne | Overlap::QueueAll | Overlap::Replace => self.live.is_empty(),
@@ -83,7 +83,7 @@ impl TaskStatus {
     }
 
     /// Removes a run from the live runs, so that others need not wait for it.
-    pub fn leave_place(&mut self, number: u64) {
+    pub fn remove_live_run(&mut self, number: u64) {
         self.live.retain(|live| *live != number);
         if self.turn == Some(number) {
             self.turn = None;

@@ -1,10 +1,12 @@
 //! Values of policies, and how they are read and written as text.
 
-use super::{Delivery, Group, MissedRunPolicy, Notify, NotifyEvent, NotifyTarget, Overlap, PolicyForm};
+use super::{Delivery, Group, MissedRunPolicy, NotifyEvent, NotifyRule, NotifyTarget, Overlap, PolicyForm};
 use crate::lease;
-use crate::limits::{CATCH_UP_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_MAX, NOTIFY_URL_BYTES_MAX};
+use crate::limits::{
+    CATCH_UP_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NOTIFY_URL_BYTES_MAX, TASK_NOTIFICATIONS_MAX,
+};
 use crate::schedule::{format_duration, parse_duration};
-use crate::text::{is_http_url, is_mail_address, is_name, truncate_for_message};
+use crate::text::{is_http_url, is_mail_address, is_valid_name, truncate_for_message};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
@@ -28,7 +30,7 @@ pub(super) enum Value<'a> {
     Lease(&'a mut Option<u64>),
     Group(&'a mut Option<Group>),
     Labels(&'a mut BTreeMap<String, String>),
-    Notify(&'a mut Vec<Notify>),
+    Notify(&'a mut Vec<NotifyRule>),
     /// An http or https address.
     Url(&'a mut Option<String>),
 }
@@ -40,8 +42,8 @@ impl Value<'_> {
     pub(super) fn form(&self) -> PolicyForm {
         match self {
             Value::Number(..) | Value::Priority(_) | Value::Factor(_) => PolicyForm::Number,
-            Value::Overlap(_) => PolicyForm::Word(words::<Overlap>()),
-            Value::Delivery(_) => PolicyForm::Word(words::<Delivery>()),
+            Value::Overlap(_) => PolicyForm::Word(keywords_with_help::<Overlap>()),
+            Value::Delivery(_) => PolicyForm::Word(keywords_with_help::<Delivery>()),
             Value::Labels(_) => PolicyForm::Map,
             Value::Notify(_) => PolicyForm::List,
             Value::Duration(_)
@@ -54,7 +56,7 @@ impl Value<'_> {
     }
 
     /// Returns the value as text: one for each item of a list, none for an absent value.
-    pub(super) fn write(self) -> Vec<String> {
+    pub(super) fn format(self) -> Vec<String> {
         let text = match self {
             Value::Duration(ms) => format_duration(*ms),
             Value::Limit(limit) => limit.map_or_else(|| NONE.to_owned(), format_duration),
@@ -64,8 +66,8 @@ impl Value<'_> {
             Value::Missed(MissedRunPolicy::Skip) => "skip".to_owned(),
             Value::Missed(MissedRunPolicy::Latest) => "latest".to_owned(),
             Value::Missed(MissedRunPolicy::All { max }) => format!("all:{max}"),
-            Value::Overlap(overlap) => word(*overlap).to_owned(),
-            Value::Delivery(delivery) => return delivery.iter().map(|value| word(*value).to_owned()).collect(),
+            Value::Overlap(overlap) => to_keyword(*overlap).to_owned(),
+            Value::Delivery(delivery) => return delivery.iter().map(|value| to_keyword(*value).to_owned()).collect(),
             Value::Lease(lease) => return lease.iter().copied().map(format_duration).collect(),
             Value::Group(group) => {
                 return group
@@ -94,8 +96,8 @@ impl Value<'_> {
                 let ms = duration().filter(|ms| *ms > 0);
                 *limit = Some(ms.ok_or_else(|| not("a duration above 0, or none"))?);
             }
-            Value::Number(number, range) => *number = in_range(text, &range)?,
-            Value::Priority(priority) => *priority = in_range(text, &PRIORITIES)?,
+            Value::Number(number, range) => *number = parse_in_range(text, &range)?,
+            Value::Priority(priority) => *priority = parse_in_range(text, &PRIORITIES)?,
             Value::Factor(percent) => match text.parse::<f64>() {
                 // Within this range the cast is exact to the hundredth.
                 Ok(factor) if (1.0..=100.0).contains(&factor) => *percent = (factor * 100.0).round() as u32,
@@ -110,8 +112,8 @@ impl Value<'_> {
                     _ => return Err(not(&format!("skip, latest, or all:N with N from 1 to {CATCH_UP_MAX}"))),
                 };
             }
-            Value::Overlap(overlap) => *overlap = one_of(text)?,
-            Value::Delivery(delivery) => *delivery = Some(one_of(text)?),
+            Value::Overlap(overlap) => *overlap = parse_keyword(text)?,
+            Value::Delivery(delivery) => *delivery = Some(parse_keyword(text)?),
             Value::Lease(lease) => {
                 let ms = duration().filter(|ms| (lease::SESSION_MS..=lease::MAX_MS).contains(ms));
                 *lease = Some(ms.ok_or_else(|| not("a duration from 10s to 1d"))?);
@@ -126,12 +128,14 @@ impl Value<'_> {
                     Some((name.to_owned(), limit))
                 });
                 let expected = format!("NAME:LIMIT with a limit from 1 to {GROUP_LIMIT_MAX}");
-                let (name, limit) = read.filter(|(name, _)| is_name(name)).ok_or_else(|| not(&expected))?;
+                let (name, limit) = read
+                    .filter(|(name, _)| is_valid_name(name))
+                    .ok_or_else(|| not(&expected))?;
                 *group = Some(Group { name, limit });
             }
             Value::Labels(labels) => {
                 let (label, value) = text.split_once('=').ok_or_else(|| not("KEY=VALUE"))?;
-                if !is_name(label) || !value.is_empty() && !is_name(value) {
+                if !is_valid_name(label) || !value.is_empty() && !is_valid_name(value) {
                     return Err(not("KEY=VALUE with names of at most 256 bytes"));
                 }
                 if labels.insert(label.to_owned(), value.to_owned()).is_some() {
@@ -151,9 +155,9 @@ impl Value<'_> {
             }
             Value::Notify(list) => {
                 list.push(text.parse()?);
-                if list.len() > NOTIFY_MAX {
+                if list.len() > TASK_NOTIFICATIONS_MAX {
                     return Err(format!(
-                        "{} given, at most {NOTIFY_MAX}; a mailing list reaches more",
+                        "{} given, at most {TASK_NOTIFICATIONS_MAX}; a mailing list reaches more",
                         list.len()
                     ));
                 }
@@ -163,7 +167,10 @@ impl Value<'_> {
     }
 }
 
-fn in_range<T: FromStr + PartialOrd + std::fmt::Display>(text: &str, range: &RangeInclusive<T>) -> Result<T, String> {
+fn parse_in_range<T: FromStr + PartialOrd + std::fmt::Display>(
+    text: &str,
+    range: &RangeInclusive<T>,
+) -> Result<T, String> {
     let number = text.parse().ok().filter(|number| range.contains(number));
     number.ok_or_else(|| {
         let (from, to) = (range.start(), range.end());
@@ -175,12 +182,12 @@ fn in_range<T: FromStr + PartialOrd + std::fmt::Display>(text: &str, range: &Ran
 }
 
 /// A value that is one of a few words.
-trait Word: Copy + PartialEq + 'static {
+trait Keyword: Copy + PartialEq + 'static {
     /// All values, each with its word and its meaning.
     const ALL: &'static [(Self, &'static str, &'static str)];
 }
 
-impl Word for Overlap {
+impl Keyword for Overlap {
     const ALL: &'static [(Self, &'static str, &'static str)] = &[
         (Overlap::Allow, "allow", "Both run"),
         (Overlap::Skip, "skip", "The new one is skipped"),
@@ -194,7 +201,7 @@ impl Word for Overlap {
     ];
 }
 
-impl Word for Delivery {
+impl Keyword for Delivery {
     const ALL: &'static [(Self, &'static str, &'static str)] = &[
         (
             Delivery::AtLeastOnce,
@@ -205,15 +212,15 @@ impl Word for Delivery {
     ];
 }
 
-fn words<T: Word>() -> Vec<(&'static str, &'static str)> {
+fn keywords_with_help<T: Keyword>() -> Vec<(&'static str, &'static str)> {
     T::ALL.iter().map(|(_, word, meaning)| (*word, *meaning)).collect()
 }
 
-fn word<T: Word>(value: T) -> &'static str {
+fn to_keyword<T: Keyword>(value: T) -> &'static str {
     T::ALL.iter().find(|row| row.0 == value).map_or("", |row| row.1)
 }
 
-fn one_of<T: Word>(text: &str) -> Result<T, String> {
+fn parse_keyword<T: Keyword>(text: &str) -> Result<T, String> {
     T::ALL.iter().find(|row| row.1 == text).map(|row| row.0).ok_or_else(|| {
         let known: Vec<&str> = T::ALL.iter().map(|row| row.1).collect();
         format!("{:?} is not one of {}", truncate_for_message(text), known.join(", "))
@@ -221,7 +228,7 @@ fn one_of<T: Word>(text: &str) -> Result<T, String> {
 }
 
 /// `EVENT=TO`.
-impl std::fmt::Display for Notify {
+impl std::fmt::Display for NotifyRule {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}={}", self.on.as_str(), self.to)
     }
@@ -236,7 +243,7 @@ impl std::fmt::Display for NotifyTarget {
     }
 }
 
-impl FromStr for Notify {
+impl FromStr for NotifyRule {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

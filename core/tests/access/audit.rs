@@ -1,7 +1,7 @@
 //! The audit log as evidence.
 
 use super::commands::submit;
-use super::{KEY, State};
+use super::{CLUSTER_KEY, State};
 use sched_core::access::{AuditLine, AuditOutcome, Principal, first_line_since, verify_hash_chain};
 use sched_core::call::Call;
 use sched_core::check::check_audit;
@@ -10,7 +10,7 @@ use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
 use sched_core::tables::{AuditHead, AuditLog, Change, Key, Meta, Table, View, read_record};
 use sched_core::{Command, Item, Timestamp};
 
-fn log(state: &State) -> (Vec<AuditLine>, AuditHead) {
+fn read_audit_log(state: &State) -> (Vec<AuditLine>, AuditHead) {
     let (from, to) = Key::audit_range_from(AuditLog::Tasks, 0);
     let pairs = state.tables.scan(Table::Audit, &from, &to, 100).expect("readable");
     let lines = pairs
@@ -22,12 +22,12 @@ fn log(state: &State) -> (Vec<AuditLine>, AuditHead) {
     (lines.collect(), meta.audit[AuditLog::Tasks as usize])
 }
 
-fn ten_lines() -> State {
+fn state_with_ten_audit_lines() -> State {
     let mut state = State::default();
     for _ in 0..10 {
         state.now += 1000;
         let item = |address: [u8; 4]| Item {
-            principal: KEY,
+            principal: CLUSTER_KEY,
             address: Some(address.into()),
             ..Item::internal(submit("shop"))
         };
@@ -39,7 +39,7 @@ fn ten_lines() -> State {
 
 #[test]
 fn removed_and_changed_lines_are_detected() {
-    let (lines, head) = log(&ten_lines());
+    let (lines, head) = read_audit_log(&state_with_ten_audit_lines());
     assert_eq!((lines.len(), head.next), (10, 10));
     assert_eq!(verify_hash_chain([0; 32], &lines), Ok(head.hash));
     // In two parts.
@@ -78,7 +78,7 @@ fn removed_and_changed_lines_are_detected() {
 
 #[test]
 fn the_oldest_line_is_deleted_when_there_are_too_many() {
-    let mut state = ten_lines();
+    let mut state = state_with_ten_audit_lines();
     let mut meta: Meta = read_record(&state.tables, &Key::Meta, Kind::Meta)
         .expect("readable")
         .expect("written");
@@ -90,8 +90,8 @@ fn the_oldest_line_is_deleted_when_there_are_too_many() {
         key: Key::Meta.encode(),
         value: encode(Kind::Meta, &meta),
     }]);
-    assert!(state.one(KEY, submit("shop")).is_ok());
-    let (lines, head) = log(&state);
+    assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
+    let (lines, head) = read_audit_log(&state);
     assert_eq!((head.first, head.next), (1, AUDIT_LINES_MAX + 1));
     assert_eq!(
         (lines.len(), lines[0].index),
@@ -101,27 +101,27 @@ fn the_oldest_line_is_deleted_when_there_are_too_many() {
 }
 
 #[test]
-fn the_first_lines_of_a_cluster_are_kept_although_they_have_no_time() {
+fn audit_lines_without_timestamp_expire_with_first_timestamped_line() {
     let retain = Command::Retain {
         expired: Vec::new(),
         oldest: Vec::new(),
         requests_until: Timestamp::EPOCH,
     };
     let mut state = State::default();
-    assert!(state.one(KEY, submit("shop")).is_ok());
+    assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
     // A majority confirms the time.
     state.now = 1_800_000_000_000;
-    assert!(state.one(KEY, submit("shop")).is_ok());
+    assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
     for (wait_ms, kept) in [(0, 2), (AUDIT_AGE_MS_MAX - 1, 2), (1, 0)] {
         state.now += wait_ms;
-        assert!(state.one(Principal::Leader, retain.clone()).is_ok());
-        assert_eq!(log(&state).0.len(), kept, "after {wait_ms} ms more");
+        assert!(state.apply_one(Principal::Leader, retain.clone()).is_ok());
+        assert_eq!(read_audit_log(&state).0.len(), kept, "after {wait_ms} ms more");
     }
 }
 
 #[test]
-fn damage_in_the_tables_is_found() {
-    let state = ten_lines();
+fn check_audit_detects_a_deleted_line() {
+    let state = state_with_ten_audit_lines();
     assert_eq!(check_audit(&state.tables), Ok(Vec::new()));
     for number in 0..10 {
         let mut damaged = state.tables.clone();
@@ -135,8 +135,8 @@ fn damage_in_the_tables_is_found() {
 
 #[test]
 fn the_first_line_since_a_time_is_found() {
-    let state = ten_lines();
-    let (_, head) = log(&state);
+    let state = state_with_ten_audit_lines();
+    let (_, head) = read_audit_log(&state);
     for (at, expected) in [(0, 0), (1000, 0), (1001, 1), (5000, 4), (10_000, 9), (10_001, 10)] {
         let found = first_line_since(&state.tables, AuditLog::Tasks, &head, Timestamp::from_millis(at));
         assert_eq!(found, Ok(expected), "{at}");

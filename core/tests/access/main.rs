@@ -15,7 +15,7 @@ use sched_core::tables::MemTables;
 use sched_core::{Command, Item, Outcome, Reject, Reply, Timestamp};
 
 /// The cluster key.
-const KEY: Principal = Principal::Key { epoch: 0 };
+const CLUSTER_KEY: Principal = Principal::Key { epoch: 0 };
 
 /// A state in memory, and its log index.
 #[derive(Clone, Default)]
@@ -33,7 +33,7 @@ impl State {
         outcomes.expect("tables in memory have no faults")
     }
 
-    fn one(&mut self, principal: Principal, command: Command) -> Result<Reply, Reject> {
+    fn apply_one(&mut self, principal: Principal, command: Command) -> Result<Reply, Reject> {
         let item = Item {
             principal,
             ..Item::internal(command)
@@ -42,7 +42,7 @@ impl State {
     }
 
     /// Creates a token and returns its principal.
-    fn token(&mut self, role: Role, namespaces: AllowList, lifetime_ms: Option<u64>) -> Principal {
+    fn create_token(&mut self, role: Role, namespaces: AllowList, lifetime_ms: Option<u64>) -> Principal {
         let mut rights = Rights::from_role(role);
         rights.namespaces = namespaces;
         let token = NewToken {
@@ -53,7 +53,7 @@ impl State {
             lifetime_ms,
             calls_per_second_max: None,
         };
-        match self.one(KEY, Command::Access(Box::new(AccessChange::CreateToken(token)))) {
+        match self.apply_one(CLUSTER_KEY, Command::Access(Box::new(AccessChange::CreateToken(token)))) {
             Ok(Reply::AccessToken { id }) => Principal::Token(id),
             other => panic!("no token: {other:?}"),
         }

@@ -1,7 +1,7 @@
 //! The table of permissions, and what `apply` makes of it.
 
 use super::commands::{command, submit};
-use super::{KEY, State};
+use super::{CLUSTER_KEY, State};
 use sched_core::access::{Access, AllowList, Principal, Role};
 use sched_core::call::Call;
 use sched_core::command::AccessChange;
@@ -40,14 +40,14 @@ fn services() -> BTreeMap<String, BTreeSet<String>> {
 }
 
 /// Members call these on the peer port, where only their certificates count.
-const SERVICE_OF_PEERS: &str = "Peer";
+const PEER_SERVICE: &str = "Peer";
 /// The calls without a service: a path over HTTP, and what only the leader does.
-const WITHOUT_SERVICE: [Call; 2] = [Call::Metrics, Call::Internal];
+const CALLS_WITHOUT_SERVICE: [Call; 2] = [Call::Metrics, Call::Internal];
 
 #[test]
 fn each_call_of_the_proto_files_has_a_permission() {
     let mut services = services();
-    services.remove(SERVICE_OF_PEERS).expect("the service of peers");
+    services.remove(PEER_SERVICE).expect("the service of peers");
     assert!(
         services.len() >= 2 && services.values().map(BTreeSet::len).sum::<usize>() > 35,
         "{services:?}"
@@ -61,7 +61,7 @@ fn each_call_of_the_proto_files_has_a_permission() {
     let others = Call::ALL.iter().copied().filter(|call| !served.contains(call));
     assert_eq!(
         BTreeSet::from_iter(others),
-        BTreeSet::from(WITHOUT_SERVICE),
+        BTreeSet::from(CALLS_WITHOUT_SERVICE),
         "calls without a service"
     );
     assert_eq!(Call::from_name("Internal"), None);
@@ -95,15 +95,15 @@ fn the_documentation_names_the_calls_of_each_role() {
 #[test]
 fn calls_without_a_valid_token_are_unauthenticated() {
     let mut state = State::default();
-    let revoked = state.token(Role::Admin, AllowList::ANY, None);
-    let expired = state.token(Role::Admin, AllowList::ANY, Some(1000));
+    let revoked = state.create_token(Role::Admin, AllowList::ANY, None);
+    let expired = state.create_token(Role::Admin, AllowList::ANY, Some(1000));
     let Principal::Token(id) = revoked else {
         unreachable!("a token")
     };
     let revoke = Command::Access(Box::new(AccessChange::RevokeToken { id }));
-    assert_eq!(state.one(KEY, revoke), Ok(Reply::Done));
+    assert_eq!(state.apply_one(CLUSTER_KEY, revoke), Ok(Reply::Done));
     state.now = 1000;
-    assert!(state.one(KEY, submit("shop")).is_ok());
+    assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
     for principal in [
         revoked,
         expired,
@@ -120,7 +120,7 @@ fn calls_without_a_valid_token_are_unauthenticated() {
             let Some(command) = command(*call, "shop", 1) else {
                 continue;
             };
-            let reply = state.clone().one(principal, command);
+            let reply = state.clone().apply_one(principal, command);
             assert!(
                 matches!(reply, Err(Reject::Unauthenticated { .. })),
                 "{principal:?} {call:?}: {reply:?}"
@@ -133,12 +133,12 @@ fn calls_without_a_valid_token_are_unauthenticated() {
 #[test]
 fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
     let mut state = State::default();
-    assert!(state.one(KEY, submit("shop")).is_ok());
+    assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
     let trigger = Command::Trigger {
         task: TaskRef::Id(TaskId(1)),
         params: Vec::new(),
     };
-    assert!(state.one(KEY, trigger).is_ok());
+    assert!(state.apply_one(CLUSTER_KEY, trigger).is_ok());
     let mut counts = BTreeMap::new();
     for role in [Role::Viewer, Role::Submitter, Role::Operator, Role::Admin, Role::Worker] {
         for namespaces in [
@@ -149,7 +149,7 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
             if role == Role::Admin && !namespaces.is_any() {
                 continue;
             }
-            let caller = state.token(role, namespaces.clone(), None);
+            let caller = state.create_token(role, namespaces.clone(), None);
             let access = Access::read(&state.tables, caller).expect("readable").expect("valid");
             for call in Call::ALL.iter().copied() {
                 let needed = call.permission();
@@ -162,7 +162,7 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                 let Some(asked) = command(call, "shop", 1) else {
                     continue;
                 };
-                let reply = state.clone().one(caller, asked);
+                let reply = state.clone().apply_one(caller, asked);
                 let outcome = if !is_allowed {
                     assert!(matches!(reply, Err(Reject::Denied { .. })), "{context}: {reply:?}");
                     "denied"
@@ -172,7 +172,7 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                     "allowed"
                 } else {
                     // About an id, the answer is the one for an id that does not exist.
-                    let missing = command(call, "shop", 88).map(|asked| state.clone().one(caller, asked));
+                    let missing = command(call, "shop", 88).map(|asked| state.clone().apply_one(caller, asked));
                     let worded = reply
                         .as_ref()
                         .map_err(|reject| reject.to_string().replacen('1', "88", 1));

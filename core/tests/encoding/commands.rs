@@ -276,7 +276,7 @@ fn changes() -> Vec<AccessChange> {
             namespace: namespace.clone(),
             name: name.clone(),
             version: 1,
-            value: sealed(),
+            value: sealed_value(),
             hosts: AllowList::ANY,
         },
         AccessChange::DeleteSecret {
@@ -295,7 +295,7 @@ fn changes() -> Vec<AccessChange> {
             namespace,
             name,
             version: 1,
-            value: sealed(),
+            value: sealed_value(),
         },
         AccessChange::TokensUsed { ids: vec![7] },
         AccessChange::CallsRefused(vec![Refusal {

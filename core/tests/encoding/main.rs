@@ -30,8 +30,8 @@ use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, Required
 use sched_core::session::{Disposition, DrainedWorker, JournalPosition, Session};
 use sched_core::tables::{AuditHead, Burst, ClockReset, GroupCapacity, Meta};
 use sched_core::task::{
-    Delivery, EncodedAction, ExecutionSite, NextRun, NotifyEvent, NotifyTarget, OccurrenceOutcome, Pause, Policy,
-    PolicySpec, Recent, ScheduleKind, Strip, Task, TaskSpec, TaskState, TaskStatus,
+    Delivery, EncodedAction, ExecutionSite, NextRun, NotifyEvent, NotifyTarget, OccurrenceOutcome, OutcomeHistory,
+    Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
 };
 use sched_core::trace::TraceContext;
 use sched_core::{AttemptToken, Command, Entry, Item, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp};
@@ -149,10 +149,10 @@ fn status() -> TaskStatus {
         lost: vec![1, 2],
         finished: 1,
         failed: 2,
-        recent: recent(),
+        recent: recent_activity(),
         finished_kept: 1,
         oldest: [
-            Some(sched_core::task::Oldest {
+            Some(sched_core::task::RetentionCursor {
                 number: 2,
                 ended_at: t(8),
             }),
@@ -167,10 +167,10 @@ fn status() -> TaskStatus {
     }
 }
 
-fn recent() -> Recent {
-    let mut strip = Strip::default();
+fn recent_activity() -> RecentActivity {
+    let mut strip = OutcomeHistory::default();
     OccurrenceOutcome::ALL.into_iter().for_each(|mark| strip.push(mark));
-    Recent {
+    RecentActivity {
         strip,
         finished_at: Some(t(1)),
         failed_at: Some(t(2)),
@@ -311,7 +311,7 @@ fn rules() -> NamespaceRules {
     }
 }
 
-fn sealed() -> SealedValue {
+fn sealed_value() -> SealedValue {
     SealedValue {
         epoch: 1,
         salt: [3; 16],
@@ -319,7 +319,7 @@ fn sealed() -> SealedValue {
     }
 }
 
-fn golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind, value: &T) {
+fn assert_golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind, value: &T) {
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/encoding/{kind:?}.{VERSION}.hex"));
     let hex = sched_core::text::hex(&encode(kind, value));
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -354,14 +354,14 @@ fn encodings_match_the_golden_files() {
         now: t(1_700_000_000_000),
         items,
     };
-    golden(Kind::Entry, &entry);
+    assert_golden(Kind::Entry, &entry);
     let items: Vec<EncodedItem> = entry.items.iter().map(Item::encoded).collect();
     assert_eq!(
         encode_entry(entry.term, entry.now, &items),
         encode(Kind::Entry, &entry),
         "the same entry with commands encoded one by one"
     );
-    golden(
+    assert_golden(
         Kind::Task,
         &Task {
             spec: spec(),
@@ -370,14 +370,14 @@ fn encodings_match_the_golden_files() {
             trace: Some(TRACE),
         },
     );
-    golden(Kind::TaskStatus, &status());
-    golden(Kind::Run, &run());
+    assert_golden(Kind::TaskStatus, &status());
+    assert_golden(Kind::Run, &run());
     let action = SpoolAction::Trigger {
         task: TaskId(1),
         params: vec![],
         request: None,
     };
-    golden(
+    assert_golden(
         Kind::SpoolOp,
         &SpoolOp {
             accepted_at: t(1),
@@ -386,7 +386,7 @@ fn encodings_match_the_golden_files() {
             action,
         },
     );
-    golden(
+    assert_golden(
         Kind::Session,
         &Session {
             worker: "w".into(),
@@ -410,7 +410,7 @@ fn encodings_match_the_golden_files() {
             namespaces: AllowList::from_names(["default"]),
         },
     );
-    golden(
+    assert_golden(
         Kind::Reply,
         &StoredReply {
             call: Call::Move,
@@ -422,7 +422,7 @@ fn encodings_match_the_golden_files() {
             },
         },
     );
-    golden(
+    assert_golden(
         Kind::Meta,
         &Meta {
             now: t(1),
@@ -452,35 +452,35 @@ fn encodings_match_the_golden_files() {
             ..Meta::default()
         },
     );
-    golden(Kind::Minute, &minute());
+    assert_golden(Kind::Minute, &minute());
     let fact = LedgerFact::Missed {
         first: t(1),
         last: t(2),
         count: 2,
         reason: "old".into(),
     };
-    golden(Kind::LedgerLine, &LedgerLine { at: t(1), fact });
-    golden(Kind::Config, &config());
+    assert_golden(Kind::LedgerLine, &LedgerLine { at: t(1), fact });
+    assert_golden(Kind::Config, &config());
     let calendar = Calendar {
         spec: calendar(),
         generation: 8,
         changed_at: t(9),
     };
-    golden(Kind::Calendar, &calendar);
-    golden(Kind::CalendarCount, &3u64);
+    assert_golden(Kind::Calendar, &calendar);
+    assert_golden(Kind::CalendarCount, &3u64);
     let status = SourceStatus::after_success(t(1)).after_failure(t(2), "p");
-    golden(Kind::SourceStatus, &status);
-    golden(Kind::GroupCapacity, &GroupCapacity { taken: 2, blocked: 3 });
-    golden(Kind::NameEntry, &TaskId(7));
-    golden(Kind::WorkerEntry, &SESSION);
-    golden(Kind::JournalEntry, &SESSION);
+    assert_golden(Kind::SourceStatus, &status);
+    assert_golden(Kind::GroupCapacity, &GroupCapacity { taken: 2, blocked: 3 });
+    assert_golden(Kind::NameEntry, &TaskId(7));
+    assert_golden(Kind::WorkerEntry, &SESSION);
+    assert_golden(Kind::JournalEntry, &SESSION);
     let drained = DrainedWorker {
         worker: "w".into(),
         since: t(1),
         by: "ops".into(),
         note: "disk".into(),
     };
-    golden(Kind::Drained, &drained);
+    assert_golden(Kind::Drained, &drained);
     let event = Event::Run {
         on: NotifyEvent::Failure,
         run: RUN,
@@ -497,8 +497,8 @@ fn encodings_match_the_golden_files() {
         at: t(3),
         event,
     };
-    golden(Kind::Notice, &notice);
-    golden(Kind::Alarm, &alarm());
+    assert_golden(Kind::Notice, &notice);
+    assert_golden(Kind::Alarm, &alarm());
 }
 
 #[test]
@@ -514,27 +514,27 @@ fn encodings_of_access_records_match_the_golden_files() {
         by: "admin".into(),
         last_used: Some(t(5)),
     };
-    golden(Kind::AccessToken, &token);
+    assert_golden(Kind::AccessToken, &token);
     let namespace = Namespace {
         rules: rules(),
         generation: 6,
     };
-    golden(Kind::Namespace, &namespace);
-    golden(Kind::TaskCount, &3u64);
+    assert_golden(Kind::Namespace, &namespace);
+    assert_golden(Kind::TaskCount, &3u64);
     let secret = Secret {
         version: 2,
-        value: sealed(),
+        value: sealed_value(),
         hosts: AllowList::from_names(["api.example.org"]),
         changed_at: t(7),
         by: "ann".into(),
     };
-    golden(Kind::Secret, &secret);
+    assert_golden(Kind::Secret, &secret);
     let trust = ClusterKeyRecord {
         keys: BTreeMap::from([(0, [1; 16]), (1, [2; 16])]),
         stored_by: BTreeSet::from([NodeId(7)]),
         invalid: vec![[3; 16]],
     };
-    golden(Kind::Trust, &trust);
+    assert_golden(Kind::Trust, &trust);
     let line = AuditLine {
         previous: [1; 32],
         at: t(1),
@@ -546,7 +546,7 @@ fn encodings_of_access_records_match_the_golden_files() {
         outcome: AuditOutcome::Refused(3),
         objects: vec!["task 42".into()],
     };
-    golden(Kind::AuditLine, &line);
+    assert_golden(Kind::AuditLine, &line);
 }
 
 /// Damaged or hostile bytes cause an error, never a panic or a large allocation.

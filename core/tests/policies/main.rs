@@ -22,9 +22,9 @@ pub(crate) const GRACE: i64 = 3_600_000;
 /// Time between two steps.
 const STEP: i64 = 500;
 /// When the leader is lost.
-const LOST: i64 = 35_000;
+const LEADER_LOST_AT_MS: i64 = 35_000;
 /// How long the test continues with the next leader.
-const AFTER: i64 = 65_000;
+const TIME_AFTER_OUTAGE_MS: i64 = 65_000;
 
 /// The outcome of a task's occurrences.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -43,11 +43,11 @@ trait World {
     fn outcome(self) -> Outcome;
 }
 
-fn live(mut world: impl World, outage: i64) -> Outcome {
-    let back = LOST + outage;
+fn simulate_outage(mut world: impl World, outage: i64) -> Outcome {
+    let back = LEADER_LOST_AT_MS + outage;
     let mut now = 0;
-    while now <= back + AFTER {
-        if now < LOST {
+    while now <= back + TIME_AFTER_OUTAGE_MS {
+        if now < LEADER_LOST_AT_MS {
             world.step(now, 0);
         } else if now >= back {
             world.step(now, back);
@@ -58,7 +58,7 @@ fn live(mut world: impl World, outage: i64) -> Outcome {
 }
 
 #[test]
-fn every_combination_is_as_the_model_says() {
+fn every_policy_combination_matches_the_model() {
     let missed = [
         MissedRunPolicy::Skip,
         MissedRunPolicy::Latest,
@@ -88,10 +88,10 @@ fn every_combination_is_as_the_model_says() {
                         continue;
                     }
                     let cell = format!("{missed:?}, {overlap:?}, {outage} ms without a leader, runs of {length} ms");
-                    let found = live(Machine::new(missed, overlap, length), outage);
-                    let expected = live(Model::new(missed, overlap, length), outage);
+                    let found = simulate_outage(Machine::new(missed, overlap, length), outage);
+                    let expected = simulate_outage(Model::new(missed, overlap, length), outage);
                     assert_eq!(found, expected, "{cell}");
-                    each_occurrence_once(&found, LOST + outage + AFTER, &cell);
+                    assert_each_occurrence_once(&found, LEADER_LOST_AT_MS + outage + TIME_AFTER_OUTAGE_MS, &cell);
                 }
             }
         }
@@ -99,7 +99,7 @@ fn every_combination_is_as_the_model_says() {
     assert_eq!(cells, 480);
 }
 
-fn each_occurrence_once(outcome: &Outcome, end: i64, cell: &str) {
+fn assert_each_occurrence_once(outcome: &Outcome, end: i64, cell: &str) {
     let mut seen: BTreeMap<i64, u32> = BTreeMap::new();
     let ranges = outcome.missed.iter().flat_map(|(first, last, count)| {
         let all: Vec<i64> = (*first..=*last).step_by(INTERVAL as usize).collect();

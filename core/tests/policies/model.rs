@@ -5,7 +5,7 @@ use sched_core::task::{MissedRunPolicy, Overlap};
 use std::collections::VecDeque;
 
 /// Below this age, an occurrence is late, not missed.
-const LATE: i64 = 15_000;
+const MISSED_THRESHOLD_MS: i64 = 15_000;
 
 pub(crate) struct Model {
     missed: MissedRunPolicy,
@@ -45,7 +45,7 @@ impl Model {
     }
 
     /// Returns the missed occurrences that run anyway.
-    fn caught_up(&self, old: &[i64], none_is_fresh: bool, now: i64) -> Vec<i64> {
+    fn catch_up_occurrences(&self, old: &[i64], none_is_fresh: bool, now: i64) -> Vec<i64> {
         let in_grace: Vec<i64> = old.iter().copied().filter(|at| now - at <= GRACE).collect();
         let want = match self.missed {
             MissedRunPolicy::Skip => 0,
@@ -55,8 +55,8 @@ impl Model {
         in_grace[in_grace.len().saturating_sub(want)..].to_vec()
     }
 
-    fn place(&mut self, at: i64, now: i64, may_drop: bool) {
-        let old = now - at >= LATE;
+    fn apply_overlap_policy(&mut self, at: i64, now: i64, may_drop: bool) {
+        let old = now - at >= MISSED_THRESHOLD_MS;
         if self.overlap == Overlap::Allow && old {
             // Catch-up runs follow each other, regardless of other runs.
             if self.catching_up.is_some() {
@@ -110,8 +110,8 @@ impl World for Model {
             due.push(self.next);
             self.next += INTERVAL;
         }
-        let (old, fresh): (Vec<i64>, Vec<i64>) = due.into_iter().partition(|at| now - at >= LATE);
-        let caught_up = self.caught_up(&old, fresh.is_empty(), now);
+        let (old, fresh): (Vec<i64>, Vec<i64>) = due.into_iter().partition(|at| now - at >= MISSED_THRESHOLD_MS);
+        let caught_up = self.catch_up_occurrences(&old, fresh.is_empty(), now);
         let gone = &old[..old.len() - caught_up.len()];
         if let (Some(first), Some(last)) = (gone.first(), gone.last()) {
             self.outcome.missed.push((*first, *last, gone.len() as u64));
@@ -119,8 +119,8 @@ impl World for Model {
         let busy = !self.alive.is_empty();
         for at in caught_up.into_iter().chain(fresh) {
             // Occurrences during the time without a leader are not skipped because of a run that was live then.
-            let spared = at < leader_since && now - at < LATE;
-            self.place(at, now, busy && !spared);
+            let spared = at < leader_since && now - at < MISSED_THRESHOLD_MS;
+            self.apply_overlap_policy(at, now, busy && !spared);
         }
     }
 

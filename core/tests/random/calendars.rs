@@ -46,7 +46,7 @@ impl World {
         }
     }
 
-    pub(super) fn searched_again(&mut self) -> Command {
+    pub(super) fn search_result_command(&mut self) -> Command {
         let tasks = self.tasks();
         let (task, generation) = self
             .rng

@@ -40,15 +40,15 @@ struct World {
     revoked: BTreeSet<u64>,
 }
 
-const END: [u8; 64] = [0xff; 64];
+const END_KEY: [u8; 64] = [0xff; 64];
 
-fn settled(spec: &TaskSpec) -> Box<Policy> {
+fn default_resolved_policy(spec: &TaskSpec) -> Box<Policy> {
     Box::new(spec.resolve_policy(&Policy::default()).expect("acceptable"))
 }
 
 impl World {
     fn tasks(&self) -> Vec<(TaskId, TaskStatus)> {
-        let rows = self.tables.scan(Table::Status, &[], &END, 1000).expect("readable");
+        let rows = self.tables.scan(Table::Status, &[], &END_KEY, 1000).expect("readable");
         rows.iter()
             .map(|(k, v)| {
                 (
@@ -60,7 +60,7 @@ impl World {
     }
 
     fn runs(&self) -> Vec<Run> {
-        let rows = self.tables.scan(Table::Runs, &[], &END, 10_000).expect("readable");
+        let rows = self.tables.scan(Table::Runs, &[], &END_KEY, 10_000).expect("readable");
         rows.iter().map(|(_, v)| decode(Kind::Run, v).expect("run")).collect()
     }
 
@@ -89,12 +89,12 @@ impl World {
         }
     }
 
-    fn time_ahead(&mut self) -> Timestamp {
+    fn future_time(&mut self) -> Timestamp {
         Timestamp::from_millis(self.now + self.rng.below(5000) as i64)
     }
 
     fn spec(&mut self) -> TaskSpec {
-        let at = self.time_ahead();
+        let at = self.future_time();
         let parents = self.rng.below(3);
         let schedule = match self.rng.below(6) {
             5 => Schedule::After {
@@ -141,7 +141,7 @@ impl World {
         }
         let bounds = Bounds {
             count: self.rng.one_in(3).then(|| 1 + self.rng.below(6)),
-            expires: self.rng.one_in(3).then(|| self.time_ahead()),
+            expires: self.rng.one_in(3).then(|| self.future_time()),
             calendars: (0..3).filter(|_| self.rng.one_in(4)).map(|n| format!("c{n}")).collect(),
             ..Bounds::default()
         };
@@ -164,13 +164,13 @@ impl World {
         match self.rng.below(6) {
             0 => NextRun::Never,
             1 => {
-                let at = self.time_ahead();
+                let at = self.future_time();
                 NextRun::GaveUp {
                     retry_at: at,
                     searched_until: at,
                 }
             }
-            _ => NextRun::At(self.time_ahead()),
+            _ => NextRun::At(self.future_time()),
         }
     }
 
@@ -257,7 +257,7 @@ impl World {
     }
 
     fn drain(&mut self) -> Command {
-        let rows = self.tables.scan(Table::Spool, &[], &END, 5).expect("readable");
+        let rows = self.tables.scan(Table::Spool, &[], &END_KEY, 5).expect("readable");
         let mut items: Vec<DrainItem> = Vec::new();
         for (key, value) in rows {
             let next = self.next_time();
@@ -278,7 +278,7 @@ impl World {
         Command::Update {
             task: self.task_ref(),
             generation: 1 + self.rng.below(4),
-            policy: settled(&spec),
+            policy: default_resolved_policy(&spec),
             spec: Box::new(spec),
             next: self.rng.one_in(2).then(|| self.next_time()),
         }
@@ -296,7 +296,7 @@ impl World {
     fn command(&mut self) -> Command {
         match self.rng.below(47) {
             40..=42 => self.calendar(),
-            43 => self.searched_again(),
+            43 => self.search_result_command(),
             46 if self.rng.below(2) == 0 => Command::Beat,
             46 => Command::Burst {
                 has_more: self.rng.below(4) > 0,
@@ -304,7 +304,7 @@ impl World {
             0..=5 => {
                 let spec = self.spec();
                 Command::Submit {
-                    policy: settled(&spec),
+                    policy: default_resolved_policy(&spec),
                     spec: Box::new(spec),
                     first: self.next_time(),
                 }
@@ -345,7 +345,7 @@ impl World {
                 run => Command::Cancel { run },
             },
             13 => {
-                let until = self.rng.one_in(2).then(|| self.time_ahead());
+                let until = self.rng.one_in(2).then(|| self.future_time());
                 Command::Pause {
                     task: self.task_ref(),
                     until,
@@ -391,14 +391,14 @@ impl World {
                 Command::Complete {
                     run,
                     token,
-                    session: self.reporter(holder),
+                    session: self.reporting_session(holder),
                     position: self.position(),
                     result: Box::new(self.result()),
                 }
             }
             29 => {
                 let (run, token, holder) = self.attempt();
-                let (session, position, reason) = (self.reporter(holder), self.position(), "no".into());
+                let (session, position, reason) = (self.reporting_session(holder), self.position(), "no".into());
                 if self.rng.one_in(2) {
                     Command::Nack {
                         run,
@@ -418,7 +418,7 @@ impl World {
             }
             30 => self.open(),
             31 => {
-                let (session, bound) = self.opening();
+                let (session, bound) = self.session_and_open_token();
                 let silent_ms = [11_000, 31_000, 400_000][self.rng.below(3) as usize];
                 Command::SessionExpire {
                     session,
@@ -427,11 +427,11 @@ impl World {
                 }
             }
             32 => {
-                let (session, bound) = self.opening();
+                let (session, bound) = self.session_and_open_token();
                 let kept = (0..self.rng.below(4)).map(|_| self.run_id()).collect();
                 Command::SessionClose { session, bound, kept }
             }
-            44 | 45 => workers::drained(&mut self.rng),
+            44 | 45 => workers::drain_or_undrain_command(&mut self.rng),
             33 => Command::Backfill {
                 task: self.task_ref(),
                 generation: 1 + self.rng.below(3),
@@ -445,14 +445,14 @@ impl World {
             37 => Command::DeleteHistory {
                 task: self.task_ref(),
                 runs: (0..self.rng.below(6)).collect(),
-                lines_before: self.rng.one_in(2).then(|| self.time_ahead()),
+                lines_before: self.rng.one_in(2).then(|| self.future_time()),
             },
             _ => {
                 let (expired, oldest) = self.tasks().iter().map(|(id, _)| *id).partition(|id| id.0 % 2 == 0);
                 Command::Retain {
                     expired,
                     oldest,
-                    requests_until: self.time_ahead(),
+                    requests_until: self.future_time(),
                 }
             }
         }
@@ -466,7 +466,7 @@ impl World {
         }
         let request = match self.rng.below(4) {
             0 => Some(RequestKey::Client {
-                expires_at: self.time_ahead(),
+                expires_at: self.future_time(),
                 nonce: self.rng.next().into(),
             }),
             1 => Some(RequestKey::Caller {
@@ -544,8 +544,8 @@ fn run_seed(seed: u64, steps: u64) -> usize {
         let outcomes = step(&mut world.tables, &mut checker, &[(position, entry.clone())]);
         if outcomes.iter().all(|outcome| outcome.reply.is_err()) {
             assert_eq!(
-                without_time(&before),
-                without_time(&world.tables),
+                dump_tables_except_meta(&before),
+                dump_tables_except_meta(&world.tables),
                 "seed {seed}: a rejected entry changed the tables: {entry:?}"
             );
         }
@@ -594,7 +594,7 @@ fn run_seed(seed: u64, steps: u64) -> usize {
 }
 
 /// All tables except `Meta`, whose time changes with every entry.
-fn without_time(tables: &MemTables) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
+fn dump_tables_except_meta(tables: &MemTables) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
     Table::ALL
         .iter()
         .filter(|table| **table != Table::Meta)

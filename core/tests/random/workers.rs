@@ -65,7 +65,7 @@ impl World {
     }
 
     /// Returns a session and its newest opening.
-    pub(super) fn opening(&mut self) -> (SessionId, AttemptToken) {
+    pub(super) fn session_and_open_token(&mut self) -> (SessionId, AttemptToken) {
         let session = self.session();
         let record: Option<Session> =
             read_record(&self.tables, &Key::Session(session), Kind::Session).expect("readable");
@@ -80,7 +80,7 @@ impl World {
     }
 
     /// Returns the attempt's holder most of the time, sometimes another session.
-    pub(super) fn reporter(&mut self, holder: SessionId) -> SessionId {
+    pub(super) fn reporting_session(&mut self, holder: SessionId) -> SessionId {
         if holder == SessionId::default() || self.rng.one_in(4) {
             self.session()
         } else {
@@ -109,7 +109,7 @@ impl World {
 }
 
 /// Drains or undrains a worker, which may not exist.
-pub(crate) fn drained(rng: &mut Rng) -> Command {
+pub(crate) fn drain_or_undrain_command(rng: &mut Rng) -> Command {
     let (worker, note) = (format!("w{}", rng.below(4)), String::new());
     if rng.one_in(2) {
         Command::DrainWorker { worker, note }

@@ -1,12 +1,14 @@
 //! Cron expressions: tables, and a comparison with the croner crate.
 
-use crate::support::{after, at_second, compile, compiled, cron, cron_in, second, shown, t};
+use crate::support::{
+    compile, compile_valid, cron, cron_in, format_instants, from_unix_second, occurrences_after, t, to_unix_second,
+};
 use chrono::DateTime;
 use sched_core::schedule::{DstPolicy, NextOccurrence};
 use std::str::FromStr as _;
 
 #[test]
-fn occurs_when_expected() {
+fn cron_expressions_yield_expected_occurrences() {
     let table: [(&str, &str, &[&str]); 33] = [
         (
             "*/15 * * * *",
@@ -175,15 +177,19 @@ fn occurs_when_expected() {
         ),
     ];
     for (expr, from, expected) in table {
-        assert_eq!(shown(&after(&compiled(&cron(expr)), t(from), 2)), expected, "{expr}");
+        assert_eq!(
+            format_instants(&occurrences_after(&compile_valid(&cron(expr)), t(from), 2)),
+            expected,
+            "{expr}"
+        );
     }
 }
 
 /// After the last year there is nothing, and a search says so at once, also where the clock changes.
 #[test]
-fn years_end() {
+fn cron_with_year_field_is_exhausted_after_last_year() {
     for dst in DstPolicy::ALL.map(|(dst, _)| dst) {
-        let recurrence = compiled(&cron_in("0 */30 * * * ? 2026", "Europe/Zurich", dst));
+        let recurrence = compile_valid(&cron_in("0 */30 * * * ? 2026", "Europe/Zurich", dst));
         let last = t("2026-12-31T22:30:00Z");
         assert_eq!(
             recurrence.next_after(last.plus_millis(-1)),
@@ -253,49 +259,53 @@ fn errors_name_the_field_the_value_and_an_example() {
 }
 
 #[test]
-fn h_is_stable_and_spread() {
+fn hash_field_is_stable_and_spread_across_task_names() {
     use sched_core::schedule::Recurrence;
-    let zones = crate::support::Bundled::new();
+    let zones = crate::support::BundledZones::new();
     let first = |expr: &str, key: &str| {
         let recurrence = Recurrence::compile(&cron(expr), key, &zones).expect("compiles");
-        after(&recurrence, t("2026-01-01T00:00:00Z").plus_millis(-1), 1)[0]
+        occurrences_after(&recurrence, t("2026-01-01T00:00:00Z").plus_millis(-1), 1)[0]
     };
     // Fixed values: another hash would move every task with an `H`.
     assert_eq!(
-        shown(&[first("H H * * *", "backup"), first("H H * * *", "report")]),
-        PINNED
+        format_instants(&[first("H H * * *", "backup"), first("H H * * *", "report")]),
+        EXPECTED_HASHED_TIMES
     );
     let mut minutes = std::collections::BTreeSet::new();
     for task in 0..600 {
         let key = format!("task-{task}");
         let at = first("H(10-19) 3 * * *", &key);
-        let minute = second(at) / 60 % 60;
+        let minute = to_unix_second(at) / 60 % 60;
         assert!((10..=19).contains(&minute), "{key}: {at}");
         minutes.insert(minute);
-        let stepped = after(&compiled_for("H/15 * * * *", &key), t("2026-01-01T00:00:00Z"), 5);
+        let stepped = occurrences_after(
+            &compile_with_hash_key("H/15 * * * *", &key),
+            t("2026-01-01T00:00:00Z"),
+            5,
+        );
         assert!(
             stepped.windows(2).all(|pair| pair[1].millis_since(pair[0]) == 900_000),
             "{stepped:?}"
         );
         let day = first("0 0 H 2 *", &key);
         assert!(
-            (1..=28).contains(&(second(day) / 86_400 - second(t("2026-01-31T00:00:00Z")) / 86_400)),
+            (1..=28).contains(&(to_unix_second(day) / 86_400 - to_unix_second(t("2026-01-31T00:00:00Z")) / 86_400)),
             "{day}"
         );
     }
     assert_eq!(minutes.len(), 10, "600 names reach every minute");
 }
 
-const PINNED: [&str; 2] = ["2026-01-01T15:13:00Z", "2026-01-01T00:11:00Z"];
+const EXPECTED_HASHED_TIMES: [&str; 2] = ["2026-01-01T15:13:00Z", "2026-01-01T00:11:00Z"];
 
-fn compiled_for(expr: &str, key: &str) -> sched_core::schedule::Recurrence {
-    let zones = crate::support::Bundled::new();
+fn compile_with_hash_key(expr: &str, key: &str) -> sched_core::schedule::Recurrence {
+    let zones = crate::support::BundledZones::new();
     sched_core::schedule::Recurrence::compile(&cron(expr), key, &zones).expect("compiles")
 }
 
 /// croner evaluates the special day forms with independent code.
 #[test]
-fn equals_croner_on_the_special_days() {
+fn special_day_fields_match_the_croner_crate() {
     let days = [
         "*", "L", "15W", "1W", "31W", "LW", "5", "1,15", "*/3", "13", "30W", "28-31",
     ];
@@ -320,9 +330,9 @@ fn equals_croner_on_the_special_days() {
                     .take(60)
                     .map(|at: DateTime<chrono::Utc>| at.timestamp())
                     .collect();
-                let found: Vec<i64> = after(&ours, at_second(start.timestamp()), 60)
+                let found: Vec<i64> = occurrences_after(&ours, from_unix_second(start.timestamp()), 60)
                     .into_iter()
-                    .map(second)
+                    .map(to_unix_second)
                     .collect();
                 assert_eq!(found, expected, "{expr}");
             }

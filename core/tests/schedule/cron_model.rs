@@ -1,11 +1,13 @@
 //! A slow model of cron: it examines each second or minute, and checks every item of every field against the local time.
 
-use crate::support::{Rng, after, at_second, compile, compiled, cron, second, seeds, stride};
+use crate::support::{
+    Rng, compile, compile_valid, cron, from_unix_second, occurrences_after, seeds, stride, to_unix_second,
+};
 use chrono::{DateTime, Datelike, Days, Months, NaiveDate};
 use sched_core::schedule::{DstPolicy, Recurrence};
 
 /// A field's name and range.
-struct Kind {
+struct FieldKind {
     least: i64,
     most: i64,
     /// Chance of a wildcard, in percent.
@@ -13,25 +15,25 @@ struct Kind {
     names: &'static [&'static str],
 }
 
-const SECOND: Kind = Kind {
+const SECOND: FieldKind = FieldKind {
     least: 0,
     most: 59,
     open: 10,
     names: &[],
 };
-const MINUTE: Kind = Kind { open: 30, ..SECOND };
-const HOUR: Kind = Kind {
+const MINUTE: FieldKind = FieldKind { open: 30, ..SECOND };
+const HOUR: FieldKind = FieldKind {
     most: 23,
     open: 40,
     ..SECOND
 };
-const DAY: Kind = Kind {
+const DAY: FieldKind = FieldKind {
     least: 1,
     most: 31,
     open: 40,
     names: &[],
 };
-const MONTH: Kind = Kind {
+const MONTH: FieldKind = FieldKind {
     least: 1,
     most: 12,
     open: 70,
@@ -39,7 +41,7 @@ const MONTH: Kind = Kind {
         "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
     ],
 };
-const WEEKDAY: Kind = Kind {
+const WEEKDAY: FieldKind = FieldKind {
     least: 0,
     most: 7,
     open: 45,
@@ -69,13 +71,13 @@ struct Field {
 }
 
 /// Formats a number, sometimes as a name in random case.
-fn written(rng: &mut Rng, kind: &Kind, number: i64) -> String {
+fn format_number_or_name(rng: &mut Rng, kind: &FieldKind, number: i64) -> String {
     // The name of Sunday means 0, not 7.
     let name = match kind.names.get((number - kind.least) as usize) {
         Some(name) if rng.percent(50) => *name,
         _ => return number.to_string(),
     };
-    match rng.within(0, 2) {
+    match rng.in_range(0, 2) {
         0 => name.to_owned(),
         1 => name.to_uppercase(),
         _ => name.to_lowercase(),
@@ -83,14 +85,17 @@ fn written(rng: &mut Rng, kind: &Kind, number: i64) -> String {
 }
 
 /// Returns a wildcard, a number or a range, each with or without a step.
-fn plain(rng: &mut Rng, kind: &Kind) -> (Item, String) {
+fn random_plain_item(rng: &mut Rng, kind: &FieldKind) -> (Item, String) {
     // A step that starts at 7 (Sunday) ends there. A wildcard includes Sunday only once, as 0.
     let last = if kind.most == 7 { 6 } else { kind.most };
     let stepped = |from: i64, to: i64, step: i64| Item::Numbers((from..=to).step_by(step as usize).collect());
-    let (from, step) = (rng.within(kind.least, kind.most), rng.within(1, kind.most));
-    let to = rng.within(from, kind.most);
-    let (first, second) = (written(rng, kind, from), written(rng, kind, to));
-    match rng.within(0, 7) {
+    let (from, step) = (rng.in_range(kind.least, kind.most), rng.in_range(1, kind.most));
+    let to = rng.in_range(from, kind.most);
+    let (first, second) = (
+        format_number_or_name(rng, kind, from),
+        format_number_or_name(rng, kind, to),
+    );
+    match rng.in_range(0, 7) {
         0 => (stepped(kind.least, last, step), format!("*/{step}")),
         1 => (stepped(from, from.max(last), step), format!("{first}/{step}")),
         2 => (stepped(from, to, step), format!("{first}-{second}/{step}")),
@@ -105,18 +110,18 @@ fn plain(rng: &mut Rng, kind: &Kind) -> (Item, String) {
 }
 
 /// Returns an item that only the day fields support.
-fn special(rng: &mut Rng, kind: &Kind) -> (Item, String) {
-    let number = rng.within(kind.least, kind.most);
+fn random_special_item(rng: &mut Rng, kind: &FieldKind) -> (Item, String) {
+    let number = rng.in_range(kind.least, kind.most);
     if kind.most == 7 {
-        let name = written(rng, kind, number);
-        let nth = rng.within(1, 5);
-        return match rng.within(0, 1) {
+        let name = format_number_or_name(rng, kind, number);
+        let nth = rng.in_range(1, 5);
+        return match rng.in_range(0, 1) {
             0 => (Item::LastWeekday(number), format!("{name}L")),
             _ => (Item::Nth(number, nth), format!("{name}#{nth}")),
         };
     }
-    let back = rng.within(1, 30);
-    match rng.within(0, 4) {
+    let back = rng.in_range(1, 30);
+    match rng.in_range(0, 4) {
         0 => (Item::BeforeLast(0), "L".to_owned()),
         1 => (Item::BeforeLast(back), format!("L-{back}")),
         2 => (Item::NearestBeforeLast(0), "LW".to_owned()),
@@ -125,19 +130,19 @@ fn special(rng: &mut Rng, kind: &Kind) -> (Item, String) {
     }
 }
 
-fn field(rng: &mut Rng, kind: &Kind, specials: u64) -> Field {
+fn random_field(rng: &mut Rng, kind: &FieldKind, specials: u64) -> Field {
     if rng.percent(kind.open) {
         return Field {
             items: vec![Item::Numbers((kind.least..=kind.most).collect())],
             text: (*rng.pick(&["*", "*", "?"])).to_owned(),
         };
     }
-    let (items, texts): (Vec<Item>, Vec<String>) = (0..rng.within(1, 3))
+    let (items, texts): (Vec<Item>, Vec<String>) = (0..rng.in_range(1, 3))
         .map(|_| {
             if rng.percent(specials) {
-                special(rng, kind)
+                random_special_item(rng, kind)
             } else {
-                plain(rng, kind)
+                random_plain_item(rng, kind)
             }
         })
         .unzip();
@@ -163,7 +168,7 @@ impl Field {
             .any(|item| matches!(item, Item::Numbers(numbers) if numbers.contains(&i64::from(number))))
     }
 
-    fn is_open(&self) -> bool {
+    fn is_wildcard(&self) -> bool {
         matches!(self.text.as_str(), "*" | "?" | "*/1")
     }
 
@@ -215,7 +220,7 @@ impl Model {
             (MONTH, 0),
             (WEEKDAY, 35),
         ]
-        .map(|(kind, specials)| field(rng, &kind, specials));
+        .map(|(kind, specials)| random_field(rng, &kind, specials));
         if !seconds {
             fields[0] = Field {
                 items: vec![Item::Numbers(vec![0])],
@@ -239,7 +244,7 @@ impl Model {
         let [_, _, _, days, months, weekdays] = &self.0;
         let (day, weekday) = (days.has_day(date), weekdays.has_weekday(date));
         months.has(date.month())
-            && if self.1 || days.is_open() || weekdays.is_open() {
+            && if self.1 || days.is_wildcard() || weekdays.is_wildcard() {
                 day && weekday
             } else {
                 day || weekday
@@ -247,7 +252,7 @@ impl Model {
     }
 
     /// Returns the first instants in `start + 1..=end`, checking every second, or every minute if the seconds are 0.
-    fn first(&self, start: i64, end: i64, most: usize) -> Vec<i64> {
+    fn first_occurrences(&self, start: i64, end: i64, most: usize) -> Vec<i64> {
         let [seconds, minutes, hours, ..] = &self.0;
         let step = if seconds.text.is_empty() { 60 } else { 1 };
         let mut found = Vec::new();
@@ -269,10 +274,10 @@ impl Model {
 }
 
 /// Returns at most `most` occurrences in `start + 1..=end`.
-fn found(recurrence: &Recurrence, start: i64, end: i64, most: usize) -> Vec<i64> {
-    let mut all: Vec<i64> = after(recurrence, at_second(start), most)
+fn occurrences_in_range(recurrence: &Recurrence, start: i64, end: i64, most: usize) -> Vec<i64> {
+    let mut all: Vec<i64> = occurrences_after(recurrence, from_unix_second(start), most)
         .into_iter()
-        .map(second)
+        .map(to_unix_second)
         .collect();
     all.retain(|at| *at <= end);
     all
@@ -281,14 +286,14 @@ fn found(recurrence: &Recurrence, start: i64, end: i64, most: usize) -> Vec<i64>
 fn check(rng: &mut Rng, seconds: bool) {
     let model = Model::random(rng, seconds);
     let expr = model.text();
-    let start = rng.within(0, 2_000_000_000);
+    let start = rng.in_range(0, 2_000_000_000);
     // A few days of seconds, or half a year of minutes.
     let end = start + if seconds { 4 * 86_400 } else { 180 * 86_400 };
-    let expected = model.first(start, end, 200);
+    let expected = model.first_occurrences(start, end, 200);
     match compile(&cron(&expr)) {
         Ok(recurrence) => {
-            let found = found(&recurrence, start, end, 200);
-            assert_eq!(found, expected, "{expr} after {}", at_second(start));
+            let found = occurrences_in_range(&recurrence, start, end, 200);
+            assert_eq!(found, expected, "{expr} after {}", from_unix_second(start));
         }
         Err(error) => assert!(expected.is_empty(), "{expr}: {error}"),
     }
@@ -311,15 +316,15 @@ fn matches_the_second_by_second_model() {
 }
 
 /// Returns the first occurrences in 2026 for a task with this name.
-fn of_2026(expr: &str, key: &str) -> Vec<i64> {
-    let zones = crate::support::Bundled::new();
+fn occurrences_in_2026(expr: &str, key: &str) -> Vec<i64> {
+    let zones = crate::support::BundledZones::new();
     let recurrence = Recurrence::compile(&cron(expr), key, &zones).unwrap_or_else(|error| panic!("{expr}: {error}"));
-    found(&recurrence, 1_767_225_599, 1_798_761_600, 40)
+    occurrences_in_range(&recurrence, 1_767_225_599, 1_798_761_600, 40)
 }
 
 /// `H` stands for one number in its range: the expression behaves as if it contained that number.
 #[test]
-fn h_stands_for_one_number() {
+fn hash_field_equals_one_fixed_number_in_its_range() {
     // The expression around the field, and the range of `H`.
     let fields = [
         ("@ 0 12 1 * *", 0..=59),
@@ -329,15 +334,15 @@ fn h_stands_for_one_number() {
         ("7 5 1 @ *", 1..=12),
         ("7 5 * * @", 0..=6),
     ];
-    for seed in seeds("h_stands_for_one_number") {
+    for seed in seeds("hash_field_equals_one_fixed_number_in_its_range") {
         let mut rng = Rng(seed);
         for (around, numbers) in &fields {
             for _ in 0..10 {
                 let key = format!("task {}", rng.next());
                 let (least, most) = (*numbers.start(), *numbers.end());
-                let from = rng.within(least, most);
-                let to = rng.within(from, most);
-                let step = rng.within(1, most - least);
+                let from = rng.in_range(least, most);
+                let to = rng.in_range(from, most);
+                let step = rng.in_range(1, most - least);
                 let stepped = |first: i64, last: i64| format!("{first}-{last}/{step}");
                 let one = |first: i64, _: i64| first.to_string();
                 type Form<'a> = (String, i64, i64, i64, &'a dyn Fn(i64, i64) -> String);
@@ -355,9 +360,10 @@ fn h_stands_for_one_number() {
                 ];
                 for (form, first, last, end, write) in forms {
                     let expr = around.replace('@', &form);
-                    let ours = of_2026(&expr, &key);
-                    assert_eq!(ours, of_2026(&expr, &key), "{expr} is stable");
-                    let same = (first..=last).filter(|n| of_2026(&around.replace('@', &write(*n, end)), "") == ours);
+                    let ours = occurrences_in_2026(&expr, &key);
+                    assert_eq!(ours, occurrences_in_2026(&expr, &key), "{expr} is stable");
+                    let same = (first..=last)
+                        .filter(|n| occurrences_in_2026(&around.replace('@', &write(*n, end)), "") == ours);
                     assert!(same.count() >= 1, "{expr} for {key:?} is none of {first} to {last}");
                 }
             }
@@ -366,7 +372,7 @@ fn h_stands_for_one_number() {
 }
 
 #[test]
-fn at_words_equal_their_fields() {
+fn cron_aliases_equal_their_expanded_fields() {
     for (word, fields) in [
         ("@yearly", "0 0 1 JAN *"),
         ("@annually", "0 0 0 1 1 ?"),
@@ -378,8 +384,8 @@ fn at_words_equal_their_fields() {
     ] {
         for zone in ["UTC", "America/Havana"] {
             let both = [word, fields].map(|expr| {
-                let compiled = compiled(&crate::support::cron_in(expr, zone, DstPolicy::Shift));
-                found(&compiled, 1_700_000_000, i64::MAX, 300)
+                let compiled = compile_valid(&crate::support::cron_in(expr, zone, DstPolicy::Shift));
+                occurrences_in_range(&compiled, 1_700_000_000, i64::MAX, 300)
             });
             assert_eq!(both[0], both[1], "{word} {zone}");
         }
@@ -388,19 +394,23 @@ fn at_words_equal_their_fields() {
 
 /// `@every` counts absolute time from the epoch, in every zone.
 #[test]
-fn every_is_a_multiple_of_its_duration() {
-    for seed in seeds("every_is_a_multiple_of_its_duration") {
+fn every_alias_occurs_at_multiples_of_its_duration() {
+    for seed in seeds("every_alias_occurs_at_multiples_of_its_duration") {
         let mut rng = Rng(seed);
         for _ in 0..2000 {
-            let (hours, minutes, seconds) = (rng.within(0, 99), rng.within(0, 59), rng.within(1, 59));
+            let (hours, minutes, seconds) = (rng.in_range(0, 99), rng.in_range(0, 59), rng.in_range(1, 59));
             let length = hours * 3600 + minutes * 60 + seconds;
             let zone = *rng.pick(&["UTC", "Europe/Zurich", "Australia/Lord_Howe"]);
             let expr = format!("@every {hours}h{minutes}m{seconds}s");
-            let recurrence = compiled(&crate::support::cron_in(&expr, zone, DstPolicy::Skip));
-            let start = rng.within(0, 4_000_000_000);
+            let recurrence = compile_valid(&crate::support::cron_in(&expr, zone, DstPolicy::Skip));
+            let start = rng.in_range(0, 4_000_000_000);
             let first = (start / length + 1) * length;
             let expected: Vec<i64> = (0..5).map(|n| first + n * length).collect();
-            assert_eq!(found(&recurrence, start, i64::MAX, 5), expected, "{expr} after {start}");
+            assert_eq!(
+                occurrences_in_range(&recurrence, start, i64::MAX, 5),
+                expected,
+                "{expr} after {start}"
+            );
         }
     }
 }

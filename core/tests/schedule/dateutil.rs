@@ -2,23 +2,23 @@
 //!
 //! `SEED=n cargo test -p sched-core --test schedule fresh_rules` replays a seed.
 
-use crate::oracle::{assert_none, compare};
-use crate::support::{Bundled, fresh_seed, stride};
+use crate::oracle::{assert_no_differences, compare};
+use crate::support::{BundledZones, fresh_seed, stride};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Number of rules in a long test, over all processes.
-const RULES: usize = 1_000;
+const RULE_COUNT: usize = 1_000;
 /// dateutil is slow and uses one processor, so two processes take half the time.
 const PROCESSES: usize = 2;
 /// Seconds after which a rule is replaced by another one: nine in ten rules take less.
-const LIMIT_S: &str = "0.25";
+const RULE_TIME_LIMIT_S: &str = "0.25";
 
-const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const REPOSITORY_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Returns a Python with dateutil: from `scripts/setup.sh test`, or from the system.
 fn python() -> Option<PathBuf> {
-    let own = Path::new(TOP).join(".tools/dateutil/bin/python");
+    let own = Path::new(REPOSITORY_ROOT).join(".tools/dateutil/bin/python");
     [own, "python3".into(), "/usr/bin/python3".into()]
         .into_iter()
         .find(|python| {
@@ -28,7 +28,7 @@ fn python() -> Option<PathBuf> {
 }
 
 /// Prints why the test is skipped; fails instead if `CI` is set.
-fn cannot_run(reason: &str) {
+fn skip_or_fail_in_ci(reason: &str) {
     assert!(
         !std::env::var("CI").is_ok_and(|value| value == "true" || value == "1"),
         "cannot run here, and CI is set: {reason}"
@@ -40,9 +40,9 @@ fn cannot_run(reason: &str) {
 fn cases(python: &Path, seed: u64) -> String {
     let output = Command::new(python)
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/rrule_oracle.py"))
-        .args(["--answered", "--limit-s", LIMIT_S])
+        .args(["--answered", "--limit-s", RULE_TIME_LIMIT_S])
         .args(["--seed", &seed.to_string()])
-        .args(["--count", &(RULES / stride()).div_ceil(PROCESSES).to_string()])
+        .args(["--count", &(RULE_COUNT / stride()).div_ceil(PROCESSES).to_string()])
         .output()
         .unwrap_or_else(|error| panic!("{}: {error}", python.display()));
     assert!(
@@ -58,7 +58,7 @@ fn cases(python: &Path, seed: u64) -> String {
 #[test]
 fn equals_python_dateutil_on_fresh_rules() {
     let Some(python) = python() else {
-        return cannot_run("no Python with dateutil (scripts/setup.sh test installs it into .tools/)");
+        return skip_or_fail_in_ci("no Python with dateutil (scripts/setup.sh test installs it into .tools/)");
     };
     let seed = fresh_seed("equals_python_dateutil_on_fresh_rules");
     let parts: Vec<String> = std::thread::scope(|scope| {
@@ -73,7 +73,7 @@ fn equals_python_dateutil_on_fresh_rules() {
             .map(|process| process.join().expect("the process succeeded"))
             .collect()
     });
-    let mut compared = compare(&parts.concat(), &Bundled::new());
+    let mut compared = compare(&parts.concat(), &BundledZones::new());
     // The engine rejects a COUNT that takes too long to evaluate, instead of blocking the leader. Such rules are rare.
     let before = compared.differences.len();
     compared
@@ -85,9 +85,9 @@ fn equals_python_dateutil_on_fresh_rules() {
         "{rejected} rules rejected as too costly"
     );
     assert!(
-        compared.answered >= RULES / stride(),
+        compared.answered >= RULE_COUNT / stride(),
         "only {} rules answered",
         compared.answered
     );
-    assert_none(&compared.differences, compared.answered, &format!("SEED={seed}"));
+    assert_no_differences(&compared.differences, compared.answered, &format!("SEED={seed}"));
 }

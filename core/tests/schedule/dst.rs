@@ -1,6 +1,9 @@
 //! Gaps and folds of the local clock (daylight saving time).
 
-use crate::support::{Bundled, Rng, after, at_second, compiled, cron_in, rrule_in, second, seeds, shown, stride, t};
+use crate::support::{
+    BundledZones, Rng, compile_valid, cron_in, format_instants, from_unix_second, occurrences_after, rrule_in, seeds,
+    stride, t, to_unix_second,
+};
 use jiff::tz::TimeZone;
 use sched_core::schedule::{DstPolicy, Fold, Gap, NextOccurrence, Recurrence, Zones as _};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +64,7 @@ type Row = (
     &'static [&'static str],
 );
 
-const CRON: [Row; 15] = [
+const CRON_CASES: [Row; 15] = [
     // In Zurich, both the gap and the fold are at 01:00Z.
     (
         "30 2 * * *",
@@ -189,16 +192,16 @@ const CRON: [Row; 15] = [
 ];
 
 #[test]
-fn cron_in_gaps_and_folds() {
-    for (expr, zone, from, shift, skip) in CRON {
+fn cron_follows_dst_policy_in_gaps_and_folds() {
+    for (expr, zone, from, shift, skip) in CRON_CASES {
         for (dst, expected) in [(DstPolicy::Shift, shift), (DstPolicy::Skip, skip)] {
-            let found = after(&compiled(&cron_in(expr, zone, dst)), t(from), expected.len());
-            assert_eq!(shown(&found), expected, "{expr} {zone} {dst:?}");
+            let found = occurrences_after(&compile_valid(&cron_in(expr, zone, dst)), t(from), expected.len());
+            assert_eq!(format_instants(&found), expected, "{expr} {zone} {dst:?}");
         }
     }
 }
 
-const RRULE: [Row; 8] = [
+const RRULE_CASES: [Row; 8] = [
     // The start is 02:30 local time.
     (
         "FREQ=DAILY",
@@ -264,12 +267,12 @@ const RRULE: [Row; 8] = [
 ];
 
 #[test]
-fn rules_in_gaps_and_folds() {
-    for (rule, zone, start, shift, skip) in RRULE {
+fn rrules_follow_dst_policy_in_gaps_and_folds() {
+    for (rule, zone, start, shift, skip) in RRULE_CASES {
         for (dst, expected) in [(DstPolicy::Shift, shift), (DstPolicy::Skip, skip)] {
-            let recurrence = compiled(&rrule_in(rule, start, zone, dst));
-            let found = after(&recurrence, t("1970-01-01T00:00:00Z"), expected.len());
-            assert_eq!(shown(&found), expected, "{rule} {zone} {dst:?}");
+            let recurrence = compile_valid(&rrule_in(rule, start, zone, dst));
+            let found = occurrences_after(&recurrence, t("1970-01-01T00:00:00Z"), expected.len());
+            assert_eq!(format_instants(&found), expected, "{rule} {zone} {dst:?}");
             if rule.contains("UNTIL") || rule.contains("COUNT") {
                 assert_eq!(
                     recurrence.next_after(found[found.len() - 1]),
@@ -298,7 +301,7 @@ impl Times {
 }
 
 /// Returns the minutes around a clock change as (instant, local time), in minutes.
-fn clock(zone: &TimeZone, change: i64) -> Option<Vec<(i64, i64)>> {
+fn minutes_around_change(zone: &TimeZone, change: i64) -> Option<Vec<(i64, i64)>> {
     let from = change / 60 - 2000;
     let read = |minute: i64| {
         let offset = zone
@@ -311,7 +314,7 @@ fn clock(zone: &TimeZone, change: i64) -> Option<Vec<(i64, i64)>> {
 }
 
 /// Returns the expected instants: those at which the clock shows one of the times, and those of skipped times.
-fn by_watch(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, times: Times, dst: DstPolicy) -> Vec<i64> {
+fn expected_instants(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, times: Times, dst: DstPolicy) -> Vec<i64> {
     let (gap, fold) = match dst {
         DstPolicy::Shift => (Gap::Shift, Fold::First),
         DstPolicy::Skip => (Gap::Skip, Fold::First),
@@ -356,22 +359,22 @@ fn changes(zone: &TimeZone) -> Vec<i64> {
 }
 
 /// Returns the occurrences after minute `from`, up to minute `to`.
-fn walk(recurrence: &Recurrence, from: i64, to: i64) -> Vec<i64> {
+fn occurrences_between(recurrence: &Recurrence, from: i64, to: i64) -> Vec<i64> {
     let mut found = Vec::new();
-    let mut at = at_second(from * 60);
+    let mut at = from_unix_second(from * 60);
     while let NextOccurrence::At(next) = recurrence.next_after(at) {
         assert!(next > at, "{next} is not after {at}");
-        if second(next) > to * 60 {
+        if to_unix_second(next) > to * 60 {
             break;
         }
-        found.push(second(next) / 60);
+        found.push(to_unix_second(next) / 60);
         at = next;
     }
     found
 }
 
-/// Cron expressions, and equivalent rules that start at [`WALL_START`].
-const WALL: [(&str, Times); 5] = [
+/// Cron expressions, and equivalent rules that start at [`WALL_CLOCK_RULE_START`].
+const WALL_CLOCK_CASES: [(&str, Times); 5] = [
     (
         "0 0 * * *",
         Times {
@@ -411,27 +414,27 @@ const WALL: [(&str, Times); 5] = [
 ];
 
 /// Earlier than every examined clock change.
-const WALL_START: &str = "1969-12-01T00:00:00Z";
+const WALL_CLOCK_RULE_START: &str = "1969-12-01T00:00:00Z";
 
-fn on_the_wall(rule: &str, zone: &str, dst: DstPolicy) -> Recurrence {
-    compiled(&match rule.starts_with("FREQ") {
-        true => rrule_in(rule, WALL_START, zone, dst),
+fn compile_wall_clock_rule(rule: &str, zone: &str, dst: DstPolicy) -> Recurrence {
+    compile_valid(&match rule.starts_with("FREQ") {
+        true => rrule_in(rule, WALL_CLOCK_RULE_START, zone, dst),
         false => cron_in(rule, zone, dst),
     })
 }
 
 #[test]
-fn around_every_change_of_many_zones() {
-    let zones = Bundled::new();
+fn occurrences_around_clock_changes_match_the_model() {
+    let zones = BundledZones::new();
     let (mut compared, mut number) = (0, 0);
     for name in ZONES {
         let zone = zones
             .zone(name)
             .unwrap_or_else(|| panic!("{name} is in the bundled data"));
         let mut wall = Vec::new();
-        for (rule, times) in WALL {
+        for (rule, times) in WALL_CLOCK_CASES {
             for (dst, _) in DstPolicy::ALL {
-                wall.push((on_the_wall(rule, name, dst), times, dst));
+                wall.push((compile_wall_clock_rule(rule, name, dst), times, dst));
             }
         }
         // Only an exact policy makes such an expression follow the wall clock.
@@ -440,18 +443,20 @@ fn around_every_change_of_many_zones() {
             minutes: &[0, 20, 40],
         };
         for (dst, _) in DstPolicy::ALL.into_iter().skip(2) {
-            wall.push((on_the_wall("*/20 * * * *", name, dst), hourly, dst));
+            wall.push((compile_wall_clock_rule("*/20 * * * *", name, dst), hourly, dst));
         }
-        let stepped = compiled(&cron_in("*/20 * * * *", name, DstPolicy::Shift));
+        let stepped = compile_valid(&cron_in("*/20 * * * *", name, DstPolicy::Shift));
         let rule = rrule_in(
             "FREQ=MINUTELY;INTERVAL=20;BYHOUR=1,2",
             "1970-01-01T00:00:00Z",
             name,
             DstPolicy::Shift,
         );
-        let filtered = compiled(&rule);
+        let filtered = compile_valid(&rule);
         for change in changes(&zone).into_iter().step_by(stride()) {
-            let Some(clock) = clock(&zone, change) else { continue };
+            let Some(clock) = minutes_around_change(&zone, change) else {
+                continue;
+            };
             let (from, to) = (clock[0].0, clock[clock.len() - 1].0);
             // The instants at which the clock shows each time.
             let mut shown: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
@@ -463,12 +468,12 @@ fn around_every_change_of_many_zones() {
             let others = DstPolicy::ALL[2 + number % 9].0;
             let tested = [DstPolicy::Shift, DstPolicy::Skip, others];
             for (recurrence, times, dst) in wall.iter().filter(|(.., dst)| tested.contains(dst)) {
-                let expected = by_watch(&clock, &shown, *times, *dst);
+                let expected = expected_instants(&clock, &shown, *times, *dst);
                 assert_eq!(
-                    walk(recurrence, from, to),
+                    occurrences_between(recurrence, from, to),
                     expected,
                     "{name} at {} {dst:?} {times:?}",
-                    at_second(change)
+                    from_unix_second(change)
                 );
                 compared += 1;
             }
@@ -480,32 +485,42 @@ fn around_every_change_of_many_zones() {
                     .collect()
             };
             let expected = when(&|_, local| local % 20 == 0);
-            assert_eq!(walk(&stepped, from, to), expected, "{name} at {}", at_second(change));
+            assert_eq!(
+                occurrences_between(&stepped, from, to),
+                expected,
+                "{name} at {}",
+                from_unix_second(change)
+            );
             let expected = when(&|at, local| at % 20 == 0 && (1..=2).contains(&local.div_euclid(60).rem_euclid(24)));
-            assert_eq!(walk(&filtered, from, to), expected, "{name} at {}", at_second(change));
+            assert_eq!(
+                occurrences_between(&filtered, from, to),
+                expected,
+                "{name} at {}",
+                from_unix_second(change)
+            );
         }
     }
     assert!(compared > 20_000 / stride(), "{compared} changes compared");
 }
 
 #[test]
-fn every_day_from_1970_to_2100() {
-    let zones = Bundled::new();
+fn daily_cron_occurs_once_per_day_from_1970_to_2100() {
+    let zones = BundledZones::new();
     for name in ZONES.into_iter().step_by(stride()) {
         let zone = zones
             .zone(name)
             .unwrap_or_else(|| panic!("{name} is in the bundled data"));
-        let recurrence = compiled(&cron_in("30 2 * * *", name, DstPolicy::Shift));
+        let recurrence = compile_valid(&cron_in("30 2 * * *", name, DstPolicy::Shift));
         let (mut days, mut shifted) = (0, 0);
-        let mut at = at_second(0);
+        let mut at = from_unix_second(0);
         while let NextOccurrence::At(next) = recurrence.next_after(at)
-            && second(next) < 4_102_444_800
+            && to_unix_second(next) < 4_102_444_800
         {
             assert!(next > at, "{name}: {next} is not after {at}");
             at = next;
             days += 1;
             let shown = zone
-                .to_datetime(jiff::Timestamp::from_second(second(at)).expect("in range"))
+                .to_datetime(jiff::Timestamp::from_second(to_unix_second(at)).expect("in range"))
                 .time();
             shifted += i32::from(shown != jiff::civil::time(2, 30, 0, 0));
         }
@@ -518,8 +533,8 @@ fn every_day_from_1970_to_2100() {
 /// Tests a daily time in the middle of every gap and fold of every zone. It occurs once a day: at the first instant with that local time,
 /// or at the clock change if it is skipped.
 #[test]
-fn times_inside_every_clock_change_of_every_zone() {
-    let zones = Bundled::new();
+fn daily_time_inside_any_gap_or_fold_occurs_once() {
+    let zones = BundledZones::new();
     let mut compared = 0;
     for name in zones.names().into_iter().step_by(stride()) {
         let Some(zone) = zones.zone(&name) else { continue };
@@ -540,17 +555,17 @@ fn times_inside_every_clock_change_of_every_zone() {
             let time = middle.rem_euclid(86_400) / 60;
             let expr = format!("{} {} * * *", time % 60, time / 60);
             let next = |dst: DstPolicy| {
-                let recurrence = compiled(&cron_in(&expr, &name, dst));
-                let first = recurrence.next_after(at_second(change - size - 1)).at();
-                first.map(|at| (second(at), recurrence.next_after(at).at().map(second)))
+                let recurrence = compile_valid(&cron_in(&expr, &name, dst));
+                let first = recurrence.next_after(from_unix_second(change - size - 1)).at();
+                first.map(|at| (to_unix_second(at), recurrence.next_after(at).at().map(to_unix_second)))
             };
             let [(shifted, after_shifted), (skipped, _)] =
                 [DstPolicy::Shift, DstPolicy::Skip].map(|dst| next(dst).expect("it is daily"));
-            let place = format!("{name} {expr} at {}", at_second(change));
+            let place = format!("{name} {expr} at {}", from_unix_second(change));
             let first_time = middle - before;
             if after > before {
                 assert_eq!(shifted, change, "{place}");
-                assert!(skipped > change + size, "{place}: {}", at_second(skipped));
+                assert!(skipped > change + size, "{place}: {}", from_unix_second(skipped));
             } else {
                 assert_eq!((shifted, skipped), (first_time, first_time), "{place}");
             }
@@ -566,7 +581,7 @@ fn times_inside_every_clock_change_of_every_zone() {
 
 /// A search from any instant gives the same result as walking from occurrence to occurrence.
 #[test]
-fn seeking_agrees_with_walking() {
+fn search_from_any_instant_matches_sequential_iteration() {
     const RULES: [&str; 10] = [
         "FREQ=DAILY;BYHOUR=0,1,2,3;BYMINUTE=0,30",
         "FREQ=DAILY;INTERVAL=3",
@@ -579,17 +594,17 @@ fn seeking_agrees_with_walking() {
         "FREQ=MINUTELY;INTERVAL=45;BYHOUR=1,2,3",
         "FREQ=SECONDLY;INTERVAL=1000;BYDAY=SU",
     ];
-    for seed in seeds("seeking_agrees_with_walking") {
+    for seed in seeds("search_from_any_instant_matches_sequential_iteration") {
         let mut rng = Rng(seed);
         for _ in 0..400 {
             let (zone, rule) = (*rng.pick(&ZONES), *rng.pick(&RULES));
             let dst = *rng.pick(&[DstPolicy::Shift, DstPolicy::Skip]);
-            let start = at_second(rng.within(0, 3_000_000_000));
-            let recurrence = compiled(&rrule_in(rule, &start.to_string(), zone, dst));
-            let walked = after(&recurrence, start.plus_millis(-1), 100);
+            let start = from_unix_second(rng.in_range(0, 3_000_000_000));
+            let recurrence = compile_valid(&rrule_in(rule, &start.to_string(), zone, dst));
+            let walked = occurrences_after(&recurrence, start.plus_millis(-1), 100);
             let last = walked[walked.len() - 1].millis_since(start);
             for _ in 0..20 {
-                let from = start.plus_millis(rng.within(-1000, last - 1));
+                let from = start.plus_millis(rng.in_range(-1000, last - 1));
                 let expected = walked.iter().find(|at| **at > from).copied();
                 assert_eq!(
                     recurrence.next_after(from).at(),

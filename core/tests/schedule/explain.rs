@@ -1,6 +1,6 @@
 //! Schedules in plain English, and the clock changes that affect them.
 
-use crate::support::{Bundled, compile, compiled, cron, cron_in, rrule, rrule_in, t};
+use crate::support::{BundledZones, compile, compile_valid, cron, cron_in, rrule, rrule_in, t};
 use sched_core::Timestamp;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::{
@@ -10,12 +10,12 @@ use sched_core::schedule::{
 /// A Thursday.
 const START: &str = "2026-01-15T10:30:40Z";
 
-fn words(schedule: &Schedule) -> String {
-    explain(schedule, "backup", &Bundled::new()).unwrap_or_else(|error| panic!("{schedule}: {error}"))
+fn explain_schedule(schedule: &Schedule) -> String {
+    explain(schedule, "backup", &BundledZones::new()).unwrap_or_else(|error| panic!("{schedule}: {error}"))
 }
 
 #[test]
-fn cron_in_words() {
+fn cron_expressions_are_explained_in_english() {
     for (expr, expected) in [
         ("* * * * *", "every minute, UTC"),
         ("* * * * * *", "every second, UTC"),
@@ -83,14 +83,14 @@ fn cron_in_words() {
         ("H H * * *", "every day at 15:13, UTC"),
         ("5 30 9 * * *", "every day at 09:30:05, UTC"),
     ] {
-        assert_eq!(words(&cron(expr)), expected, "{expr}");
+        assert_eq!(explain_schedule(&cron(expr)), expected, "{expr}");
     }
     let zurich = cron_in("30 2 * * 1-5", "Europe/Zurich", DstPolicy::Shift);
-    assert_eq!(words(&zurich), "at 02:30 on weekdays, Europe/Zurich");
+    assert_eq!(explain_schedule(&zurich), "at 02:30 on weekdays, Europe/Zurich");
 }
 
 #[test]
-fn rules_in_words() {
+fn rrules_are_explained_in_english() {
     for (rule, expected) in [
         ("FREQ=MINUTELY;BYSECOND=40", "every minute at second 40"),
         ("FREQ=MINUTELY", "every minute, counted from 2026-01-15T10:30:40Z"),
@@ -203,15 +203,19 @@ fn rules_in_words() {
             "every day, every 30 minutes in hours 1 to 4, of these the last and the 1st in each day",
         ),
     ] {
-        assert_eq!(words(&rrule(rule, START)), format!("{expected}, UTC"), "{rule}");
+        assert_eq!(
+            explain_schedule(&rrule(rule, START)),
+            format!("{expected}, UTC"),
+            "{rule}"
+        );
     }
     // Missing parts come from the local time at the start.
     let local = rrule_in("FREQ=DAILY", "2026-07-15T22:30:00Z", "Asia/Tokyo", DstPolicy::Shift);
-    assert_eq!(words(&local), "every day at 07:30, Asia/Tokyo");
+    assert_eq!(explain_schedule(&local), "every day at 07:30, Asia/Tokyo");
 }
 
 #[test]
-fn other_forms_in_words() {
+fn other_schedule_forms_are_explained_in_english() {
     let all = Schedule::Rrule {
         rules: vec!["FREQ=DAILY".to_owned(), "FREQ=WEEKLY".to_owned()],
         dtstart: t(START),
@@ -256,11 +260,11 @@ fn other_forms_in_words() {
              but not at 4 given instants, UTC",
         ),
     ] {
-        assert_eq!(words(&schedule), expected, "{schedule}");
+        assert_eq!(explain_schedule(&schedule), expected, "{schedule}");
     }
     // Invalid schedules are not explained.
     for refused in [cron("0 0 30 2 *"), rrule("FREQ=DAILY;BYSETPOS=2", START)] {
-        let ours = explain(&refused, "", &Bundled::new()).expect_err("never occurs");
+        let ours = explain(&refused, "", &BundledZones::new()).expect_err("never occurs");
         assert_eq!(ours, compile(&refused).expect_err("never occurs"));
     }
 }
@@ -289,22 +293,22 @@ fn skipped_months_and_years_are_named() {
         (rrule("FREQ=MONTHLY", START), None),
         (Schedule::Manual, None),
     ] {
-        let found = describe_skipped_months(&schedule, "", &Bundled::new());
+        let found = describe_skipped_months(&schedule, "", &BundledZones::new());
         assert_eq!(found.as_deref(), expected, "{schedule}");
     }
     assert_eq!(
-        words(&rrule("FREQ=YEARLY", "2028-02-29T09:00:00Z")),
+        explain_schedule(&rrule("FREQ=YEARLY", "2028-02-29T09:00:00Z")),
         "every year at 09:00 on 29 February (years without it are skipped), UTC"
     );
     for fifth in [cron("0 9 * * MON#5"), rrule("FREQ=MONTHLY;BYDAY=5MO", START)] {
-        let text = words(&fifth);
+        let text = explain_schedule(&fifth);
         assert!(
             text.contains("on the 5th Monday of the month (months without it are skipped)"),
             "{text}"
         );
     }
     assert_eq!(
-        words(&cron("0 0 31 12 *")),
+        explain_schedule(&cron("0 0 31 12 *")),
         "at 00:00 on day 31 of the month in December, UTC"
     );
 }
@@ -313,12 +317,12 @@ const FROM: &str = "2026-11-23T00:00:00Z";
 const TO: &str = "2028-11-23T00:00:00Z";
 
 fn changes(schedule: &Schedule, zone: &str) -> Vec<String> {
-    let changes = compiled(schedule).clock_changes(t(FROM), t(TO), zone);
+    let changes = compile_valid(schedule).clock_changes(t(FROM), t(TO), zone);
     changes.into_iter().map(|change| change.text).collect()
 }
 
 #[test]
-fn clock_changes_that_affect_a_rule() {
+fn clock_changes_that_affect_a_rule_are_described() {
     let rows: [(&str, &str, DstPolicy, &[&str]); 11] = [
         (
             "30 2 * * *",
@@ -401,7 +405,7 @@ fn searches_match_the_described_clock_changes() {
     ] {
         for expr in ["30 2 * * *", "0 0 * * *", "*/20 0,2 * * *"] {
             for (dst, word) in DstPolicy::ALL {
-                let recurrence = compiled(&cron_in(expr, zone, dst));
+                let recurrence = compile_valid(&cron_in(expr, zone, dst));
                 for change in recurrence.clock_changes(t(FROM), t(TO), zone) {
                     let Some(runs_at) = change.runs_at else {
                         let next = recurrence.next_after(change.at.plus_millis(-1)).at();
@@ -418,7 +422,7 @@ fn searches_match_the_described_clock_changes() {
 }
 
 #[test]
-fn effects_of_clock_changes() {
+fn clock_behavior_depends_on_expression_and_zone() {
     for (expr, zone, expected) in [
         ("30 2 * * *", "Europe/Berlin", ClockBehavior::Wall),
         ("30 * * * *", "Europe/Berlin", ClockBehavior::Absolute),
@@ -426,7 +430,7 @@ fn effects_of_clock_changes() {
         ("30 2 * * *", "UTC", ClockBehavior::Untouched),
         ("30 2 * * *", "Asia/Tokyo", ClockBehavior::Untouched),
     ] {
-        let recurrence = compiled(&cron_in(expr, zone, DstPolicy::Shift));
+        let recurrence = compile_valid(&cron_in(expr, zone, DstPolicy::Shift));
         assert_eq!(recurrence.clock_behavior(t(FROM), t(TO)), expected, "{expr} {zone}");
     }
 }

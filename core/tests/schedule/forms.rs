@@ -1,6 +1,6 @@
 //! Forms of schedules: text, errors and queries.
 
-use crate::support::{after, compile, compiled, cron_in, rrule, rrule_in, shown, t};
+use crate::support::{compile, compile_valid, cron_in, format_instants, occurrences_after, rrule, rrule_in, t};
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, NextOccurrence, Schedule};
 
@@ -9,7 +9,7 @@ fn every(every_ms: u64, anchor: Timestamp) -> Schedule {
 }
 
 #[test]
-fn shown_in_one_line() {
+fn schedules_display_as_one_line() {
     let dates = Schedule::Rrule {
         rules: vec!["RRULE:FREQ=DAILY".to_owned(), "FREQ=WEEKLY;BYDAY=SU".to_owned()],
         dtstart: t("2026-01-01T00:00:00Z"),
@@ -55,7 +55,7 @@ fn shown_in_one_line() {
 }
 
 #[test]
-fn one_shots() {
+fn one_shot_schedules_occur_once_at_their_instant() {
     let now = t("2026-01-01T00:00:00Z");
     let late = t("2025-01-01T00:00:00Z");
     let table = [
@@ -70,23 +70,29 @@ fn one_shots() {
         (every(60_000, Timestamp::EPOCH), NextOccurrence::At(now), true),
     ];
     for (schedule, first, periodic) in table {
-        let recurrence = compiled(&schedule);
+        let recurrence = compile_valid(&schedule);
         assert_eq!(recurrence.first_from(now), first, "{schedule}");
         assert_eq!(recurrence.is_periodic(), periodic, "{schedule}");
         assert_eq!(schedule.is_periodic(), periodic, "{schedule}");
     }
-    assert_eq!(compiled(&Schedule::At(now)).next_after(now), NextOccurrence::Exhausted);
-    assert_eq!(compiled(&Schedule::At(now)).next_after(late), NextOccurrence::At(now));
+    assert_eq!(
+        compile_valid(&Schedule::At(now)).next_after(now),
+        NextOccurrence::Exhausted
+    );
+    assert_eq!(
+        compile_valid(&Schedule::At(now)).next_after(late),
+        NextOccurrence::At(now)
+    );
     let alarm = Schedule::Before {
         event: now,
         before_ms: 1500,
     };
     assert_eq!(
-        compiled(&alarm).first_from(now),
+        compile_valid(&alarm).first_from(now),
         NextOccurrence::At(now.plus_millis(-1500))
     );
     assert_eq!(
-        compiled(&alarm).next_after(now.plus_millis(-1500)),
+        compile_valid(&alarm).next_after(now.plus_millis(-1500)),
         NextOccurrence::Exhausted
     );
     assert_eq!(
@@ -96,15 +102,15 @@ fn one_shots() {
     assert_eq!(Schedule::Now.resolve_delay(now), Schedule::Now);
     assert_eq!(Schedule::Manual.resolve_delay(now), Schedule::Manual);
     assert_eq!(
-        compiled(&Schedule::In { delay_ms: u64::MAX }).first_from(now),
+        compile_valid(&Schedule::In { delay_ms: u64::MAX }).first_from(now),
         NextOccurrence::At(Timestamp::MAX)
     );
 }
 
 #[test]
-fn every_counts_from_its_anchor() {
+fn interval_schedule_counts_from_its_anchor() {
     let anchor = t("2026-01-01T00:00:07.500Z");
-    let recurrence = compiled(&every(60_000, anchor));
+    let recurrence = compile_valid(&every(60_000, anchor));
     assert_eq!(recurrence.next_after(Timestamp::MIN), NextOccurrence::At(anchor));
     assert_eq!(
         recurrence.next_after(anchor),
@@ -122,13 +128,13 @@ fn every_counts_from_its_anchor() {
 }
 
 #[test]
-fn count_and_latest_occurrence_of_a_range() {
-    let hourly = compiled(&rrule("FREQ=HOURLY", "2026-01-01T00:30:00Z"));
-    let burst = compiled(&rrule(
+fn range_queries_return_count_and_latest_occurrence() {
+    let hourly = compile_valid(&rrule("FREQ=HOURLY", "2026-01-01T00:30:00Z"));
+    let burst = compile_valid(&rrule(
         "FREQ=YEARLY;BYHOUR=1;BYMINUTE=2;BYSECOND=3,4,5",
         "2026-01-01T00:00:00Z",
     ));
-    let minutes = compiled(&every(60_000, t("2026-01-01T00:00:00Z")));
+    let minutes = compile_valid(&every(60_000, t("2026-01-01T00:00:00Z")));
     let table = [
         (
             &hourly,
@@ -186,7 +192,7 @@ fn count_and_latest_occurrence_of_a_range() {
 }
 
 #[test]
-fn dates_are_added_and_taken_out() {
+fn rdates_add_and_exdates_remove_occurrences() {
     let schedule = Schedule::Rrule {
         rules: vec![
             "FREQ=DAILY;COUNT=4".to_owned(),
@@ -210,23 +216,29 @@ fn dates_are_added_and_taken_out() {
         "2026-01-04T09:00:00Z",
         "2026-01-05T09:00:00Z",
     ];
-    assert_eq!(shown(&after(&compiled(&schedule), Timestamp::MIN, 20)), expected);
+    assert_eq!(
+        format_instants(&occurrences_after(&compile_valid(&schedule), Timestamp::MIN, 20)),
+        expected
+    );
 }
 
 #[test]
 fn weekdays_with_and_without_ordinal_are_combined() {
-    let recurrence = compiled(&rrule("FREQ=MONTHLY;BYDAY=SU,2TU", "2026-01-01T00:00:00Z"));
+    let recurrence = compile_valid(&rrule("FREQ=MONTHLY;BYDAY=SU,2TU", "2026-01-01T00:00:00Z"));
     let expected = [
         "2026-01-04T00:00:00Z",
         "2026-01-11T00:00:00Z",
         "2026-01-13T00:00:00Z",
         "2026-01-18T00:00:00Z",
     ];
-    assert_eq!(shown(&after(&recurrence, Timestamp::MIN, 4)), expected);
+    assert_eq!(
+        format_instants(&occurrences_after(&recurrence, Timestamp::MIN, 4)),
+        expected
+    );
 }
 
 #[test]
-fn first_days_of_a_year_belong_to_the_last_week_before() {
+fn early_january_days_belong_to_last_week_of_previous_year() {
     // 2021 has 52 weeks, 2026 and 2032 have 53.
     for (rule, expected) in [
         (
@@ -238,13 +250,17 @@ fn first_days_of_a_year_belong_to_the_last_week_before() {
             ["2027-01-02T00:00:00Z", "2033-01-01T00:00:00Z"],
         ),
     ] {
-        let recurrence = compiled(&rrule(rule, "2021-06-01T00:00:00Z"));
-        assert_eq!(shown(&after(&recurrence, Timestamp::MIN, 2)), expected, "{rule}");
+        let recurrence = compile_valid(&rrule(rule, "2021-06-01T00:00:00Z"));
+        assert_eq!(
+            format_instants(&occurrences_after(&recurrence, Timestamp::MIN, 2)),
+            expected,
+            "{rule}"
+        );
     }
 }
 
 #[test]
-fn large_counts_are_counted_by_arithmetic() {
+fn rules_with_large_count_end_at_the_correct_occurrence() {
     let table = [
         ("FREQ=SECONDLY;COUNT=4294967295", "2162-02-07T06:28:14Z"),
         ("FREQ=MINUTELY;COUNT=1000001", "2027-11-26T10:40:00Z"),
@@ -253,7 +269,7 @@ fn large_counts_are_counted_by_arithmetic() {
         ("FREQ=MINUTELY;BYSECOND=40;COUNT=1000001", "2027-11-26T10:40:40Z"),
     ];
     for (rule, last) in table {
-        let recurrence = compiled(&rrule(rule, "2026-01-01T00:00:00Z"));
+        let recurrence = compile_valid(&rrule(rule, "2026-01-01T00:00:00Z"));
         assert_eq!(
             recurrence.next_after(t(last).plus_millis(-1)),
             NextOccurrence::At(t(last)),
@@ -261,7 +277,7 @@ fn large_counts_are_counted_by_arithmetic() {
         );
         assert_eq!(recurrence.next_after(t(last)), NextOccurrence::Exhausted, "{rule}");
     }
-    let plain = compiled(&rrule_in(
+    let plain = compile_valid(&rrule_in(
         "FREQ=HOURLY;COUNT=100000",
         "2026-01-01T00:00:00Z",
         "Europe/Zurich",

@@ -1,15 +1,15 @@
 //! Invalid, contradictory and extreme input: rejected or evaluated, quickly and without a panic.
 
-use crate::support::{Rng, compile, cron, cron_in, rrule, rrule_in, second, seeds, stride, t};
+use crate::support::{Rng, compile, cron, cron_in, rrule, rrule_in, seeds, stride, t, to_unix_second};
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, Fold, Gap, NextOccurrence, Schedule, ScheduleError, parse_duration};
 use std::time::Duration;
 
 /// Time limit for any rule. Measures the CPU time of the thread and takes the best of several attempts, so that other load on the machine
 /// does not count.
-const PROMISED: Duration = Duration::from_millis(10);
+const CPU_TIME_LIMIT: Duration = Duration::from_millis(10);
 /// Factor for an unoptimised build. `make prove` uses an optimised one and checks every rule.
-const UNOPTIMISED: u32 = 10;
+const UNOPTIMISED_BUILD_FACTOR: u32 = 10;
 
 fn cpu_time() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
@@ -17,7 +17,7 @@ fn cpu_time() -> Duration {
 }
 
 /// Returns the best time for compiling and some searches.
-fn cost(schedule: &Schedule) -> Duration {
+fn measure_cpu_time(schedule: &Schedule) -> Duration {
     let attempt = || {
         let start = cpu_time();
         let compiled = compile(schedule);
@@ -50,7 +50,7 @@ fn cost(schedule: &Schedule) -> Duration {
 }
 
 /// Rules that never occur; each is rejected as impossible.
-const IMPOSSIBLE: [&str; 34] = [
+const IMPOSSIBLE_RULES: [&str; 34] = [
     "FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30",
     "FREQ=MONTHLY;BYMONTH=2;BYMONTHDAY=30",
     "FREQ=DAILY;BYMONTH=2;BYMONTHDAY=30,31",
@@ -88,7 +88,7 @@ const IMPOSSIBLE: [&str; 34] = [
 ];
 
 /// Valid rules that are as expensive as possible.
-const EXTREME: [&str; 40] = [
+const EXPENSIVE_RULES: [&str; 40] = [
     "FREQ=SECONDLY;INTERVAL=604800;BYDAY=MO",
     "FREQ=SECONDLY;INTERVAL=65535",
     "FREQ=SECONDLY;INTERVAL=65535;BYSECOND=1;BYMINUTE=1;BYHOUR=1",
@@ -214,7 +214,7 @@ fn cron_expressions() -> Vec<String> {
 }
 
 /// Returns rule sets at the size limits, and above them.
-fn sets() -> Vec<Schedule> {
+fn large_rule_sets() -> Vec<Schedule> {
     let set = |rules: usize, rdates: i64, exdates: i64| Schedule::Rrule {
         rules: vec!["FREQ=SECONDLY;INTERVAL=65537;BYSECOND=1;BYMINUTE=1;BYHOUR=1;BYYEARDAY=366".to_owned(); rules],
         dtstart: t(START),
@@ -236,8 +236,8 @@ fn sets() -> Vec<Schedule> {
 const START: &str = "2026-01-01T00:00:00Z";
 
 #[test]
-fn what_never_occurs_is_refused() {
-    for rule in IMPOSSIBLE {
+fn rules_that_never_occur_are_rejected() {
+    for rule in IMPOSSIBLE_RULES {
         match compile(&rrule(rule, START)) {
             Err(ScheduleError::Impossible { .. }) => {}
             other => panic!("{rule}: {other:?}"),
@@ -246,17 +246,17 @@ fn what_never_occurs_is_refused() {
 }
 
 #[test]
-fn nothing_takes_longer_than_promised() {
+fn extreme_rules_stay_within_cpu_time_limit() {
     let zones = ["UTC", "Europe/Zurich", "Australia/Lord_Howe"];
     let mut costs = Vec::new();
     let promised = if stride() == 1 {
-        PROMISED
+        CPU_TIME_LIMIT
     } else {
-        PROMISED * UNOPTIMISED
+        CPU_TIME_LIMIT * UNOPTIMISED_BUILD_FACTOR
     };
-    let rules = IMPOSSIBLE
+    let rules = IMPOSSIBLE_RULES
         .iter()
-        .chain(&EXTREME)
+        .chain(&EXPENSIVE_RULES)
         .map(|rule| (*rule).to_owned())
         .chain(long_rules())
         .step_by(stride());
@@ -269,7 +269,7 @@ fn nothing_takes_longer_than_promised() {
                 "9999-12-31T23:59:59Z",
             ] {
                 let schedule = rrule_in(&rule, start, zone, DstPolicy::Skip);
-                costs.push((cost(&schedule), format!("{rule:.80} from {start} {zone}")));
+                costs.push((measure_cpu_time(&schedule), format!("{rule:.80} from {start} {zone}")));
             }
         }
     }
@@ -284,8 +284,8 @@ fn nothing_takes_longer_than_promised() {
             .into_iter()
             .flat_map(move |dst| zones.map(|zone| cron_in(expr, zone, dst)))
     });
-    for schedule in crons.chain(sets()).step_by(stride()) {
-        costs.push((cost(&schedule), format!("{:.80}", schedule.to_string())));
+    for schedule in crons.chain(large_rule_sets()).step_by(stride()) {
+        costs.push((measure_cpu_time(&schedule), format!("{:.80}", schedule.to_string())));
     }
     costs.sort();
     let slowest: Vec<String> = costs
@@ -333,9 +333,9 @@ fn first_and_last_supported_years_work() {
 }
 
 /// Returns random text made of pieces of rules, so that some of it passes the first checks.
-fn scrambled(rng: &mut Rng, pieces: &[&str], most: i64) -> String {
+fn random_text(rng: &mut Rng, pieces: &[&str], most: i64) -> String {
     let mut text = String::new();
-    for _ in 0..rng.within(0, most) {
+    for _ in 0..rng.in_range(0, most) {
         if rng.percent(90) {
             text.push_str(rng.pick::<&str>(pieces));
         } else {
@@ -462,25 +462,25 @@ fn random_text_never_panics() {
                     &format!(
                         "{}{}",
                         rng.pick(&RRULE_PIECES[..8]),
-                        scrambled(&mut rng, &RRULE_PIECES, 12)
+                        random_text(&mut rng, &RRULE_PIECES, 12)
                     ),
                     START,
                 ),
-                cron(&scrambled(&mut rng, &CRON_PIECES, 14)),
+                cron(&random_text(&mut rng, &CRON_PIECES, 14)),
             ];
             for schedule in schedules {
                 let Ok(recurrence) = compile(&schedule) else { continue };
                 compiled += 1;
-                let at = Timestamp::from_millis(rng.within(0, 4_000_000_000_000));
+                let at = Timestamp::from_millis(rng.in_range(0, 4_000_000_000_000));
                 if let NextOccurrence::At(next) = recurrence.next_after(at) {
                     assert!(next > at, "{schedule}");
                     assert!(
-                        matches!(schedule, Schedule::Cron { .. }) || second(next) >= second(t(START)),
+                        matches!(schedule, Schedule::Cron { .. }) || to_unix_second(next) >= to_unix_second(t(START)),
                         "{schedule}"
                     );
                 }
             }
-            let _ = parse_duration(&scrambled(&mut rng, &CRON_PIECES, 6));
+            let _ = parse_duration(&random_text(&mut rng, &CRON_PIECES, 6));
         }
         assert!(
             compiled > 500,

@@ -1,7 +1,7 @@
 //! A slow model of RRULEs: it examines each day or slot, and uses another calendar library (chrono). Only the interpretation of RFC 5545 is
 //! shared with the engine.
 
-use crate::support::{Rng, at_second, compile, second, seeds, stride};
+use crate::support::{Rng, compile, from_unix_second, seeds, stride, to_unix_second};
 use chrono::{DateTime, Datelike, Days, NaiveDate, NaiveDateTime, NaiveTime, Timelike};
 use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, ScheduleError};
 use std::collections::BTreeSet;
@@ -10,9 +10,9 @@ const FREQS: [&str; 7] = ["YEARLY", "MONTHLY", "WEEKLY", "DAILY", "HOURLY", "MIN
 const WEEKDAYS: [&str; 7] = ["MO", "TU", "WE", "TH", "FR", "SA", "SU"];
 
 /// Number of days or slots that the model examines.
-const LOOKS: i64 = 4000;
+const EXAMINED_STEPS: i64 = 4000;
 /// Rule sets per seed; `RULES=n` changes the number.
-const SETS: usize = 3000;
+const RULE_SETS_PER_SEED: usize = 3000;
 
 #[derive(Clone, Debug, Default)]
 struct Rule {
@@ -35,66 +35,78 @@ struct Rule {
 }
 
 fn random_rule(rng: &mut Rng, start: NaiveDateTime) -> Rule {
-    let freq = rng.within(0, 6) as usize;
+    let freq = rng.in_range(0, 6) as usize;
     let mut rule = Rule {
         freq,
         interval: 1,
         ..Rule::default()
     };
     if rng.percent(50) {
-        rule.interval = rng.within(2, [4, 14, 9, 40, 60, 500, 9000][freq]);
+        rule.interval = rng.in_range(2, [4, 14, 9, 40, 60, 500, 9000][freq]);
     }
     if rng.percent(30) {
-        rule.wkst = rng.within(0, 6);
+        rule.wkst = rng.in_range(0, 6);
     }
     if rng.percent(30) {
-        rule.months = rng.some(1, 12, 4);
+        rule.months = rng.distinct_numbers(1, 12, 4);
     }
     if rng.percent(25) {
-        rule.month_days = rng.some(-31, 31, 4).into_iter().filter(|d| *d != 0).collect();
+        rule.month_days = rng
+            .distinct_numbers(-31, 31, 4)
+            .into_iter()
+            .filter(|d| *d != 0)
+            .collect();
     }
     if rng.percent(8) {
-        rule.year_days = rng.some(-366, 366, 6).into_iter().filter(|d| *d != 0).collect();
+        rule.year_days = rng
+            .distinct_numbers(-366, 366, 6)
+            .into_iter()
+            .filter(|d| *d != 0)
+            .collect();
     }
     if rng.percent(if freq == 0 { 10 } else { 2 }) {
         // Counted from the end, the last days of a year can belong to week -52 or -53 of the next year. python-dateutil and the engine do
         // not support that.
-        rule.weeks = rng.some(-51, 53, 4).into_iter().filter(|n| *n != 0).collect();
+        rule.weeks = rng
+            .distinct_numbers(-51, 53, 4)
+            .into_iter()
+            .filter(|n| *n != 0)
+            .collect();
     }
     if rng.percent(if freq == 0 { 8 } else { 2 }) {
-        rule.easter = rng.some(-80, 240, 4);
+        rule.easter = rng.distinct_numbers(-80, 240, 4);
     }
     if rng.percent(45) {
-        for _ in 0..rng.within(1, 4) {
+        for _ in 0..rng.in_range(1, 4) {
             let nth = match freq {
-                0 if rng.percent(15) => rng.within(-53, 53),
-                0 | 1 if rng.percent(50) => rng.within(-5, 5),
+                0 if rng.percent(15) => rng.in_range(-53, 53),
+                0 | 1 if rng.percent(50) => rng.in_range(-5, 5),
                 _ => 0,
             };
-            rule.weekdays.push((nth, rng.within(0, 6)));
+            rule.weekdays.push((nth, rng.in_range(0, 6)));
         }
     }
     if rng.percent(if freq >= 4 { 50 } else { 30 }) {
-        rule.hours = rng.some(0, 23, 4);
+        rule.hours = rng.distinct_numbers(0, 23, 4);
     }
     if rng.percent(30) {
-        rule.minutes = rng.some(0, 59, 4);
+        rule.minutes = rng.distinct_numbers(0, 59, 4);
     }
     if rng.percent(25) {
-        rule.seconds = rng.some(0, 59, 4);
+        rule.seconds = rng.distinct_numbers(0, 59, 4);
     }
     if rng.percent(15) {
-        rule.positions = rng.some(-5, 5, 3).into_iter().filter(|p| *p != 0).collect();
+        rule.positions = rng.distinct_numbers(-5, 5, 3).into_iter().filter(|p| *p != 0).collect();
     }
     if rng.percent(20) {
-        rule.count = Some(rng.within(1, 60) as usize);
+        rule.count = Some(rng.in_range(1, 60) as usize);
     } else if rng.percent(15) {
-        rule.until = Some(start + chrono::Duration::seconds(rng.within(60, 300_000_000)));
+        rule.until = Some(start + chrono::Duration::seconds(rng.in_range(60, 300_000_000)));
     }
     rule
 }
 
-fn text(rule: &Rule) -> String {
+fn format_rule(rule: &Rule) -> String {
     let mut text = format!(
         "FREQ={};INTERVAL={};WKST={}",
         FREQS[rule.freq], rule.interval, WEEKDAYS[rule.wkst as usize]
@@ -210,7 +222,7 @@ impl Rule {
     }
 
     /// Keeps the members selected by BYSETPOS.
-    fn positioned(&self, set: Vec<NaiveDateTime>) -> Vec<NaiveDateTime> {
+    fn apply_positions(&self, set: Vec<NaiveDateTime>) -> Vec<NaiveDateTime> {
         let len = set.len() as i64;
         let named = |i: i64| {
             self.positions
@@ -237,9 +249,9 @@ impl Rule {
     /// Returns the occurrences, and the time up to which the model is complete.
     fn occurrences(&self, start: NaiveDateTime) -> (Vec<NaiveDateTime>, NaiveDateTime) {
         let (mut all, mut end) = if self.freq <= 3 {
-            self.by_periods(start)
+            self.occurrences_by_period(start)
         } else {
-            self.by_slots(start)
+            self.occurrences_by_slot(start)
         };
         all.retain(|at| *at >= start && self.until.is_none_or(|until| *at <= until));
         if let Some(count) = self.count {
@@ -274,7 +286,7 @@ impl Rule {
         times
     }
 
-    fn by_periods(&self, start: NaiveDateTime) -> (Vec<NaiveDateTime>, NaiveDateTime) {
+    fn occurrences_by_period(&self, start: NaiveDateTime) -> (Vec<NaiveDateTime>, NaiveDateTime) {
         let times = self.times(start);
         let mut all = Vec::new();
         let mut set: Vec<NaiveDateTime> = Vec::new();
@@ -286,9 +298,9 @@ impl Rule {
         };
         let first = self.period(date);
         let mut current = first;
-        for _ in 0..LOOKS {
+        for _ in 0..EXAMINED_STEPS {
             if self.period(date) != current {
-                all.extend(self.positioned(std::mem::take(&mut set)));
+                all.extend(self.apply_positions(std::mem::take(&mut set)));
                 current = self.period(date);
             }
             if (current - first) % self.interval == 0 && self.day_passes(date, start) {
@@ -303,12 +315,12 @@ impl Rule {
         (all, date.and_time(NaiveTime::MIN))
     }
 
-    fn by_slots(&self, start: NaiveDateTime) -> (Vec<NaiveDateTime>, NaiveDateTime) {
+    fn occurrences_by_slot(&self, start: NaiveDateTime) -> (Vec<NaiveDateTime>, NaiveDateTime) {
         let unit = [3600, 60, 1][self.freq - 4];
         let origin = start.and_utc().timestamp().div_euclid(unit) * unit;
         let has = |list: &[i64], value: u32| list.is_empty() || list.contains(&i64::from(value));
         let mut all = Vec::new();
-        for slot in 0..LOOKS {
+        for slot in 0..EXAMINED_STEPS {
             let at = origin + slot * self.interval * unit;
             let shown = DateTime::from_timestamp(at, 0).expect("an instant").naive_utc();
             let passes = self.day_passes(shown.date(), start)
@@ -329,22 +341,22 @@ impl Rule {
                     set.push(shown + chrono::Duration::seconds(minute * 60 + second));
                 }
             }
-            all.extend(self.positioned(set));
+            all.extend(self.apply_positions(set));
         }
-        let end = origin + LOOKS * self.interval * unit;
+        let end = origin + EXAMINED_STEPS * self.interval * unit;
         (all, DateTime::from_timestamp(end, 0).expect("an instant").naive_utc())
     }
 }
 
 /// Returns some instants in seconds, often none.
-fn dates(rng: &mut Rng, start: i64, among: &[i64]) -> Vec<i64> {
+fn random_dates(rng: &mut Rng, start: i64, among: &[i64]) -> Vec<i64> {
     if !rng.percent(25) {
         return Vec::new();
     }
-    (0..rng.within(1, 6))
+    (0..rng.in_range(1, 6))
         .map(|_| match among {
-            [] => start + rng.within(-1000, 50_000_000),
-            _ if rng.percent(30) => start + rng.within(-1000, 50_000_000),
+            [] => start + rng.in_range(-1000, 50_000_000),
+            _ if rng.percent(30) => start + rng.in_range(-1000, 50_000_000),
             _ => *rng.pick(among),
         })
         .collect()
@@ -352,9 +364,9 @@ fn dates(rng: &mut Rng, start: i64, among: &[i64]) -> Vec<i64> {
 
 /// Compares a random set of rules and dates with the model: the first occurrences, and those after some instants.
 fn check(rng: &mut Rng) {
-    let start_s = rng.within(0, 1_800_000_000);
+    let start_s = rng.in_range(0, 1_800_000_000);
     let start = DateTime::from_timestamp(start_s, 0).expect("an instant").naive_utc();
-    let several = if rng.percent(25) { rng.within(2, 4) } else { 1 };
+    let several = if rng.percent(25) { rng.in_range(2, 4) } else { 1 };
     let rules: Vec<Rule> = (0..several).map(|_| random_rule(rng, start)).collect();
     // The model of the set is complete up to the earliest end of its rules.
     let mut end = 300_000_000_000;
@@ -366,15 +378,15 @@ fn check(rng: &mut Rng) {
         included.extend(found.into_iter().map(|at| at.and_utc().timestamp()));
         end = end.min(known_until.and_utc().timestamp());
     }
-    let rdates = dates(rng, start_s, &[]);
+    let rdates = random_dates(rng, start_s, &[]);
     included.extend(&rdates);
     let among: Vec<i64> = included.iter().copied().take(50).collect();
-    let exdates = dates(rng, start_s, &among);
+    let exdates = random_dates(rng, start_s, &among);
     let schedule = Schedule::Rrule {
-        rules: rules.iter().map(text).collect(),
-        dtstart: at_second(start_s),
-        rdates: rdates.into_iter().map(at_second).collect(),
-        exdates: exdates.iter().copied().map(at_second).collect(),
+        rules: rules.iter().map(format_rule).collect(),
+        dtstart: from_unix_second(start_s),
+        rdates: rdates.into_iter().map(from_unix_second).collect(),
+        exdates: exdates.iter().copied().map(from_unix_second).collect(),
         zone: "UTC".to_owned(),
         dst: DstPolicy::Shift,
     };
@@ -400,33 +412,35 @@ fn check_occurrences(
     let most = expected.len().min(500);
     let expected_first = &expected[..most];
     let mut found = Vec::new();
-    let mut at = at_second(start - 2000);
+    let mut at = from_unix_second(start - 2000);
     while found.len() <= most
-        && let Some(next) = ours.next_after(at).at().filter(|next| second(*next) < end)
+        && let Some(next) = ours.next_after(at).at().filter(|next| to_unix_second(*next) < end)
     {
         assert!(next > at, "{schedule}: {next} is not after {at}");
-        found.push(second(next));
+        found.push(to_unix_second(next));
         at = next;
     }
     found.truncate(if most < expected.len() { most } else { found.len() });
     assert_eq!(found, expected_first, "{schedule}");
     for _ in 0..8 {
-        let from = rng.within(start - 1000, end.min(start + 400_000_000) - 1);
-        let next = ours.next_after(at_second(from));
+        let from = rng.in_range(start - 1000, end.min(start + 400_000_000) - 1);
+        let next = ours.next_after(from_unix_second(from));
         assert!(
             !matches!(next, NextOccurrence::GaveUp { .. }),
             "{schedule} after {}",
-            at_second(from)
+            from_unix_second(from)
         );
         let expected = expected.iter().find(|at| **at > from).copied();
-        let found = next.at().map(second).filter(|at| *at < end);
-        assert_eq!(found, expected, "{schedule} after {}", at_second(from));
+        let found = next.at().map(to_unix_second).filter(|at| *at < end);
+        assert_eq!(found, expected, "{schedule} after {}", from_unix_second(from));
     }
 }
 
 #[test]
 fn matches_the_day_by_day_model() {
-    let sets = std::env::var("RULES").map_or(SETS / stride(), |sets| sets.parse().expect("RULES is a number"));
+    let sets = std::env::var("RULES").map_or(RULE_SETS_PER_SEED / stride(), |sets| {
+        sets.parse().expect("RULES is a number")
+    });
     for seed in seeds("matches_the_day_by_day_model") {
         let mut rng = Rng(seed);
         (0..sets).for_each(|_| check(&mut rng));

@@ -1,6 +1,6 @@
 //! Occurrences on closed days move to the open day before or after.
 
-use crate::support::Bundled;
+use crate::support::BundledZones;
 use sched_core::Timestamp;
 use sched_core::calendar::CalendarSpec;
 use sched_core::schedule::{
@@ -15,7 +15,7 @@ const fn march(day: i32) -> i32 {
 
 /// Returns the local times of the occurrences in March 2027, with a calendar that closes these days.
 fn occurrences(cron: &str, on_closed: ClosedTimePolicy, closed: &[i32]) -> String {
-    let zones = Bundled::new();
+    let zones = BundledZones::new();
     let schedule = Schedule::Cron {
         expr: cron.to_owned(),
         zone: "Europe/Zurich".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! `SCHED_RRULE_CASES=FILE` uses another file of cases, plain or gzipped, in the format of `rrule_oracle.py`.
 
-use crate::support::{Bundled, after};
+use crate::support::{BundledZones, occurrences_after};
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, ScheduleError};
 use serde_json::Value;
@@ -34,20 +34,20 @@ fn schedule(case: &Value) -> Schedule {
 }
 
 /// Returns the occurrence, unless it is after the corpus's horizon.
-fn within(next: NextOccurrence) -> Option<Timestamp> {
+fn occurrence_within_horizon(next: NextOccurrence) -> Option<Timestamp> {
     assert!(!matches!(next, NextOccurrence::GaveUp { .. }), "gave up");
     next.at().filter(|at| *at <= HORIZON.parse().expect("an instant"))
 }
 
 /// Returns the first difference to the expected occurrences.
-fn difference(case: &Value, zones: &Bundled) -> Option<String> {
+fn difference(case: &Value, zones: &BundledZones) -> Option<String> {
     let compiled = Recurrence::compile(&schedule(case), "", zones);
     let recurrence = match (compiled, case["verdict"].as_str()) {
         // Hitting the step limit at compile time is a rejection too.
         (Err(ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }), Some("impossible")) => return None,
         (_, Some("slow")) => return None,
         (Ok(recurrence), Some("impossible")) => {
-            let first = within(recurrence.next_after(instant(&case["dtstart"]).plus_millis(-1)));
+            let first = occurrence_within_horizon(recurrence.next_after(instant(&case["dtstart"]).plus_millis(-1)));
             return first.map(|first| format!("impossible, but we found {first}"));
         }
         (Ok(recurrence), _) => recurrence,
@@ -55,7 +55,7 @@ fn difference(case: &Value, zones: &Bundled) -> Option<String> {
     };
     let mut after = Timestamp::MIN;
     for (number, expected) in instants(&case["first"]).into_iter().enumerate() {
-        let found = within(recurrence.next_after(after));
+        let found = occurrence_within_horizon(recurrence.next_after(after));
         if found != Some(expected) {
             return Some(format!("occurrence {number} is {expected}, we found {found:?}"));
         }
@@ -69,7 +69,11 @@ fn difference(case: &Value, zones: &Bundled) -> Option<String> {
         };
         let found = recurrence.next_after(instant(&pair[0]));
         // Only some points have an expected occurrence after the horizon.
-        let found = if expected.is_some() { found.at() } else { within(found) };
+        let found = if expected.is_some() {
+            found.at()
+        } else {
+            occurrence_within_horizon(found)
+        };
         (found != expected).then(|| format!("after {} comes {expected:?}, we found {found:?}", pair[0]))
     })
 }
@@ -91,7 +95,7 @@ fn read_cases() -> (String, String) {
 
 /// Result of comparing cases with the engine.
 #[derive(Default)]
-pub(crate) struct Compared {
+pub(crate) struct Comparison {
     /// Cases with an expected result.
     pub(crate) answered: usize,
     /// Cases in which the engine differs.
@@ -99,8 +103,8 @@ pub(crate) struct Compared {
 }
 
 /// Compares cases, one per line, with the engine.
-pub(crate) fn compare(lines: &str, zones: &Bundled) -> Compared {
-    let mut compared = Compared::default();
+pub(crate) fn compare(lines: &str, zones: &BundledZones) -> Comparison {
+    let mut compared = Comparison::default();
     for line in lines.lines() {
         let case: Value = serde_json::from_str(line).expect("a case per line");
         compared.answered += usize::from(case["verdict"] != "slow");
@@ -113,7 +117,7 @@ pub(crate) fn compare(lines: &str, zones: &Bundled) -> Compared {
 }
 
 /// Fails if there are differences, and lists the first ones.
-pub(crate) fn assert_none(differences: &[String], cases: usize, source: &str) {
+pub(crate) fn assert_no_differences(differences: &[String], cases: usize, source: &str) {
     assert!(
         differences.is_empty(),
         "{} differences in {cases} cases of {source}:\n{}",
@@ -125,15 +129,15 @@ pub(crate) fn assert_none(differences: &[String], cases: usize, source: &str) {
 #[test]
 fn equals_python_dateutil() {
     let (path, text) = read_cases();
-    let compared = compare(&text, &Bundled::new());
+    let compared = compare(&text, &BundledZones::new());
     assert!(compared.answered > 0, "{path} has no cases");
-    assert_none(&compared.differences, compared.answered, &path);
+    assert_no_differences(&compared.differences, compared.answered, &path);
 }
 
 /// The rrule crate walks and has gaps, but evaluates calendar rules with independent code.
 #[test]
 fn calendar_rules_match_the_rrule_crate() {
-    let zones = Bundled::new();
+    let zones = BundledZones::new();
     let mut compared = 0;
     for line in read_cases().1.lines() {
         let case: Value = serde_json::from_str(line).expect("a case per line");
@@ -153,10 +157,10 @@ fn calendar_rules_match_the_rrule_crate() {
         let dates = |name: &str, key: &str| -> String {
             instants(&case[key])
                 .iter()
-                .map(|at| format!("\n{name}:{}", basic(*at)))
+                .map(|at| format!("\n{name}:{}", format_ical_instant(*at)))
                 .collect()
         };
-        let start = basic(instant(&case["dtstart"]));
+        let start = format_ical_instant(instant(&case["dtstart"]));
         let text = format!(
             "DTSTART:{start}\nRRULE:{rule}{}{}",
             dates("RDATE", "rdate"),
@@ -173,7 +177,7 @@ fn calendar_rules_match_the_rrule_crate() {
             .map(|at| at.timestamp_millis())
             .collect();
         let recurrence = Recurrence::compile(&schedule(&case), "", &zones).unwrap_or_else(|error| panic!("{error}"));
-        let found: Vec<i64> = after(&recurrence, Timestamp::MIN, 8)
+        let found: Vec<i64> = occurrences_after(&recurrence, Timestamp::MIN, 8)
             .into_iter()
             .map(|at| at.as_millis())
             .collect();
@@ -184,6 +188,6 @@ fn calendar_rules_match_the_rrule_crate() {
 }
 
 /// Formats an instant as in iCalendar.
-fn basic(at: Timestamp) -> String {
+fn format_ical_instant(at: Timestamp) -> String {
     at.to_string().replace(".000", "").replace(['-', ':'], "")
 }

@@ -5,9 +5,9 @@ use sched_core::schedule::{DstPolicy, NextOccurrence, Recurrence, Schedule, Sche
 use std::io::Write as _;
 
 /// Bundled zone data, independent of the machine.
-pub(crate) struct Bundled(jiff::tz::TimeZoneDatabase);
+pub(crate) struct BundledZones(jiff::tz::TimeZoneDatabase);
 
-impl Bundled {
+impl BundledZones {
     pub(crate) fn new() -> Self {
         Self(jiff::tz::TimeZoneDatabase::bundled())
     }
@@ -18,7 +18,7 @@ impl Bundled {
     }
 }
 
-impl Zones for Bundled {
+impl Zones for BundledZones {
     fn zone(&self, name: &str) -> Option<jiff::tz::TimeZone> {
         self.0.get(name).ok()
     }
@@ -37,7 +37,7 @@ impl Rng {
     }
 
     /// Returns a number from `least` to `most`, inclusive.
-    pub(crate) fn within(&mut self, least: i64, most: i64) -> i64 {
+    pub(crate) fn in_range(&mut self, least: i64, most: i64) -> i64 {
         least + (self.next() % (most - least + 1) as u64) as i64
     }
 
@@ -50,9 +50,9 @@ impl Rng {
     }
 
     /// Returns one to `how_many` different numbers, ascending.
-    pub(crate) fn some(&mut self, least: i64, most: i64, how_many: i64) -> Vec<i64> {
-        let mut numbers: Vec<i64> = (0..self.within(1, how_many))
-            .map(|_| self.within(least, most))
+    pub(crate) fn distinct_numbers(&mut self, least: i64, most: i64, how_many: i64) -> Vec<i64> {
+        let mut numbers: Vec<i64> = (0..self.in_range(1, how_many))
+            .map(|_| self.in_range(least, most))
             .collect();
         numbers.sort_unstable();
         numbers.dedup();
@@ -67,25 +67,25 @@ pub(crate) fn stride() -> usize {
 
 /// Returns `SEED`, or a fixed and a fresh seed, and prints them.
 pub(crate) fn seeds(test: &str) -> Vec<u64> {
-    let seeds = given_seed().map_or_else(|| vec![1, fresh(test)], |seed| vec![seed]);
+    let seeds = seed_from_env().map_or_else(|| vec![1, random_seed(test)], |seed| vec![seed]);
     println!("{test}: seeds {seeds:?}");
     seeds
 }
 
 /// Returns `SEED` or a fresh seed, and prints it even if the test passes.
 pub(crate) fn fresh_seed(test: &str) -> u64 {
-    let seed = given_seed().unwrap_or_else(|| fresh(test));
+    let seed = seed_from_env().unwrap_or_else(|| random_seed(test));
     // Bypasses the test harness, which hides the output of passed tests.
     let _ = writeln!(std::io::stderr(), "{test}: SEED={seed}");
     seed
 }
 
-fn given_seed() -> Option<u64> {
+fn seed_from_env() -> Option<u64> {
     let seed = std::env::var("SEED").ok()?;
     Some(seed.parse().expect("SEED is a number"))
 }
 
-fn fresh(test: &str) -> u64 {
+fn random_seed(test: &str) -> u64 {
     // The keys of the hasher are the only source of randomness in std.
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(test) >> 16
@@ -95,12 +95,12 @@ pub(crate) fn t(text: &str) -> Timestamp {
     text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
-pub(crate) fn second(at: Timestamp) -> i64 {
+pub(crate) fn to_unix_second(at: Timestamp) -> i64 {
     assert_eq!(at.as_millis() % 1000, 0, "{at} is not a whole second");
     at.as_millis() / 1000
 }
 
-pub(crate) fn at_second(second: i64) -> Timestamp {
+pub(crate) fn from_unix_second(second: i64) -> Timestamp {
     Timestamp::from_millis(second * 1000)
 }
 
@@ -132,16 +132,16 @@ pub(crate) fn cron(expr: &str) -> Schedule {
 }
 
 pub(crate) fn compile(schedule: &Schedule) -> Result<Recurrence, ScheduleError> {
-    Recurrence::compile(schedule, "backup", &Bundled::new())
+    Recurrence::compile(schedule, "backup", &BundledZones::new())
 }
 
 /// Compiles a valid schedule.
-pub(crate) fn compiled(schedule: &Schedule) -> Recurrence {
+pub(crate) fn compile_valid(schedule: &Schedule) -> Recurrence {
     compile(schedule).unwrap_or_else(|error| panic!("{schedule}: {error}"))
 }
 
 /// Returns the first `most` occurrences after an instant.
-pub(crate) fn after(recurrence: &Recurrence, after: Timestamp, most: usize) -> Vec<Timestamp> {
+pub(crate) fn occurrences_after(recurrence: &Recurrence, after: Timestamp, most: usize) -> Vec<Timestamp> {
     let mut found = Vec::new();
     let mut at = after;
     while found.len() < most {
@@ -159,6 +159,6 @@ pub(crate) fn after(recurrence: &Recurrence, after: Timestamp, most: usize) -> V
 }
 
 /// Formats instants without milliseconds.
-pub(crate) fn shown(instants: &[Timestamp]) -> Vec<String> {
+pub(crate) fn format_instants(instants: &[Timestamp]) -> Vec<String> {
     instants.iter().map(|at| at.to_string().replace(".000Z", "Z")).collect()
 }

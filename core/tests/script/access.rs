@@ -25,14 +25,14 @@ pub(super) fn principal(line: &Line<'_>, command: &Command) -> Principal {
     }
 }
 
-fn list(line: &Line<'_>, key: &str) -> AllowList {
+fn parse_allow_list(line: &Line<'_>, key: &str) -> AllowList {
     let names = line.options.get(key).map(|names| names.split(','));
     names.map_or(AllowList::ANY, |names| {
         AllowList::from_names(names.filter(|name| !name.is_empty()))
     })
 }
 
-fn sealed(line: &Line<'_>) -> SealedValue {
+fn sealed_value(line: &Line<'_>) -> SealedValue {
     SealedValue {
         epoch: u32::try_from(line.number("key").unwrap_or(0)).expect("an epoch"),
         salt: [1; 16],
@@ -41,13 +41,13 @@ fn sealed(line: &Line<'_>) -> SealedValue {
 }
 
 /// `shop/db` or `db`.
-fn secret(word: &str) -> (String, String) {
+fn parse_secret_name(word: &str) -> (String, String) {
     let (namespace, name) = word.split_once('/').unwrap_or(("default", word));
     (namespace.to_owned(), name.to_owned())
 }
 
 /// Returns the change of access records that a line describes.
-pub(super) fn change(line: &Line<'_>) -> Option<AccessChange> {
+pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
     let word = |i: usize| *line.plain.get(i).unwrap_or_else(|| panic!("{} needs more", line.verb));
     let number = |i: usize| word(i).parse::<u64>().expect("a number");
     Some(match line.verb {
@@ -63,7 +63,7 @@ pub(super) fn change(line: &Line<'_>) -> Option<AccessChange> {
         "namespace" => AccessChange::SetNamespace {
             namespace: word(0).into(),
             rules: Box::new(NamespaceRules {
-                actions: list(line, "actions"),
+                actions: parse_allow_list(line, "actions"),
                 tasks_max: line.number("tasks_max"),
                 ..NamespaceRules::default()
             }),
@@ -73,26 +73,26 @@ pub(super) fn change(line: &Line<'_>) -> Option<AccessChange> {
             namespace: word(0).into(),
         },
         "secret" => {
-            let (namespace, name) = secret(word(0));
+            let (namespace, name) = parse_secret_name(word(0));
             AccessChange::SetSecret {
                 namespace,
                 name,
                 version: line.number("version").unwrap_or(1),
-                value: sealed(line),
-                hosts: list(line, "hosts"),
+                value: sealed_value(line),
+                hosts: parse_allow_list(line, "hosts"),
             }
         }
         "delete-secret" => {
-            let (namespace, name) = secret(word(0));
+            let (namespace, name) = parse_secret_name(word(0));
             AccessChange::DeleteSecret { namespace, name }
         }
         "seal-again" => {
-            let (namespace, name) = secret(word(0));
+            let (namespace, name) = parse_secret_name(word(0));
             AccessChange::SealAgain {
                 namespace,
                 name,
                 version: line.number("version").unwrap_or(1),
-                value: sealed(line),
+                value: sealed_value(line),
             }
         }
         "key" => AccessChange::AddKey {
@@ -132,10 +132,10 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
         hash: [1; 32],
         rights: Rights {
             role,
-            namespaces: list(line, "namespaces"),
-            workers: list(line, "workers"),
-            queues: list(line, "queues"),
-            labels: list(line, "labels"),
+            namespaces: parse_allow_list(line, "namespaces"),
+            workers: parse_allow_list(line, "workers"),
+            queues: parse_allow_list(line, "queues"),
+            labels: parse_allow_list(line, "labels"),
         },
         exchange,
         lifetime_ms: line.number("lifetime"),

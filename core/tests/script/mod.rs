@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use words::*;
 
-pub(crate) struct Machine {
+pub(crate) struct ScriptRunner {
     tables: MemTables,
     index: u64,
     term: u64,
@@ -33,7 +33,7 @@ pub(crate) struct Machine {
 }
 
 /// A line has the form `verb plain… key=value…`.
-impl Machine {
+impl ScriptRunner {
     pub(crate) fn new() -> Self {
         let now = Timestamp::from_millis(1000);
         Self {
@@ -62,14 +62,14 @@ impl Machine {
             };
             let line = Line::parse(text);
             match line.verb {
-                "at" => self.now = ms(line.plain[0]),
+                "at" => self.now = parse_timestamp(line.plain[0]),
                 "term" => self.term = line.plain[0].parse().expect("term"),
                 "old-leader" => stale_term = true,
                 "show" => self.show(&mut out),
-                "ready" => self.ready(&mut out),
-                "settings" => self.settings(&mut out),
-                "sources" => self.sources(&mut out),
-                "ledger" => self.ledger(&mut out, line.plain[0]),
+                "ready" => self.show_ready_list(&mut out),
+                "settings" => self.show_settings(&mut out),
+                "sources" => self.show_sources(&mut out),
+                "ledger" => self.show_ledger(&mut out, line.plain[0]),
                 "explain" => self.explain(&mut out, line.plain[0]),
                 "access" => access::show(&self.tables, &mut out),
                 "audit" => access::show_audit(&self.tables, &mut out),
@@ -133,7 +133,7 @@ impl Machine {
     }
 
     /// Returns the session of a worker, and the opening in the line or else the latest one.
-    fn opening(&self, line: &Line<'_>, worker: &str) -> (SessionId, AttemptToken) {
+    fn session_and_open_token(&self, line: &Line<'_>, worker: &str) -> (SessionId, AttemptToken) {
         let session = self.session(worker);
         if let Some(word) = line.options.get("bound") {
             return (session, token(word));
@@ -144,7 +144,7 @@ impl Machine {
     }
 
     /// Returns the token in the line, or the run's current one.
-    fn token_of(&self, line: &Line<'_>, run: RunId) -> AttemptToken {
+    fn attempt_token(&self, line: &Line<'_>, run: RunId) -> AttemptToken {
         if let Some(word) = line.options.get("token") {
             return token(word);
         }
@@ -159,7 +159,7 @@ impl Machine {
     }
 
     /// Returns the reporting session: of the worker in the line, else of the run's holder, else of the last worker of the attempt.
-    fn reporter(&self, line: &Line<'_>, run: RunId) -> SessionId {
+    fn reporting_session(&self, line: &Line<'_>, run: RunId) -> SessionId {
         if let Some(worker) = line.options.get("from") {
             return self.session(worker);
         }
@@ -184,7 +184,7 @@ impl Machine {
     fn item(&self, line: &Line<'_>) -> Item {
         let request = line.options.get("req").map(|key| match key.split_once('/') {
             Some((expires, nonce)) => RequestKey::Client {
-                expires_at: ms(expires),
+                expires_at: parse_timestamp(expires),
                 nonce: nonce.parse().expect("nonce"),
             },
             None => RequestKey::Caller {
@@ -192,7 +192,7 @@ impl Machine {
                 key: (*key).into(),
             },
         });
-        let command = match access::change(line) {
+        let command = match access::parse_access_change(line) {
             Some(change) => Command::Access(Box::new(change)),
             None => self.command(line),
         };
@@ -222,7 +222,7 @@ impl Machine {
                 kill: line.has("kill"),
             },
             "move" => {
-                let next = next(line.options.get("next"));
+                let next = parse_next_run(line.options.get("next"));
                 Command::Move {
                     task: nth_task(),
                     generation,
@@ -238,7 +238,7 @@ impl Machine {
                     .iter()
                     .map(|word| word.parse().expect("number"))
                     .collect(),
-                lines_before: line.options.get("lines_before").map(|t| ms(t)),
+                lines_before: line.options.get("lines_before").map(|t| parse_timestamp(t)),
             },
             "run" => Command::Trigger {
                 task: nth_task(),
@@ -249,13 +249,13 @@ impl Machine {
             "cancel-all" => Command::CancelAll { task: nth_task() },
             "pause" => Command::Pause {
                 task: nth_task(),
-                until: line.options.get("until").map(|t| ms(t)),
+                until: line.options.get("until").map(|t| parse_timestamp(t)),
                 note: "note".into(),
             },
             "resume" => Command::Resume {
                 task: nth_task(),
                 generation,
-                next: next(line.options.get("next")),
+                next: parse_next_run(line.options.get("next")),
                 paused: line.options.get("paused").map(|range| missed_range(range)),
             },
             "backfill" => Command::Backfill {
@@ -297,18 +297,18 @@ impl Machine {
                 let run = run_id(word(0));
                 Command::Grant {
                     run,
-                    token: self.token_of(line, run),
+                    token: self.attempt_token(line, run),
                     session: self.session(word(1)),
                     position: position(line),
                 }
             }
             "complete" => {
                 let run = run_id(word(0));
-                let token = self.token_of(line, run);
+                let token = self.attempt_token(line, run);
                 Command::Complete {
                     run,
                     token,
-                    session: self.reporter(line, run),
+                    session: self.reporting_session(line, run),
                     position: position(line),
                     result: Box::new(self.result(line, word(1))),
                 }
@@ -317,8 +317,8 @@ impl Machine {
                 let run = run_id(word(0));
                 Command::Nack {
                     run,
-                    token: self.token_of(line, run),
-                    session: self.reporter(line, run),
+                    token: self.attempt_token(line, run),
+                    session: self.reporting_session(line, run),
                     reason: "no room".into(),
                 }
             }
@@ -326,8 +326,8 @@ impl Machine {
                 let run = run_id(word(0));
                 Command::NotStarted {
                     run,
-                    token: self.token_of(line, run),
-                    session: self.reporter(line, run),
+                    token: self.attempt_token(line, run),
+                    session: self.reporting_session(line, run),
                     position: position(line),
                     reason: "contact was lost before the start".into(),
                 }
@@ -344,10 +344,14 @@ impl Machine {
             "zone-data" => Command::SetZoneData {
                 version: word(0).to_owned(),
             },
-            "reset-clock" => Command::ResetClock { to: ms(word(0)) },
+            "reset-clock" => Command::ResetClock {
+                to: parse_timestamp(word(0)),
+            },
             "open" => Command::SessionOpen {
                 worker: word(0).into(),
-                journal: line.number("journal").map_or_else(|| own_journal(word(0)), u128::from),
+                journal: line
+                    .number("journal")
+                    .map_or_else(|| default_journal_id(word(0)), u128::from),
                 node: None,
                 slots: 4,
                 labels: labels(line, "labels"),
@@ -364,10 +368,10 @@ impl Machine {
                     .flatten()
                     .collect(),
                 position: position(line),
-                openings: openings(line),
+                openings: parse_openings(line),
             },
             "expire" => {
-                let (session, bound) = self.opening(line, word(0));
+                let (session, bound) = self.session_and_open_token(line, word(0));
                 let silent_ms = line.number("silent").unwrap_or(11_000);
                 Command::SessionExpire {
                     session,
@@ -378,7 +382,7 @@ impl Machine {
             "searched-again" => Command::SearchedAgain {
                 task: TaskId(word(0).parse().expect("task id")),
                 generation,
-                next: next(line.options.get("next")),
+                next: parse_next_run(line.options.get("next")),
             },
             "set-calendar" => Command::SetCalendar {
                 namespace: "default".into(),
@@ -403,7 +407,7 @@ impl Machine {
             },
             "undrain-worker" => Command::UndrainWorker { worker: word(0).into() },
             "close" => {
-                let (session, bound) = self.opening(line, word(0));
+                let (session, bound) = self.session_and_open_token(line, word(0));
                 let kept = line.options.get("keep").into_iter().flat_map(|runs| runs.split(','));
                 let kept = kept.map(run_id).collect();
                 Command::SessionClose { session, bound, kept }
@@ -414,7 +418,10 @@ impl Machine {
                 Command::Retain {
                     expired,
                     oldest,
-                    requests_until: line.options.get("requests").map_or(Timestamp::EPOCH, |t| ms(t)),
+                    requests_until: line
+                        .options
+                        .get("requests")
+                        .map_or(Timestamp::EPOCH, |t| parse_timestamp(t)),
                 }
             }
             other => panic!("unknown verb {other}"),
@@ -477,7 +484,7 @@ impl Machine {
     }
 
     /// Shows the status of each calendar's source.
-    fn sources(&self, out: &mut String) {
+    fn show_sources(&self, out: &mut String) {
         let (from, to) = Key::source_statuses_range();
         for (key, value) in self.tables.scan(Table::Calendars, &from, &to, 1000).expect("readable") {
             let (_, name) = decode_source_status(&key).expect("a calendar");
@@ -556,7 +563,7 @@ impl Machine {
     }
 
     /// Shows the ready list in its order.
-    fn ready(&self, out: &mut String) {
+    fn show_ready_list(&self, out: &mut String) {
         let ready = self.tables.scan(Table::Ready, &[], &[0xff; 34], 1000);
         for (key, _) in ready.expect("readable") {
             let ReadyPosition {
@@ -567,7 +574,7 @@ impl Machine {
     }
 
     /// Shows every setting that is set.
-    fn settings(&self, out: &mut String) {
+    fn show_settings(&self, out: &mut String) {
         let config = Config::read(&self.tables).expect("readable");
         for key in setting_keys().filter(|key| config.is_set(key)) {
             let _ = writeln!(out, "  {key} = {}", config.value(key));
@@ -596,7 +603,7 @@ impl Machine {
         }
     }
 
-    fn ledger(&self, out: &mut String, id: &str) {
+    fn show_ledger(&self, out: &mut String, id: &str) {
         let (from, to) = Key::ledger_range(TaskId(id.parse().expect("task id")), 0);
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 1000).expect("readable") {
             let line: sched_core::run::LedgerLine =

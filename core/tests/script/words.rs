@@ -45,19 +45,19 @@ impl<'a> Line<'a> {
     }
 }
 
-pub(super) fn ms(text: &str) -> Timestamp {
+pub(super) fn parse_timestamp(text: &str) -> Timestamp {
     Timestamp::from_millis(text.parse().unwrap_or_else(|_| panic!("{text:?} is not a time in ms")))
 }
 
-pub(super) fn next(text: Option<&&str>) -> NextRun {
+pub(super) fn parse_next_run(text: Option<&&str>) -> NextRun {
     match text {
         None | Some(&"never") => NextRun::Never,
         Some(text) => match text.strip_prefix("gave-up:") {
             Some(retry_at) => NextRun::GaveUp {
-                retry_at: ms(retry_at),
-                searched_until: ms(retry_at),
+                retry_at: parse_timestamp(retry_at),
+                searched_until: parse_timestamp(retry_at),
             },
-            None => NextRun::At(ms(text)),
+            None => NextRun::At(parse_timestamp(text)),
         },
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn token(word: &str) -> AttemptToken {
 }
 
 /// The default journal of a worker.
-pub(super) fn own_journal(worker: &str) -> u128 {
+pub(super) fn default_journal_id(worker: &str) -> u128 {
     worker
         .bytes()
         .fold(0, |journal, byte| (journal << 8) | u128::from(byte))
@@ -104,7 +104,7 @@ pub(super) fn position(line: &Line<'_>) -> Option<JournalPosition> {
 }
 
 /// `openings=1,2`: the openings in the worker's journal, oldest first.
-pub(super) fn openings(line: &Line<'_>) -> Vec<u64> {
+pub(super) fn parse_openings(line: &Line<'_>) -> Vec<u64> {
     let numbers = line.options.get("openings").map(|numbers| numbers.split(','));
     numbers
         .into_iter()
@@ -116,11 +116,11 @@ pub(super) fn openings(line: &Line<'_>) -> Vec<u64> {
 pub(super) fn schedule(line: &Line<'_>) -> Schedule {
     if let (Some(at), Some(before_ms)) = (line.options.get("at"), line.number("before")) {
         Schedule::Before {
-            event: ms(at),
+            event: parse_timestamp(at),
             before_ms,
         }
     } else if let Some(at) = line.options.get("at") {
-        Schedule::At(ms(at))
+        Schedule::At(parse_timestamp(at))
     } else if let Some(every) = line.number("every") {
         Schedule::Every {
             every_ms: every,
@@ -172,7 +172,7 @@ pub(super) fn labels(line: &Line<'_>, key: &str) -> BTreeMap<String, String> {
 
 pub(super) fn bounds(line: &Line<'_>) -> Bounds {
     Bounds {
-        expires: line.options.get("expires").map(|at| ms(at)),
+        expires: line.options.get("expires").map(|at| parse_timestamp(at)),
         count: line.number("count"),
         calendars: line
             .options
@@ -187,10 +187,10 @@ pub(super) fn submit(line: &Line<'_>, name: &str) -> Command {
     let spec = spec(line, name);
     let first = match (spec.schedule.instant(), line.options.get("first")) {
         (Some(at), None) => NextRun::At(at),
-        (_, first) => next(first),
+        (_, first) => parse_next_run(first),
     };
     Command::Submit {
-        policy: Box::new(settled(&spec)),
+        policy: Box::new(default_resolved_policy(&spec)),
         spec: Box::new(spec),
         first,
     }
@@ -202,9 +202,9 @@ pub(super) fn update(line: &Line<'_>, task: &str, generation: u64) -> Command {
     Command::Update {
         task: task_ref(task),
         generation,
-        policy: Box::new(settled(&spec)),
+        policy: Box::new(default_resolved_policy(&spec)),
         spec: Box::new(spec),
-        next: line.options.get("next").map(|at| next(Some(at))),
+        next: line.options.get("next").map(|at| parse_next_run(Some(at))),
     }
 }
 
@@ -223,7 +223,7 @@ pub(super) fn configure(line: &Line<'_>) -> Command {
     }
 }
 
-fn settled(spec: &TaskSpec) -> Policy {
+fn default_resolved_policy(spec: &TaskSpec) -> Policy {
     spec.resolve_policy(&Policy::default())
         .unwrap_or_else(|e| panic!("{e}"))
 }
@@ -258,21 +258,21 @@ pub(super) fn drain_item(word: &str, generation: u64) -> DrainItem {
     DrainItem {
         seq: seq.parse().expect("seq"),
         generation,
-        next: next(Some(&at)),
+        next: parse_next_run(Some(&at)),
     }
 }
 
 pub(super) fn times(line: &Line<'_>, key: &str) -> Vec<Timestamp> {
     let list = line.options.get(key).map(|list| list.split(','));
-    list.into_iter().flatten().map(ms).collect()
+    list.into_iter().flatten().map(parse_timestamp).collect()
 }
 
 pub(super) fn missed_range(text: &str) -> MissedRange {
     let (range, count) = text.split_once('/').expect("FIRST..LAST/COUNT");
     let (first, last) = range.split_once("..").expect("FIRST..LAST");
     MissedRange {
-        first: ms(first),
-        last: ms(last),
+        first: parse_timestamp(first),
+        last: parse_timestamp(last),
         count: count.parse().expect("count"),
         reason: "test".into(),
     }
@@ -281,8 +281,12 @@ pub(super) fn missed_range(text: &str) -> MissedRange {
 pub(super) fn fire_item(line: &Line<'_>, task: &str, generation: u64) -> FireItem {
     let runs = times(line, "runs");
     let missed = line.options.get("missed").map(|range| missed_range(range));
-    let cursor = line.options.get("cursor").map(|t| ms(t)).unwrap_or_else(|| runs[0]);
-    let next = next(line.options.get("next"));
+    let cursor = line
+        .options
+        .get("cursor")
+        .map(|t| parse_timestamp(t))
+        .unwrap_or_else(|| runs[0]);
+    let next = parse_next_run(line.options.get("next"));
     FireItem {
         task: TaskId(task.parse().expect("task id")),
         generation,
@@ -313,8 +317,8 @@ pub(super) fn calendar(line: &Line<'_>) -> CalendarSpec {
     let interval = |text: &str| {
         let (from, to) = text.split_once("..").expect("FROM..TO");
         Interval {
-            from: ms(from),
-            to: ms(to),
+            from: parse_timestamp(from),
+            to: parse_timestamp(to),
         }
     };
     let source = |url: &&str| CalendarSource {

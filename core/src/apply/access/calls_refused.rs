@@ -1,21 +1,21 @@
 //! Writes refused calls to the audit log, which the leader has counted for a minute.
 
 use crate::access::Refusal;
-use crate::apply::ctx::{Ctx, Stop};
+use crate::apply::ctx::{Ctx, HandlerError};
 use crate::call::Call;
 use crate::command::Reply;
 use crate::limits;
 use crate::tables::View;
 
-pub(super) fn refused<V: View>(ctx: &mut Ctx<'_, V>, refusals: &[Refusal]) -> Result<Reply, Stop> {
+pub(super) fn record_refusals<V: View>(ctx: &mut Ctx<'_, V>, refusals: &[Refusal]) -> Result<Reply, HandlerError> {
     // A report has a limited number of distinct callers, and one more line for each call.
     let most = limits::REFUSALS_MAX + Call::ALL.len();
     for refusal in refusals.iter().take(most) {
-        let name = match refusal.principal.map(|principal| ctx.access_of(principal)) {
+        let name = match refusal.principal.map(|principal| ctx.load_access(principal)) {
             Some(Ok(access)) => access.name.clone(),
-            Some(Err(Stop::Fault(fault))) => return Err(fault.into()),
+            Some(Err(HandlerError::Fault(fault))) => return Err(fault.into()),
             // The token was revoked meanwhile, or there was none.
-            Some(Err(Stop::Reject(_))) | None => String::new(),
+            Some(Err(HandlerError::Reject(_))) | None => String::new(),
         };
         ctx.lines.add_refused(refusal, name);
     }

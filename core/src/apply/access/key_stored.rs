@@ -1,7 +1,7 @@
 //! Records that a member has stored the newest cluster key.
 
 use crate::access::ClusterKeyRecord;
-use crate::apply::ctx::{Ctx, Stop};
+use crate::apply::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::ids::NodeId;
@@ -9,7 +9,11 @@ use crate::limits;
 use crate::tables::{Key, View};
 
 /// A report about an older key changes nothing: the member is asked again.
-pub(super) fn stored<V: View>(ctx: &mut Ctx<'_, V>, node: NodeId, epoch: u32) -> Result<Reply, Stop> {
+pub(super) fn record_key_stored<V: View>(
+    ctx: &mut Ctx<'_, V>,
+    node: NodeId,
+    epoch: u32,
+) -> Result<Reply, HandlerError> {
     let mut trust: ClusterKeyRecord = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
     let is_newest = epoch == trust.epoch() && !trust.keys.is_empty();
     if is_newest && trust.stored_by.len() < limits::KEY_HOLDERS_MAX && trust.stored_by.insert(node) {

@@ -12,20 +12,20 @@ mod seal_again;
 mod secret;
 mod tokens_used;
 
-use super::ctx::{Ctx, Stop};
-use crate::access::{AccessToken, ExchangeTerms, Principal, unauthenticated};
+use super::ctx::{Ctx, HandlerError};
+use crate::access::{AccessToken, ExchangeTerms, Principal, unauthenticated_error};
 use crate::codec::Kind;
 use crate::command::{AccessChange, Effect, Reply};
 use crate::error::{Fault, Reject};
 use crate::limits;
 use crate::tables::{Key, Table, View, decode_access_token};
 
-pub(super) fn change<V: View>(ctx: &mut Ctx<'_, V>, change: &AccessChange) -> Result<Reply, Stop> {
+pub(super) fn apply_change<V: View>(ctx: &mut Ctx<'_, V>, change: &AccessChange) -> Result<Reply, HandlerError> {
     let reply = match change {
         AccessChange::CreateToken(token) => create_token::create(ctx, token),
         AccessChange::RevokeToken { id } => revoke_token::revoke(ctx, *id),
         AccessChange::Login { hash, lifetime_ms } => login::login(ctx, *hash, *lifetime_ms),
-        AccessChange::Enter { node } => enter::enter(ctx, *node),
+        AccessChange::Enter { node } => enter::enroll_node(ctx, *node),
         AccessChange::SetNamespace {
             namespace,
             rules,
@@ -41,15 +41,15 @@ pub(super) fn change<V: View>(ctx: &mut Ctx<'_, V>, change: &AccessChange) -> Re
         } => secret::set(ctx, (namespace, name), *version, value, hosts),
         AccessChange::DeleteSecret { namespace, name } => secret::delete(ctx, namespace, name),
         AccessChange::AddKey { fingerprint, alone } => add_key::add(ctx, *fingerprint, *alone),
-        AccessChange::KeyStored { node, epoch } => key_stored::stored(ctx, *node, *epoch),
+        AccessChange::KeyStored { node, epoch } => key_stored::record_key_stored(ctx, *node, *epoch),
         AccessChange::SealAgain {
             namespace,
             name,
             version,
             value,
-        } => seal_again::seal(ctx, (namespace, name), *version, value),
-        AccessChange::TokensUsed { ids } => tokens_used::used(ctx, ids),
-        AccessChange::CallsRefused(refusals) => calls_refused::refused(ctx, refusals),
+        } => seal_again::reseal_secret(ctx, (namespace, name), *version, value),
+        AccessChange::TokensUsed { ids } => tokens_used::record_token_use(ctx, ids),
+        AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),
     }?;
     // Later commands of this entry see the change.
     ctx.callers.clear();
@@ -60,7 +60,7 @@ pub(super) fn change<V: View>(ctx: &mut Ctx<'_, V>, change: &AccessChange) -> Re
             | AccessChange::DeleteNamespace { .. }
             | AccessChange::AddKey { .. }
     ) {
-        ctx.effect(Effect::AccessChanged);
+        ctx.emit_effect(Effect::AccessChanged);
     }
     Ok(reply)
 }
@@ -99,7 +99,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Uses up the caller's one-time token once. Of several calls, the first ones in the log win.
-    fn use_token(&mut self) -> Result<(AccessToken, ExchangeTerms), Stop> {
+    fn redeem_token(&mut self) -> Result<(AccessToken, ExchangeTerms), HandlerError> {
         let not_exchangeable = || Reject::wrong_state("the token", "not a one-time token", "it can be used as it is");
         let Principal::Token(id) = self.caller.principal else {
             return Err(not_exchangeable().into());
@@ -113,7 +113,7 @@ impl<V: View> Ctx<'_, V> {
                 "token {id} ({}) was already used; ask an admin for a new one",
                 token.name
             );
-            return Err(unauthenticated(problem).into());
+            return Err(unauthenticated_error(problem).into());
         };
         let exchange = ExchangeTerms { uses_left, ..exchange };
         // The record stays until the token expires, so that a repeated call gets its answer.
@@ -126,9 +126,9 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Deletes tokens that expired long ago, in bounded steps. Returns their number.
-    pub(super) fn retain_tokens(&mut self) -> Result<u64, Fault> {
-        let until = self.now().plus_millis(-limits::EXPIRED_TOKEN_KEPT_MS);
-        let (from, to) = Key::token_expiries_until(until);
+    pub(super) fn prune_expired_tokens(&mut self) -> Result<u64, Fault> {
+        let until = self.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
+        let (from, to) = Key::token_expiries_range_until(until);
         let expired = self.staged.scan(Table::Access, &from, &to, limits::ROUND_ITEMS_MAX)?;
         for (key, _) in &expired {
             let id = decode_access_token(key).ok_or_else(|| Fault::Inconsistent("invalid key of an expiry".into()))?;

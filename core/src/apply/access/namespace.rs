@@ -1,7 +1,7 @@
 //! Sets and deletes the rules of namespaces, and counts their tasks.
 
 use crate::access::{Namespace, NamespaceRules};
-use crate::apply::ctx::{Ctx, Stop};
+use crate::apply::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Fault, Reject};
@@ -14,7 +14,7 @@ pub(super) fn set<V: View>(
     name: &str,
     rules: &NamespaceRules,
     generation: Option<u64>,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     validate::name("namespace", name)?;
     rules.validate()?;
     let old: Option<Namespace> = ctx.get(&Key::Namespace(name), Kind::Namespace)?;
@@ -44,7 +44,7 @@ pub(super) fn set<V: View>(
     Ok(Reply::Done)
 }
 
-pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, name: &str) -> Result<Reply, Stop> {
+pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, name: &str) -> Result<Reply, HandlerError> {
     let key = Key::Namespace(name);
     if ctx.get::<Namespace>(&key, Kind::Namespace)?.is_none() {
         return Err(Reject::not_found(format!("the record of namespace {name:?}")).into());
@@ -55,18 +55,18 @@ pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, name: &str) -> Result<Reply,
 }
 
 impl<V: View> Ctx<'_, V> {
-    fn unfinished_tasks(&self, namespace: &str) -> Result<u64, Fault> {
+    fn unfinished_task_count(&self, namespace: &str) -> Result<u64, Fault> {
         Ok(self.get(&Key::TaskCount(namespace), Kind::TaskCount)?.unwrap_or(0))
     }
 
     /// Rejects a new task if its namespace has the maximum number of tasks.
-    pub(in crate::apply) fn require_task_quota(&self, namespace: &str) -> Result<(), Stop> {
+    pub(in crate::apply) fn require_task_quota(&self, namespace: &str) -> Result<(), HandlerError> {
         if self.meta.namespaces == 0 {
             return Ok(());
         }
         let most = NamespaceRules::read(&*self.staged, namespace)?.tasks_max;
         match most {
-            Some(most) if self.unfinished_tasks(namespace)? >= most => Err(Reject::overloaded(
+            Some(most) if self.unfinished_task_count(namespace)? >= most => Err(Reject::overloaded(
                 format!("namespace {namespace:?} has {most} tasks that have not ended, which is its maximum"),
                 5000,
             )
@@ -76,7 +76,7 @@ impl<V: View> Ctx<'_, V> {
     }
 
     /// Counts the tasks of a namespace that have not ended.
-    pub(in crate::apply) fn count_task(
+    pub(in crate::apply) fn update_task_count(
         &mut self,
         old: Option<&TaskStatus>,
         new: Option<&TaskStatus>,
@@ -87,7 +87,7 @@ impl<V: View> Ctx<'_, V> {
             return Ok(());
         };
         let key = Key::TaskCount(&status.namespace);
-        let count = self.unfinished_tasks(&status.namespace)? + u64::from(after) - u64::from(before);
+        let count = self.unfinished_task_count(&status.namespace)? + u64::from(after) - u64::from(before);
         if count == 0 {
             self.delete(&key);
         } else {

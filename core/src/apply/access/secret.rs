@@ -1,7 +1,7 @@
 //! Sets and deletes secrets.
 
 use crate::access::{AllowList, SealedValue, Secret};
-use crate::apply::ctx::{Ctx, Stop};
+use crate::apply::ctx::{Ctx, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::Reject;
@@ -14,7 +14,7 @@ pub(super) fn set<V: View>(
     version: u64,
     value: &SealedValue,
     hosts: &AllowList,
-) -> Result<Reply, Stop> {
+) -> Result<Reply, HandlerError> {
     validate::name("namespace", namespace)?;
     validate::name("name", name)?;
     hosts.check("hosts")?;
@@ -24,7 +24,7 @@ pub(super) fn set<V: View>(
     let next = old.as_ref().map_or(0, |old| old.version) + 1;
     // The version is part of the encryption key.
     if version != next {
-        return Err(changed(name, version, next));
+        return Err(version_conflict(name, version, next));
     }
     if old.is_none() {
         let (from, to) = Key::secrets_range(namespace);
@@ -47,10 +47,10 @@ pub(super) fn set<V: View>(
     Ok(Reply::Done)
 }
 
-pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, name: &str) -> Result<Reply, Stop> {
+pub(super) fn delete<V: View>(ctx: &mut Ctx<'_, V>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
     let key = Key::Secret(namespace, name);
     if ctx.get::<Secret>(&key, Kind::Secret)?.is_none() {
-        return Err(no_secret(namespace, name));
+        return Err(secret_not_found(namespace, name));
     }
     ctx.delete(&key);
     ctx.meta.secrets -= 1;
@@ -65,7 +65,7 @@ pub(super) fn check_size(value: &SealedValue) -> Result<(), Reject> {
     Err(Reject::invalid("value", format!("has {size} bytes, at most {most}")))
 }
 
-pub(super) fn changed(name: &str, expected: u64, actual: u64) -> Stop {
+pub(super) fn version_conflict(name: &str, expected: u64, actual: u64) -> HandlerError {
     Reject::Changed {
         what: format!("secret {name:?}"),
         expected,
@@ -74,6 +74,6 @@ pub(super) fn changed(name: &str, expected: u64, actual: u64) -> Stop {
     .into()
 }
 
-pub(super) fn no_secret(namespace: &str, name: &str) -> Stop {
+pub(super) fn secret_not_found(namespace: &str, name: &str) -> HandlerError {
     Reject::not_found(format!("secret {name:?} in namespace {namespace:?}")).into()
 }

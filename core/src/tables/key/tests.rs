@@ -1,10 +1,10 @@
 use super::*;
 
-fn rid(task: u64, number: u64) -> RunId {
+fn run_id(task: u64, number: u64) -> RunId {
     RunId::new(TaskId(task), number)
 }
 
-fn place(class: u64, priority: i8, due: Timestamp, run: RunId) -> ReadyPosition {
+fn ready_position(class: u64, priority: i8, due: Timestamp, run: RunId) -> ReadyPosition {
     ReadyPosition {
         class,
         priority,
@@ -13,28 +13,28 @@ fn place(class: u64, priority: i8, due: Timestamp, run: RunId) -> ReadyPosition 
     }
 }
 
-fn ready(class: u64, priority: i8, due: Timestamp, run: RunId) -> Key<'static> {
-    Key::Ready(place(class, priority, due, run))
+fn ready_key(class: u64, priority: i8, due: Timestamp, run: RunId) -> Key<'static> {
+    Key::Ready(ready_position(class, priority, due, run))
 }
 
 #[test]
 fn keys_sort_in_field_order() {
     let t = Timestamp::from_millis;
     let ready = [
-        ready(0, 100, t(5), rid(9, 1)),
-        ready(0, 0, t(-5), rid(9, 1)),
-        ready(0, 0, t(3), rid(1, 1)),
-        ready(0, 0, t(3), rid(1, 2)),
-        ready(0, 0, t(4), rid(1, 1)),
-        ready(0, -100, t(0), rid(1, 1)),
-        ready(1, 100, t(0), rid(1, 1)),
+        ready_key(0, 100, t(5), run_id(9, 1)),
+        ready_key(0, 0, t(-5), run_id(9, 1)),
+        ready_key(0, 0, t(3), run_id(1, 1)),
+        ready_key(0, 0, t(3), run_id(1, 2)),
+        ready_key(0, 0, t(4), run_id(1, 1)),
+        ready_key(0, -100, t(0), run_id(1, 1)),
+        ready_key(1, 100, t(0), run_id(1, 1)),
     ];
     let bytes: Vec<_> = ready.iter().map(Key::encode).collect();
     assert!(bytes.is_sorted(), "{bytes:?}");
     let waiting = [
-        Key::Waiting(0, t(-1), WaitingEntry::Run(rid(1, 1))),
+        Key::Waiting(0, t(-1), WaitingEntry::Run(run_id(1, 1))),
         Key::Waiting(0, t(0), WaitingEntry::Task(TaskId(7))),
-        Key::Waiting(0, t(0), WaitingEntry::Run(rid(1, 1))),
+        Key::Waiting(0, t(0), WaitingEntry::Run(run_id(1, 1))),
         Key::Waiting(0, t(1), WaitingEntry::Task(TaskId(1))),
     ];
     let bytes: Vec<_> = waiting.iter().map(Key::encode).collect();
@@ -47,14 +47,14 @@ fn keys_sort_in_field_order() {
 #[test]
 fn keys_round_trip() {
     let t = Timestamp::from_millis(-77);
-    let key = ready(7, -100, t, rid(3, 4)).encode();
-    assert_eq!(decode_ready(&key), Some(place(7, -100, t, rid(3, 4))));
-    let (from, to) = Key::ready_of(7);
+    let key = ready_key(7, -100, t, run_id(3, 4)).encode();
+    assert_eq!(decode_ready(&key), Some(ready_position(7, -100, t, run_id(3, 4))));
+    let (from, to) = Key::ready_class_range(7);
     assert!(from <= key && key < to);
-    let key = Key::Blocked("n", "g", 0, t, rid(3, 4)).encode();
-    let (from, to) = Key::blocked_of("n", "g");
-    assert!(from <= key && key < to && decode_run(&key) == Some(rid(3, 4)));
-    let other = Key::Blocked("n", "gg", 0, t, rid(3, 4)).encode();
+    let key = Key::Blocked("n", "g", 0, t, run_id(3, 4)).encode();
+    let (from, to) = Key::blocked_runs_range("n", "g");
+    assert!(from <= key && key < to && decode_run(&key) == Some(run_id(3, 4)));
+    let other = Key::Blocked("n", "gg", 0, t, run_id(3, 4)).encode();
     assert!(!(from <= other && other < to));
     let key = Key::Label("n", "app", "db", TaskId(4)).encode();
     assert_eq!(decode_label(&key), Some(("n", "app", "db", TaskId(4))));
@@ -69,12 +69,12 @@ fn keys_round_trip() {
     assert!(Key::namespace_labels_end("n") < Key::Label("na", "app", "db", TaskId(4)).encode());
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
     assert_eq!(decode_trailing_task_id(&key), Some(TaskId(4)));
-    let key = Key::Waiting(0, t, WaitingEntry::Run(rid(3, 4))).encode();
-    assert_eq!(decode_waiting(&key), Some((t, WaitingEntry::Run(rid(3, 4)))));
-    let key = Key::Ended(RunOutcome::Failed, Timestamp::EPOCH, rid(3, 4), t).encode();
-    assert_eq!(decode_ended(&key), Some((t, rid(3, 4))));
+    let key = Key::Waiting(0, t, WaitingEntry::Run(run_id(3, 4))).encode();
+    assert_eq!(decode_waiting(&key), Some((t, WaitingEntry::Run(run_id(3, 4)))));
+    let key = Key::Ended(RunOutcome::Failed, Timestamp::EPOCH, run_id(3, 4), t).encode();
+    assert_eq!(decode_ended(&key), Some((t, run_id(3, 4))));
     assert_eq!(decode_due_time(&key), Some(Timestamp::EPOCH));
-    assert_eq!(decode_due_time(&Key::Unfinished(t, rid(3, 4)).encode()), Some(t));
+    assert_eq!(decode_due_time(&Key::Unfinished(t, run_id(3, 4)).encode()), Some(t));
     for namespace in [None, Some("n")] {
         let key = Key::Listed(TaskList::Paused, namespace, t, TaskId(3)).encode();
         let (from, to) = Key::task_list_range(TaskList::Paused, namespace);
@@ -87,14 +87,14 @@ fn keys_round_trip() {
     assert_eq!(decode_minute(&Key::Config.encode()), None);
     let id = SessionId(AttemptToken { index: 5, position: 6 });
     assert_eq!(decode_session(&Key::Session(id).encode()), Some(id));
-    assert_eq!(decode_run(&Key::Running(id, rid(3, 4)).encode()), Some(rid(3, 4)));
+    assert_eq!(decode_run(&Key::Running(id, run_id(3, 4)).encode()), Some(run_id(3, 4)));
     let caller = RequestKey::Caller {
         namespace: "n".into(),
         key: "k".into(),
     };
     let expiry = Key::CallerKeyExpiry(t, "n", "k", 7).encode();
     assert_eq!(
-        Key::caller_request_of_expiry(&expiry),
+        Key::request_key_from_expiry(&expiry),
         Some(Key::Request(&caller, 7).encode())
     );
     for len in 0..40 {

@@ -13,7 +13,7 @@ pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 pub(super) struct Writes {
     /// In order. `None` stands for a write that a later one has replaced for good.
     log: Vec<Option<Write>>,
-    /// Length of the log at the last [`mark`](Self::mark).
+    /// Length of the log at the last [`mark`](Self::savepoint).
     kept: usize,
     index: RefCell<Index>,
 }
@@ -61,14 +61,14 @@ impl Writes {
     }
 
     /// Keeps the writes so far. A record is read before it is written again, so the log holds at most two versions of it afterwards.
-    pub(super) fn mark(&mut self) {
+    pub(super) fn savepoint(&mut self) {
         self.kept = self.log.len();
         while let Some((_, older)) = self.index.get_mut().replacements.pop() {
             self.log[older] = None;
         }
     }
 
-    /// Undoes the writes since the last [`mark`](Self::mark).
+    /// Undoes the writes since the last [`mark`](Self::savepoint).
     pub(super) fn rollback(&mut self) {
         let index = self.index.get_mut();
         self.log.truncate(index.len.max(self.kept));
@@ -88,7 +88,7 @@ impl Writes {
     pub(super) fn finish(mut self) -> impl Iterator<Item = Write> {
         if self.index.get_mut().len > 0 {
             drop(self.index());
-            self.mark();
+            self.savepoint();
         }
         self.log.into_iter().flatten()
     }
