@@ -1,11 +1,11 @@
 //! The data folder: layout, identity and the lock against concurrent use by another process.
 
-use crate::error::{REJOIN, Result, StorageError};
+use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{Group, LogStore, StateStore, Storage};
 use crate::log::RocksLog;
 use crate::record::Identity;
-use crate::rocks::Shared;
+use crate::rocks::DbFactory;
 use crate::snapshot::StoredSnapshots;
 use crate::state::RocksState;
 use parking_lot::Mutex;
@@ -108,7 +108,7 @@ struct Inner {
     path: PathBuf,
     identity: Mutex<Identity>,
     opened: Mutex<BTreeSet<u32>>,
-    shared: Shared,
+    shared: DbFactory,
     lock: Arc<Lock>,
 }
 
@@ -133,7 +133,7 @@ pub(crate) struct GroupContext {
     pub(crate) dir: PathBuf,
     /// The folder for temporary files.
     pub(crate) tmp: PathBuf,
-    pub(crate) shared: Shared,
+    pub(crate) shared: DbFactory,
     /// Keeps the data folder locked while any part of the group is open.
     pub(crate) _lock: Arc<Lock>,
 }
@@ -160,14 +160,14 @@ impl DataDir {
     }
 
     /// Opens an empty or new folder to restore a backup into it. What an interrupted restore has left is removed. Until
-    /// [`restored`](Self::restored), no node can use the folder.
+    /// [`restored`](Self::finish_restore), no node can use the folder.
     ///
     /// # Errors
     /// The folder contains something, or cannot be written.
     pub fn open_to_restore(path: &Path) -> Result<Self> {
         Self::abandon_restore(path)?;
         files::make_dir(path)?;
-        if let Some(name) = files::names(path)?.into_iter().find(|name| name != LOST_AND_FOUND) {
+        if let Some(name) = files::list_names(path)?.into_iter().find(|name| name != LOST_AND_FOUND) {
             let problem =
                 format!("contains {name:?}; a backup is restored into an empty folder or one that does not exist");
             return Err(StorageError::misuse(path, problem));
@@ -199,7 +199,7 @@ impl DataDir {
             return Ok(());
         }
         // The marker goes last, so that an interrupted removal can be repeated.
-        let names = files::names(path)?.into_iter();
+        let names = files::list_names(path)?.into_iter();
         for name in names.filter(|name| name != LOST_AND_FOUND && name != RESTORING) {
             let file = path.join(name);
             if file.is_dir() {
@@ -227,7 +227,7 @@ impl DataDir {
             path: path.to_owned(),
             identity: Mutex::new(identity),
             opened: Mutex::new(BTreeSet::new()),
-            shared: Shared::new(options),
+            shared: DbFactory::new(options),
             lock,
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -295,7 +295,7 @@ impl Storage for DataDir {
         let formation = codec::decode(Kind::Formation, &bytes);
         formation
             .map(Some)
-            .map_err(|e| StorageError::damaged(&path, e.to_string(), REJOIN))
+            .map_err(|e| StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN))
     }
 
     fn group(&self, group: u32) -> Result<Group> {
@@ -327,7 +327,7 @@ impl GroupContext {
         if !had_log && state.applied()?.last.is_some() {
             // The vote is lost with the log, so the node could vote twice in one term.
             let problem = "the log and its vote are missing although the tables hold entries";
-            return Err(StorageError::damaged(&self.dir, problem, REJOIN));
+            return Err(StorageError::damaged(&self.dir, problem, REMEDY_REJOIN));
         }
         Ok(Group {
             log: Arc::new(log),
@@ -371,7 +371,7 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>> {
             found: u32::from(found),
             known: FORMAT,
         },
-        e => StorageError::damaged(&path, e.to_string(), REJOIN),
+        e => StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN),
     })?;
     if identity.format != FORMAT {
         return Err(StorageError::Format {
@@ -385,11 +385,11 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>> {
 
 fn create_identity(dir: &Path) -> Result<Identity> {
     let path = dir.join(IDENTITY);
-    for name in files::names(dir)? {
+    for name in files::list_names(dir)? {
         if name == GROUPS || name == FORMATION {
             // With a new node id and an old vote, the node could vote twice.
             let problem = format!("the file is missing although there is {name:?}");
-            return Err(StorageError::damaged(&path, problem, REJOIN));
+            return Err(StorageError::damaged(&path, problem, REMEDY_REJOIN));
         }
         if !ALLOWED_FILES.contains(&name.as_str()) {
             let problem =

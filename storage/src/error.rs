@@ -85,13 +85,13 @@ pub enum StorageError {
 pub(crate) type Result<T> = std::result::Result<T, StorageError>;
 
 /// Remedy for a lost log or identity, and for everything that no other file of this node can replace. The peers have all data.
-pub(crate) const REJOIN: &str = "keep the folder for analysis, start this node with an empty data folder and add it to the cluster as a new member; the other members hold all acknowledged data; without other members, restore a backup";
+pub(crate) const REMEDY_REJOIN: &str = "keep the folder for analysis, start this node with an empty data folder and add it to the cluster as a new member; the other members hold all acknowledged data; without other members, restore a backup";
 
 /// Remedy for lost tables. They are rebuilt from the newest snapshot and the log.
-pub(crate) const REBUILD: &str = "remove this group's `state` folder and start the node again: the tables are rebuilt from the newest snapshot and the log; if the disk is failing, replace it first";
+pub(crate) const REMEDY_REBUILD: &str = "remove this group's `state` folder and start the node again: the tables are rebuilt from the newest snapshot and the log; if the disk is failing, replace it first";
 
 /// Remedy for a lost snapshot. It is only a copy.
-pub(crate) const DROP_SNAPSHOT: &str =
+pub(crate) const REMEDY_DROP_SNAPSHOT: &str =
     "remove this snapshot's folder and start the node again: another snapshot will be built or fetched";
 
 impl StorageError {
@@ -111,7 +111,11 @@ impl StorageError {
         Self::Damaged {
             path: path.to_owned(),
             problem: problem.into(),
-            remedy: if files::is_linked(path) { REJOIN } else { remedy },
+            remedy: if files::has_hard_links(path) {
+                REMEDY_REJOIN
+            } else {
+                remedy
+            },
         }
     }
 

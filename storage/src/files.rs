@@ -80,12 +80,12 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<()> {
 }
 
 /// Returns whether a file has several names, all of which show the same damage.
-pub(crate) fn is_linked(path: &Path) -> bool {
+pub(crate) fn has_hard_links(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.is_file() && found.nlink() > 1)
 }
 
 /// Returns the sorted names of a folder's entries.
-pub(crate) fn names(dir: &Path) -> Result<Vec<String>> {
+pub(crate) fn list_names(dir: &Path) -> Result<Vec<String>> {
     let entries = fs::read_dir(dir).map_err(|e| StorageError::io(dir, "list", e))?;
     let mut names = Vec::new();
     for entry in entries {
@@ -97,12 +97,12 @@ pub(crate) fn names(dir: &Path) -> Result<Vec<String>> {
 }
 
 /// A temporary folder, removed on drop unless it is kept.
-pub(crate) struct Scratch {
+pub(crate) struct ScratchDir {
     path: PathBuf,
     kept: bool,
 }
 
-impl Scratch {
+impl ScratchDir {
     /// Creates an empty folder and removes one left by an earlier attempt.
     pub(crate) fn new(path: PathBuf) -> Result<Self> {
         remove_tree(&path)?;
@@ -134,7 +134,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if !self.kept
             && let Err(e) = remove_tree(&self.path)

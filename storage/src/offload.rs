@@ -26,7 +26,7 @@ pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stati
 /// Runs long work on a folder with a lower priority than apply and the log, and waits for it.
 ///
 /// The thread is new and ends with the work: an unprivileged thread cannot raise its priority again, so one of the pool would stay slow.
-pub(crate) fn background<T: Send>(
+pub(crate) fn run_at_low_priority<T: Send>(
     folder: &Path,
     work: impl FnOnce() -> Result<T, StorageError> + Send,
 ) -> Result<T, StorageError> {

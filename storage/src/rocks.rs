@@ -3,7 +3,7 @@
 mod manifest;
 
 use crate::StorageOptions;
-use crate::error::{REJOIN, Result, StorageError};
+use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, ErrorKind, InfoLogger,
     LogLevel, LruCacheOptions, Options,
@@ -21,19 +21,19 @@ pub(crate) const LOG_META: &str = "meta";
 /// Maximum number of open files per database. Each one costs a file descriptor and a table reader in memory.
 const OPEN_FILES_MAX: i32 = 256;
 /// Number of write-ahead log files kept for reuse. Overwriting a file syncs faster than appending to one.
-const WAL_RECYCLED: usize = 4;
+const RECYCLED_WAL_FILES: usize = 4;
 /// A file is compacted if this many of [`TOMBSTONE_WINDOW`] consecutive entries are deletions. Queues leave such files behind.
 const TOMBSTONES_IN_WINDOW: usize = 512;
 const TOMBSTONE_WINDOW: usize = 1024;
 /// Large tables that are not compacted early. Retention deletes their oldest keys while new ones arrive, so each new file overlaps the whole
 /// table, and would have all of it rewritten.
-const RETAINED: [Table; 4] = [Table::Tasks, Table::Status, Table::Runs, Table::Ended];
+const RETENTION_TABLES: [Table; 4] = [Table::Tasks, Table::Status, Table::Runs, Table::Ended];
 
 /// Compression of the tables, the same in all levels. Tasks get ascending ids, so a file of theirs overlaps no other, and RocksDB moves it
 /// to the next level without rewriting it. It does so only if both levels have the same compression.
 const TABLE_COMPRESSION: DBCompressionType = DBCompressionType::Lz4;
 /// Number of new files of a table that are merged into older ones at once. More files save writes, but each read looks into all of them.
-const TABLE_FILES_MERGED: i32 = 4;
+const LEVEL0_COMPACTION_TRIGGER: i32 = 4;
 
 /// The block cache has four shards. RocksDB's default makes them as small as 512 KiB, and a file's filter can have twice that. A filter that
 /// does not fit into its shard is read again for every key.
@@ -49,12 +49,12 @@ const TEXT_OPTIONS: &str = "bottommost_file_compaction_delay=4294967295";
 
 /// State shared by the databases of a data folder.
 #[derive(Clone)]
-pub(crate) struct Shared {
+pub(crate) struct DbFactory {
     cache: Cache,
     options: StorageOptions,
 }
 
-impl Shared {
+impl DbFactory {
     pub(crate) fn new(options: StorageOptions) -> Self {
         let mut cache = LruCacheOptions::default();
         cache.set_capacity(options.block_cache_bytes);
@@ -69,7 +69,7 @@ impl Shared {
         &self.options
     }
 
-    fn common(&self) -> Options {
+    fn common_options(&self) -> Options {
         // Cannot fail: the text is constant, and every test opens a database with it.
         let mut o = Options::default()
             .get_options_from_string(TEXT_OPTIONS)
@@ -87,11 +87,11 @@ impl Shared {
         o.set_stats_persist_period_sec(0);
         // Column families share one write-ahead log or have none. Flushing them together keeps them consistent.
         o.set_atomic_flush(true);
-        o.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, report));
+        o.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, log_rocksdb_message));
         o
     }
 
-    fn table(&self, block_bytes: usize) -> BlockBasedOptions {
+    fn block_options(&self, block_bytes: usize) -> BlockBasedOptions {
         let mut t = BlockBasedOptions::default();
         t.set_block_cache(&self.cache);
         t.set_block_size(block_bytes);
@@ -104,25 +104,25 @@ impl Shared {
 
     /// Opens the log's database.
     pub(crate) fn open_log(&self, path: &Path, create: bool) -> Result<DB> {
-        let mut o = self.common();
+        let mut o = self.common_options();
         o.create_if_missing(create);
         // A crash leaves a torn record at the end. `log::witness` detects any greater loss.
         o.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-        o.set_recycle_log_file_num(WAL_RECYCLED);
-        let entries = self.log_entries();
-        let mut meta = self.common();
+        o.set_recycle_log_file_num(RECYCLED_WAL_FILES);
+        let entries = self.log_entries_options();
+        let mut meta = self.common_options();
         meta.set_write_buffer_size(4 << 20);
         let cfs = [
             ColumnFamilyDescriptor::new(LOG_ENTRIES, entries),
             ColumnFamilyDescriptor::new(LOG_META, meta),
         ];
-        manifest::check(path, REJOIN)?;
-        let db = DB::open_cf_descriptors(&o, path, cfs).map_err(|e| open_error(path, &e, REJOIN))?;
-        check_files(path, db, REJOIN)
+        manifest::check(path, REMEDY_REJOIN)?;
+        let db = DB::open_cf_descriptors(&o, path, cfs).map_err(|e| convert_open_error(path, &e, REMEDY_REJOIN))?;
+        check_files(path, db, REMEDY_REJOIN)
     }
 
-    fn log_entries(&self) -> Options {
-        let mut o = self.common();
+    fn log_entries_options(&self) -> Options {
+        let mut o = self.common_options();
         o.set_write_buffer_size(self.options.log_buffer_bytes);
         o.set_max_write_buffer_number(3);
         // Entries arrive in order, so level 0 files move down without a rewrite. There, a purge drops whole files.
@@ -130,7 +130,7 @@ impl Shared {
         o.set_target_file_size_base(self.options.log_buffer_bytes as u64);
         // Entries are short-lived and read from memory, so compression is not worth its cost.
         o.set_compression_type(DBCompressionType::None);
-        o.set_block_based_table_factory(&self.table(16 << 10));
+        o.set_block_based_table_factory(&self.block_options(16 << 10));
         o
     }
 
@@ -149,22 +149,23 @@ impl Shared {
         names.extend(DB::list_cf(&o, path).unwrap_or_default());
         let cfs = names
             .iter()
-            .map(|name| ColumnFamilyDescriptor::new(name, self.options_of(name)));
-        let db = DB::open_cf_descriptors(&o, path, cfs).map_err(|e| open_error(path, &e, remedy))?;
+            .map(|name| ColumnFamilyDescriptor::new(name, self.table_options(name)));
+        let db = DB::open_cf_descriptors(&o, path, cfs).map_err(|e| convert_open_error(path, &e, remedy))?;
         check_files(path, db, remedy)
     }
 
     /// Opens a database of state tables read-only, to check its log position.
-    pub(crate) fn open_state_to_read(&self, path: &Path, remedy: &'static str) -> Result<DB> {
+    pub(crate) fn open_state_read_only(&self, path: &Path, remedy: &'static str) -> Result<DB> {
         let names = [rocksdb::DEFAULT_COLUMN_FAMILY_NAME];
         manifest::check(path, remedy)?;
-        DB::open_cf_for_read_only(&self.common(), path, names, false).map_err(|e| open_error(path, &e, remedy))
+        DB::open_cf_for_read_only(&self.common_options(), path, names, false)
+            .map_err(|e| convert_open_error(path, &e, remedy))
     }
 
     /// Returns the options of one table.
-    fn options_of(&self, name: &str) -> Options {
+    fn table_options(&self, name: &str) -> Options {
         let mut o = self.state_options();
-        if !RETAINED.map(Table::name).contains(&name) {
+        if !RETENTION_TABLES.map(Table::name).contains(&name) {
             o.add_compact_on_deletion_collector_factory(TOMBSTONE_WINDOW, TOMBSTONES_IN_WINDOW, 0.5);
         }
         if name == Table::Requests.name() {
@@ -175,7 +176,7 @@ impl Shared {
     }
 
     fn state_options(&self) -> Options {
-        let mut o = self.common();
+        let mut o = self.common_options();
         // Limit for all tables together. One table may use all of it: a flush includes all of them, so a limit of its own would flush the
         // others early. With large payloads, nearly everything is in one table.
         o.set_db_write_buffer_size(self.options.state_buffer_bytes);
@@ -185,9 +186,9 @@ impl Shared {
         o.set_arena_block_size(128 << 10);
         o.set_target_file_size_base(16 << 20);
         o.set_max_bytes_for_level_base(64 << 20);
-        o.set_level_zero_file_num_compaction_trigger(TABLE_FILES_MERGED);
+        o.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
         o.set_compression_type(TABLE_COMPRESSION);
-        let mut t = self.table(8 << 10);
+        let mut t = self.block_options(8 << 10);
         t.set_bloom_filter(10.0, false);
         t.set_optimize_filters_for_memory(true);
         o.set_block_based_table_factory(&t);
@@ -195,7 +196,7 @@ impl Shared {
     }
 }
 
-fn report(level: LogLevel, message: &str) {
+fn log_rocksdb_message(level: LogLevel, message: &str) {
     let message = message.trim();
     match level {
         LogLevel::Error | LogLevel::Fatal => tracing::error!(message, "rocksdb"),
@@ -210,8 +211,8 @@ fn report(level: LogLevel, message: &str) {
 fn check_files(folder: &Path, db: DB, remedy: &'static str) -> Result<DB> {
     // A running compaction could otherwise remove files during the check.
     db.disable_file_deletions()
-        .map_err(|e| open_error(folder, &e, remedy))?;
-    let files = db.live_files().map_err(|e| open_error(folder, &e, remedy))?;
+        .map_err(|e| convert_open_error(folder, &e, remedy))?;
+    let files = db.live_files().map_err(|e| convert_open_error(folder, &e, remedy))?;
     for file in files {
         let path = folder.join(file.name.trim_start_matches('/'));
         let problem = match fs::metadata(&path) {
@@ -222,12 +223,13 @@ fn check_files(folder: &Path, db: DB, remedy: &'static str) -> Result<DB> {
         };
         return Err(StorageError::damaged(&path, problem, remedy));
     }
-    db.enable_file_deletions().map_err(|e| open_error(folder, &e, remedy))?;
+    db.enable_file_deletions()
+        .map_err(|e| convert_open_error(folder, &e, remedy))?;
     Ok(db)
 }
 
 /// Returns the file named in a RocksDB error message, or the database's folder if there is none.
-fn named_file(folder: &Path, message: &str) -> PathBuf {
+fn file_in_error_message(folder: &Path, message: &str) -> PathBuf {
     let punctuation = |c| matches!(c, ':' | ',' | '"' | '\'' | '(' | ')');
     let inside = |w: &&str| Path::new(w).starts_with(folder) && Path::new(w) != folder;
     let named = message
@@ -243,10 +245,15 @@ fn is_damage(e: &rocksdb::Error, message: &str) -> bool {
 }
 
 /// Converts an error from reading or writing an open database.
-pub(crate) fn use_error(folder: &Path, action: &'static str, e: &rocksdb::Error, remedy: &'static str) -> StorageError {
+pub(crate) fn convert_error(
+    folder: &Path,
+    action: &'static str,
+    e: &rocksdb::Error,
+    remedy: &'static str,
+) -> StorageError {
     let message = e.to_string();
     if is_damage(e, &message) {
-        return StorageError::damaged(&named_file(folder, &message), message, remedy);
+        return StorageError::damaged(&file_in_error_message(folder, &message), message, remedy);
     }
     StorageError::Database {
         path: folder.to_owned(),
@@ -256,10 +263,10 @@ pub(crate) fn use_error(folder: &Path, action: &'static str, e: &rocksdb::Error,
 }
 
 /// Converts an error from opening a database. Anything but an I/O error, such as a full disk or missing access, counts as damage.
-fn open_error(folder: &Path, e: &rocksdb::Error, remedy: &'static str) -> StorageError {
+fn convert_open_error(folder: &Path, e: &rocksdb::Error, remedy: &'static str) -> StorageError {
     let message = e.to_string();
     match e.kind() {
-        _ if is_damage(e, &message) => StorageError::damaged(&named_file(folder, &message), message, remedy),
+        _ if is_damage(e, &message) => StorageError::damaged(&file_in_error_message(folder, &message), message, remedy),
         ErrorKind::IOError if message.contains("lock") => StorageError::InUse {
             path: folder.to_owned(),
         },
@@ -268,6 +275,6 @@ fn open_error(folder: &Path, e: &rocksdb::Error, remedy: &'static str) -> Storag
             action: "open database",
             problem: message,
         },
-        _ => StorageError::damaged(&named_file(folder, &message), message, remedy),
+        _ => StorageError::damaged(&file_in_error_message(folder, &message), message, remedy),
     }
 }

@@ -12,7 +12,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Permission bits of group and others.
-const OTHERS: u32 = 0o077;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
 const WRITABLE_BY_ALL: u32 = 0o002;
 /// Created by the system in new file systems.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -42,7 +42,7 @@ pub enum AccessError {
 
 type Result<T> = std::result::Result<T, AccessError>;
 
-fn io<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) -> AccessError + 'a {
+fn io_error<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) -> AccessError + 'a {
     move |source| AccessError::Io {
         path: path.to_owned(),
         action,
@@ -57,71 +57,71 @@ fn io<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) -> Acc
 /// The folder or a file in it belongs to another user or is a symbolic link.
 pub fn restrict_to_owner(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
     // The folder itself may be a symbolic link, if the operator chose so.
-    let meta = fs::metadata(folder).map_err(io(folder, "read the owner"))?;
+    let meta = fs::metadata(folder).map_err(io_error(folder, "read the owner"))?;
     // A volume mounted for this process's group belongs to root.
     let is_volume = meta.uid() == 0 && meta.mode() & WRITABLE_BY_ALL == 0;
-    if !is_ours(&meta) && !is_volume {
-        return Err(foreign(folder, &meta));
+    if !is_owned_by_current_user(&meta) && !is_volume {
+        return Err(wrong_owner_error(folder, &meta));
     }
-    restrict(folder, &meta)?;
-    protect_entries(folder, exempt)
+    restrict_permissions(folder, &meta)?;
+    restrict_entries(folder, exempt)
 }
 
-fn protect_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
-    for entry in fs::read_dir(folder).map_err(io(folder, "list"))? {
-        let entry = entry.map_err(io(folder, "list"))?;
+fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
+    for entry in fs::read_dir(folder).map_err(io_error(folder, "list"))? {
+        let entry = entry.map_err(io_error(folder, "list"))?;
         let path = entry.path();
         if entry.file_name() == LOST_AND_FOUND {
             continue;
         }
         // Metadata of the entry itself: symbolic links are not followed.
-        let meta = entry.metadata().map_err(io(&path, "read the owner"))?;
+        let meta = entry.metadata().map_err(io_error(&path, "read the owner"))?;
         if meta.is_symlink() {
-            return Err(misuse(
+            return Err(foreign_file_error(
                 &path,
                 "is a symbolic link, which a data folder must not contain; remove it",
             ));
         }
         let is_exempt = exempt.contains(&path);
         let may_be_foreign = is_exempt && rustix::process::geteuid().is_root();
-        if !is_ours(&meta) && !may_be_foreign {
-            return Err(foreign(&path, &meta));
+        if !is_owned_by_current_user(&meta) && !may_be_foreign {
+            return Err(wrong_owner_error(&path, &meta));
         }
-        restrict(&path, &meta)?;
+        restrict_permissions(&path, &meta)?;
         if meta.is_dir() && !is_exempt {
-            protect_entries(&path, exempt)?;
+            restrict_entries(&path, exempt)?;
         }
     }
     Ok(())
 }
 
-fn misuse(path: &Path, problem: impl Into<String>) -> AccessError {
+fn foreign_file_error(path: &Path, problem: impl Into<String>) -> AccessError {
     AccessError::Foreign {
         path: path.to_owned(),
         problem: problem.into(),
     }
 }
 
-fn is_ours(meta: &Metadata) -> bool {
+fn is_owned_by_current_user(meta: &Metadata) -> bool {
     meta.uid() == rustix::process::geteuid().as_raw()
 }
 
 /// Removes the permissions of group and others.
-fn restrict(path: &Path, meta: &Metadata) -> Result<()> {
+fn restrict_permissions(path: &Path, meta: &Metadata) -> Result<()> {
     let mode = meta.mode() & 0o7777;
-    if mode & OTHERS == 0 || !is_ours(meta) {
+    if mode & GROUP_AND_OTHER_BITS == 0 || !is_owned_by_current_user(meta) {
         return Ok(());
     }
-    let restricted = Permissions::from_mode(mode & !OTHERS);
-    fs::set_permissions(path, restricted).map_err(io(path, "set permissions"))
+    let restricted = Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS);
+    fs::set_permissions(path, restricted).map_err(io_error(path, "set permissions"))
 }
 
-fn foreign(path: &Path, meta: &Metadata) -> AccessError {
+fn wrong_owner_error(path: &Path, meta: &Metadata) -> AccessError {
     let (owner, this) = (meta.uid(), rustix::process::geteuid().as_raw());
     let problem = format!(
         "belongs to user {owner}, but this process runs as user {this}; run it as user {owner}, or change the file's owner"
     );
-    misuse(path, problem)
+    foreign_file_error(path, problem)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! The log's database.
 
 use super::LogState;
-use super::inventory::{Inventory, Standing, fingerprint};
-use super::reader::Read;
+use super::inventory::{Inventory, LogSummary, fingerprint};
+use super::reader::RangeRead;
 use super::tail::Tail;
-use crate::error::{REJOIN, Result, StorageError};
+use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use crate::record::LogPosition;
 use crate::rocks::{self, LOG_ENTRIES, LOG_META};
 use bytes::Bytes;
@@ -14,13 +14,13 @@ use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 
-const KEY_STANDING: &[u8] = b"standing";
+const KEY_SUMMARY: &[u8] = b"standing";
 const KEY_COMMITTED: &[u8] = b"committed";
 /// Read-ahead at startup, when every entry is read.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
 /// The log's database and its folder.
-pub(super) struct Disk {
+pub(super) struct LogDb {
     pub(super) db: DB,
     pub(super) folder: PathBuf,
 }
@@ -29,35 +29,35 @@ pub(super) fn key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
-impl Disk {
+impl LogDb {
     pub(super) fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {
         self.db
             .cf_handle(name)
-            .ok_or_else(|| self.damaged(format!("column family {name:?} is missing")))
+            .ok_or_else(|| self.damaged_error(format!("column family {name:?} is missing")))
     }
 
-    pub(super) fn use_error(&self, action: &'static str, e: &rocksdb::Error) -> StorageError {
-        rocks::use_error(&self.folder, action, e, REJOIN)
+    pub(super) fn convert_error(&self, action: &'static str, e: &rocksdb::Error) -> StorageError {
+        rocks::convert_error(&self.folder, action, e, REMEDY_REJOIN)
     }
 
-    pub(super) fn damaged(&self, problem: String) -> StorageError {
-        StorageError::damaged(&self.folder, problem, REJOIN)
+    pub(super) fn damaged_error(&self, problem: String) -> StorageError {
+        StorageError::damaged(&self.folder, problem, REMEDY_REJOIN)
     }
 
-    fn meta<T: DeserializeOwned + Default>(&self, key: &'static [u8], kind: Kind) -> Result<T> {
+    fn read_meta<T: DeserializeOwned + Default>(&self, key: &'static [u8], kind: Kind) -> Result<T> {
         let bytes = self.db.get_cf(self.cf(LOG_META)?, key);
-        let Some(bytes) = bytes.map_err(|e| self.use_error("read the log's markers", &e))? else {
+        let Some(bytes) = bytes.map_err(|e| self.convert_error("read the log's markers", &e))? else {
             return Ok(T::default());
         };
-        let damaged = |e| self.damaged(format!("marker {:?}: {e}", String::from_utf8_lossy(key)));
+        let damaged = |e| self.damaged_error(format!("marker {:?}: {e}", String::from_utf8_lossy(key)));
         codec::decode(kind, &bytes).map_err(damaged)
     }
 
     /// Adds the log summary after this batch.
-    pub(super) fn put_standing(&self, batch: &mut WriteBatch, standing: &Standing) -> Result<()> {
+    pub(super) fn put_summary(&self, batch: &mut WriteBatch, standing: &LogSummary) -> Result<()> {
         batch.put_cf(
             self.cf(LOG_META)?,
-            KEY_STANDING,
+            KEY_SUMMARY,
             codec::encode(Kind::LogStanding, standing),
         );
         Ok(())
@@ -74,12 +74,12 @@ impl Disk {
     }
 
     /// Reads the log summary stored by the last write.
-    pub(super) fn standing(&self) -> Result<Standing> {
-        self.meta(KEY_STANDING, Kind::LogStanding)
+    pub(super) fn read_summary(&self) -> Result<LogSummary> {
+        self.read_meta(KEY_SUMMARY, Kind::LogStanding)
     }
 
     /// Reads every entry and compares the result with the stored summary.
-    pub(super) fn load(&self, standing: &Standing, cache_bytes: usize) -> Result<LogState> {
+    pub(super) fn load(&self, standing: &LogSummary, cache_bytes: usize) -> Result<LogState> {
         let mut inventory = Inventory::empty_at(standing);
         let mut tail = Tail::new(standing.first, cache_bytes);
         let mut options = ReadOptions::default();
@@ -91,18 +91,18 @@ impl Disk {
             .db
             .iterator_cf_opt(self.cf(LOG_ENTRIES)?, options, IteratorMode::Start)
         {
-            let (found, bytes) = item.map_err(|e| self.use_error("read the log", &e))?;
-            let next = inventory.standing().next;
+            let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
+            let next = inventory.summary().next;
             if *found != key(next) {
-                return Err(self.damaged(format!("log entry {next} is missing")));
+                return Err(self.damaged_error(format!("log entry {next} is missing")));
             }
             inventory.append(fingerprint(next, &bytes));
             tail.push(Bytes::from(Vec::from(bytes)), standing.number);
             tail.evict(standing.number);
         }
-        if inventory.standing() != standing {
-            let found = inventory.standing();
-            return Err(self.damaged(format!(
+        if inventory.summary() != standing {
+            let found = inventory.summary();
+            return Err(self.damaged_error(format!(
                 "acknowledged entries {}..{} with sum {:016x}, but found {}..{} with sum {:016x}",
                 standing.first, standing.next, standing.sum, found.first, found.next, found.sum
             )));
@@ -110,7 +110,7 @@ impl Disk {
         Ok(LogState {
             inventory,
             tail,
-            committed: self.meta(KEY_COMMITTED, Kind::LogPosition)?,
+            committed: self.read_meta(KEY_COMMITTED, Kind::LogPosition)?,
             committed_changed: false,
             queue: VecDeque::new(),
             removals: 0,
@@ -120,17 +120,17 @@ impl Disk {
     }
 
     /// Reads entries from disk up to `before`. Returns the first missing index, if any.
-    pub(super) fn read(&self, read: &mut Read, before: u64) -> Result<Option<u64>> {
+    pub(super) fn read(&self, read: &mut RangeRead, before: u64) -> Result<Option<u64>> {
         let from = key(read.at);
         let mut options = ReadOptions::default();
         options.set_iterate_range(from.to_vec()..key(before).to_vec());
         let mode = IteratorMode::From(&from, Direction::Forward);
         for item in self.db.iterator_cf_opt(self.cf(LOG_ENTRIES)?, options, mode) {
-            let (found, bytes) = item.map_err(|e| self.use_error("read the log", &e))?;
+            let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
             if *found != key(read.at) {
                 return Ok(Some(read.at));
             }
-            if !read.take(Bytes::from(Vec::from(bytes))) {
+            if !read.try_push(Bytes::from(Vec::from(bytes))) {
                 return Ok(None);
             }
         }

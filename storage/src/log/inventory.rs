@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 
 /// Summary of the log, stored with each write.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Standing {
+pub(super) struct LogSummary {
     /// Sequence number of the write, counted over the life of the log.
     pub(super) number: u64,
     /// Index of the first entry, or `next` if there is none.
@@ -29,7 +29,7 @@ pub(super) struct Standing {
 /// The current summary and the data needed to update it.
 #[derive(Default)]
 pub(super) struct Inventory {
-    standing: Standing,
+    standing: LogSummary,
     /// Fingerprints of all entries, in log order.
     prints: VecDeque<u64>,
 }
@@ -46,8 +46,8 @@ pub(super) fn fingerprint(index: u64, bytes: &[u8]) -> u64 {
 
 impl Inventory {
     /// Returns the inventory of an empty log that begins where `standing` does. The caller then adds the entries found on disk.
-    pub(super) fn empty_at(standing: &Standing) -> Self {
-        let standing = Standing {
+    pub(super) fn empty_at(standing: &LogSummary) -> Self {
+        let standing = LogSummary {
             next: standing.first,
             sum: 0,
             ..standing.clone()
@@ -58,7 +58,7 @@ impl Inventory {
         }
     }
 
-    pub(super) fn standing(&self) -> &Standing {
+    pub(super) fn summary(&self) -> &LogSummary {
         &self.standing
     }
 
@@ -67,7 +67,7 @@ impl Inventory {
     }
 
     /// Increments the write number and returns the summary to store with that write.
-    pub(super) fn stamp(&mut self) -> Standing {
+    pub(super) fn next_write_summary(&mut self) -> LogSummary {
         self.standing.number += 1;
         self.standing.clone()
     }
@@ -80,7 +80,7 @@ impl Inventory {
     }
 
     /// Sets the first index of a log without entries.
-    pub(super) fn begin_at(&mut self, first: u64) {
+    pub(super) fn set_first_index(&mut self, first: u64) {
         debug_assert!(self.is_empty(), "only a log without entries can change its first index");
         (self.standing.first, self.standing.next) = (first, first);
     }
@@ -94,7 +94,7 @@ impl Inventory {
             self.standing.next -= 1;
         }
         if self.is_empty() {
-            self.begin_at(self.standing.next.min(next));
+            self.set_first_index(self.standing.next.min(next));
         }
     }
 
@@ -108,12 +108,12 @@ impl Inventory {
             self.standing.first += 1;
         }
         if self.is_empty() {
-            self.begin_at(self.standing.next.max(first));
+            self.set_first_index(self.standing.next.max(first));
         }
         self.standing.purged = Some(upto);
     }
 
-    pub(super) fn vote(&mut self, vote: Vec<u8>) {
+    pub(super) fn set_vote(&mut self, vote: Vec<u8>) {
         self.standing.vote = Some(vote);
     }
 }
@@ -122,14 +122,14 @@ impl Inventory {
 mod tests {
     use super::*;
 
-    fn filled(range: std::ops::Range<u64>) -> Inventory {
+    fn inventory_with_entries(range: std::ops::Range<u64>) -> Inventory {
         let mut inventory = Inventory::default();
-        inventory.begin_at(range.start);
+        inventory.set_first_index(range.start);
         range.for_each(|i| inventory.append(fingerprint(i, b"same")));
         inventory
     }
 
-    fn upto(index: u64) -> LogPosition {
+    fn position_at(index: u64) -> LogPosition {
         LogPosition {
             term: 1,
             node: 1,
@@ -139,30 +139,30 @@ mod tests {
 
     #[test]
     fn the_sum_covers_exactly_the_remaining_entries() {
-        let mut inventory = filled(5..100);
+        let mut inventory = inventory_with_entries(5..100);
         inventory.truncate(50);
-        inventory.purge(upto(19));
-        let standing = inventory.standing();
+        inventory.purge(position_at(19));
+        let standing = inventory.summary();
         assert_eq!(
             (standing.first, standing.next, standing.sum),
-            (20, 50, filled(20..50).standing().sum)
+            (20, 50, inventory_with_entries(20..50).summary().sum)
         );
         inventory.truncate(7);
         assert_eq!(
             (
-                inventory.standing().first,
-                inventory.standing().next,
-                inventory.standing().sum
+                inventory.summary().first,
+                inventory.summary().next,
+                inventory.summary().sum
             ),
             (7, 7, 0)
         );
-        let mut inventory = filled(5..9);
-        inventory.purge(upto(500));
+        let mut inventory = inventory_with_entries(5..9);
+        inventory.purge(position_at(500));
         assert_eq!(
             (
-                inventory.standing().first,
-                inventory.standing().next,
-                inventory.standing().sum
+                inventory.summary().first,
+                inventory.summary().next,
+                inventory.summary().sum
             ),
             (501, 501, 0)
         );

@@ -15,12 +15,12 @@ mod tail;
 mod writer;
 
 use crate::dir::GroupContext;
-use crate::error::{REJOIN, Result, StorageError};
+use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{LogStats, LogStore, WriteCallback, WriteFuture};
 use crate::record::LogPosition;
 use bytes::Bytes;
-use disk::Disk;
+use disk::LogDb;
 use inventory::{Inventory, fingerprint};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
-use sync_marker::Witness;
+use sync_marker::SyncMarker;
 use tail::Tail;
 use tokio::sync::oneshot;
 use writer::{Change, Write, Writer};
@@ -36,7 +36,7 @@ use writer::{Change, Write, Writer};
 /// Subfolder of the log's database in the group's folder.
 const FOLDER: &str = "log";
 /// The witness file, in the group's folder.
-const WITNESS: &str = "SYNCED";
+const SYNC_MARKER_FILE: &str = "SYNCED";
 
 /// A handle to the log. The writer thread ends when the last handle is dropped.
 #[derive(Clone)]
@@ -52,7 +52,7 @@ struct Handle {
 
 /// State shared by the handles and the writer thread.
 struct Log {
-    disk: Disk,
+    disk: LogDb,
     state: Mutex<LogState>,
     wake: Condvar,
     counters: Counters,
@@ -84,31 +84,31 @@ struct Counters {
 impl RocksLog {
     /// Returns whether the group has, or had, a log. The witness file exists from the first opening on.
     pub(crate) fn exists(ctx: &GroupContext) -> bool {
-        ctx.dir.join(WITNESS).exists()
+        ctx.dir.join(SYNC_MARKER_FILE).exists()
     }
 
     pub(crate) fn open(ctx: &GroupContext) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
-        let witness_path = ctx.dir.join(WITNESS);
-        let witness = Witness::open(&witness_path)?;
+        let witness_path = ctx.dir.join(SYNC_MARKER_FILE);
+        let witness = SyncMarker::open(&witness_path)?;
         // Create a database only for a new log, so that a damaged one is never mistaken for an empty one.
         let create = witness.is_none();
         if create {
             files::make_dir(&folder)?;
         }
         let db = ctx.shared.open_log(&folder, create)?;
-        let disk = Disk { db, folder };
-        let standing = disk.standing()?;
+        let disk = LogDb { db, folder };
+        let standing = disk.read_summary()?;
         let number = standing.number;
         let witness = match witness {
             Some((witness, seen)) => {
                 check_not_shortened(&disk.folder, seen, number)?;
                 witness
             }
-            None if number == 0 => Witness::create(&witness_path)?,
+            None if number == 0 => SyncMarker::create(&witness_path)?,
             None => {
                 let problem = "the file is missing, but the log is not empty";
-                return Err(StorageError::damaged(&witness_path, problem, REJOIN));
+                return Err(StorageError::damaged(&witness_path, problem, REMEDY_REJOIN));
             }
         };
         let state = disk.load(&standing, ctx.shared.options().log_cache_bytes)?;
@@ -137,26 +137,26 @@ impl RocksLog {
     }
 
     /// Applies a change in memory and queues its write, atomically. If `change` returns `None`, there is nothing to write.
-    fn order(&self, change: impl FnOnce(&mut LogState) -> Result<Option<Change>>) -> Ticket {
+    fn submit_change(&self, change: impl FnOnce(&mut LogState) -> Result<Option<Change>>) -> PendingWrite {
         let log = self.log();
         let folder = log.disk.folder.clone();
         let mut state = log.state.lock();
-        let changed = match state.refusal() {
+        let changed = match state.closed_error() {
             Some(e) => Err(e),
             None => change(&mut state),
         };
         let reply = changed.map(|change| {
             // Even then, wait for the earlier writes: the caller may rely on them.
             let change = change.unwrap_or(Change::Append {
-                first: state.tail.next(),
+                first: state.tail.next_index(),
                 entries: Vec::new(),
             });
             let (sender, reply) = oneshot::channel();
             // The receiver may be gone; that is not an error.
-            log.issue(&mut state, change, Box::new(move |result| drop(sender.send(result))));
+            log.enqueue_write(&mut state, change, Box::new(move |result| drop(sender.send(result))));
             reply
         });
-        Ticket { reply, folder }
+        PendingWrite { reply, folder }
     }
 }
 
@@ -169,26 +169,26 @@ impl LogStore for RocksLog {
             .map(|(index, bytes)| fingerprint(*index, bytes))
             .collect();
         let mut state = log.state.lock();
-        let first = match state.accepts(&log.disk.folder, &entries) {
+        let first = match state.prepare_append(&log.disk.folder, &entries) {
             Ok(first) => first,
             Err(e) => {
                 drop(state);
                 return done(Err(e));
             }
         };
-        let number = state.inventory.standing().number + 1;
+        let number = state.inventory.summary().number + 1;
         let mut list = Vec::with_capacity(entries.len());
         for ((_, bytes), print) in entries.into_iter().zip(prints) {
             state.inventory.append(print);
             state.tail.push(bytes.clone(), number);
             list.push(bytes);
         }
-        log.issue(&mut state, Change::Append { first, entries: list }, done);
+        log.enqueue_write(&mut state, Change::Append { first, entries: list }, done);
     }
 
     fn save_vote(&self, vote: Bytes) -> WriteFuture {
-        let ticket = self.order(|state| {
-            state.inventory.vote(vote.to_vec());
+        let ticket = self.submit_change(|state| {
+            state.inventory.set_vote(vote.to_vec());
             Ok(Some(Change::Vote))
         });
         Box::pin(ticket.wait())
@@ -196,15 +196,15 @@ impl LogStore for RocksLog {
 
     fn truncate_after(&self, last: Option<u64>) -> WriteFuture {
         let folder = self.log().disk.folder.clone();
-        let ticket = self.order(|state| {
+        let ticket = self.submit_change(|state| {
             let from = last.map_or(0, |last| last.saturating_add(1));
-            let next = state.tail.next();
+            let next = state.tail.next_index();
             if from >= next {
                 return Ok(None);
             }
             if state
                 .inventory
-                .standing()
+                .summary()
                 .purged
                 .is_some_and(|purged| from <= purged.index)
             {
@@ -222,8 +222,8 @@ impl LogStore for RocksLog {
     }
 
     fn purge(&self, upto: LogPosition) -> WriteFuture {
-        let ticket = self.order(|state| {
-            let standing = state.inventory.standing();
+        let ticket = self.submit_change(|state| {
+            let standing = state.inventory.summary();
             if standing.purged.is_some_and(|purged| purged.index >= upto.index) {
                 return Ok(None);
             }
@@ -242,7 +242,7 @@ impl LogStore for RocksLog {
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()> {
         let log = self.log();
         let mut state = log.state.lock();
-        if let Some(e) = state.refusal() {
+        if let Some(e) = state.closed_error() {
             return Err(e);
         }
         state.committed = committed;
@@ -255,14 +255,14 @@ impl LogStore for RocksLog {
             .state
             .lock()
             .inventory
-            .standing()
+            .summary()
             .vote
             .clone()
             .map(Bytes::from)
     }
 
     fn purged(&self) -> Option<LogPosition> {
-        self.log().state.lock().inventory.standing().purged
+        self.log().state.lock().inventory.summary().purged
     }
 
     fn committed(&self) -> Option<LogPosition> {
@@ -271,17 +271,17 @@ impl LogStore for RocksLog {
 
     fn first_index(&self) -> Option<u64> {
         let state = self.log().state.lock();
-        let first = state.inventory.standing().first;
-        (first < state.tail.next()).then_some(first)
+        let first = state.inventory.summary().first;
+        (first < state.tail.next_index()).then_some(first)
     }
 
     fn last_entry(&self) -> Result<Option<(u64, Bytes)>> {
         let next = {
             let state = self.log().state.lock();
-            if state.inventory.standing().first == state.tail.next() {
+            if state.inventory.summary().first == state.tail.next_index() {
                 return Ok(None);
             }
-            state.tail.next()
+            state.tail.next_index()
         };
         Ok(self.read(next - 1, next, 0)?.pop())
     }
@@ -291,7 +291,11 @@ impl LogStore for RocksLog {
     }
 
     fn damaged_entry_error(&self, index: u64, problem: &str) -> StorageError {
-        StorageError::damaged(&self.log().disk.folder, format!("log entry {index}: {problem}"), REJOIN)
+        StorageError::damaged(
+            &self.log().disk.folder,
+            format!("log entry {index}: {problem}"),
+            REMEDY_REJOIN,
+        )
     }
 
     fn stats(&self) -> LogStats {
@@ -307,35 +311,35 @@ impl LogStore for RocksLog {
 
 impl Log {
     /// Queues a write whose change is already visible to readers.
-    fn issue(&self, state: &mut LogState, change: Change, done: WriteCallback) {
+    fn enqueue_write(&self, state: &mut LogState, change: Change, done: WriteCallback) {
         debug_assert_eq!(
-            state.tail.next(),
-            state.inventory.standing().next,
+            state.tail.next_index(),
+            state.inventory.summary().next,
             "tail and inventory agree"
         );
-        let standing = state.inventory.stamp();
+        let standing = state.inventory.next_write_summary();
         state.queue.push_back(Write { standing, change, done });
         self.wake.notify_one();
     }
 }
 
 impl LogState {
-    fn refusal(&self) -> Option<StorageError> {
+    fn closed_error(&self) -> Option<StorageError> {
         self.failure
             .as_ref()
             .map(|first| StorageError::Closed(Arc::new(first.clone())))
     }
 
     /// Checks that entries follow the end of the log without a gap. Returns the index of the first.
-    fn accepts(&mut self, folder: &Path, entries: &[(u64, Bytes)]) -> Result<u64> {
-        if let Some(e) = self.refusal() {
+    fn prepare_append(&mut self, folder: &Path, entries: &[(u64, Bytes)]) -> Result<u64> {
+        if let Some(e) = self.closed_error() {
             return Err(e);
         }
-        let next = self.tail.next();
+        let next = self.tail.next_index();
         let Some((first, _)) = entries.first() else {
             return Ok(next);
         };
-        let may_begin = self.inventory.is_empty() && self.inventory.standing().purged.is_none();
+        let may_begin = self.inventory.is_empty() && self.inventory.summary().purged.is_none();
         let hole = entries.windows(2).find(|w| w[1].0 != w[0].0 + 1);
         let problem = match hole {
             Some(w) => format!("cannot append entries with a gap between {} and {}", w[0].0, w[1].0),
@@ -344,8 +348,8 @@ impl LogState {
             }
             None => {
                 if *first != next {
-                    self.tail.begin_at(*first);
-                    self.inventory.begin_at(*first);
+                    self.tail.set_next_index(*first);
+                    self.inventory.set_first_index(*first);
                 }
                 return Ok(*first);
             }
@@ -355,12 +359,12 @@ impl LogState {
 }
 
 /// A queued write, or the reason why it was rejected.
-struct Ticket {
+struct PendingWrite {
     reply: Result<oneshot::Receiver<Result<()>>>,
     folder: PathBuf,
 }
 
-impl Ticket {
+impl PendingWrite {
     /// Waits until this write and all earlier ones are durable.
     async fn wait(self) -> Result<()> {
         // The writer answers every write, even if it panics (see `writer::CloseOnExit`), unless a callback panicked.
@@ -378,7 +382,7 @@ fn check_not_shortened(folder: &Path, seen: u64, number: u64) -> Result<()> {
         "the log ends with write {number}, but write {seen} was acknowledged: {} acknowledged writes are lost",
         seen - number
     );
-    Err(StorageError::damaged(folder, problem, REJOIN))
+    Err(StorageError::damaged(folder, problem, REMEDY_REJOIN))
 }
 
 impl Drop for Handle {

@@ -1,11 +1,11 @@
 //! Reads log entries: recent ones from memory, older ones from disk.
 
 use super::{Log, LogState};
-use crate::error::{REJOIN, Result, StorageError};
+use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use bytes::Bytes;
 
 /// Result of reading from memory.
-enum Step {
+enum ReadStep {
     /// The end of the range or the byte limit is reached.
     Done,
     /// Entries before this index are only on disk.
@@ -15,7 +15,7 @@ enum Step {
 }
 
 /// A read in progress.
-pub(super) struct Read {
+pub(super) struct RangeRead {
     /// The next index to read.
     pub(super) at: u64,
     to: u64,
@@ -24,12 +24,12 @@ pub(super) struct Read {
     found: Vec<(u64, Bytes)>,
 }
 
-impl Read {
+impl RangeRead {
     fn start(state: &LogState, from: u64, to: u64, budget: usize) -> Self {
-        let at = from.max(state.inventory.standing().first);
+        let at = from.max(state.inventory.summary().first);
         Self {
             at,
-            to: to.min(state.tail.next()),
+            to: to.min(state.tail.next_index()),
             budget,
             removals: state.removals,
             found: Vec::new(),
@@ -37,7 +37,7 @@ impl Read {
     }
 
     /// Adds the next entry, or returns false if it exceeds the remaining bytes. The first entry is always added.
-    pub(super) fn take(&mut self, bytes: Bytes) -> bool {
+    pub(super) fn try_push(&mut self, bytes: Bytes) -> bool {
         if !self.found.is_empty() && bytes.len() > self.budget {
             return false;
         }
@@ -47,40 +47,40 @@ impl Read {
         true
     }
 
-    fn take_from_memory(&mut self, state: &LogState) -> Step {
+    fn read_from_memory(&mut self, state: &LogState) -> ReadStep {
         if state.removals != self.removals {
-            return Step::Again;
+            return ReadStep::Again;
         }
         while self.at < self.to {
             let Some(bytes) = state.tail.get(self.at) else {
-                return Step::Disk(state.tail.first().min(self.to));
+                return ReadStep::Disk(state.tail.first_index().min(self.to));
             };
-            if !self.take(bytes.clone()) {
+            if !self.try_push(bytes.clone()) {
                 break;
             }
         }
-        Step::Done
+        ReadStep::Done
     }
 }
 
 impl Log {
     /// See [`crate::LogStore::read`].
     pub(super) fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>> {
-        let mut read = Read::start(&self.state.lock(), from, to, max_bytes);
+        let mut read = RangeRead::start(&self.state.lock(), from, to, max_bytes);
         loop {
-            let step = read.take_from_memory(&self.state.lock());
+            let step = read.read_from_memory(&self.state.lock());
             match step {
-                Step::Done => return Ok(read.found),
-                Step::Again => read = Read::start(&self.state.lock(), from, to, max_bytes),
-                Step::Disk(before) => {
+                ReadStep::Done => return Ok(read.found),
+                ReadStep::Again => read = RangeRead::start(&self.state.lock(), from, to, max_bytes),
+                ReadStep::Disk(before) => {
                     let missing = self.disk.read(&mut read, before)?;
                     let state = self.state.lock();
                     if state.removals != read.removals {
                         // Entries were removed during the read, and may be among those found.
-                        read = Read::start(&state, from, to, max_bytes);
+                        read = RangeRead::start(&state, from, to, max_bytes);
                     } else if let Some(index) = missing {
                         let problem = format!("log entry {index} is missing");
-                        return Err(StorageError::damaged(&self.disk.folder, problem, REJOIN));
+                        return Err(StorageError::damaged(&self.disk.folder, problem, REMEDY_REJOIN));
                     } else if read.at < before {
                         return Ok(read.found);
                     }

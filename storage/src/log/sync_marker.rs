@@ -9,7 +9,7 @@
 //! two slots, at 0 and 512: magic 8 bytes | number u64 little-endian | crc32c u32 little-endian of the 16 bytes before
 //! ```
 
-use crate::error::{REJOIN, Result, StorageError};
+use crate::error::{REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -20,14 +20,14 @@ const SLOT_BYTES: usize = 20;
 /// The slots are in different sectors, so a torn write damages only one of them.
 const SLOT_OFFSETS: [u64; 2] = [0, 512];
 
-pub(crate) struct Witness {
+pub(crate) struct SyncMarker {
     file: File,
     path: PathBuf,
     /// The slot to write next: the one with the older number.
     next: usize,
 }
 
-impl Witness {
+impl SyncMarker {
     /// Opens the witness, if it exists, and returns the last recorded number.
     pub(crate) fn open(path: &Path) -> Result<Option<(Self, u64)>> {
         if files::read_optional(path)?.is_none() {
@@ -47,7 +47,7 @@ impl Witness {
                 return Err(StorageError::damaged(
                     path,
                     "both records have a wrong checksum",
-                    REJOIN,
+                    REMEDY_REJOIN,
                 ));
             }
         };
@@ -65,7 +65,7 @@ impl Witness {
     pub(crate) fn create(path: &Path) -> Result<Self> {
         let mut bytes = vec![0; SLOT_OFFSETS[1] as usize + SLOT_BYTES];
         for offset in SLOT_OFFSETS {
-            bytes[offset as usize..][..SLOT_BYTES].copy_from_slice(&slot(0));
+            bytes[offset as usize..][..SLOT_BYTES].copy_from_slice(&encode_slot(0));
         }
         files::replace(path, &bytes)?;
         let file = OpenOptions::new()
@@ -81,15 +81,15 @@ impl Witness {
     }
 
     /// Records that all writes up to `number` are durable.
-    pub(crate) fn note(&mut self, number: u64) -> Result<()> {
-        let written = self.file.write_all_at(&slot(number), SLOT_OFFSETS[self.next]);
+    pub(crate) fn record_synced(&mut self, number: u64) -> Result<()> {
+        let written = self.file.write_all_at(&encode_slot(number), SLOT_OFFSETS[self.next]);
         written.map_err(|e| StorageError::io(&self.path, "write", e))?;
         self.next ^= 1;
         Ok(())
     }
 }
 
-fn slot(number: u64) -> [u8; SLOT_BYTES] {
+fn encode_slot(number: u64) -> [u8; SLOT_BYTES] {
     let mut bytes = [0; SLOT_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..16].copy_from_slice(&number.to_le_bytes());
@@ -102,7 +102,7 @@ fn read_slot(file: &File, offset: u64) -> Option<u64> {
     let mut bytes = [0; SLOT_BYTES];
     file.read_exact_at(&mut bytes, offset).ok()?;
     let number = u64::from_le_bytes(bytes[8..16].try_into().ok()?);
-    (bytes == slot(number)).then_some(number)
+    (bytes == encode_slot(number)).then_some(number)
 }
 
 #[cfg(test)]
@@ -110,35 +110,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_damaged_slot_loses_at_most_the_last_number() {
+    fn one_damaged_slot_loses_at_most_the_last_write_number() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("SYNCED");
-        assert!(Witness::open(&path).unwrap().is_none());
-        let mut witness = Witness::create(&path).unwrap();
+        assert!(SyncMarker::open(&path).unwrap().is_none());
+        let mut witness = SyncMarker::create(&path).unwrap();
         for number in [1, 2, 7] {
-            witness.note(number).unwrap();
+            witness.record_synced(number).unwrap();
         }
-        assert_eq!(Witness::open(&path).unwrap().unwrap().1, 7);
+        assert_eq!(SyncMarker::open(&path).unwrap().unwrap().1, 7);
         let whole = std::fs::read(&path).unwrap();
         for i in 0..whole.len() {
             let mut bytes = whole.clone();
             bytes[i] ^= 4;
             std::fs::write(&path, &bytes).unwrap();
-            let (mut witness, seen) = Witness::open(&path).unwrap().unwrap();
+            let (mut witness, seen) = SyncMarker::open(&path).unwrap().unwrap();
             assert!(seen == 7 || seen == 2, "byte {i}: {seen}");
-            witness.note(8).unwrap();
-            assert_eq!(Witness::open(&path).unwrap().unwrap().1, 8, "byte {i}");
+            witness.record_synced(8).unwrap();
+            assert_eq!(SyncMarker::open(&path).unwrap().unwrap().1, 8, "byte {i}");
         }
     }
 
     #[test]
-    fn a_witness_without_an_intact_slot_is_damaged() {
+    fn sync_marker_without_intact_slot_is_reported_as_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("SYNCED");
-        Witness::create(&path).unwrap();
+        SyncMarker::create(&path).unwrap();
         for bytes in [vec![], vec![0; 600], vec![1; 19]] {
             std::fs::write(&path, bytes).unwrap();
-            assert!(Witness::open(&path).is_err_and(|e| e.is_damage()));
+            assert!(SyncMarker::open(&path).is_err_and(|e| e.is_damage()));
         }
     }
 }

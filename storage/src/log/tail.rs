@@ -21,7 +21,7 @@ pub(super) struct Tail {
     bytes_max: usize,
 }
 
-fn cost(entry: &Entry) -> usize {
+fn memory_bytes(entry: &Entry) -> usize {
     entry.bytes.len() + ENTRY_OVERHEAD
 }
 
@@ -37,26 +37,26 @@ impl Tail {
     }
 
     /// Returns the index after the last entry of the log.
-    pub(super) fn next(&self) -> u64 {
+    pub(super) fn next_index(&self) -> u64 {
         self.next
     }
 
     /// Returns the index of the first entry in memory, or `next` if there is none.
-    pub(super) fn first(&self) -> u64 {
+    pub(super) fn first_index(&self) -> u64 {
         self.next - self.entries.len() as u64
     }
 
     /// Adds the next entry.
     pub(super) fn push(&mut self, bytes: Bytes, write: u64) {
         let entry = Entry { bytes, write };
-        self.bytes += cost(&entry);
+        self.bytes += memory_bytes(&entry);
         self.entries.push_back(entry);
         self.next += 1;
     }
 
     /// Returns an entry, if it is in memory.
     pub(super) fn get(&self, index: u64) -> Option<&Bytes> {
-        let at = index.checked_sub(self.first())?;
+        let at = index.checked_sub(self.first_index())?;
         self.entries.get(usize::try_from(at).ok()?).map(|e| &e.bytes)
     }
 
@@ -65,7 +65,7 @@ impl Tail {
         while self.next > next
             && let Some(entry) = self.entries.pop_back()
         {
-            self.bytes -= cost(&entry);
+            self.bytes -= memory_bytes(&entry);
             self.next -= 1;
         }
         self.next = self.next.min(next);
@@ -73,16 +73,16 @@ impl Tail {
 
     /// Removes all entries before `first`. If `first` is past the end of the log, the log continues there.
     pub(super) fn purge(&mut self, first: u64) {
-        while self.first() < first
+        while self.first_index() < first
             && let Some(entry) = self.entries.pop_front()
         {
-            self.bytes -= cost(&entry);
+            self.bytes -= memory_bytes(&entry);
         }
         self.next = self.next.max(first);
     }
 
     /// Sets the next index of an empty log.
-    pub(super) fn begin_at(&mut self, next: u64) {
+    pub(super) fn set_next_index(&mut self, next: u64) {
         debug_assert!(self.entries.is_empty(), "only an empty log can change its next index");
         self.next = next;
     }
@@ -93,7 +93,7 @@ impl Tail {
             && self.entries.front().is_some_and(|e| e.write <= durable_write)
             && let Some(entry) = self.entries.pop_front()
         {
-            self.bytes -= cost(&entry);
+            self.bytes -= memory_bytes(&entry);
         }
     }
 }
@@ -114,14 +114,14 @@ mod tests {
     fn only_durable_entries_are_evicted_oldest_first() {
         let mut t = tail(2 * (1 + ENTRY_OVERHEAD), &[("a", 1), ("b", 2), ("c", 2), ("d", 3)]);
         t.evict(0);
-        assert_eq!(t.first(), 5);
+        assert_eq!(t.first_index(), 5);
         t.evict(1);
         assert_eq!(
-            (t.first(), t.get(5), t.get(6)),
+            (t.first_index(), t.get(5), t.get(6)),
             (6, None, Some(&Bytes::from_static(b"b")))
         );
         t.evict(3);
-        assert_eq!((t.first(), t.next()), (7, 9));
+        assert_eq!((t.first_index(), t.next_index()), (7, 9));
     }
 
     #[test]
@@ -130,21 +130,21 @@ mod tests {
         t.truncate(6);
         t.push(Bytes::from_static(b"new"), 3);
         t.evict(1);
-        assert_eq!((t.first(), t.get(6)), (6, Some(&Bytes::from_static(b"new"))));
+        assert_eq!((t.first_index(), t.get(6)), (6, Some(&Bytes::from_static(b"new"))));
     }
 
     #[test]
     fn truncate_and_purge_beyond_the_entries_in_memory() {
         let mut t = tail(1000, &[("a", 1), ("b", 1)]);
         t.truncate(3);
-        assert_eq!((t.first(), t.next(), t.bytes), (3, 3, 0));
+        assert_eq!((t.first_index(), t.next_index(), t.bytes), (3, 3, 0));
         let mut t = tail(1000, &[("a", 1), ("b", 1)]);
         t.purge(20);
-        assert_eq!((t.first(), t.next(), t.bytes), (20, 20, 0));
+        assert_eq!((t.first_index(), t.next_index(), t.bytes), (20, 20, 0));
         let mut t = tail(1000, &[("a", 1), ("b", 1)]);
         t.purge(6);
-        assert_eq!((t.first(), t.next()), (6, 7));
+        assert_eq!((t.first_index(), t.next_index()), (6, 7));
         t.truncate(9);
-        assert_eq!((t.first(), t.next()), (6, 7));
+        assert_eq!((t.first_index(), t.next_index()), (6, 7));
     }
 }

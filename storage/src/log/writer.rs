@@ -1,8 +1,8 @@
 //! The thread that writes the log.
 
 use super::disk::key;
-use super::inventory::Standing;
-use super::{Log, Witness, WriteCallback};
+use super::inventory::LogSummary;
+use super::{Log, SyncMarker, WriteCallback};
 use crate::error::{Result, StorageError};
 use crate::record::LogPosition;
 use crate::rocks::LOG_ENTRIES;
@@ -29,18 +29,18 @@ pub(super) enum Change {
 
 pub(super) struct Write {
     /// The log summary after this write.
-    pub(super) standing: Standing,
+    pub(super) standing: LogSummary,
     pub(super) change: Change,
     pub(super) done: WriteCallback,
 }
 
 pub(super) struct Writer {
     log: Arc<Log>,
-    witness: Witness,
+    witness: SyncMarker,
 }
 
 /// The next batch to write.
-struct Work {
+struct PendingBatch {
     writes: Vec<Write>,
     committed: Option<Option<LogPosition>>,
 }
@@ -55,7 +55,7 @@ impl Write {
 }
 
 impl Writer {
-    pub(super) fn new(log: Arc<Log>, witness: Witness) -> Self {
+    pub(super) fn new(log: Arc<Log>, witness: SyncMarker) -> Self {
         Self { log, witness }
     }
 
@@ -65,17 +65,17 @@ impl Writer {
         let _answer = CloseOnExit {
             log: Arc::clone(&self.log),
         };
-        while let Some(work) = self.next() {
+        while let Some(work) = self.next_batch() {
             let written = self.write(&work);
             match written {
-                Ok(()) => self.completed(work),
-                Err(e) => return self.failed(work, e),
+                Ok(()) => self.complete_batch(work),
+                Err(e) => return self.fail_batch(work, e),
             }
         }
     }
 
     /// Waits for work. Returns `None` when the log is closed.
-    fn next(&self) -> Option<Work> {
+    fn next_batch(&self) -> Option<PendingBatch> {
         let mut state = self.log.state.lock();
         // The commit marker is not worth a write of its own: it waits for the next write or for the shutdown.
         while state.queue.is_empty() {
@@ -96,10 +96,10 @@ impl Writer {
             writes.push(write);
         }
         let committed = std::mem::take(&mut state.committed_changed).then_some(state.committed);
-        Some(Work { writes, committed })
+        Some(PendingBatch { writes, committed })
     }
 
-    fn write(&mut self, work: &Work) -> Result<()> {
+    fn write(&mut self, work: &PendingBatch) -> Result<()> {
         let started = Instant::now();
         let mut batch = WriteBatch::default();
         for write in &work.writes {
@@ -107,7 +107,7 @@ impl Writer {
         }
         let last = work.writes.last().map(|w| &w.standing);
         if let Some(standing) = last {
-            self.log.disk.put_standing(&mut batch, standing)?;
+            self.log.disk.put_summary(&mut batch, standing)?;
         }
         if let Some(committed) = work.committed {
             self.log.disk.put_committed(&mut batch, committed)?;
@@ -119,9 +119,9 @@ impl Writer {
             .disk
             .db
             .write_opt(batch, &options)
-            .map_err(|e| self.log.disk.use_error("write the log", &e))?;
+            .map_err(|e| self.log.disk.convert_error("write the log", &e))?;
         if let Some(standing) = last {
-            self.witness.note(standing.number)?;
+            self.witness.record_synced(standing.number)?;
             let elapsed = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
             self.log.counters.syncs.fetch_add(1, Ordering::Relaxed);
             self.log.counters.write_ns.fetch_add(elapsed, Ordering::Relaxed);
@@ -151,7 +151,7 @@ impl Writer {
         Ok(())
     }
 
-    fn completed(&self, work: Work) {
+    fn complete_batch(&self, work: PendingBatch) {
         if let Some(last) = work.writes.last() {
             self.log.state.lock().tail.evict(last.standing.number);
         }
@@ -164,12 +164,12 @@ impl Writer {
             (write.done)(Ok(()));
         }
         for (first, last) in purged {
-            self.drop_files(first, last);
+            self.delete_purged_files(first, last);
         }
     }
 
     /// Deletes files that contain only purged entries, without waiting for a compaction.
-    fn drop_files(&self, first: u64, last: u64) {
+    fn delete_purged_files(&self, first: u64, last: u64) {
         let Ok(cf) = self.log.disk.cf(LOG_ENTRIES) else { return };
         if let Err(e) = self.log.disk.db.delete_file_in_range_cf(cf, key(first), key(last)) {
             // The entries are already deleted, so the next compaction frees the space.
@@ -177,7 +177,7 @@ impl Writer {
         }
     }
 
-    fn failed(&self, work: Work, e: StorageError) {
+    fn fail_batch(&self, work: PendingBatch, e: StorageError) {
         tracing::error!(error = %e, "log write failed; the log is closed");
         self.log.state.lock().failure = Some(e.clone());
         for write in work.writes {
@@ -197,7 +197,7 @@ impl Drop for CloseOnExit {
             let mut state = self.log.state.lock();
             let ended = || StorageError::misuse(&self.log.disk.folder, "the log's writer thread has ended");
             state.failure.get_or_insert_with(ended);
-            (std::mem::take(&mut state.queue), state.refusal())
+            (std::mem::take(&mut state.queue), state.closed_error())
         };
         for write in waiting {
             // Always `Some`, because the failure was just set.

@@ -26,7 +26,7 @@ pub(super) fn check(folder: &Path, remedy: &'static str) -> Result<()> {
         return Ok(());
     }
     let path = folder.join(name);
-    match fs::read(&path).ok().as_deref().and_then(damaged_record) {
+    match fs::read(&path).ok().as_deref().and_then(find_damaged_record) {
         Some(at) => {
             let problem = format!("checksum mismatch in the record at byte {at}");
             Err(StorageError::damaged(&path, problem, remedy))
@@ -36,7 +36,7 @@ pub(super) fn check(folder: &Path, remedy: &'static str) -> Result<()> {
 }
 
 /// Returns the offset of the first damaged record. An incomplete record at the end of the file is ignored: a crash leaves one.
-fn damaged_record(file: &[u8]) -> Option<usize> {
+fn find_damaged_record(file: &[u8]) -> Option<usize> {
     for (number, block) in file.chunks(BLOCK_BYTES).enumerate() {
         let mut at = 0;
         while let Some(&[a, b, c, d, low, high, kind]) = block.get(at..at + HEADER_BYTES) {
@@ -79,13 +79,13 @@ mod tests {
     fn damage_is_found_and_a_torn_end_is_ignored() {
         let fill = BLOCK_BYTES - 2 * HEADER_BYTES - b"first".len();
         let file = [record(b"first"), record(&vec![7; fill]), record(b"in the second block")].concat();
-        assert_eq!(damaged_record(&file), None);
+        assert_eq!(find_damaged_record(&file), None);
         for (at, start) in [(9, 0), (100, 12), (BLOCK_BYTES + 10, BLOCK_BYTES)] {
             let mut damaged = file.clone();
             damaged[at] ^= 4;
-            assert_eq!(damaged_record(&damaged), Some(start), "byte {at}");
+            assert_eq!(find_damaged_record(&damaged), Some(start), "byte {at}");
         }
-        assert_eq!(damaged_record(&file[..file.len() - 3]), None);
-        assert_eq!(damaged_record(&[file, vec![0; 100]].concat()), None);
+        assert_eq!(find_damaged_record(&file[..file.len() - 3]), None);
+        assert_eq!(find_damaged_record(&[file, vec![0; 100]].concat()), None);
     }
 }

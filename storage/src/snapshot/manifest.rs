@@ -106,7 +106,7 @@ impl Manifest {
 
 impl ManifestFile {
     /// Computes the entry of a file on disk.
-    pub(super) fn of(path: &Path, name: String) -> Result<Self> {
+    pub(super) fn from_file(path: &Path, name: String) -> Result<Self> {
         let (size, sha256) = hash(path)?;
         Ok(Self { name, size, sha256 })
     }
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_bytes_are_found() {
+    fn damaged_manifest_fails_to_decode() {
         let whole = manifest("7", &["a"], 1);
         let bytes = whole.encode();
         assert_eq!(Manifest::decode(&bytes).unwrap(), whole);

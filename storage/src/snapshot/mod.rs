@@ -10,14 +10,14 @@ mod manifest;
 mod receive;
 mod stored;
 
-use crate::error::{DROP_SNAPSHOT, Result, StorageError};
-use crate::files::{self, Scratch};
+use crate::error::{REMEDY_DROP_SNAPSHOT, Result, StorageError};
+use crate::files::{self, ScratchDir};
 use crate::interface::{SnapshotReader, SnapshotWriter, Snapshots};
-use crate::offload::background;
+use crate::offload::run_at_low_priority;
 use crate::record::AppliedState;
 use crate::state::RocksState;
 pub use manifest::{Manifest, ManifestFile};
-use receive::Incoming;
+use receive::IncomingSnapshot;
 use std::path::Path;
 use std::sync::Arc;
 pub(crate) use stored::{StoredReader, StoredSnapshots};
@@ -53,9 +53,9 @@ impl StoredSnapshots {
 impl Snapshots for RocksSnapshots {
     fn build(&self) -> Result<Arc<dyn SnapshotReader>> {
         let ctx = self.state.context();
-        let scratch = Scratch::reserve(ctx.tmp.join(format!("checkpoint-{:016x}", random(&ctx.tmp)?)))?;
+        let scratch = ScratchDir::reserve(ctx.tmp.join(format!("checkpoint-{:016x}", random(&ctx.tmp)?)))?;
         let applied = self.state.checkpoint(scratch.path())?;
-        Ok(Arc::new(self.seal(scratch, applied)?))
+        Ok(Arc::new(self.store_checkpoint(scratch, applied)?))
     }
 
     fn newest(&self) -> Option<Arc<dyn SnapshotReader>> {
@@ -63,17 +63,17 @@ impl Snapshots for RocksSnapshots {
     }
 
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>> {
-        Ok(Box::new(Incoming::begin(self, manifest)?))
+        Ok(Box::new(IncomingSnapshot::begin(self, manifest)?))
     }
 }
 
 impl RocksSnapshots {
     /// See [`crate::ReceivedSnapshot::install`].
-    fn install(&self, manifest: Manifest, files: Scratch) -> Result<SnapshotInfo> {
+    fn install(&self, manifest: Manifest, files: ScratchDir) -> Result<SnapshotInfo> {
         let reader = match self.stored.find(&manifest.id) {
             // Received earlier, but the installation was interrupted.
             Some(known) if *known.manifest() == manifest => {
-                known.verify(DROP_SNAPSHOT)?;
+                known.verify(REMEDY_DROP_SNAPSHOT)?;
                 known
             }
             Some(_) => {
@@ -92,24 +92,27 @@ impl RocksSnapshots {
     }
 
     /// Returns a name that is unique in the cluster.
-    fn unique(&self, applied: &AppliedState) -> Result<String> {
+    fn new_snapshot_id(&self, applied: &AppliedState) -> Result<String> {
         let (index, term) = applied.last.map_or((0, 0), |last| (last.index, last.term));
         Ok(format!("{index}-{term}-{:016x}", random(&self.stored.folder())?))
     }
 
     /// Hashes, syncs and stores the files of a checkpoint. Files of the previous snapshot are already synced, and keep their hashes.
-    fn seal(&self, scratch: Scratch, applied: AppliedState) -> Result<StoredReader> {
-        let id = self.unique(&applied)?;
+    fn store_checkpoint(&self, scratch: ScratchDir, applied: AppliedState) -> Result<StoredReader> {
+        let id = self.new_snapshot_id(&applied)?;
         let before = self.stored.newest();
-        let (files, hashed) = background(scratch.path(), || {
+        let (files, hashed) = run_at_low_priority(scratch.path(), || {
             let (mut files, mut hashed) = (Vec::new(), Vec::new());
-            for name in files::names(scratch.path())? {
+            for name in files::list_names(scratch.path())? {
                 let path = scratch.path().join(&name);
-                if let Some(file) = before.as_ref().and_then(|before| before.same_file(&path, &name)) {
+                if let Some(file) = before
+                    .as_ref()
+                    .and_then(|before| before.find_hard_linked_file(&path, &name))
+                {
                     files.push(file.clone());
                     continue;
                 }
-                files.push(ManifestFile::of(&path, name.clone())?);
+                files.push(ManifestFile::from_file(&path, name.clone())?);
                 files::sync_file(&path)?;
                 hashed.push(name);
             }

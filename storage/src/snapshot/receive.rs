@@ -3,25 +3,25 @@
 use super::manifest::Manifest;
 use super::{RocksSnapshots, SnapshotInfo};
 use crate::error::{Result, StorageError};
-use crate::files::{self, Scratch};
+use crate::files::{self, ScratchDir};
 use crate::interface::{ReceivedSnapshot, SnapshotWriter};
-use crate::offload::background;
+use crate::offload::run_at_low_priority;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Remedy when received data does not match the manifest.
-const SEND_AGAIN: &str = "the transfer restarts; if this repeats, check the sender's disk and the network";
+const REMEDY_SEND_AGAIN: &str = "the transfer restarts; if this repeats, check the sender's disk and the network";
 
 /// Bytes written between two syncs. The log's syncs wait behind them, so a single sync at the end would delay the log by as long as the disk
 /// needs for a whole file.
-const SYNC_BYTES: usize = 1 << 20;
+const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
 /// A snapshot being received.
-pub(super) struct Incoming {
+pub(super) struct IncomingSnapshot {
     snapshots: RocksSnapshots,
     manifest: Manifest,
-    scratch: Scratch,
+    scratch: ScratchDir,
     /// The file of the last chunk, kept open because chunks mostly arrive in order.
     open: Option<(String, File)>,
     /// Bytes written since the last sync.
@@ -29,13 +29,13 @@ pub(super) struct Incoming {
 }
 
 /// A snapshot that was received completely.
-struct Received {
+struct VerifiedSnapshot {
     snapshots: RocksSnapshots,
     manifest: Manifest,
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     /// See [`crate::Snapshots::begin_receive`].
     pub(super) fn begin(snapshots: &RocksSnapshots, manifest: Manifest) -> Result<Self> {
         let ctx = snapshots.stored.context();
@@ -47,9 +47,9 @@ impl Incoming {
             manifest.total_bytes(),
             ctx.shared.options().disk_reserve_bytes,
         )?;
-        let scratch = Scratch::new(
+        let scratch = ScratchDir::new(
             ctx.tmp
-                .join(format!("receive-{}", snapshots.unique(&manifest.applied)?)),
+                .join(format!("receive-{}", snapshots.new_snapshot_id(&manifest.applied)?)),
         )?;
         for file in &manifest.files {
             let path = scratch.path().join(&file.name);
@@ -81,7 +81,7 @@ fn check_free_space(folder: &Path, bytes: u64, reserve_bytes: u64) -> Result<()>
     Err(StorageError::misuse(folder, problem))
 }
 
-impl SnapshotWriter for Incoming {
+impl SnapshotWriter for IncomingSnapshot {
     fn write_chunk(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let path = self.scratch.path().join(file);
         let Some(known) = self.manifest.file(file) else {
@@ -110,7 +110,7 @@ impl SnapshotWriter for Incoming {
         open.write_all_at(bytes, offset)
             .map_err(|e| StorageError::io(&path, "write", e))?;
         self.unsynced += bytes.len();
-        if self.unsynced >= SYNC_BYTES {
+        if self.unsynced >= SYNC_INTERVAL_BYTES {
             open.sync_data().map_err(|e| StorageError::io(&path, "sync", e))?;
             self.unsynced = 0;
         }
@@ -121,15 +121,15 @@ impl SnapshotWriter for Incoming {
     fn finish(mut self: Box<Self>) -> Result<Box<dyn ReceivedSnapshot>> {
         self.open = None;
         let (manifest, folder) = (&self.manifest, self.scratch.path());
-        background(folder, || {
+        run_at_low_priority(folder, || {
             for file in &manifest.files {
                 let path = folder.join(&file.name);
-                file.verify(&path, SEND_AGAIN)?;
+                file.verify(&path, REMEDY_SEND_AGAIN)?;
                 files::sync_file(&path)?;
             }
             files::sync_dir(folder)
         })?;
-        Ok(Box::new(Received {
+        Ok(Box::new(VerifiedSnapshot {
             snapshots: self.snapshots,
             manifest: self.manifest,
             scratch: self.scratch,
@@ -137,7 +137,7 @@ impl SnapshotWriter for Incoming {
     }
 }
 
-impl ReceivedSnapshot for Received {
+impl ReceivedSnapshot for VerifiedSnapshot {
     fn install(self: Box<Self>) -> Result<SnapshotInfo> {
         self.snapshots.install(self.manifest, self.scratch)
     }

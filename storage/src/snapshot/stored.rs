@@ -2,8 +2,8 @@
 
 use super::manifest::{MANIFEST_FILE, Manifest, ManifestFile};
 use crate::dir::GroupContext;
-use crate::error::{DROP_SNAPSHOT, Result, StorageError};
-use crate::files::{self, Scratch};
+use crate::error::{REMEDY_DROP_SNAPSHOT, Result, StorageError};
+use crate::files::{self, ScratchDir};
 use crate::interface::SnapshotReader;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -21,11 +21,11 @@ const FOLDER: &str = "snap";
 /// The stored snapshots of one group, oldest first.
 pub(crate) struct StoredSnapshots {
     context: GroupContext,
-    list: Mutex<Vec<Arc<Stored>>>,
+    list: Mutex<Vec<Arc<StoredSnapshot>>>,
 }
 
 /// One stored snapshot.
-struct Stored {
+struct StoredSnapshot {
     folder: PathBuf,
     tmp: PathBuf,
     manifest: Manifest,
@@ -38,7 +38,7 @@ struct Stored {
 /// A reader of a stored snapshot.
 #[derive(Clone)]
 pub(crate) struct StoredReader {
-    stored: Arc<Stored>,
+    stored: Arc<StoredSnapshot>,
 }
 
 impl StoredSnapshots {
@@ -47,10 +47,10 @@ impl StoredSnapshots {
         let folder = ctx.dir.join(FOLDER);
         files::make_dir(&folder)?;
         let mut list = Vec::new();
-        for name in files::names(&folder)? {
-            list.push(Arc::new(Stored::load(ctx, folder.join(name))?));
+        for name in files::list_names(&folder)? {
+            list.push(Arc::new(StoredSnapshot::load(ctx, folder.join(name))?));
         }
-        list.sort_by_key(|s| s.order());
+        list.sort_by_key(|s| s.sort_key());
         let snapshots = Self {
             context: ctx.clone(),
             list: Mutex::new(list),
@@ -81,14 +81,14 @@ impl StoredSnapshots {
     }
 
     /// Adds a folder with complete and durable files to the stored snapshots.
-    pub(super) fn store(&self, files: Scratch, manifest: Manifest) -> Result<StoredReader> {
+    pub(super) fn store(&self, files: ScratchDir, manifest: Manifest) -> Result<StoredReader> {
         files::replace(&files.path().join(MANIFEST_FILE), &manifest.encode())?;
         let folder = self.folder().join(&manifest.id);
         files.keep_as(&folder)?;
-        let stored = Arc::new(Stored::new(&self.context, folder, manifest));
+        let stored = Arc::new(StoredSnapshot::new(&self.context, folder, manifest));
         let mut list = self.list.lock();
         list.push(Arc::clone(&stored));
-        list.sort_by_key(|s| s.order());
+        list.sort_by_key(|s| s.sort_key());
         Ok(StoredReader { stored })
     }
 
@@ -107,7 +107,7 @@ impl StoredSnapshots {
     }
 }
 
-impl Stored {
+impl StoredSnapshot {
     fn new(ctx: &GroupContext, folder: PathBuf, manifest: Manifest) -> Self {
         let (verified, replaced) = (Mutex::new(BTreeSet::new()), AtomicBool::new(false));
         Self {
@@ -122,7 +122,7 @@ impl Stored {
     /// Reads the manifest and checks that all files exist with the expected size. Contents are verified before their first use.
     fn load(ctx: &GroupContext, folder: PathBuf) -> Result<Self> {
         let path = folder.join(MANIFEST_FILE);
-        let damaged = |path: &Path, problem: String| StorageError::damaged(path, problem, DROP_SNAPSHOT);
+        let damaged = |path: &Path, problem: String| StorageError::damaged(path, problem, REMEDY_DROP_SNAPSHOT);
         let bytes = files::read_optional(&path)?.ok_or_else(|| damaged(&path, "the file is missing".to_owned()))?;
         let manifest = Manifest::decode(&bytes).map_err(|problem| damaged(&path, problem))?;
         if folder.file_name().is_none_or(|name| name != manifest.id.as_str()) {
@@ -144,13 +144,13 @@ impl Stored {
         Ok(Self::new(ctx, folder, manifest))
     }
 
-    fn order(&self) -> (Option<u64>, u64) {
+    fn sort_key(&self) -> (Option<u64>, u64) {
         let last = self.manifest.applied.last;
         (last.map(|l| l.index), last.map_or(0, |l| l.term))
     }
 }
 
-impl Drop for Stored {
+impl Drop for StoredSnapshot {
     fn drop(&mut self) {
         if !self.replaced.load(Ordering::Relaxed) {
             return;
@@ -193,7 +193,7 @@ impl StoredReader {
     }
 
     /// Returns the manifest's entry of a table file if `path` is a link to it. Its hash is known, because RocksDB never changes such files.
-    pub(super) fn same_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
+    pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
         let file = self.manifest().file(name).filter(|_| name.ends_with(".sst"))?;
         let (own, other) = (
             fs::metadata(self.stored.folder.join(name)).ok()?,
@@ -234,7 +234,7 @@ impl SnapshotReader for StoredReader {
     }
 
     fn read(&self, file: &str, offset: u64, len: usize) -> Result<Bytes> {
-        self.verify_file(file, DROP_SNAPSHOT)?;
+        self.verify_file(file, REMEDY_DROP_SNAPSHOT)?;
         let path = self.stored.folder.join(file);
         let mut open = File::open(&path).map_err(|e| StorageError::io(&path, "open", e))?;
         open.seek(SeekFrom::Start(offset))

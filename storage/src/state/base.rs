@@ -1,8 +1,8 @@
 //! The base of the views: the tables in RocksDB at one moment, below the write-back buffers.
 
-use super::buffer::{Buffer, Hidden, Outcome, Query};
+use super::buffer::{Buffer, NetChange, ScanQuery, ShadowPredicate};
 use super::db::StateDb;
-use super::gaps::{Found, Gaps, SKIPPED_MIN, after};
+use super::gaps::{FoundGap, GAP_TOMBSTONES_MIN, Gaps, successor_key};
 use crate::error::Result;
 use parking_lot::Mutex;
 use rocksdb::perf::PerfContext;
@@ -21,24 +21,24 @@ self_cell::self_cell!(
 );
 
 /// A key above all that the tables have. A key from here on is always looked up.
-const END: [u8; 40] = [0xff; 40];
+const KEY_UPPER_BOUND: [u8; 40] = [0xff; 40];
 
 /// Tombstones in a row that a read may skip if it must be quick. They take about 0.1 ms.
-const QUICK_SKIPS_MAX: u64 = 1000;
+const TOMBSTONE_SKIPS_MAX: u64 = 1000;
 
 type AllGaps = [Arc<Gaps>; Table::ALL.len()];
 
 /// Where a read may look.
 #[derive(Clone, Copy)]
-pub(super) enum Reach {
+pub(super) enum ReadScope {
     Disk,
     /// Write buffers and the block cache. A read that needs more fails, as does one that meets very many tombstones.
     Memory,
 }
 
 /// An unchanging state of the database. It keeps replaced tables on disk until it is dropped.
-pub(super) struct Base {
-    /// Options of all reads of single keys, by [`Reach`]. They refer to the snapshot, so they are dropped first.
+pub(super) struct BaseLayer {
+    /// Options of all reads of single keys, by [`ReadScope`]. They refer to the snapshot, so they are dropped first.
     options: [ReadOptions; 2],
     snapshot: OwnedSnapshot,
     gaps: Mutex<AllGaps>,
@@ -47,12 +47,12 @@ pub(super) struct Base {
     vacant: [OnceLock<Range<Vec<u8>>>; Table::ALL.len()],
 }
 
-impl Base {
+impl BaseLayer {
     /// Returns the current state of a database.
-    pub(super) fn of(db: Arc<StateDb>) -> Result<Self> {
+    pub(super) fn new(db: Arc<StateDb>) -> Result<Self> {
         let snapshot = OwnedSnapshot::try_new(db, |db| db.db().map(|db| db.snapshot()))?;
         Ok(Self {
-            options: [Reach::Disk, Reach::Memory].map(|reach| options_at(&snapshot, reach)),
+            options: [ReadScope::Disk, ReadScope::Memory].map(|reach| snapshot_read_options(&snapshot, reach)),
             snapshot,
             gaps: Mutex::default(),
             vacant: Default::default(),
@@ -67,34 +67,34 @@ impl Base {
     pub(super) fn write(&self, buffer: &Buffer) -> Result<Self> {
         let db = self.db();
         let mut batch = StateDb::batch(buffer.batch_bytes(), buffer.applied());
-        for range in buffer.ranges() {
+        for range in buffer.deleted_ranges() {
             batch.delete_range_cf(db.table(range.table)?, &range.from, &range.to);
         }
         let mut key = Vec::new();
         for table in Table::ALL {
             let cf = db.table(table)?;
-            for (inline, outcome) in buffer.outcomes(table) {
+            for (inline, outcome) in buffer.net_changes(table) {
                 inline.copy_to(&mut key);
                 match outcome {
-                    Outcome::Put(value) => batch.put_cf(cf, &key, value),
+                    NetChange::Put(value) => batch.put_cf(cf, &key, value),
                     // A read that finds nothing costs less than a tombstone.
-                    Outcome::Transient if self.get(table, &key, Reach::Disk)?.is_none() => {}
-                    Outcome::Transient | Outcome::Deleted => batch.delete_cf(cf, &key),
+                    NetChange::Transient if self.get(table, &key, ReadScope::Disk)?.is_none() => {}
+                    NetChange::Transient | NetChange::Deleted => batch.delete_cf(cf, &key),
                 }
             }
         }
         db.write(batch)?;
-        Self::of(db.clone())
+        Self::new(db.clone())
     }
 
     /// Takes over the gaps that scans have found in the state before a buffer was written.
     pub(super) fn inherit_gaps(&self, before: &Self, written: &Buffer) {
         let known = before.gaps.lock().clone();
-        let rest = |table: Table| known[table as usize].without(|from, to| written.keys_put(table, from, to));
+        let rest = |table: Table| known[table as usize].split_at_keys(|from, to| written.live_keys(table, from, to));
         *self.gaps.lock() = Table::ALL.map(rest).map(Arc::new);
     }
 
-    pub(super) fn get(&self, table: Table, key: &[u8], reach: Reach) -> Result<Option<Vec<u8>>> {
+    pub(super) fn get(&self, table: Table, key: &[u8], reach: ReadScope) -> Result<Option<Vec<u8>>> {
         let vacant = &self.vacant[table as usize];
         if vacant
             .get()
@@ -106,11 +106,11 @@ impl Base {
         let value = db
             .db()?
             .get_cf_opt(db.table(table)?, key, &self.options[reach as usize]);
-        let value = value.map_err(|e| db.use_error("read the tables", &e))?;
-        if value.is_none() && vacant.get().is_none() && key < END.as_slice() {
-            let range = match (self.empty_around(table, key, reach), reach) {
+        let value = value.map_err(|e| db.convert_error("read the tables", &e))?;
+        if value.is_none() && vacant.get().is_none() && key < KEY_UPPER_BOUND.as_slice() {
+            let range = match (self.empty_range_around(table, key, reach), reach) {
                 // Too many tombstones are in the way. A damaged file shows when it is really needed.
-                (Err(_), Reach::Disk) => Range::default(),
+                (Err(_), ReadScope::Disk) => Range::default(),
                 (range, _) => range?,
             };
             // Another thread may have set its own range meanwhile.
@@ -120,29 +120,40 @@ impl Base {
     }
 
     /// Returns the range between the neighbours of a key that does not exist.
-    fn empty_around(&self, table: Table, key: &[u8], reach: Reach) -> Result<Range<Vec<u8>>> {
+    fn empty_range_around(&self, table: Table, key: &[u8], reach: ReadScope) -> Result<Range<Vec<u8>>> {
         let nearest = |from, to, is_descending| {
-            let query = Query {
+            let query = ScanQuery {
                 table,
                 from,
                 to,
                 limit: 1,
                 is_descending,
             };
-            let mut options = options_at(&self.snapshot, reach);
-            options.set_max_skippable_internal_keys(QUICK_SKIPS_MAX);
+            let mut options = snapshot_read_options(&self.snapshot, reach);
+            options.set_max_skippable_internal_keys(TOMBSTONE_SKIPS_MAX);
             Ok(self.scan_with(options, query, &|_| false)?.pop().map(|(key, _)| key))
         };
-        let (before, next) = (nearest(&[], key, true)?, nearest(key, &END, false)?);
-        Ok(before.map_or_else(Vec::new, |before| after(&before))..next.unwrap_or_else(|| END.to_vec()))
+        let (before, next) = (nearest(&[], key, true)?, nearest(key, &KEY_UPPER_BOUND, false)?);
+        Ok(before.map_or_else(Vec::new, |before| successor_key(&before))
+            ..next.unwrap_or_else(|| KEY_UPPER_BOUND.to_vec()))
     }
 
     /// Returns the pairs of a query that are not hidden, and remembers the gaps on the way.
-    pub(super) fn scan(&self, query: Query<'_>, is_hidden: Hidden<'_>, reach: Reach) -> Result<Vec<Pair>> {
-        self.scan_with(options_at(&self.snapshot, reach), query, is_hidden)
+    pub(super) fn scan(
+        &self,
+        query: ScanQuery<'_>,
+        is_hidden: ShadowPredicate<'_>,
+        reach: ReadScope,
+    ) -> Result<Vec<Pair>> {
+        self.scan_with(snapshot_read_options(&self.snapshot, reach), query, is_hidden)
     }
 
-    fn scan_with(&self, mut options: ReadOptions, query: Query<'_>, is_hidden: Hidden<'_>) -> Result<Vec<Pair>> {
+    fn scan_with(
+        &self,
+        mut options: ReadOptions,
+        query: ScanQuery<'_>,
+        is_hidden: ShadowPredicate<'_>,
+    ) -> Result<Vec<Pair>> {
         let db = self.db();
         options.set_iterate_range(query.from.to_vec()..query.to.to_vec());
         let known = self.gaps.lock()[query.table as usize].clone();
@@ -159,19 +170,19 @@ impl Base {
         };
         // The iterator stops at the end of the range or when a read fails.
         let status = scan.iterator.status();
-        status.map_err(|e| db.use_error("scan the tables", &e))?;
+        status.map_err(|e| db.convert_error("scan the tables", &e))?;
         if !scan.found.is_empty() {
-            Arc::make_mut(&mut self.gaps.lock()[query.table as usize]).learn(scan.found);
+            Arc::make_mut(&mut self.gaps.lock()[query.table as usize]).insert_all(scan.found);
         }
         Ok(pairs)
     }
 }
 
-fn options_at(snapshot: &OwnedSnapshot, reach: Reach) -> ReadOptions {
+fn snapshot_read_options(snapshot: &OwnedSnapshot, reach: ReadScope) -> ReadOptions {
     let mut options = ReadOptions::default();
-    if let Reach::Memory = reach {
+    if let ReadScope::Memory = reach {
         options.set_read_tier(ReadTier::BlockCache);
-        options.set_max_skippable_internal_keys(QUICK_SKIPS_MAX);
+        options.set_max_skippable_internal_keys(TOMBSTONE_SKIPS_MAX);
     }
     snapshot.with_dependent(|_, snapshot| options.set_snapshot(snapshot));
     options
@@ -180,9 +191,9 @@ fn options_at(snapshot: &OwnedSnapshot, reach: Reach) -> ReadOptions {
 /// A scan in progress.
 struct Scan<'a> {
     iterator: DBRawIterator<'a>,
-    query: Query<'a>,
-    is_hidden: Hidden<'a>,
-    found: Vec<Found>,
+    query: ScanQuery<'a>,
+    is_hidden: ShadowPredicate<'a>,
+    found: Vec<FoundGap>,
     /// RocksDB's counters of this thread. It counts by default.
     counters: PerfContext,
 }
@@ -196,18 +207,18 @@ impl Scan<'_> {
             if jump.is_some_and(|end| end >= self.query.to) {
                 break;
             }
-            let skipped = skipped(&self.counters, || match jump {
+            let skipped = count_skipped_tombstones(&self.counters, || match jump {
                 Some(end) => self.iterator.seek(end),
                 None if self.iterator.valid() => self.iterator.next(),
                 None => self.iterator.seek(&at),
             });
             let key = self.iterator.key();
-            if is_worth_noting(skipped, jump.is_some()) {
+            if should_record_gap(skipped, jump.is_some()) {
                 let (from, to) = (at, key.unwrap_or(self.query.to).to_vec());
-                self.found.push(Found { from, to, skipped });
+                self.found.push(FoundGap { from, to, skipped });
             }
             let Some(key) = key else { break };
-            at = after(key);
+            at = successor_key(key);
             pairs.extend(self.pair());
         }
         pairs
@@ -221,16 +232,16 @@ impl Scan<'_> {
             if jump.is_some_and(|start| start <= self.query.from) {
                 break;
             }
-            let skipped = skipped(&self.counters, || match jump {
+            let skipped = count_skipped_tombstones(&self.counters, || match jump {
                 // The gap's first key does not exist, so this finds the last key before it.
                 Some(start) => self.iterator.seek_for_prev(start),
                 None if self.iterator.valid() => self.iterator.prev(),
                 None => self.iterator.seek_to_last(),
             });
             let key = self.iterator.key();
-            if is_worth_noting(skipped, jump.is_some()) {
-                let (from, to) = (key.map_or_else(|| self.query.from.to_vec(), after), before);
-                self.found.push(Found { from, to, skipped });
+            if should_record_gap(skipped, jump.is_some()) {
+                let (from, to) = (key.map_or_else(|| self.query.from.to_vec(), successor_key), before);
+                self.found.push(FoundGap { from, to, skipped });
             }
             let Some(key) = key else { break };
             before = key.to_vec();
@@ -247,12 +258,12 @@ impl Scan<'_> {
 }
 
 /// Whether a gap was expensive to cross, or extends a known one.
-fn is_worth_noting(skipped: u64, has_jumped: bool) -> bool {
-    skipped >= SKIPPED_MIN || (has_jumped && skipped > 0)
+fn should_record_gap(skipped: u64, has_jumped: bool) -> bool {
+    skipped >= GAP_TOMBSTONES_MIN || (has_jumped && skipped > 0)
 }
 
 /// Returns the number of tombstones that a step skipped.
-fn skipped(counters: &PerfContext, step: impl FnOnce()) -> u64 {
+fn count_skipped_tombstones(counters: &PerfContext, step: impl FnOnce()) -> u64 {
     let before = counters.metric(PerfMetric::InternalDeleteSkippedCount);
     step();
     counters.metric(PerfMetric::InternalDeleteSkippedCount) - before

@@ -19,7 +19,7 @@ const DELETIONS_MAX: usize = 4096;
 const RANGES_MAX: usize = 16;
 
 /// Number of a batch in its buffer, from 1.
-pub(super) type Batch = usize;
+pub(super) type BatchNumber = usize;
 
 /// The changes of consecutive batches.
 pub(super) struct Buffer {
@@ -32,12 +32,12 @@ pub(super) struct Buffer {
     ranges: Vec<DeletedRange>,
     deletions: [usize; Table::ALL.len()],
     key_bytes: usize,
-    batches: Batch,
+    batches: BatchNumber,
     applied: AppliedState,
 }
 
 struct Version {
-    batch: Batch,
+    batch: BatchNumber,
     /// Place in `values`, or `None` for a deletion.
     value: Option<Range<usize>>,
     /// Place of the version before, in `versions`.
@@ -46,7 +46,7 @@ struct Version {
 
 /// A deletion of `from <= key < to`.
 pub(super) struct DeletedRange {
-    batch: Batch,
+    batch: BatchNumber,
     pub(super) table: Table,
     pub(super) from: Vec<u8>,
     pub(super) to: Vec<u8>,
@@ -54,7 +54,7 @@ pub(super) struct DeletedRange {
 
 /// What all batches of a buffer do to a key.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Outcome<'a> {
+pub(super) enum NetChange<'a> {
     Put(&'a [u8]),
     Deleted,
     /// Put first, and deleted last. Most likely the key did not exist before either.
@@ -63,7 +63,7 @@ pub(super) enum Outcome<'a> {
 
 /// Parameters of a scan: up to `limit` pairs with `from <= key < to`.
 #[derive(Clone, Copy)]
-pub(super) struct Query<'a> {
+pub(super) struct ScanQuery<'a> {
     pub(super) table: Table,
     pub(super) from: &'a [u8],
     pub(super) to: &'a [u8],
@@ -72,11 +72,11 @@ pub(super) struct Query<'a> {
 }
 
 /// Says whether a newer buffer has replaced or deleted a key.
-pub(super) type Hidden<'a> = &'a dyn Fn(&[u8]) -> bool;
+pub(super) type ShadowPredicate<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 impl Buffer {
     /// Returns an empty buffer for the batches after a log position.
-    pub(super) fn after(applied: AppliedState) -> Self {
+    pub(super) fn new(applied: AppliedState) -> Self {
         Self {
             keys: Default::default(),
             versions: Vec::new(),
@@ -94,12 +94,12 @@ impl Buffer {
         Self {
             versions: Vec::with_capacity(self.versions.len() + self.versions.len() / 8),
             values: Vec::with_capacity(self.values.len() + self.values.len() / 8),
-            ..Self::after(self.applied.clone())
+            ..Self::new(self.applied.clone())
         }
     }
 
     /// Returns the number of the newest batch, or 0 if there is none.
-    pub(super) fn batches(&self) -> Batch {
+    pub(super) fn batches(&self) -> BatchNumber {
         self.batches
     }
 
@@ -150,36 +150,38 @@ impl Buffer {
     }
 
     /// Returns the versions of a key, the newest first.
-    fn history(&self, newest: usize) -> impl Iterator<Item = &Version> {
+    fn key_versions(&self, newest: usize) -> impl Iterator<Item = &Version> {
         std::iter::successors(self.versions.get(newest), |version| self.versions.get(version.older?))
     }
 
     /// Returns the value of a key after a batch: `Some(None)` if it is deleted, `None` if only later batches change it.
-    fn value_after(&self, newest: usize, batch: Batch) -> Option<Option<&[u8]>> {
-        let version = self.history(newest).find(|version| version.batch <= batch)?;
+    fn value_at_batch(&self, newest: usize, batch: BatchNumber) -> Option<Option<&[u8]>> {
+        let version = self.key_versions(newest).find(|version| version.batch <= batch)?;
         Some(version.value.clone().map(|place| &self.values[place]))
     }
 
-    fn ranges_after(&self, table: Table, batch: Batch) -> impl Iterator<Item = &DeletedRange> {
+    fn deleted_ranges_at_batch(&self, table: Table, batch: BatchNumber) -> impl Iterator<Item = &DeletedRange> {
         let applies = move |range: &&DeletedRange| range.table == table && range.batch <= batch;
         self.ranges.iter().filter(applies)
     }
 
     /// Returns the value of a key after a batch: `Some(None)` if it is deleted, `None` if it is unchanged.
-    pub(super) fn get(&self, table: Table, key: &[u8], batch: Batch) -> Option<Option<&[u8]>> {
+    pub(super) fn get(&self, table: Table, key: &[u8], batch: BatchNumber) -> Option<Option<&[u8]>> {
         let newest = self.keys[table as usize].get(&InlineKey::new(key));
-        newest.and_then(|newest| self.value_after(*newest, batch)).or_else(|| {
-            let mut ranges = self.ranges_after(table, batch);
-            let is_deleted = ranges.any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
-            is_deleted.then_some(None)
-        })
+        newest
+            .and_then(|newest| self.value_at_batch(*newest, batch))
+            .or_else(|| {
+                let mut ranges = self.deleted_ranges_at_batch(table, batch);
+                let is_deleted = ranges.any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
+                is_deleted.then_some(None)
+            })
     }
 
     /// Returns the pairs that this buffer has put up to a batch. The range must not be empty.
-    pub(super) fn scan(&self, query: Query<'_>, batch: Batch, is_hidden: Hidden<'_>) -> Vec<Pair> {
+    pub(super) fn scan(&self, query: ScanQuery<'_>, batch: BatchNumber, is_hidden: ShadowPredicate<'_>) -> Vec<Pair> {
         let keys = self.keys[query.table as usize].range(InlineKey::new(query.from)..InlineKey::new(query.to));
         let pair = |(key, newest): (&InlineKey, &usize)| {
-            let value = self.value_after(*newest, batch)??;
+            let value = self.value_at_batch(*newest, batch)??;
             let key = key.to_vec();
             (!is_hidden(&key)).then(|| (key, value.to_vec()))
         };
@@ -191,8 +193,8 @@ impl Buffer {
     }
 
     /// Returns the parts of a query's range that no range deletion up to a batch covers, in the order of the scan.
-    pub(super) fn undeleted(&self, query: Query<'_>, batch: Batch) -> Vec<Range<Vec<u8>>> {
-        let mut deleted: Vec<&DeletedRange> = self.ranges_after(query.table, batch).collect();
+    pub(super) fn undeleted_ranges(&self, query: ScanQuery<'_>, batch: BatchNumber) -> Vec<Range<Vec<u8>>> {
+        let mut deleted: Vec<&DeletedRange> = self.deleted_ranges_at_batch(query.table, batch).collect();
         deleted.sort_by_key(|range| &range.from);
         let (mut parts, mut from) = (Vec::new(), query.from);
         for range in deleted {
@@ -208,30 +210,34 @@ impl Buffer {
     }
 
     /// Returns the keys with `from <= key < to` that have a value after all batches, in order. The range must not be empty.
-    pub(super) fn keys_put(
+    pub(super) fn live_keys(
         &self,
         table: Table,
         from: &[u8],
         to: &[u8],
     ) -> impl DoubleEndedIterator<Item = Vec<u8>> + use<'_> {
         let keys = self.keys[table as usize].range(InlineKey::new(from)..InlineKey::new(to));
-        let put = keys.filter(|(_, newest)| self.value_after(**newest, self.batches).flatten().is_some());
+        let put = keys.filter(|(_, newest)| self.value_at_batch(**newest, self.batches).flatten().is_some());
         put.map(|(key, _)| key.to_vec())
     }
 
-    /// Returns the range deletions. They take effect before the [`outcomes`](Self::outcomes).
-    pub(super) fn ranges(&self) -> &[DeletedRange] {
+    /// Returns the range deletions. They take effect before the [`outcomes`](Self::net_changes).
+    pub(super) fn deleted_ranges(&self) -> &[DeletedRange] {
         &self.ranges
     }
 
     /// Returns the changed keys of a table, in order.
-    pub(super) fn outcomes(&self, table: Table) -> impl Iterator<Item = (&InlineKey, Outcome<'_>)> {
+    pub(super) fn net_changes(&self, table: Table) -> impl Iterator<Item = (&InlineKey, NetChange<'_>)> {
         self.keys[table as usize].iter().map(|(key, newest)| {
-            let was_put = || self.history(*newest).last().is_some_and(|first| first.value.is_some());
-            let outcome = match self.value_after(*newest, self.batches).flatten() {
-                Some(value) => Outcome::Put(value),
-                None if was_put() => Outcome::Transient,
-                None => Outcome::Deleted,
+            let was_put = || {
+                self.key_versions(*newest)
+                    .last()
+                    .is_some_and(|first| first.value.is_some())
+            };
+            let outcome = match self.value_at_batch(*newest, self.batches).flatten() {
+                Some(value) => NetChange::Put(value),
+                None if was_put() => NetChange::Transient,
+                None => NetChange::Deleted,
             };
             (key, outcome)
         })
@@ -262,26 +268,26 @@ mod tests {
     }
 
     #[test]
-    fn the_database_gets_only_the_outcome_of_each_key() {
+    fn buffer_reduces_versions_of_a_key_to_one_net_change() {
         let table = [
-            (&[Some(1), Some(2)][..], Outcome::Put(&[2])),
-            (&[None, Some(3)], Outcome::Put(&[3])),
-            (&[Some(1), None], Outcome::Transient),
-            (&[None], Outcome::Deleted),
-            (&[None, Some(1), None], Outcome::Deleted),
+            (&[Some(1), Some(2)][..], NetChange::Put(&[2])),
+            (&[None, Some(3)], NetChange::Put(&[3])),
+            (&[Some(1), None], NetChange::Transient),
+            (&[None], NetChange::Deleted),
+            (&[None, Some(1), None], NetChange::Deleted),
         ];
         for (values, expected) in table {
-            let mut buffer = Buffer::after(AppliedState::default());
+            let mut buffer = Buffer::new(AppliedState::default());
             for value in values {
                 buffer.add(vec![change(7, *value)], &AppliedState::default());
             }
-            let outcomes: Vec<_> = buffer.outcomes(TABLE).map(|(_, outcome)| outcome).collect();
+            let outcomes: Vec<_> = buffer.net_changes(TABLE).map(|(_, outcome)| outcome).collect();
             assert_eq!(outcomes, [expected], "{values:?}");
         }
     }
 
     #[test]
-    fn bytes_deletions_and_ranges_each_fill_a_buffer() {
+    fn buffer_is_full_at_byte_deletion_or_range_limit() {
         let range = Change::DeleteRange {
             table: TABLE,
             from: vec![1],
@@ -292,7 +298,7 @@ mod tests {
             (change(7, None), usize::MAX, DELETIONS_MAX),
             (range, usize::MAX, RANGES_MAX),
         ] {
-            let mut buffer = Buffer::after(AppliedState::default());
+            let mut buffer = Buffer::new(AppliedState::default());
             while !buffer.is_full(bytes_max) && buffer.batches() <= expected {
                 buffer.add(vec![change.clone()], &AppliedState::default());
             }

@@ -1,18 +1,18 @@
 //! The file CURRENT: the number of the folder that holds the tables, replaced atomically when the tables are replaced.
 
-use crate::error::{REBUILD, Result, StorageError};
+use crate::error::{REMEDY_REBUILD, Result, StorageError};
 use crate::files;
 use std::path::{Path, PathBuf};
 
 const FILE: &str = "CURRENT";
 
 /// The number of the current folder. Each new folder gets a higher number.
-pub(crate) struct Current {
+pub(crate) struct CurrentFile {
     state: PathBuf,
     number: Option<u64>,
 }
 
-impl Current {
+impl CurrentFile {
     pub(crate) fn read(state: &Path) -> Result<Self> {
         let path = state.join(FILE);
         let number = match files::read_optional(&path)? {
@@ -23,7 +23,7 @@ impl Current {
                     StorageError::damaged(
                         &path,
                         format!("expected a number and its checksum, found {text:?}"),
-                        REBUILD,
+                        REMEDY_REBUILD,
                     )
                 };
                 Some(parse(&bytes).ok_or_else(damaged)?)
@@ -46,23 +46,23 @@ impl Current {
     }
 
     /// Returns the number and the folder for the next tables.
-    pub(crate) fn next(&self) -> (u64, PathBuf) {
+    pub(crate) fn next_folder(&self) -> (u64, PathBuf) {
         let number = self.number.unwrap_or(0) + 1;
         (number, self.state.join(number.to_string()))
     }
 
     /// Durably makes `number` the current folder.
-    pub(crate) fn switch(&mut self, number: u64) -> Result<()> {
+    pub(crate) fn switch_to(&mut self, number: u64) -> Result<()> {
         files::sync_dir(&self.state)?;
-        files::replace(&self.state.join(FILE), text(number).as_bytes())?;
+        files::replace(&self.state.join(FILE), format_contents(number).as_bytes())?;
         self.number = Some(number);
         Ok(())
     }
 
     /// Removes all other folders: replaced or incomplete tables.
-    pub(crate) fn remove_others(&self) -> Result<()> {
+    pub(crate) fn remove_other_folders(&self) -> Result<()> {
         let own = self.number.map(|n| n.to_string());
-        for name in files::names(&self.state)? {
+        for name in files::list_names(&self.state)? {
             if name.parse::<u64>().is_ok() && Some(&name) != own.as_ref() {
                 files::remove_tree(&self.state.join(&name))?;
             }
@@ -71,7 +71,7 @@ impl Current {
     }
 }
 
-fn text(number: u64) -> String {
+fn format_contents(number: u64) -> String {
     let number = number.to_string();
     format!("{number} {:08x}\n", crc32c::crc32c(number.as_bytes()))
 }
@@ -79,7 +79,7 @@ fn text(number: u64) -> String {
 fn parse(bytes: &[u8]) -> Option<u64> {
     let (number, _) = std::str::from_utf8(bytes).ok()?.split_once(' ')?;
     let number = number.parse().ok()?;
-    (text(number).as_bytes() == bytes).then_some(number)
+    (format_contents(number).as_bytes() == bytes).then_some(number)
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn every_flipped_or_missing_byte_is_detected() {
-        let whole = text(17).into_bytes();
+        let whole = format_contents(17).into_bytes();
         assert_eq!(parse(&whole), Some(17));
         for i in 0..whole.len() {
             assert_eq!(parse(&whole[..i]), None, "length {i}");

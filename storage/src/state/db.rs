@@ -1,9 +1,9 @@
 //! A database of state tables.
 
-use super::current::Current;
+use super::current::CurrentFile;
 use crate::dir::GroupContext;
-use crate::error::{REBUILD, Result, StorageError};
-use crate::files::{self, Scratch};
+use crate::error::{REMEDY_REBUILD, Result, StorageError};
+use crate::files::{self, ScratchDir};
 use crate::interface::SnapshotReader;
 use crate::record::AppliedState;
 use crate::rocks;
@@ -37,27 +37,27 @@ impl StateDb {
     }
 
     /// Creates empty tables and makes them current.
-    pub(crate) fn create(ctx: &GroupContext, current: &mut Current) -> Result<Self> {
-        let (number, folder) = current.next();
-        let scratch = Scratch::new(folder.clone())?;
-        let db = Self::new(ctx.shared.open_state(&folder, true, REBUILD)?, folder, ctx);
+    pub(crate) fn create(ctx: &GroupContext, current: &mut CurrentFile) -> Result<Self> {
+        let (number, folder) = current.next_folder();
+        let scratch = ScratchDir::new(folder.clone())?;
+        let db = Self::new(ctx.shared.open_state(&folder, true, REMEDY_REBUILD)?, folder, ctx);
         db.write(Self::batch(0, &AppliedState::default()))?;
         // From here on, a missing `applied` record means damage.
         db.flush()?;
         scratch.keep();
-        current.switch(number)?;
+        current.switch_to(number)?;
         Ok(db)
     }
 
     /// Creates tables from a verified snapshot and durably makes them current. `remedy` is for a snapshot that cannot be used.
     pub(crate) fn from_snapshot(
         ctx: &GroupContext,
-        current: &mut Current,
+        current: &mut CurrentFile,
         from: &StoredReader,
         remedy: &'static str,
     ) -> Result<Self> {
-        let (number, folder) = current.next();
-        let scratch = Scratch::new(folder.clone())?;
+        let (number, folder) = current.next_folder();
+        let scratch = ScratchDir::new(folder.clone())?;
         from.copy_to(&folder)?;
         let db = Self::open(ctx, folder, remedy)?;
         let (found, wanted) = (db.applied()?, &from.manifest().applied);
@@ -69,7 +69,7 @@ impl StateDb {
             return Err(StorageError::damaged(from.folder(), problem, remedy));
         }
         scratch.keep();
-        current.switch(number)?;
+        current.switch_to(number)?;
         Ok(db)
     }
 
@@ -90,12 +90,12 @@ impl StateDb {
     }
 
     fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {
-        let missing = || StorageError::damaged(&self.folder, format!("table {name:?} is missing"), REBUILD);
+        let missing = || StorageError::damaged(&self.folder, format!("table {name:?} is missing"), REMEDY_REBUILD);
         self.db()?.cf_handle(name).ok_or_else(missing)
     }
 
-    pub(super) fn use_error(&self, action: &'static str, e: &rocksdb::Error) -> StorageError {
-        rocks::use_error(&self.folder, action, e, REBUILD)
+    pub(super) fn convert_error(&self, action: &'static str, e: &rocksdb::Error) -> StorageError {
+        rocks::convert_error(&self.folder, action, e, REMEDY_REBUILD)
     }
 
     /// Returns a batch with a log position, and with space for its changes, so that it is not copied while it grows.
@@ -109,7 +109,7 @@ impl StateDb {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         let written = self.db()?.write_opt(batch, &options);
-        written.map_err(|e| self.use_error("write the tables", &e))
+        written.map_err(|e| self.convert_error("write the tables", &e))
     }
 
     pub(super) fn table(&self, table: Table) -> Result<&ColumnFamily> {
@@ -120,8 +120,8 @@ impl StateDb {
         let bytes = self
             .db()?
             .get(KEY_APPLIED)
-            .map_err(|e| self.use_error("read the tables' log position", &e))?;
-        decode_applied(&self.folder, bytes, REBUILD)
+            .map_err(|e| self.convert_error("read the tables' log position", &e))?;
+        decode_applied(&self.folder, bytes, REMEDY_REBUILD)
     }
 
     fn flush(&self) -> Result<()> {
@@ -134,21 +134,21 @@ impl StateDb {
         let options = rocksdb::FlushOptions::default();
         self.db()?
             .flush_cfs_opt(&cfs, &options)
-            .map_err(|e| self.use_error("flush the tables", &e))
+            .map_err(|e| self.convert_error("flush the tables", &e))
     }
 
     /// Creates a checkpoint in a new folder and returns its log position.
     pub(crate) fn checkpoint(&self, ctx: &GroupContext, to: &Path) -> Result<AppliedState> {
-        let checkpoint = Checkpoint::new(self.db()?).map_err(|e| self.use_error("prepare a checkpoint", &e))?;
+        let checkpoint = Checkpoint::new(self.db()?).map_err(|e| self.convert_error("prepare a checkpoint", &e))?;
         checkpoint
             .create_checkpoint(to)
-            .map_err(|e| self.use_error("create a checkpoint", &e))?;
+            .map_err(|e| self.convert_error("create a checkpoint", &e))?;
         // Read the position from the checkpoint itself, so that it is right even if the tables were written in the meantime.
-        let db = ctx.shared.open_state_to_read(to, REBUILD)?;
+        let db = ctx.shared.open_state_read_only(to, REMEDY_REBUILD)?;
         let bytes = db
             .get(KEY_APPLIED)
-            .map_err(|e| self.use_error("read the checkpoint's log position", &e))?;
-        decode_applied(to, bytes, REBUILD)
+            .map_err(|e| self.convert_error("read the checkpoint's log position", &e))?;
+        decode_applied(to, bytes, REMEDY_REBUILD)
     }
 
     /// Marks the folder for removal when the last reader is dropped.

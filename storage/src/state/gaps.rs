@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 /// Minimum number of consecutive tombstones worth recording. Reading fewer is cheaper than a seek.
-pub(super) const SKIPPED_MIN: u64 = 32;
+pub(super) const GAP_TOMBSTONES_MIN: u64 = 32;
 /// Maximum number of gaps per table. Beyond it, the gap that saves the least is dropped.
 const GAPS_MAX: usize = 64;
 /// Number of new keys at which a gap is split. With more, it loses the part between these and the last one.
@@ -24,14 +24,14 @@ pub(super) struct Gaps {
 }
 
 /// A gap found by a scan.
-pub(super) struct Found {
+pub(super) struct FoundGap {
     pub(super) from: Vec<u8>,
     pub(super) to: Vec<u8>,
     pub(super) skipped: u64,
 }
 
 /// Returns the first key after `key`.
-pub(super) fn after(key: &[u8]) -> Vec<u8> {
+pub(super) fn successor_key(key: &[u8]) -> Vec<u8> {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);
@@ -84,7 +84,10 @@ impl Gaps {
     }
 
     /// Returns the gaps after keys were put. `put_in` returns those in a range, in order.
-    pub(super) fn without<K: DoubleEndedIterator<Item = Vec<u8>>>(&self, put_in: impl Fn(&[u8], &[u8]) -> K) -> Self {
+    pub(super) fn split_at_keys<K: DoubleEndedIterator<Item = Vec<u8>>>(
+        &self,
+        put_in: impl Fn(&[u8], &[u8]) -> K,
+    ) -> Self {
         let mut rest = Self::default();
         for (start, (end, saves)) in &self.ranges {
             let (mut keys, mut from, mut saves) = (put_in(start, end), start.clone(), *saves);
@@ -92,17 +95,17 @@ impl Gaps {
                 // Queues get new keys at their ends, so most tombstones are before the first key or after the last.
                 let share = if number == 0 { saves / 2 } else { 0 };
                 saves -= share;
-                rest.insert(std::mem::replace(&mut from, after(&key)), key, share);
+                rest.insert(std::mem::replace(&mut from, successor_key(&key)), key, share);
             }
-            let from = keys.next_back().map_or(from, |last| after(&last));
+            let from = keys.next_back().map_or(from, |last| successor_key(&last));
             rest.insert(from, end.clone(), saves);
         }
         rest
     }
 
     /// Adds the gaps that a scan has found.
-    pub(super) fn learn(&mut self, found: Vec<Found>) {
-        for Found { from, to, skipped } in found {
+    pub(super) fn insert_all(&mut self, found: Vec<FoundGap>) {
+        for FoundGap { from, to, skipped } in found {
             self.insert(from, to, skipped);
         }
     }
@@ -119,7 +122,7 @@ mod tests {
         i.to_be_bytes().to_vec()
     }
 
-    fn known(of: &[(u64, u64)]) -> Gaps {
+    fn gaps_from_ranges(of: &[(u64, u64)]) -> Gaps {
         let mut known = Gaps::default();
         of.iter().for_each(|(from, to)| known.insert(key(*from), key(*to), 10));
         known
@@ -135,21 +138,21 @@ mod tests {
 
     #[test]
     fn touching_gaps_are_merged() {
-        assert_eq!(ranges(&known(&[(1, 3), (5, 7)])).len(), 2);
+        assert_eq!(ranges(&gaps_from_ranges(&[(1, 3), (5, 7)])).len(), 2);
         for joined in [
             &[(1, 3), (3, 9)][..],
             &[(3, 9), (1, 3)],
             &[(1, 5), (2, 9)],
             &[(2, 3), (5, 6), (1, 9)],
         ] {
-            assert_eq!(ranges(&known(joined)), [(key(1), key(9))], "{joined:?}");
+            assert_eq!(ranges(&gaps_from_ranges(joined)), [(key(1), key(9))], "{joined:?}");
         }
-        assert_eq!(ranges(&known(&[(4, 4), (9, 2)])), []);
+        assert_eq!(ranges(&gaps_from_ranges(&[(4, 4), (9, 2)])), []);
     }
 
     #[test]
     fn gap_ends_are_found_from_inside_and_from_the_edges() {
-        let known = known(&[(10, 20), (30, 40)]);
+        let known = gaps_from_ranges(&[(10, 20), (30, 40)]);
         let end = |at| known.gap_end(&key(at)).map(<[u8]>::to_vec);
         let start = |at| known.gap_start(&key(at)).map(<[u8]>::to_vec);
         assert_eq!(
@@ -163,20 +166,20 @@ mod tests {
         assert_eq!([end(35), start(35)], [Some(key(40)), Some(key(30))]);
     }
 
-    fn without(gaps: &Gaps, put: &BTreeSet<Vec<u8>>) -> Gaps {
-        gaps.without(|from, to| put.range(from.to_vec()..to.to_vec()).cloned())
+    fn split_gaps(gaps: &Gaps, put: &BTreeSet<Vec<u8>>) -> Gaps {
+        gaps.split_at_keys(|from, to| put.range(from.to_vec()..to.to_vec()).cloned())
     }
 
     #[test]
     fn new_keys_split_a_gap_and_its_ends_remain() {
-        let gaps = known(&[(1, 900)]);
-        let split = ranges(&without(&gaps, &[key(5), key(900)].into()));
-        assert_eq!(split, [(key(1), key(5)), (after(&key(5)), key(900))]);
-        let split = ranges(&without(&gaps, &(100..800).map(key).collect()));
+        let gaps = gaps_from_ranges(&[(1, 900)]);
+        let split = ranges(&split_gaps(&gaps, &[key(5), key(900)].into()));
+        assert_eq!(split, [(key(1), key(5)), (successor_key(&key(5)), key(900))]);
+        let split = ranges(&split_gaps(&gaps, &(100..800).map(key).collect()));
         assert_eq!(split.len(), SPLITS_MAX + 1);
         assert_eq!(
             (&split[0], &split[SPLITS_MAX]),
-            (&(key(1), key(100)), &(after(&key(799)), key(900)))
+            (&(key(1), key(100)), &(successor_key(&key(799)), key(900)))
         );
     }
 
@@ -188,13 +191,13 @@ mod tests {
             for _ in 0..3 {
                 let from = key(rng.random_range(0..2000));
                 let to = live.range(from.clone()..).next().cloned().unwrap_or_else(|| key(2000));
-                gaps.learn(vec![Found { from, to, skipped: 40 }]);
+                gaps.insert_all(vec![FoundGap { from, to, skipped: 40 }]);
             }
             live.retain(|_| rng.random_bool(0.5));
             let put: BTreeSet<_> = (0..rng.random_range(0..60))
                 .map(|_| key(rng.random_range(0..2000)))
                 .collect();
-            gaps = without(&gaps, &put);
+            gaps = split_gaps(&gaps, &put);
             live.extend(put);
             assert!(gaps.ranges.len() <= GAPS_MAX);
             assert!(live.iter().all(|key| gaps.gap_end(key).is_none()));

@@ -18,14 +18,14 @@ mod view;
 mod writer;
 
 use crate::dir::GroupContext;
-use crate::error::{DROP_SNAPSHOT, REBUILD, REJOIN, Result, StorageError};
+use crate::error::{REMEDY_DROP_SNAPSHOT, REMEDY_REBUILD, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{SnapshotReader, StateStore, StateView};
 use crate::record::{AppliedState, LogPosition};
 use crate::snapshot::{StoredReader, StoredSnapshots};
 use arc_swap::ArcSwap;
-use base::Reach;
-use current::Current;
+use base::ReadScope;
+use current::CurrentFile;
 use db::StateDb;
 use parking_lot::Mutex;
 use sched_core::tables::Changes;
@@ -46,7 +46,7 @@ struct Inner {
     /// The layers of the writer, for readers.
     layers: ArcSwap<Layers>,
     /// Locked while tables are written or replaced, so that no batch is written to replaced tables.
-    writing: Mutex<(Writer, Current)>,
+    writing: Mutex<(Writer, CurrentFile)>,
     context: GroupContext,
 }
 
@@ -86,20 +86,20 @@ impl RocksState {
     pub(crate) fn open(ctx: &GroupContext, purged: Option<LogPosition>, snapshots: &StoredSnapshots) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
         files::make_dir(&folder)?;
-        let mut current = Current::read(&folder)?;
+        let mut current = CurrentFile::read(&folder)?;
         let mut db = match current.number() {
-            Some(_) => StateDb::open(ctx, current.folder(), REBUILD)?,
+            Some(_) => StateDb::open(ctx, current.folder(), REMEDY_REBUILD)?,
             None => StateDb::create(ctx, &mut current)?,
         };
         let applied = db.applied()?;
         if applied.index() < purged.map(|p| p.index) {
-            let snapshot = newest_covering(&folder, &applied, purged, snapshots)?;
+            let snapshot = find_covering_snapshot(&folder, &applied, purged, snapshots)?;
             tracing::warn!(snapshot = %snapshot.manifest().id, "rebuilding tables from snapshot and log");
             // Without this snapshot, nothing here has the entries that the log no longer has.
-            snapshot.verify(REJOIN)?;
-            db = StateDb::from_snapshot(ctx, &mut current, &snapshot, REJOIN)?;
+            snapshot.verify(REMEDY_REJOIN)?;
+            db = StateDb::from_snapshot(ctx, &mut current, &snapshot, REMEDY_REJOIN)?;
         }
-        current.remove_others()?;
+        current.remove_other_folders()?;
         let writer = Writer::new(db)?;
         let inner = Inner {
             layers: ArcSwap::new(writer.layers().clone()),
@@ -126,7 +126,7 @@ impl RocksState {
     /// Atomically replaces the tables with those of a stored, verified snapshot. Durable when this returns.
     pub(crate) fn replace(&self, snapshot: &StoredReader) -> Result<()> {
         let (writer, current) = &mut *self.inner.writing.lock();
-        let db = StateDb::from_snapshot(&self.inner.context, current, snapshot, DROP_SNAPSHOT)?;
+        let db = StateDb::from_snapshot(&self.inner.context, current, snapshot, REMEDY_DROP_SNAPSHOT)?;
         let replaced = std::mem::replace(writer, Writer::new(db)?);
         replaced.layers().base.db().remove_when_closed();
         self.inner.layers.store(writer.layers().clone());
@@ -149,18 +149,18 @@ impl StateStore for RocksState {
     }
 
     fn view(&self) -> StateView {
-        Box::new(LayeredView::new(self.inner.layers.load_full(), Reach::Disk))
+        Box::new(LayeredView::new(self.inner.layers.load_full(), ReadScope::Disk))
     }
 
     fn nonblocking_view(&self) -> Option<StateView> {
         let writer = &self.inner.writing.lock().0;
         let must_wait = writer.is_busy() && self.is_full(writer);
-        (!must_wait).then(|| Box::new(LayeredView::new(writer.layers().clone(), Reach::Memory)) as StateView)
+        (!must_wait).then(|| Box::new(LayeredView::new(writer.layers().clone(), ReadScope::Memory)) as StateView)
     }
 }
 
 /// Returns the newest snapshot if it covers the gap between the tables and the log.
-fn newest_covering(
+fn find_covering_snapshot(
     folder: &std::path::Path,
     applied: &AppliedState,
     purged: Option<LogPosition>,
@@ -180,5 +180,5 @@ fn newest_covering(
         describe(reach),
         describe(purged.map(|p| p.index))
     );
-    Err(StorageError::damaged(folder, problem, REJOIN))
+    Err(StorageError::damaged(folder, problem, REMEDY_REJOIN))
 }

@@ -1,14 +1,14 @@
 //! Views of the tables: two write-back buffers on top of the database.
 
-use super::base::{Base, Reach};
-use super::buffer::{Batch, Buffer, Hidden, Query};
+use super::base::{BaseLayer, ReadScope};
+use super::buffer::{BatchNumber, Buffer, ScanQuery, ShadowPredicate};
 use crate::error::Result;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sched_core::Fault;
 use sched_core::tables::{Pair, Table, View};
 use std::sync::Arc;
 
-type Read<T> = std::result::Result<T, Fault>;
+type ReadResult<T> = std::result::Result<T, Fault>;
 
 /// A buffer that views read while batches are added. No lock is held during a read of the disk.
 #[derive(Clone)]
@@ -35,47 +35,59 @@ pub(super) struct Layers {
     /// The buffer before it, which is written to the database in the background. Afterwards it serves as a cache.
     pub(super) sealed: SharedBuffer,
     /// The database without both.
-    pub(super) base: Arc<Base>,
+    pub(super) base: Arc<BaseLayer>,
 }
 
 /// A consistent, owned view of the tables. Cheap to take. Keeps its buffers in memory, and replaced tables on disk, until it is dropped.
 pub(super) struct LayeredView {
     layers: Arc<Layers>,
     /// The newest batch of the open buffer that the view shows.
-    batch: Batch,
-    reach: Reach,
+    batch: BatchNumber,
+    reach: ReadScope,
 }
 
 /// A buffer, and its newest batch that counts.
-type Layer<'a> = (&'a SharedBuffer, Batch);
+type Layer<'a> = (&'a SharedBuffer, BatchNumber);
 
 impl LayeredView {
-    pub(super) fn new(layers: Arc<Layers>, reach: Reach) -> Self {
+    pub(super) fn new(layers: Arc<Layers>, reach: ReadScope) -> Self {
         let batch = layers.open.read().batches();
         Self { layers, batch, reach }
     }
 
     fn buffers(&self) -> [Layer<'_>; 2] {
-        [(&self.layers.open, self.batch), (&self.layers.sealed, Batch::MAX)]
+        [(&self.layers.open, self.batch), (&self.layers.sealed, BatchNumber::MAX)]
     }
 
-    fn pairs(&self, table: Table, from: &[u8], to: &[u8], limit: usize, is_descending: bool) -> Read<Vec<Pair>> {
+    fn scan_pairs(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+        is_descending: bool,
+    ) -> ReadResult<Vec<Pair>> {
         if from >= to || limit == 0 {
             return Ok(Vec::new());
         }
-        let query = Query {
+        let query = ScanQuery {
             table,
             from,
             to,
             limit,
             is_descending,
         };
-        let pairs = self.merged(&self.buffers(), query, &|_| false);
+        let pairs = self.merge_layers(&self.buffers(), query, &|_| false);
         pairs.map_err(|e| Fault::Storage(e.to_string()))
     }
 
     /// Returns the pairs of the first of `buffers`, merged with those below it that it leaves unchanged.
-    fn merged(&self, buffers: &[Layer<'_>], mut query: Query<'_>, is_hidden: Hidden<'_>) -> Result<Vec<Pair>> {
+    fn merge_layers(
+        &self,
+        buffers: &[Layer<'_>],
+        mut query: ScanQuery<'_>,
+        is_hidden: ShadowPredicate<'_>,
+    ) -> Result<Vec<Pair>> {
         let Some((&(buffer, batch), older)) = buffers.split_first() else {
             return self.layers.base.scan(query, is_hidden, self.reach);
         };
@@ -90,11 +102,11 @@ impl LayeredView {
                 &mut rest.to
             }) = last;
         }
-        let parts = buffer.read().undeleted(rest, batch);
+        let parts = buffer.read().undeleted_ranges(rest, batch);
         let is_hidden = |key: &[u8]| is_hidden(key) || buffer.read().get(table, key, batch).is_some();
         for part in &parts {
             let (from, to) = (part.start.as_slice(), part.end.as_slice());
-            let below = self.merged(older, Query { from, to, ..query }, &is_hidden)?;
+            let below = self.merge_layers(older, ScanQuery { from, to, ..query }, &is_hidden)?;
             query.limit -= below.len();
             pairs.extend(below);
             if query.limit == 0 {
@@ -109,7 +121,7 @@ impl LayeredView {
 }
 
 impl View for LayeredView {
-    fn get(&self, table: Table, key: &[u8]) -> Read<Option<Vec<u8>>> {
+    fn get(&self, table: Table, key: &[u8]) -> ReadResult<Option<Vec<u8>>> {
         for (buffer, batch) in self.buffers() {
             if let Some(value) = buffer.read().get(table, key, batch) {
                 return Ok(value.map(<[u8]>::to_vec));
@@ -119,11 +131,11 @@ impl View for LayeredView {
         value.map_err(|e| Fault::Storage(e.to_string()))
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Read<Vec<Pair>> {
-        self.pairs(table, from, to, limit, false)
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> ReadResult<Vec<Pair>> {
+        self.scan_pairs(table, from, to, limit, false)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Read<Vec<Pair>> {
-        self.pairs(table, from, to, limit, true)
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> ReadResult<Vec<Pair>> {
+        self.scan_pairs(table, from, to, limit, true)
     }
 }

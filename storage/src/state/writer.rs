@@ -1,6 +1,6 @@
 //! Adds batches to the open buffer, and writes full buffers to the database in the background, one at a time.
 
-use super::base::Base;
+use super::base::BaseLayer;
 use super::buffer::Buffer;
 use super::db::StateDb;
 use super::view::{Layers, SharedBuffer};
@@ -11,12 +11,12 @@ use std::thread::{self, JoinHandle};
 /// The write of a sealed buffer to the database.
 pub(super) struct WriteBack {
     layers: Arc<Layers>,
-    written: OnceLock<Result<Arc<Base>>>,
+    written: OnceLock<Result<Arc<BaseLayer>>>,
 }
 
 impl WriteBack {
     /// Returns the database with the sealed buffer. The first caller writes it, and the others wait.
-    pub(super) fn finish(&self) -> Result<Arc<Base>> {
+    pub(super) fn finish(&self) -> Result<Arc<BaseLayer>> {
         let write = || {
             let sealed = self.layers.sealed.read();
             match sealed.batches() {
@@ -38,9 +38,9 @@ impl Writer {
     pub(super) fn new(db: StateDb) -> Result<Self> {
         let applied = db.applied()?;
         let layers = Layers {
-            open: SharedBuffer::new(Buffer::after(applied.clone())),
-            sealed: SharedBuffer::new(Buffer::after(applied)),
-            base: Arc::new(Base::of(Arc::new(db))?),
+            open: SharedBuffer::new(Buffer::new(applied.clone())),
+            sealed: SharedBuffer::new(Buffer::new(applied)),
+            base: Arc::new(BaseLayer::new(Arc::new(db))?),
         };
         let write_back = WriteBack {
             written: OnceLock::from(Ok(layers.base.clone())),

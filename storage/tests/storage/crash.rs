@@ -16,7 +16,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Environment variable that passes the folder, the seed and the first operation to a child.
-const CHILD: &str = "SCHED_STORAGE_CRASH_CHILD";
+const CHILD_ENV_VAR: &str = "SCHED_STORAGE_CRASH_CHILD";
 /// Number of operations after which a child ends if it is not killed.
 const OPS_MAX: u64 = 100_000;
 
@@ -46,7 +46,7 @@ struct Model {
 
 impl Model {
     /// Returns the next operation, which depends only on the seed and the position.
-    fn op(&self, seed: u64) -> Op {
+    fn next_op(&self, seed: u64) -> Op {
         let mut dice = StdRng::seed_from_u64(seed.wrapping_mul(1_000_003) ^ self.ops);
         let next = self.next.max(1);
         match dice.random_range(0..100) {
@@ -91,13 +91,13 @@ impl Model {
         }
     }
 
-    fn is(&self, found: &Model) -> bool {
+    fn has_same_log(&self, found: &Model) -> bool {
         self.entries == found.entries && self.vote == found.vote && self.purged == found.purged
     }
 }
 
 /// Reads the log on disk.
-fn found(group: &Group) -> Model {
+fn read_model(group: &Group) -> Model {
     let entries: VecDeque<_> = group.log.read(0, u64::MAX, usize::MAX).unwrap().into();
     let (vote, purged) = (group.log.vote(), group.log.purged());
     Model {
@@ -141,19 +141,19 @@ fn acknowledge(op: u64) {
 /// The child process. Does nothing unless started by [`run_child`].
 #[test]
 fn child() {
-    let Ok(args) = std::env::var(CHILD) else { return };
+    let Ok(args) = std::env::var(CHILD_ENV_VAR) else { return };
     let mut args = args.split('|');
     let path = args.next().unwrap().to_owned();
     let [seed, ops] = [(); 2].map(|()| args.next().unwrap().parse::<u64>().unwrap());
     let mut model = Model::default();
     while model.ops < ops {
-        model.apply(model.op(seed));
+        model.apply(model.next_op(seed));
     }
     let (_dir, group) = open(Path::new(&path)).unwrap();
     // Apply again what was applied before the crash but is not in the tables.
     catch_up(&group, model.applied);
     while model.ops < OPS_MAX {
-        let (number, op) = (model.ops, model.op(seed));
+        let (number, op) = (model.ops, model.next_op(seed));
         match op.clone() {
             Op::Append(entries) => {
                 let done = move |result: Result<(), _>| {
@@ -163,13 +163,13 @@ fn child() {
                 group.log.append(entries, Box::new(done));
             }
             Op::Vote(vote) => {
-                wait(group.log.save_vote(vote)).unwrap();
+                block_on(group.log.save_vote(vote)).unwrap();
                 acknowledge(number);
             }
             Op::Truncate(last) => drop(group.log.truncate_after(Some(last))),
             Op::Apply(last) => {
                 // Entries must be durable in the log before they are applied.
-                wait(group.log.truncate_after(Some(u64::MAX))).unwrap();
+                block_on(group.log.truncate_after(Some(u64::MAX))).unwrap();
                 catch_up(&group, last);
             }
             Op::Install => {
@@ -180,7 +180,7 @@ fn child() {
                 catch_up(&group, upto.index);
                 if upto.index > 0 {
                     assert!(group.snapshots.build().unwrap().manifest().applied.index() >= Some(upto.index));
-                    wait(group.log.purge(upto)).unwrap();
+                    block_on(group.log.purge(upto)).unwrap();
                 }
                 acknowledge(number);
             }
@@ -193,7 +193,7 @@ fn child() {
 fn run_child(path: &Path, seed: u64, ops: u64, acknowledgements: usize) -> Option<u64> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "crash::child", "--nocapture", "--test-threads=1"])
-        .env(CHILD, format!("{}|{seed}|{ops}", path.display()))
+        .env(CHILD_ENV_VAR, format!("{}|{seed}|{ops}", path.display()))
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -218,7 +218,7 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
         .unwrap_or_else(rand::random);
     println!("SEED={seed}");
     let mut dice = StdRng::seed_from_u64(seed);
-    let tmp = folder();
+    let tmp = temp_folder();
     let mut model = Model::default();
     // `make prove` sets `PROVE` to run six times as many rounds.
     let rounds = if std::env::var_os("PROVE").is_some() { 30 } else { 5 };
@@ -226,25 +226,25 @@ fn no_acknowledged_operation_is_lost_after_sigkill() {
         let acknowledgements = dice.random_range(1..400);
         let last = run_child(tmp.path(), seed, model.ops, acknowledgements);
         let (_dir, group) = open(tmp.path()).unwrap();
-        let on_disk = found(&group);
+        let on_disk = read_model(&group);
         // Must match at or after the last acknowledged operation.
         while last.is_some_and(|last| model.ops <= last) {
-            model.apply(model.op(seed));
+            model.apply(model.next_op(seed));
         }
         let acknowledged = model.clone();
-        while !model.is(&on_disk) {
+        while !model.has_same_log(&on_disk) {
             assert!(
                 model.ops < acknowledged.ops + 5000,
                 "round {round}: operation {last:?} was acknowledged, but the log on disk matches no later point: {:?}, {:?}",
                 on_disk.entries.front().zip(on_disk.entries.back()),
                 acknowledged.entries.front().zip(acknowledged.entries.back())
             );
-            model.apply(model.op(seed));
+            model.apply(model.next_op(seed));
         }
         let applied = group.state.applied().unwrap().index().unwrap_or(0);
         assert_eq!(
             dump(&group.state.view()),
-            crate::support::model(applied),
+            crate::support::expected_tables(applied),
             "round {round}: tables match their log position"
         );
         assert!(

@@ -10,61 +10,65 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-const LAST: u64 = 1500;
-const SNAPSHOT: u64 = 600;
-const PURGED: u64 = 400;
+const LOG_END_INDEX: u64 = 1500;
+const SNAPSHOT_INDEX: u64 = 600;
+const PURGED_INDEX: u64 = 400;
 
 /// Creates a folder with every kind of file: log files, tables of log and state, a snapshot.
-fn prepare(path: &Path) {
+fn populate_folder(path: &Path) {
     let (dir, group) = open(path).unwrap();
     dir.set_cluster([3; 16]).unwrap();
     dir.save_bootstrap_agreement(b"members").unwrap();
-    wait(group.log.save_vote(Bytes::from_static(b"vote"))).unwrap();
-    for from in (0..LAST).step_by(50) {
-        append_now(&group.log, long(from..from + 50));
+    block_on(group.log.save_vote(Bytes::from_static(b"vote"))).unwrap();
+    for from in (0..LOG_END_INDEX).step_by(50) {
+        append_and_wait(&group.log, long_entries(from..from + 50));
         apply(&group.state, from.max(1)..=from + 49);
-        if from + 49 == SNAPSHOT - 1 {
-            apply(&group.state, SNAPSHOT..=SNAPSHOT);
+        if from + 49 == SNAPSHOT_INDEX - 1 {
+            apply(&group.state, SNAPSHOT_INDEX..=SNAPSHOT_INDEX);
             group.snapshots.build().unwrap();
-            wait(group.log.purge(position(PURGED))).unwrap();
+            block_on(group.log.purge(position(PURGED_INDEX))).unwrap();
         }
     }
-    group.log.save_committed(Some(position(LAST - 1))).unwrap();
-    wait(group.log.save_vote(Bytes::from_static(b"last vote"))).unwrap();
+    group.log.save_committed(Some(position(LOG_END_INDEX - 1))).unwrap();
+    block_on(group.log.save_vote(Bytes::from_static(b"last vote"))).unwrap();
 }
 
-fn long(range: std::ops::Range<u64>) -> Vec<(u64, Bytes)> {
+fn long_entries(range: std::ops::Range<u64>) -> Vec<(u64, Bytes)> {
     range.map(|i| (i, Bytes::from(format!("{i:06}").repeat(60)))).collect()
 }
 
 /// Opens a folder and reads everything in it.
-fn use_everything(path: &Path) -> Result<(), StorageError> {
+fn open_and_verify(path: &Path) -> Result<(), StorageError> {
     let (dir, group) = open(path)?;
     assert_eq!(dir.identity().cluster, Some([3; 16]));
     if let Some(formation) = dir.read_bootstrap_agreement()? {
         assert_eq!(formation, b"members");
     }
     assert_eq!(group.log.vote(), Some(Bytes::from_static(b"last vote")));
-    assert_eq!(group.log.purged(), Some(position(PURGED)));
+    assert_eq!(group.log.purged(), Some(position(PURGED_INDEX)));
     let found = group.log.read(0, u64::MAX, usize::MAX)?;
-    assert!(found == long(PURGED + 1..LAST), "{} entries", found.len());
+    assert!(
+        found == long_entries(PURGED_INDEX + 1..LOG_END_INDEX),
+        "{} entries",
+        found.len()
+    );
     let view = group.state.view();
     let applied = group.state.applied()?.index().unwrap_or(0);
     assert!(
-        (PURGED..LAST).contains(&applied),
+        (PURGED_INDEX..LOG_END_INDEX).contains(&applied),
         "the log still has the entries missing from the tables: {applied}"
     );
     let tables = catch_unwind(AssertUnwindSafe(|| dump(&view)));
     match tables {
-        Ok(tables) => assert!(tables == model(applied), "tables up to {applied}"),
+        Ok(tables) => assert!(tables == expected_tables(applied), "tables up to {applied}"),
         // `dump` unwraps faults of the view, which the state machine would pass on.
         Err(panic) => {
             let said = panic.downcast_ref::<String>().cloned().unwrap_or_default();
             assert!(said.contains("damaged"), "{said}");
             return group
                 .state
-                .write(Vec::new(), &crate::support::applied(applied))
-                .and(Err(fault(said)));
+                .write(Vec::new(), &crate::support::applied_at(applied))
+                .and(Err(view_error(said)));
         }
     }
     if let Some(reader) = group.snapshots.newest() {
@@ -73,12 +77,12 @@ fn use_everything(path: &Path) -> Result<(), StorageError> {
         }
     }
     // The node must also be able to continue.
-    append_now(&group.log, long(LAST..LAST + 1));
-    group.state.write(Vec::new(), &crate::support::applied(applied))?;
+    append_and_wait(&group.log, long_entries(LOG_END_INDEX..LOG_END_INDEX + 1));
+    group.state.write(Vec::new(), &crate::support::applied_at(applied))?;
     Ok(())
 }
 
-fn fault(said: String) -> StorageError {
+fn view_error(said: String) -> StorageError {
     StorageError::Database {
         path: PathBuf::from("view"),
         action: "read the tables",
@@ -101,7 +105,7 @@ fn all_files(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns damaged versions of a file: a description, and the new contents or `None` if it is deleted.
-fn damages(bytes: &[u8], rng: &mut StdRng) -> Vec<(String, Option<Vec<u8>>)> {
+fn damaged_variants(bytes: &[u8], rng: &mut StdRng) -> Vec<(String, Option<Vec<u8>>)> {
     let mut all = vec![("deleted".to_owned(), None)];
     if bytes.is_empty() {
         return all;
@@ -125,15 +129,15 @@ fn damages(bytes: &[u8], rng: &mut StdRng) -> Vec<(String, Option<Vec<u8>>)> {
 }
 
 /// Returns the kind of a file, given by its folder and the end of its name.
-fn kind_of(relative: &Path) -> String {
+fn file_kind(relative: &Path) -> String {
     let end = relative.extension().or(relative.file_name());
     relative.with_file_name(end.unwrap()).display().to_string()
 }
 
-fn a_few_of_each_kind(whole: &Path, rng: &mut StdRng) -> Vec<PathBuf> {
+fn sample_files_by_kind(whole: &Path, rng: &mut StdRng) -> Vec<PathBuf> {
     let mut kinds = BTreeMap::<String, Vec<PathBuf>>::new();
     for file in all_files(whole) {
-        let kind = kind_of(file.strip_prefix(whole).unwrap());
+        let kind = file_kind(file.strip_prefix(whole).unwrap());
         kinds.entry(kind).or_default().push(file);
     }
     for files in kinds.values_mut() {
@@ -152,15 +156,15 @@ fn damage_is_reported_or_repaired() {
         .unwrap_or_else(rand::random);
     println!("SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let tmp = folder();
+    let tmp = temp_folder();
     let (whole, copy) = (tmp.path().join("whole"), tmp.path().join("copy"));
-    prepare(&whole);
+    populate_folder(&whole);
     copy_tree(&whole, &copy);
-    use_everything(&copy).unwrap();
+    open_and_verify(&copy).unwrap();
     let mut kinds = BTreeMap::<String, (u32, u32)>::new();
-    for file in a_few_of_each_kind(&whole, &mut rng) {
+    for file in sample_files_by_kind(&whole, &mut rng) {
         let relative = file.strip_prefix(&whole).unwrap().to_owned();
-        for (what, bytes) in damages(&fs::read(&file).unwrap(), &mut rng) {
+        for (what, bytes) in damaged_variants(&fs::read(&file).unwrap(), &mut rng) {
             fs::remove_dir_all(&copy).unwrap();
             copy_tree(&whole, &copy);
             let target = copy.join(&relative);
@@ -169,11 +173,11 @@ fn damage_is_reported_or_repaired() {
                 None => fs::remove_file(&target).unwrap(),
             }
             let case = format!("{} {what}", relative.display());
-            let outcome = catch_unwind(AssertUnwindSafe(|| use_everything(&copy)));
+            let outcome = catch_unwind(AssertUnwindSafe(|| open_and_verify(&copy)));
             let Ok(outcome) = outcome else {
                 panic!("{case}: silent loss or panic")
             };
-            let kind = kind_of(&relative);
+            let kind = file_kind(&relative);
             let count = kinds.entry(kind).or_default();
             match outcome {
                 Ok(()) => count.0 += 1,
@@ -196,8 +200,8 @@ fn damage_is_reported_or_repaired() {
 
 #[test]
 fn a_lost_log_is_not_recreated() {
-    let tmp = folder();
-    prepare(tmp.path());
+    let tmp = temp_folder();
+    populate_folder(tmp.path());
     fs::remove_dir_all(tmp.path().join("groups/0/log")).unwrap();
     let e = open(tmp.path()).err().unwrap();
     assert!(e.is_damage(), "{e}");

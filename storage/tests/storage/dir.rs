@@ -6,7 +6,7 @@ use std::fs;
 
 #[test]
 fn the_node_id_is_stable_and_the_cluster_is_set_once() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let path = tmp.path().join("a/b/data");
     let first = DataDir::open(&path).unwrap();
     let identity = first.identity();
@@ -26,7 +26,7 @@ fn the_node_id_is_stable_and_the_cluster_is_set_once() {
 
 #[test]
 fn the_folder_stays_locked_while_anything_is_open() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (dir, group) = open(tmp.path()).unwrap();
     assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })));
     assert!(
@@ -46,8 +46,8 @@ fn the_folder_stays_locked_while_anything_is_open() {
 }
 
 #[test]
-fn the_newest_formation_is_stored() {
-    let tmp = folder();
+fn last_saved_bootstrap_agreement_survives_reopening() {
+    let tmp = temp_folder();
     let dir = DataDir::open(tmp.path()).unwrap();
     assert_eq!(dir.read_bootstrap_agreement().unwrap(), None);
     dir.save_bootstrap_agreement(b"one").unwrap();
@@ -59,7 +59,7 @@ fn the_newest_formation_is_stored() {
 
 #[test]
 fn temporary_files_are_removed_and_worker_files_are_kept() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let dir = DataDir::open(tmp.path()).unwrap();
     fs::create_dir(dir.tmp_dir().join("half")).unwrap();
     fs::write(dir.tmp_dir().join("half/file"), b"x").unwrap();
@@ -72,12 +72,12 @@ fn temporary_files_are_removed_and_worker_files_are_kept() {
 
 #[test]
 fn a_folder_with_other_files_is_refused() {
-    let tmp = folder();
+    let tmp = temp_folder();
     fs::write(tmp.path().join("thesis.tex"), b"x").unwrap();
     let e = DataDir::open(tmp.path()).err().unwrap();
     assert!(e.to_string().contains("thesis.tex"), "{e}");
     for accepted in ["lost+found", "keys"] {
-        let tmp = folder();
+        let tmp = temp_folder();
         fs::create_dir(tmp.path().join(accepted)).unwrap();
         DataDir::open(tmp.path()).unwrap();
     }
@@ -85,7 +85,7 @@ fn a_folder_with_other_files_is_refused() {
 
 #[test]
 fn an_unknown_format_or_damaged_identity_stops_the_node() {
-    let tmp = folder();
+    let tmp = temp_folder();
     drop(open(tmp.path()).unwrap());
     let path = tmp.path().join("IDENTITY");
     let whole = fs::read(&path).unwrap();
@@ -112,7 +112,7 @@ fn an_unknown_format_or_damaged_identity_stops_the_node() {
 }
 
 #[test]
-fn caches_and_write_buffers_together_have_the_given_memory() {
+fn cache_and_buffer_sizes_add_up_to_memory_budget() {
     for mib in [32, 160, 1 << 10, 1 << 20] {
         let options = StorageOptions::for_memory(mib << 20);
         let buffers = 3 * options.log_buffer_bytes + 2 * options.state_buffer_bytes + 3 * options.write_back_bytes;

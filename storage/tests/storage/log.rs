@@ -8,7 +8,7 @@ use std::sync::{Arc, Barrier};
 
 #[test]
 fn entries_are_readable_before_they_are_durable_and_after_reopening() {
-    let tmp = folder();
+    let tmp = temp_folder();
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         assert_eq!(group.log.first_index(), None);
@@ -16,8 +16,8 @@ fn entries_are_readable_before_they_are_durable_and_after_reopening() {
         let told = append(&group.log, entries(0..100));
         assert_eq!(group.log.read(0, 100, usize::MAX).unwrap(), entries(0..100));
         told.recv().unwrap().unwrap();
-        wait(group.log.save_vote(Bytes::from_static(b"vote 1"))).unwrap();
-        wait(group.log.save_vote(Bytes::from_static(b"vote 2"))).unwrap();
+        block_on(group.log.save_vote(Bytes::from_static(b"vote 1"))).unwrap();
+        block_on(group.log.save_vote(Bytes::from_static(b"vote 2"))).unwrap();
         group.log.save_committed(Some(position(42))).unwrap();
     }
     let (_dir, group) = open(tmp.path()).unwrap();
@@ -34,10 +34,10 @@ fn entries_are_readable_before_they_are_durable_and_after_reopening() {
 
 #[test]
 fn reads_are_limited_in_bytes_but_return_at_least_one_entry() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let big = |i| (i, Bytes::from(vec![i as u8; 1000]));
-    append_now(&group.log, (0..50).map(big).collect());
+    append_and_wait(&group.log, (0..50).map(big).collect());
     // The first entries are only on disk, the last ones in memory.
     for from in [0, 10, 44, 45, 46, 47, 48] {
         assert_eq!(group.log.read(from, 50, 0).unwrap(), [big(from)], "from {from}");
@@ -59,7 +59,7 @@ fn reads_are_limited_in_bytes_but_return_at_least_one_entry() {
 
 #[test]
 fn truncated_entries_are_removed_and_can_be_replaced() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let newer = |i: u64| (i, Bytes::from(format!("newer {i}")));
     let check = |log: &Arc<dyn sched_storage::LogStore>| {
         assert_eq!(log.read(0, 31, usize::MAX).unwrap(), entries(0..31));
@@ -71,23 +71,23 @@ fn truncated_entries_are_removed_and_can_be_replaced() {
     };
     {
         let (_dir, group) = open(tmp.path()).unwrap();
-        append_now(&group.log, entries(0..1000));
+        append_and_wait(&group.log, entries(0..1000));
         let durable = group.log.truncate_after(Some(30));
         assert_eq!(group.log.last_entry().unwrap(), Some((30, entry(30))), "at once");
         let told = append(&group.log, (31..40).map(newer).collect());
         check(&group.log);
-        wait(durable).unwrap();
+        block_on(durable).unwrap();
         told.recv().unwrap().unwrap();
         check(&group.log);
-        wait(group.log.truncate_after(Some(500))).unwrap();
+        block_on(group.log.truncate_after(Some(500))).unwrap();
         check(&group.log);
     }
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         check(&group.log);
-        wait(group.log.truncate_after(None)).unwrap();
+        block_on(group.log.truncate_after(None)).unwrap();
         assert_eq!(group.log.last_entry().unwrap(), None);
-        append_now(&group.log, entries(0..3));
+        append_and_wait(&group.log, entries(0..3));
     }
     let (_dir, group) = open(tmp.path()).unwrap();
     assert_eq!(group.log.read(0, 99, usize::MAX).unwrap(), entries(0..3));
@@ -95,17 +95,17 @@ fn truncated_entries_are_removed_and_can_be_replaced() {
 
 #[test]
 fn purged_entries_are_removed_and_the_log_continues() {
-    let tmp = folder();
+    let tmp = temp_folder();
     {
         let (_dir, group) = open(tmp.path()).unwrap();
-        append_now(&group.log, entries(0..300));
+        append_and_wait(&group.log, entries(0..300));
         apply(&group.state, 1..=100);
         let durable = group.log.purge(position(100));
         assert_eq!(group.log.first_index(), Some(101), "at once");
-        wait(durable).unwrap();
-        wait(group.log.purge(position(50))).unwrap();
+        block_on(durable).unwrap();
+        block_on(group.log.purge(position(50))).unwrap();
         assert_eq!(group.log.purged(), Some(position(100)), "never backwards");
-        assert!(wait(group.log.truncate_after(Some(20))).is_err());
+        assert!(block_on(group.log.truncate_after(Some(20))).is_err());
         assert_eq!(group.log.read(0, 400, usize::MAX).unwrap(), entries(101..300));
     }
     {
@@ -115,13 +115,13 @@ fn purged_entries_are_removed_and_the_log_continues() {
         assert_eq!(log.read(0, 400, usize::MAX).unwrap(), entries(101..300));
         // A snapshot from a peer may end after the log.
         apply(&group.state, 101..=1000);
-        wait(log.purge(position(1000))).unwrap();
+        block_on(log.purge(position(1000))).unwrap();
         assert_eq!((log.first_index(), log.last_entry().unwrap()), (None, None));
         assert!(
             append(log, entries(300..301)).recv().unwrap().is_err(),
             "the next entry is 1001"
         );
-        append_now(log, entries(1001..1005));
+        append_and_wait(log, entries(1001..1005));
     }
     let (_dir, group) = open(tmp.path()).unwrap();
     assert_eq!(group.log.read(0, 4000, usize::MAX).unwrap(), entries(1001..1005));
@@ -129,7 +129,7 @@ fn purged_entries_are_removed_and_the_log_continues() {
 
 #[test]
 fn purging_frees_disk_space() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let on_disk = || {
         let files = std::fs::read_dir(tmp.path().join("groups/0/log"))
@@ -141,8 +141,8 @@ fn purging_frees_disk_space() {
     let mut from = 0;
     let mut more = || {
         let entries = (from..from + 200).map(|i| (i, Bytes::from(vec![i as u8; 1000])));
-        append_now(&group.log, entries.collect());
-        wait(group.log.purge(position(from + 150))).unwrap();
+        append_and_wait(&group.log, entries.collect());
+        block_on(group.log.purge(position(from + 150))).unwrap();
         from += 200;
     };
     (0..100).for_each(|_| more());
@@ -158,21 +158,21 @@ fn purging_frees_disk_space() {
 
 #[test]
 fn gaps_and_overlaps_are_refused() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
-    append_now(&group.log, entries(5..8));
+    append_and_wait(&group.log, entries(5..8));
     for bad in [entries(9..10), entries(7..8), [entries(8..9), entries(10..11)].concat()] {
         let e = append(&group.log, bad).recv().unwrap().unwrap_err();
         assert!(e.to_string().contains("append"), "{e}");
     }
-    append_now(&group.log, entries(8..9));
-    append_now(&group.log, Vec::new());
+    append_and_wait(&group.log, entries(8..9));
+    append_and_wait(&group.log, Vec::new());
     assert_eq!(group.log.read(0, 99, usize::MAX).unwrap(), entries(5..9));
 }
 
 #[test]
 fn writes_complete_in_the_order_of_the_calls() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let (tell, told) = channel();
     for i in 0..2000u64 {
@@ -188,7 +188,7 @@ fn writes_complete_in_the_order_of_the_calls() {
             }),
         );
         if i % 100 == 0 {
-            wait(group.log.save_vote(Bytes::from(i.to_string()))).unwrap();
+            block_on(group.log.save_vote(Bytes::from(i.to_string()))).unwrap();
             // In order with the vote: all earlier writes are durable too.
             assert_eq!(told.try_iter().last(), Some(i));
         }
@@ -204,15 +204,15 @@ fn writes_complete_in_the_order_of_the_calls() {
 
 #[test]
 fn readers_never_see_mixed_entries_during_truncation() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let options = StorageOptions {
         log_cache_bytes: 0,
-        ..small()
+        ..small_options()
     };
     let dir = DataDir::open_with(tmp.path(), options).unwrap();
     let log = dir.group(0).unwrap().log;
     let text = |round: u64, i: u64| (i, Bytes::from(format!("{round:06} {i}")));
-    append_now(&log, (0..100).map(|i| text(0, i)).collect());
+    append_and_wait(&log, (0..100).map(|i| text(0, i)).collect());
     let (rounds, readers) = (150, 3);
     let start = Arc::new(Barrier::new(readers + 1));
     let read = |log: Arc<dyn sched_storage::LogStore>, start: Arc<Barrier>| {
@@ -240,21 +240,21 @@ fn readers_never_see_mixed_entries_during_truncation() {
     start.wait();
     for round in 1..=rounds {
         let cut = log.truncate_after(Some(39));
-        append_now(&log, (40..100).map(|i| text(round, i)).collect());
-        wait(cut).unwrap();
+        append_and_wait(&log, (40..100).map(|i| text(round, i)).collect());
+        block_on(cut).unwrap();
     }
     threads.into_iter().for_each(|t| t.join().unwrap());
 }
 
 #[test]
 fn a_panicking_callback_closes_the_log_and_fails_waiting_calls() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     group.log.append(entries(0..1), Box::new(|_| panic!("on purpose")));
     // It gets a reply, whether it is in the same batch or not.
-    let _ = wait(group.log.save_vote(Bytes::from_static(b"v")));
+    let _ = block_on(group.log.save_vote(Bytes::from_static(b"v")));
     let refused = loop {
-        if let Err(e) = wait(group.log.save_vote(Bytes::from_static(b"v"))) {
+        if let Err(e) = block_on(group.log.save_vote(Bytes::from_static(b"v"))) {
             break e;
         }
     };
@@ -265,7 +265,7 @@ fn a_panicking_callback_closes_the_log_and_fails_waiting_calls() {
 
 #[test]
 fn the_last_handle_can_be_dropped_in_a_callback() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (tell, told) = channel();
     {
         let (_dir, group) = open(tmp.path()).unwrap();

@@ -31,10 +31,10 @@ fn delete(i: u64) -> Change {
 }
 
 /// Compares random scans of a view with the model.
-fn assert_same(view: &impl View, model: &MemTables, rng: &mut StdRng, keys: u64) {
+fn assert_matches_model(view: &impl View, model: &MemTables, rng: &mut StdRng, keys: u64) {
     let edge = |rng: &mut StdRng| match rng.random_range(0..4) {
         0 => Vec::new(),
-        1 => END.to_vec(),
+        1 => KEY_UPPER_BOUND.to_vec(),
         _ => key(rng.random_range(0..keys)),
     };
     for _ in 0..4 {
@@ -52,13 +52,13 @@ fn assert_same(view: &impl View, model: &MemTables, rng: &mut StdRng, keys: u64)
         assert_eq!(view.get(TABLE, &key), model.get(TABLE, &key), "{key:?}");
     }
     assert!(
-        view.scan(TABLE, &[], END, 5) == model.scan(TABLE, &[], END, 5),
+        view.scan(TABLE, &[], KEY_UPPER_BOUND, 5) == model.scan(TABLE, &[], KEY_UPPER_BOUND, 5),
         "the head"
     );
 }
 
 /// Returns a batch that clears a key range, fills one, or changes a few keys.
-fn batch(rng: &mut StdRng, keys: u64) -> Changes {
+fn random_batch(rng: &mut StdRng, keys: u64) -> Changes {
     let from = rng.random_range(0..keys);
     let to = (from + rng.random_range(0..200)).min(keys);
     match rng.random_range(0..8) {
@@ -86,15 +86,15 @@ fn old_and_new_views_stay_consistent() {
         .unwrap_or_else(rand::random);
     println!("SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let (state, mut model) = (&group.state, MemTables::new());
     let mut older: VecDeque<(StateView, MemTables)> = VecDeque::new();
     for _ in 0..1500 {
-        let batch = batch(&mut rng, KEYS);
+        let batch = random_batch(&mut rng, KEYS);
         model.write(batch.clone());
         state.write(batch, &AppliedState::default()).unwrap();
-        assert_same(&state.view(), &model, &mut rng, KEYS);
+        assert_matches_model(&state.view(), &model, &mut rng, KEYS);
         if rng.random_bool(0.2) {
             older.push_back((state.view(), model.clone()));
         }
@@ -102,7 +102,7 @@ fn old_and_new_views_stay_consistent() {
             older.pop_front();
         }
         if let Some((view, model)) = older.get(rng.random_range(0..12)) {
-            assert_same(view, model, &mut rng, KEYS);
+            assert_matches_model(view, model, &mut rng, KEYS);
         }
     }
 }
@@ -127,7 +127,7 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
         state.write(changes, &AppliedState::default()).unwrap();
         let view = state.view();
         let looked = Instant::now();
-        let head = view.scan(TABLE, &[], END, 10).unwrap();
+        let head = view.scan(TABLE, &[], KEY_UPPER_BOUND, 10).unwrap();
         looking += looked.elapsed();
         let first = if urgent { round } else { from + ROUND };
         // The first rounds remove items that never existed.
@@ -144,13 +144,13 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
 fn reading_the_head_stays_fast_while_a_deep_queue_drains() {
     const ROUND: u64 = 400;
     const ROUNDS: u64 = 50;
-    let tmp = folder();
+    let tmp = temp_folder();
     let options = sched_storage::StorageOptions {
         // No flush, and so no compaction.
         state_buffer_bytes: 256 << 20,
         // Each batch fills a buffer.
         write_back_bytes: 1,
-        ..small()
+        ..small_options()
     };
     let dir = sched_storage::DataDir::open_with(tmp.path(), options).unwrap();
     let state = dir.group(0).unwrap().state;
@@ -171,7 +171,7 @@ fn reading_the_head_stays_fast_while_a_deep_queue_drains() {
                 None => std::thread::yield_now(),
             }
         };
-        let head = view.scan(TABLE, &[], END, 1).unwrap();
+        let head = view.scan(TABLE, &[], KEY_UPPER_BOUND, 1).unwrap();
         assert_eq!(head[0].0, key((round + 1) * ROUND));
     }
 }
@@ -179,7 +179,7 @@ fn reading_the_head_stays_fast_while_a_deep_queue_drains() {
 #[test]
 fn reading_the_head_stays_fast_after_many_removals() {
     for urgent in [false, true] {
-        let tmp = folder();
+        let tmp = temp_folder();
         let dir = sched_storage::DataDir::open(tmp.path()).unwrap();
         let group = dir.group(0).unwrap();
         churn(&group.state, 20, urgent);

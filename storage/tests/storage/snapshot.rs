@@ -17,14 +17,14 @@ fn newest(group: &Group) -> Option<SnapshotInfo> {
 }
 
 /// Returns the newest snapshot, which must have this id.
-fn reader_of(group: &Group, id: &str) -> Arc<dyn SnapshotReader> {
+fn snapshot_reader(group: &Group, id: &str) -> Arc<dyn SnapshotReader> {
     let reader = group.snapshots.newest().unwrap();
     assert_eq!(reader.manifest().id, id);
     reader
 }
 
 fn send(from: &Group, to: &Group, info: &SnapshotInfo) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
-    transfer(&*reader_of(from, &info.id), to)
+    transfer(&*snapshot_reader(from, &info.id), to)
 }
 
 /// Sends a snapshot in chunks, out of order and with duplicates.
@@ -49,7 +49,7 @@ fn table_file(manifest: &Manifest) -> &ManifestFile {
     manifest.files.iter().find(|f| f.name.ends_with(".sst")).unwrap()
 }
 
-fn folders(path: &Path) -> Vec<String> {
+fn list_names(path: &Path) -> Vec<String> {
     let mut names: Vec<_> = fs::read_dir(path)
         .unwrap()
         .map(|e| e.unwrap().file_name().to_string_lossy().into_owned())
@@ -60,13 +60,13 @@ fn folders(path: &Path) -> Vec<String> {
 
 #[test]
 fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
-    let (a, b) = (folder(), folder());
+    let (a, b) = (temp_folder(), temp_folder());
     let (_dir_a, from) = open(a.path()).unwrap();
     apply(&from.state, 1..=2000);
     let info = build(&from);
     assert_eq!(
         (info.applied.clone(), newest(&from)),
-        (applied(2000), Some(info.clone()))
+        (applied_at(2000), Some(info.clone()))
     );
     apply(&from.state, 2001..=2100);
     let state = b.path().join("groups/0/state");
@@ -75,52 +75,60 @@ fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
         apply(&to.state, 1..=30);
         let before = to.state.view();
         let received = send(&from, &to, &info).unwrap();
-        assert_eq!(dump(&to.state.view()), model(30), "received, but not installed");
+        assert_eq!(
+            dump(&to.state.view()),
+            expected_tables(30),
+            "received, but not installed"
+        );
         assert_eq!(received.install().unwrap(), info);
         assert_eq!(
             (to.state.applied().unwrap(), newest(&to)),
-            (applied(2000), Some(info.clone()))
+            (applied_at(2000), Some(info.clone()))
         );
-        assert_eq!(dump(&to.state.view()), model(2000));
-        assert_eq!(dump(&before), model(30), "an existing reader sees the old tables");
-        assert_eq!(folders(&state), ["1", "2", "CURRENT"]);
+        assert_eq!(dump(&to.state.view()), expected_tables(2000));
+        assert_eq!(
+            dump(&before),
+            expected_tables(30),
+            "an existing reader sees the old tables"
+        );
+        assert_eq!(list_names(&state), ["1", "2", "CURRENT"]);
         drop(before);
-        assert_eq!(folders(&state), ["2", "CURRENT"], "removed with the last reader");
+        assert_eq!(list_names(&state), ["2", "CURRENT"], "removed with the last reader");
         apply(&to.state, 2001..=2050);
         // A received snapshot can be sent on.
-        let c = folder();
+        let c = temp_folder();
         let (_dir_c, third) = open(c.path()).unwrap();
         send(&to, &third, &info).unwrap().install().unwrap();
-        assert_eq!(dump(&third.state.view()), model(2000));
+        assert_eq!(dump(&third.state.view()), expected_tables(2000));
         // Installing it again is harmless.
         send(&from, &to, &info).unwrap().install().unwrap();
-        assert_eq!(to.state.applied().unwrap(), applied(2000));
+        assert_eq!(to.state.applied().unwrap(), applied_at(2000));
     }
     let (dir, again) = open(b.path()).unwrap();
     assert_eq!(
         (again.state.applied().unwrap(), newest(&again)),
-        (applied(2000), Some(info))
+        (applied_at(2000), Some(info))
     );
-    assert_eq!(dump(&again.state.view()), model(2000));
-    assert_eq!(folders(&dir.tmp_dir()), [""; 0], "no temporary files remain");
+    assert_eq!(dump(&again.state.view()), expected_tables(2000));
+    assert_eq!(list_names(&dir.tmp_dir()), [""; 0], "no temporary files remain");
 }
 
 #[test]
 fn a_snapshot_of_empty_tables_can_be_installed() {
-    let (a, b) = (folder(), folder());
+    let (a, b) = (temp_folder(), temp_folder());
     let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
     let info = build(&from);
     apply(&to.state, 1..=5);
     send(&from, &to, &info).unwrap().install().unwrap();
     assert_eq!(
         (to.state.applied().unwrap().index(), dump(&to.state.view())),
-        (None, model(0))
+        (None, expected_tables(0))
     );
 }
 
 #[test]
 fn a_snapshot_taken_during_writes_matches_its_log_position() {
-    let (a, b) = (folder(), folder());
+    let (a, b) = (temp_folder(), temp_folder());
     let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
     let readers = std::thread::scope(|scope| {
         let build = |_| {
@@ -141,68 +149,68 @@ fn a_snapshot_taken_during_writes_matches_its_log_position() {
         let applied = &reader.manifest().applied;
         transfer(&*reader, &to).unwrap().install().unwrap();
         assert_eq!(to.state.applied().unwrap(), *applied);
-        assert_eq!(dump(&to.state.view()), model(applied.index().unwrap_or(0)));
+        assert_eq!(dump(&to.state.view()), expected_tables(applied.index().unwrap_or(0)));
     }
 }
 
 /// A follower installs the leader's snapshots while it builds its own, which is outdated as soon as it is stored.
 #[test]
-fn a_snapshot_that_newer_ones_have_overtaken_can_be_read() {
-    let (a, b) = (folder(), folder());
+fn snapshot_outdated_on_creation_is_still_readable() {
+    let (a, b) = (temp_folder(), temp_folder());
     let ((_da, leader), (_db, follower)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
     for last in [100, 200] {
         apply(&leader.state, last - 99..=last);
         send(&leader, &follower, &build(&leader)).unwrap().install().unwrap();
     }
     // The position that its checkpoint had before the installations.
-    follower.state.write(Vec::new(), &applied(10)).unwrap();
+    follower.state.write(Vec::new(), &applied_at(10)).unwrap();
     let own = follower.snapshots.build().unwrap();
-    assert_eq!(newest(&follower).unwrap().applied, applied(200));
+    assert_eq!(newest(&follower).unwrap().applied, applied_at(200));
     let file = table_file(own.manifest());
     assert_eq!(own.read(&file.name, 0, usize::MAX).unwrap().len() as u64, file.size);
 }
 
 #[test]
 fn old_snapshots_are_removed_after_their_last_reader() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let snap = tmp.path().join("groups/0/snap");
     apply(&group.state, 1..=10);
     let first = build(&group);
-    let reader = reader_of(&group, &first.id);
+    let reader = snapshot_reader(&group, &first.id);
     for last in [20, 30, 40] {
         apply(&group.state, last - 9..=last);
         build(&group);
     }
-    assert_eq!(folders(&snap).len(), 3, "two, and the one with a reader");
+    assert_eq!(list_names(&snap).len(), 3, "two, and the one with a reader");
     let file = table_file(reader.manifest());
     assert_eq!(reader.read(&file.name, 0, usize::MAX).unwrap().len() as u64, file.size);
     drop(reader);
-    assert_eq!(folders(&snap).len(), 2);
-    assert_eq!(newest(&group).unwrap().applied, applied(40));
+    assert_eq!(list_names(&snap).len(), 2);
+    assert_eq!(newest(&group).unwrap().applied, applied_at(40));
 }
 
 #[test]
 fn dropped_transfers_are_removed() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (dir, group) = open(tmp.path()).unwrap();
     apply(&group.state, 1..=10);
     let info = build(&group);
-    let manifest = reader_of(&group, &info.id).manifest().clone();
+    let manifest = snapshot_reader(&group, &info.id).manifest().clone();
     let mut writer = group.snapshots.begin_receive(manifest.clone()).unwrap();
     writer.write_chunk(&table_file(&manifest).name, 0, b"x").unwrap();
-    assert_eq!(folders(&dir.tmp_dir()).len(), 1);
+    assert_eq!(list_names(&dir.tmp_dir()).len(), 1);
     drop(writer);
-    assert_eq!(folders(&dir.tmp_dir()), [""; 0]);
+    assert_eq!(list_names(&dir.tmp_dir()), [""; 0]);
 }
 
 #[test]
 fn invalid_data_from_a_peer_is_refused() {
-    let (a, b) = (folder(), folder());
+    let (a, b) = (temp_folder(), temp_folder());
     let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
     apply(&from.state, 1..=100);
     let info = build(&from);
-    let reader = reader_of(&from, &info.id);
+    let reader = snapshot_reader(&from, &info.id);
     let manifest = reader.manifest().clone();
     let whole = |name: &str| reader.read(name, 0, usize::MAX).unwrap();
 
@@ -243,7 +251,7 @@ fn invalid_data_from_a_peer_is_refused() {
 
     // Intact files, but the manifest claims a later log position.
     let mut boastful = manifest.clone();
-    boastful.applied = applied(5000);
+    boastful.applied = applied_at(5000);
     let mut writer = to.snapshots.begin_receive(boastful).unwrap();
     for file in &manifest.files {
         writer.write_chunk(&file.name, 0, &whole(&file.name)).unwrap();
@@ -252,16 +260,16 @@ fn invalid_data_from_a_peer_is_refused() {
     assert!(e.is_damage() && e.to_string().contains("manifest says"), "{e}");
     assert_eq!(to.state.applied().unwrap().index(), None, "the tables are unchanged");
     apply(&to.state, 1..=3);
-    assert_eq!(dump(&to.state.view()), model(3));
+    assert_eq!(dump(&to.state.view()), expected_tables(3));
 }
 
 #[test]
 fn a_damaged_snapshot_is_not_sent() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     apply(&group.state, 1..=100);
     let info = build(&group);
-    let name = table_file(reader_of(&group, &info.id).manifest()).name.clone();
+    let name = table_file(snapshot_reader(&group, &info.id).manifest()).name.clone();
     drop(group);
     drop(_dir);
     let path = tmp.path().join("groups/0/snap").join(&info.id).join(&name);
@@ -271,18 +279,18 @@ fn a_damaged_snapshot_is_not_sent() {
     fs::remove_file(&path).unwrap();
     fs::write(&path, bytes).unwrap();
     let (_dir, group) = open(tmp.path()).unwrap();
-    let e = reader_of(&group, &info.id).read(&name, 0, 10).unwrap_err();
+    let e = snapshot_reader(&group, &info.id).read(&name, 0, 10).unwrap_err();
     assert!(e.is_damage() && e.to_string().contains(&name), "{e}");
 }
 
 /// A snapshot keeps the hashes of files that it shares with the previous one, so it does not declare damaged files correct.
 #[test]
 fn a_file_that_was_damaged_since_the_last_snapshot_is_not_sent() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     apply(&group.state, 1..=100);
     let first = build(&group);
-    let reader = reader_of(&group, &first.id);
+    let reader = snapshot_reader(&group, &first.id);
     let name = table_file(reader.manifest()).name.clone();
     let byte = reader.read(&name, 0, 1).unwrap()[0];
     // In place, because the tables and both snapshots are links to one file.
@@ -291,7 +299,7 @@ fn a_file_that_was_damaged_since_the_last_snapshot_is_not_sent() {
     file.write_all_at(&[byte ^ 1], 0).unwrap();
     apply(&group.state, 101..=110);
     let second = build(&group);
-    let reader = reader_of(&group, &second.id);
+    let reader = snapshot_reader(&group, &second.id);
     let e = reader.read(&name, 0, 10).unwrap_err();
     assert!(e.is_damage() && e.to_string().contains(&name), "{e}");
     let new = reader
@@ -305,16 +313,16 @@ fn a_file_that_was_damaged_since_the_last_snapshot_is_not_sent() {
 
 /// Tables and snapshot are links to one file, so the advice must not be to replace one of them by the other.
 #[test]
-fn damage_to_a_file_of_tables_and_snapshot_needs_a_new_member() {
+fn damage_to_file_shared_by_tables_and_snapshot_advises_rejoin() {
     const ADVICE: &str = "with an empty data folder and add it to the cluster as a new member";
-    let tmp = folder();
+    let tmp = temp_folder();
     let (id, name) = {
         let (_dir, group) = open(tmp.path()).unwrap();
-        append_now(&group.log, entries(0..200));
+        append_and_wait(&group.log, entries(0..200));
         apply(&group.state, 1..=120);
         let info = build(&group);
-        wait(group.log.purge(position(120))).unwrap();
-        let reader = reader_of(&group, &info.id);
+        block_on(group.log.purge(position(120))).unwrap();
+        let reader = snapshot_reader(&group, &info.id);
         let files = reader.manifest().files.iter().filter(|f| f.name.ends_with(".sst"));
         // The largest one has records of tasks, which opening the tables does not read.
         (info.id, files.max_by_key(|f| f.size).unwrap().name.clone())
@@ -326,13 +334,13 @@ fn damage_to_a_file_of_tables_and_snapshot_needs_a_new_member() {
     fs::write(&path, bytes).unwrap();
     {
         let (_dir, group) = open(tmp.path()).unwrap();
-        let reader = reader_of(&group, &id);
+        let reader = snapshot_reader(&group, &id);
         let sent = reader.read(&name, 0, 10).unwrap_err().to_string();
         assert!(sent.contains(&name) && sent.contains(ADVICE), "{sent}");
         let view = group.state.view();
         let read = Table::ALL
             .iter()
-            .find_map(|table| view.scan(*table, b"", END, 1000).err())
+            .find_map(|table| view.scan(*table, b"", KEY_UPPER_BOUND, 1000).err())
             .unwrap()
             .to_string();
         assert!(read.contains(&name) && read.contains(ADVICE), "{read}");
@@ -345,22 +353,22 @@ fn damage_to_a_file_of_tables_and_snapshot_needs_a_new_member() {
 
 #[test]
 fn lost_tables_are_rebuilt_from_the_snapshot_and_the_purged_log() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let state = tmp.path().join("groups/0/state");
     {
         let (_dir, group) = open(tmp.path()).unwrap();
-        append_now(&group.log, entries(0..200));
+        append_and_wait(&group.log, entries(0..200));
         apply(&group.state, 1..=120);
         build(&group);
         apply(&group.state, 121..=199);
-        wait(group.log.purge(position(120))).unwrap();
+        block_on(group.log.purge(position(120))).unwrap();
     }
     fs::remove_dir_all(&state).unwrap();
     {
         let (_dir, group) = open(tmp.path()).unwrap();
-        assert_eq!(group.state.applied().unwrap(), applied(120));
+        assert_eq!(group.state.applied().unwrap(), applied_at(120));
         apply(&group.state, 121..=199);
-        assert_eq!(dump(&group.state.view()), model(199));
+        assert_eq!(dump(&group.state.view()), expected_tables(199));
     }
     fs::remove_dir_all(&state).unwrap();
     fs::remove_dir_all(tmp.path().join("groups/0/snap")).unwrap();
@@ -374,7 +382,7 @@ fn lost_tables_are_rebuilt_from_the_snapshot_and_the_purged_log() {
 
 #[test]
 fn an_interrupted_install_leaves_the_old_or_the_new_tables() {
-    let (a, b) = (folder(), folder());
+    let (a, b) = (temp_folder(), temp_folder());
     let snap = b.path().join("groups/0/snap");
     let state = b.path().join("groups/0/state");
     let info = {
@@ -385,8 +393,8 @@ fn an_interrupted_install_leaves_the_old_or_the_new_tables() {
     };
     let holds = |last: u64| {
         let (_dir, to) = open(b.path()).unwrap();
-        assert_eq!(to.state.applied().unwrap(), applied(last));
-        assert_eq!(dump(&to.state.view()), model(last));
+        assert_eq!(to.state.applied().unwrap(), applied_at(last));
+        assert_eq!(dump(&to.state.view()), expected_tables(last));
         newest(&to).map(|s| s.id)
     };
     // 1: interrupted during the transfer.
@@ -406,7 +414,7 @@ fn an_interrupted_install_leaves_the_old_or_the_new_tables() {
     assert_eq!(holds(10), Some(info.id.clone()));
     // 5: CURRENT is replaced, but the old tables still exist.
     let old = state.join("1");
-    let kept = folder();
+    let kept = temp_folder();
     copy_tree(&old, &kept.path().join("1"));
     {
         let ((_da, from), (_db, to)) = (open(a.path()).unwrap(), open(b.path()).unwrap());
@@ -419,12 +427,12 @@ fn an_interrupted_install_leaves_the_old_or_the_new_tables() {
 
 #[test]
 fn views_can_outlive_the_store() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (dir, group) = open(tmp.path()).unwrap();
     apply(&group.state, 1..=10);
     let view = group.state.view();
     drop((dir, group));
-    assert_eq!(dump(&view), model(10));
+    assert_eq!(dump(&view), expected_tables(10));
     let key = 9u64.to_be_bytes();
     assert!(view.get(Table::Tasks, &key).unwrap().is_some());
 }

@@ -7,12 +7,12 @@ use sched_storage::{AppliedState, DataDir, StateView};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-struct OnDisk {
+struct DiskStore {
     state: Arc<dyn sched_storage::StateStore>,
     _tmp: tempfile::TempDir,
 }
 
-impl conformance::Store for OnDisk {
+impl conformance::Store for DiskStore {
     type View = StateView;
 
     fn write(&mut self, changes: Changes) -> Result<(), Fault> {
@@ -27,11 +27,11 @@ impl conformance::Store for OnDisk {
 }
 
 #[test]
-fn tables_on_disk_conform() {
+fn tables_on_disk_pass_conformance_suite() {
     let make = || {
-        let tmp = folder();
+        let tmp = temp_folder();
         let (_, group) = open(tmp.path()).unwrap();
-        OnDisk {
+        DiskStore {
             state: group.state,
             _tmp: tmp,
         }
@@ -41,27 +41,27 @@ fn tables_on_disk_conform() {
 
 #[test]
 fn closing_keeps_all_changes_without_syncs() {
-    let tmp = folder();
+    let tmp = temp_folder();
     for last in [10, 500, 3000] {
         let (_dir, group) = open(tmp.path()).unwrap();
         let from = group.state.applied().unwrap().index().unwrap_or(0);
-        assert_eq!(dump(&group.state.view()), model(from));
+        assert_eq!(dump(&group.state.view()), expected_tables(from));
         apply(&group.state, from + 1..=last);
     }
     let (_dir, group) = open(tmp.path()).unwrap();
-    assert_eq!(group.state.applied().unwrap(), applied(3000));
-    assert_eq!(dump(&group.state.view()), model(3000));
+    assert_eq!(group.state.applied().unwrap(), applied_at(3000));
+    assert_eq!(dump(&group.state.view()), expected_tables(3000));
 }
 
 #[test]
-fn a_view_without_waiting_reads_only_memory() {
-    let tmp = folder();
+fn nonblocking_view_reads_only_memory() {
+    let tmp = temp_folder();
     apply(&open(tmp.path()).unwrap().1.state, 1..=10);
     let (_dir, group) = open(tmp.path()).unwrap();
     let get = |view: StateView, index: u64| view.get(Table::Tasks, &index.to_be_bytes());
     let quick = || group.state.nonblocking_view().unwrap();
     assert!(get(quick(), 5).is_err(), "the block is on disk only");
-    assert!(quick().scan(Table::Tasks, b"", END, 1).is_err());
+    assert!(quick().scan(Table::Tasks, b"", KEY_UPPER_BOUND, 1).is_err());
     let stored = get(group.state.view(), 5).unwrap();
     assert!(stored.is_some());
     assert_eq!(get(quick(), 5), Ok(stored), "now it is cached");
@@ -71,7 +71,7 @@ fn a_view_without_waiting_reads_only_memory() {
 
 #[test]
 fn a_view_is_consistent_during_writes() {
-    let tmp = folder();
+    let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -80,7 +80,7 @@ fn a_view_is_consistent_during_writes() {
             while !done.load(Ordering::Relaxed) {
                 let view = group.state.view();
                 let newest = |table| {
-                    let last = view.scan_back(table, b"", END, 1).unwrap();
+                    let last = view.scan_back(table, b"", KEY_UPPER_BOUND, 1).unwrap();
                     last.first()
                         .map_or(0, |(k, _)| u64::from_be_bytes(k[..].try_into().unwrap()))
                 };
@@ -98,10 +98,10 @@ fn a_view_is_consistent_during_writes() {
 
 #[test]
 fn missing_tables_are_rebuilt_from_an_unpurged_log() {
-    let tmp = folder();
+    let tmp = temp_folder();
     {
         let (_dir, group) = open(tmp.path()).unwrap();
-        append_now(&group.log, entries(0..10));
+        append_and_wait(&group.log, entries(0..10));
         apply(&group.state, 1..=9);
     }
     std::fs::remove_dir_all(tmp.path().join("groups/0/state")).unwrap();
@@ -116,12 +116,12 @@ fn missing_tables_are_rebuilt_from_an_unpurged_log() {
 
 #[test]
 fn leftover_table_folders_are_removed() {
-    let tmp = folder();
+    let tmp = temp_folder();
     drop(open(tmp.path()).unwrap());
     let state = tmp.path().join("groups/0/state");
     std::fs::create_dir(state.join("99")).unwrap();
     std::fs::write(state.join("99/half"), b"x").unwrap();
-    let dir = DataDir::open_with(tmp.path(), small()).unwrap();
+    let dir = DataDir::open_with(tmp.path(), small_options()).unwrap();
     let _group = dir.group(0).unwrap();
     assert!(!state.join("99").exists());
 }

@@ -12,10 +12,10 @@ use std::sync::mpsc::{Receiver, channel};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
-pub(crate) const END: &[u8] = &[0xff; 40];
+pub(crate) const KEY_UPPER_BOUND: &[u8] = &[0xff; 40];
 
 /// Limits so low that memory, files and snapshots all reach them.
-pub(crate) fn small() -> StorageOptions {
+pub(crate) fn small_options() -> StorageOptions {
     StorageOptions {
         log_cache_bytes: 4 << 10,
         log_buffer_bytes: 256 << 10,
@@ -30,14 +30,14 @@ pub(crate) fn small() -> StorageOptions {
 
 /// Creates a test folder, in memory if possible: there, syncs cost nothing and SIGKILL loses nothing. These tests do not cover power
 /// failures.
-pub(crate) fn folder() -> tempfile::TempDir {
+pub(crate) fn temp_folder() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm")
         .or_else(|_| tempfile::tempdir())
         .unwrap()
 }
 
 pub(crate) fn open(path: &Path) -> Result<(DataDir, Group), StorageError> {
-    let dir = DataDir::open_with(path, small())?;
+    let dir = DataDir::open_with(path, small_options())?;
     let group = dir.group(0)?;
     Ok((dir, group))
 }
@@ -51,7 +51,7 @@ impl Wake for Unpark {
 }
 
 /// Runs a future on this thread, without an async runtime.
-pub(crate) fn wait<F: Future>(future: F) -> F::Output {
+pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
@@ -78,7 +78,7 @@ pub(crate) fn append(log: &Arc<dyn LogStore>, entries: Vec<(u64, Bytes)>) -> Rec
 }
 
 /// Appends and waits until the entries are durable.
-pub(crate) fn append_now(log: &Arc<dyn LogStore>, entries: Vec<(u64, Bytes)>) {
+pub(crate) fn append_and_wait(log: &Arc<dyn LogStore>, entries: Vec<(u64, Bytes)>) {
     append(log, entries).recv().unwrap().unwrap();
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn position(index: u64) -> LogPosition {
     }
 }
 
-pub(crate) fn applied(index: u64) -> AppliedState {
+pub(crate) fn applied_at(index: u64) -> AppliedState {
     AppliedState {
         last: Some(position(index)),
         membership: b"members".to_vec(),
@@ -129,7 +129,7 @@ pub(crate) fn changes(index: u64) -> Changes {
 /// Applies entries to the tables, as the state machine does.
 pub(crate) fn apply(state: &Arc<dyn StateStore>, range: std::ops::RangeInclusive<u64>) {
     for index in range {
-        state.write(changes(index), &applied(index)).unwrap();
+        state.write(changes(index), &applied_at(index)).unwrap();
     }
 }
 
@@ -137,12 +137,12 @@ pub(crate) fn apply(state: &Arc<dyn StateStore>, range: std::ops::RangeInclusive
 pub(crate) fn dump(view: &impl View) -> Vec<Vec<Pair>> {
     Table::ALL
         .iter()
-        .map(|table| view.scan(*table, b"", END, 1_000_000).unwrap())
+        .map(|table| view.scan(*table, b"", KEY_UPPER_BOUND, 1_000_000).unwrap())
         .collect()
 }
 
 /// Returns the expected contents of all tables after applying the entries up to `last`.
-pub(crate) fn model(last: u64) -> Vec<Vec<Pair>> {
+pub(crate) fn expected_tables(last: u64) -> Vec<Vec<Pair>> {
     let mut model = sched_core::tables::MemTables::new();
     (1..=last).for_each(|index| model.write(changes(index)));
     dump(&model)
