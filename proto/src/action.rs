@@ -51,11 +51,11 @@ impl Action {
     /// Names the field of a task document, what is wrong with it, and what is accepted.
     pub fn check_and_encode(mut self) -> Result<EncodedAction, Reject> {
         match &mut self {
-            Action::Command(action) => command(action)?,
-            Action::Http(action) => http(action)?,
+            Action::Command(action) => check_command(action)?,
+            Action::Http(action) => check_http(action)?,
             Action::Sample(action) => duration("action.sample", action.duration_ms)?,
-            Action::Mail(action) => mail(action)?,
-            Action::Worker(action) => worker(action)?,
+            Action::Mail(action) => check_mail(action)?,
+            Action::Worker(action) => check_worker_action(action)?,
             Action::Container(action) => container::check(action)?,
             Action::Kubernetes(action) => kubernetes::check(action)?,
         }
@@ -63,7 +63,7 @@ impl Action {
         let (queue, delivery, site) = match &self {
             Action::Worker(action) => (Some(action.queue.clone()), again, ExecutionSite::Worker),
             Action::Mail(_) => (None, once, ExecutionSite::Worker),
-            Action::Http(action) => (None, delivery_of(action), ExecutionSite::Worker),
+            Action::Http(action) => (None, default_delivery(action), ExecutionSite::Worker),
             Action::Sample(_) => (None, again, ExecutionSite::Worker),
             Action::Command(_) => (None, once, ExecutionSite::Machine),
             Action::Container(_) => (Some(CONTAINER_QUEUE.to_owned()), once, ExecutionSite::Machine),
@@ -101,14 +101,17 @@ impl Action {
 /// Returns the names of the secrets that an action contains.
 pub fn secret_names(action: &Action) -> BTreeSet<&str> {
     match action {
-        Action::Command(action) => named(&action.secret_env, action.secret_input.as_ref()),
-        Action::Http(action) => named(&action.secret_headers, action.secret_input.as_ref()),
-        Action::Container(action) => named(&action.secret_env, None),
+        Action::Command(action) => collect_secret_names(&action.secret_env, action.secret_input.as_ref()),
+        Action::Http(action) => collect_secret_names(&action.secret_headers, action.secret_input.as_ref()),
+        Action::Container(action) => collect_secret_names(&action.secret_env, None),
         Action::Sample(_) | Action::Mail(_) | Action::Worker(_) | Action::Kubernetes(_) => BTreeSet::new(),
     }
 }
 
-fn named<'a>(values: &'a BTreeMap<String, SecretRef>, input: Option<&'a SecretRef>) -> BTreeSet<&'a str> {
+fn collect_secret_names<'a>(
+    values: &'a BTreeMap<String, SecretRef>,
+    input: Option<&'a SecretRef>,
+) -> BTreeSet<&'a str> {
     values
         .values()
         .chain(input)
@@ -144,7 +147,7 @@ pub fn with_activity<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) 
 }
 
 /// Checks references to secrets. `plain` is the input of an action that has no secret as input.
-fn secret_refs(
+fn check_secret_refs(
     field: &str,
     values: &BTreeMap<String, SecretRef>,
     input: Option<&SecretRef>,
@@ -157,7 +160,7 @@ fn secret_refs(
             "is given together with a text; leave one of them out",
         ));
     }
-    let count = named(values, input).len();
+    let count = collect_secret_names(values, input).len();
     if count > SECRETS_MAX {
         let problem = format!("{count} secrets given, at most {SECRETS_MAX}");
         return Err(Reject::invalid(field, problem));
@@ -166,7 +169,7 @@ fn secret_refs(
     input.map_or(Ok(()), |secret| name(INPUT, &secret.name))
 }
 
-fn variable(field: &str, key: &str, value: &str) -> Result<(), Reject> {
+fn check_env_variable(field: &str, key: &str, value: &str) -> Result<(), Reject> {
     let problem = if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
         "is not a name, or its value has a zero byte"
     } else if key.starts_with("SCHED_") {
@@ -177,7 +180,7 @@ fn variable(field: &str, key: &str, value: &str) -> Result<(), Reject> {
     Err(Reject::invalid(field, format!("{key:?} {problem}")))
 }
 
-fn header(field: &str, name: &str, value: &str) -> Result<(), Reject> {
+fn check_header(field: &str, name: &str, value: &str) -> Result<(), Reject> {
     if is_header_name(name) && !value.bytes().any(|b| b < 32 && b != b'\t' || b == 127) {
         return Ok(());
     }
@@ -186,7 +189,7 @@ fn header(field: &str, name: &str, value: &str) -> Result<(), Reject> {
     Err(Reject::invalid(field, problem))
 }
 
-fn command(action: &mut CommandAction) -> Result<(), Reject> {
+fn check_command(action: &mut CommandAction) -> Result<(), Reject> {
     if action.argv.first().is_none_or(String::is_empty) {
         return Err(Reject::invalid(
             "action.command",
@@ -197,15 +200,15 @@ fn command(action: &mut CommandAction) -> Result<(), Reject> {
         return Err(Reject::invalid("action.command", "contains a zero byte"));
     }
     let mut env = action.env.iter();
-    env.try_for_each(|(key, value)| variable("action.env", key, value))?;
+    env.try_for_each(|(key, value)| check_env_variable("action.env", key, value))?;
     let field = "action.secret_env";
     for (key, secret) in &action.secret_env {
-        variable(field, key, &secret.prefix)?;
+        check_env_variable(field, key, &secret.prefix)?;
         if action.env.contains_key(key) {
             return Err(Reject::invalid(field, format!("{key:?} is given twice")));
         }
     }
-    secret_refs(field, &action.secret_env, action.secret_input.as_ref(), &action.stdin)?;
+    check_secret_refs(field, &action.secret_env, action.secret_input.as_ref(), &action.stdin)?;
     if let Some(dir) = action
         .dir
         .as_ref()
@@ -227,10 +230,10 @@ fn command(action: &mut CommandAction) -> Result<(), Reject> {
         return Err(Reject::invalid("action.user", problem));
     }
     action.limits = action.limits.filter(|limits| *limits != ProcessLimits::default());
-    process_limits(&action.limits.unwrap_or_default())
+    check_process_limits(&action.limits.unwrap_or_default())
 }
 
-fn process_limits(given: &ProcessLimits) -> Result<(), Reject> {
+fn check_process_limits(given: &ProcessLimits) -> Result<(), Reject> {
     if given.cpu_s == Some(0) {
         let problem = "is 0; expected at least 1, or leave it out for no limit";
         return Err(Reject::invalid("action.limit_cpu", problem));
@@ -249,7 +252,7 @@ fn process_limits(given: &ProcessLimits) -> Result<(), Reject> {
     Ok(())
 }
 
-fn http(action: &mut HttpAction) -> Result<(), Reject> {
+fn check_http(action: &mut HttpAction) -> Result<(), Reject> {
     const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
     if action.method.is_empty() {
         action.method = "GET".to_owned();
@@ -268,11 +271,11 @@ fn http(action: &mut HttpAction) -> Result<(), Reject> {
         return Err(Reject::invalid("action.http", problem));
     }
     let mut headers = action.headers.iter();
-    headers.try_for_each(|given| header("action.header", &given.name, &given.value))?;
+    headers.try_for_each(|given| check_header("action.header", &given.name, &given.value))?;
     let field = "action.secret_header";
     let mut secret_headers = action.secret_headers.iter();
-    secret_headers.try_for_each(|(name, secret)| header(field, name, &secret.prefix))?;
-    secret_refs(
+    secret_headers.try_for_each(|(name, secret)| check_header(field, name, &secret.prefix))?;
+    check_secret_refs(
         field,
         &action.secret_headers,
         action.secret_input.as_ref(),
@@ -293,7 +296,7 @@ fn http(action: &mut HttpAction) -> Result<(), Reject> {
         ms => duration("action.http_timeout", *ms)?,
     }
     if let Some(expect) = &action.expect {
-        expected("action.expect", expect)?;
+        check_expect_pattern("action.expect", expect)?;
     }
     let most = limits::EXPECT_HEADERS_MAX;
     if action.expect_headers.len() > most {
@@ -306,12 +309,12 @@ fn http(action: &mut HttpAction) -> Result<(), Reject> {
             let problem = format!("{name:?} is not the name of a header; expected for example Content-Type");
             return Err(Reject::invalid("action.expect_header", problem));
         }
-        expected("action.expect_header", &header.value)
+        check_expect_pattern("action.expect_header", &header.value)
     })
 }
 
 /// Checks a regular expression for a response.
-fn expected(field: &str, text: &str) -> Result<(), Reject> {
+fn check_expect_pattern(field: &str, text: &str) -> Result<(), Reject> {
     let most = limits::EXPECT_REGEX_BYTES_MAX;
     if !(1..=most).contains(&text.len()) {
         let size = text.len();
@@ -330,7 +333,7 @@ fn is_header_name(name: &str) -> bool {
 }
 
 /// Returns the default delivery of a request: only a request that can be repeated without harm is tried again.
-fn delivery_of(action: &HttpAction) -> Delivery {
+fn default_delivery(action: &HttpAction) -> Delivery {
     // RFC 9110, 9.2.2. With a key of the caller, the other side recognises a repeat.
     let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
     let is_key = |header: &Header| header.name.eq_ignore_ascii_case("idempotency-key");
@@ -341,7 +344,7 @@ fn delivery_of(action: &HttpAction) -> Delivery {
     }
 }
 
-fn mail(action: &mut MailAction) -> Result<(), Reject> {
+fn check_mail(action: &mut MailAction) -> Result<(), Reject> {
     let most = limits::MAIL_RECIPIENTS_MAX;
     let given = action.to.len() + action.cc.len();
     if action.to.is_empty() {
@@ -373,7 +376,7 @@ fn mail(action: &mut MailAction) -> Result<(), Reject> {
     Ok(())
 }
 
-fn worker(action: &mut WorkerAction) -> Result<(), Reject> {
+fn check_worker_action(action: &mut WorkerAction) -> Result<(), Reject> {
     name("action.queue", &action.queue)?;
     if action.queue.starts_with(KIND_QUEUE_PREFIX) {
         let problem = format!(
@@ -395,7 +398,7 @@ mod tests {
     use super::*;
     use sched_core::access::{AllowList, NamespaceRules};
 
-    fn mail(to: &[&str], cc: &[&str], from: Option<&str>, subject: &str) -> Action {
+    fn check_mail(to: &[&str], cc: &[&str], from: Option<&str>, subject: &str) -> Action {
         let list = |list: &[&str]| list.iter().map(ToString::to_string).collect();
         Action::Mail(MailAction {
             from: from.map(str::to_owned),
@@ -406,7 +409,7 @@ mod tests {
         })
     }
 
-    fn http(edit: impl Fn(&mut HttpAction)) -> Action {
+    fn check_http(edit: impl Fn(&mut HttpAction)) -> Action {
         let mut action = HttpAction {
             url: "http://x".to_owned(),
             ..HttpAction::default()
@@ -415,7 +418,7 @@ mod tests {
         Action::Http(action)
     }
 
-    fn command(edit: impl Fn(&mut CommandAction)) -> Action {
+    fn check_command(edit: impl Fn(&mut CommandAction)) -> Action {
         let mut action = CommandAction {
             argv: vec!["ls".to_owned()],
             ..CommandAction::default()
@@ -432,13 +435,13 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_found_wherever_they_are() {
-        let command = command(|command| {
+    fn secret_names_are_collected_from_env_headers_and_input() {
+        let command = check_command(|command| {
             let env = ["A", "B"].map(|name| (name.to_owned(), secret("db")));
             (command.secret_env, command.secret_input) = (env.into(), Some(secret("input")));
         });
-        let http = http(|http| drop(http.secret_headers.insert("Authorization".to_owned(), secret("api"))));
-        let mail = mail(&["a@b"], &[], None, "s");
+        let http = check_http(|http| drop(http.secret_headers.insert("Authorization".to_owned(), secret("api"))));
+        let mail = check_mail(&["a@b"], &[], None, "s");
         for (action, expected) in [(command, vec!["db", "input"]), (http, vec!["api"]), (mail, vec![])] {
             assert_eq!(secret_names(&action), expected.into_iter().collect(), "{action:?}");
             assert!(action.check_and_encode().is_ok());
@@ -446,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_see_the_address_that_the_client_would_dial() {
+    fn namespace_rules_check_normalized_host_user_and_recipients() {
         let refused =
             |action: &Action| with_activity(action, |activity| NamespaceRules::default().check(activity)).is_err();
         for (url, expected) in [
@@ -457,72 +460,101 @@ mod tests {
             ("http://127.1", false),
             ("http://example.org", false),
         ] {
-            assert_eq!(refused(&http(|http| http.url = url.to_owned())), expected, "{url}");
+            assert_eq!(
+                refused(&check_http(|http| http.url = url.to_owned())),
+                expected,
+                "{url}"
+            );
         }
-        assert!(refused(&command(|command| command.user = Some("root".to_owned()))));
-        assert!(!refused(&command(|_| {})));
+        assert!(refused(
+            &check_command(|command| command.user = Some("root".to_owned()))
+        ));
+        assert!(!refused(&check_command(|_| {})));
         let rules = NamespaceRules {
             mail_domains: AllowList::from_names(["b"]),
             ..NamespaceRules::default()
         };
-        let allowed = |cc| with_activity(&mail(&["a@b"], &[cc], None, "s"), |activity| rules.check(activity)).is_ok();
+        let allowed = |cc| {
+            with_activity(&check_mail(&["a@b"], &[cc], None, "s"), |activity| {
+                rules.check(activity)
+            })
+            .is_ok()
+        };
         assert!(allowed("c@b") && !allowed("c@d"));
     }
 
     #[test]
-    fn what_is_wrong_is_named_by_its_field() {
+    fn invalid_action_error_names_the_field() {
         let many = vec!["a@b"; 101];
         for (action, field) in [
-            (mail(&[], &["a@b"], None, "s"), "action.mail.to"),
-            (mail(&many, &[], None, "s"), "action.mail.to"),
-            (mail(&["a@b"], &[], Some("x"), "s"), "action.mail.from"),
-            (mail(&["a@b"], &["x"], None, "s"), "action.mail.cc"),
-            (mail(&["a@b"], &[], None, " "), "action.mail.subject"),
-            (mail(&["a@b"], &[], None, "a\nBcc: x@y"), "action.mail.subject"),
-            (mail(&["a@b"], &[], None, &"s".repeat(999)), "action.mail.subject"),
-            (http(|http| http.url = "ftp://x".to_owned()), "action.http"),
-            (http(|http| http.method = "BREW".to_owned()), "action.http"),
-            (http(|http| http.success_statuses = vec![99]), "action.http_status"),
-            (http(|http| http.timeout_ms = Some(0)), "action.http_timeout"),
-            (http(|http| http.expect = Some("(".to_owned())), "action.expect"),
-            (http(|http| http.headers = vec![Header::default()]), "action.header"),
-            (command(|command| command.argv.clear()), "action.command"),
-            (command(|command| command.dir = Some("x".to_owned())), "action.dir"),
-            (command(|command| command.user = Some("-x".to_owned())), "action.user"),
+            (check_mail(&[], &["a@b"], None, "s"), "action.mail.to"),
+            (check_mail(&many, &[], None, "s"), "action.mail.to"),
+            (check_mail(&["a@b"], &[], Some("x"), "s"), "action.mail.from"),
+            (check_mail(&["a@b"], &["x"], None, "s"), "action.mail.cc"),
+            (check_mail(&["a@b"], &[], None, " "), "action.mail.subject"),
+            (check_mail(&["a@b"], &[], None, "a\nBcc: x@y"), "action.mail.subject"),
+            (check_mail(&["a@b"], &[], None, &"s".repeat(999)), "action.mail.subject"),
+            (check_http(|http| http.url = "ftp://x".to_owned()), "action.http"),
+            (check_http(|http| http.method = "BREW".to_owned()), "action.http"),
             (
-                command(|command| drop(command.env.insert("SCHED_RUN".to_owned(), String::new()))),
+                check_http(|http| http.success_statuses = vec![99]),
+                "action.http_status",
+            ),
+            (check_http(|http| http.timeout_ms = Some(0)), "action.http_timeout"),
+            (check_http(|http| http.expect = Some("(".to_owned())), "action.expect"),
+            (
+                check_http(|http| http.headers = vec![Header::default()]),
+                "action.header",
+            ),
+            (check_command(|command| command.argv.clear()), "action.command"),
+            (
+                check_command(|command| command.dir = Some("x".to_owned())),
+                "action.dir",
+            ),
+            (
+                check_command(|command| command.user = Some("-x".to_owned())),
+                "action.user",
+            ),
+            (
+                check_command(|command| drop(command.env.insert("SCHED_RUN".to_owned(), String::new()))),
                 "action.env",
             ),
-            (command(|command| command.stdin = vec![0; 1 << 16].into()), "action"),
             (
-                command(|command| {
+                check_command(|command| command.stdin = vec![0; 1 << 16].into()),
+                "action",
+            ),
+            (
+                check_command(|command| {
                     command.env.insert("A".to_owned(), String::new());
                     command.secret_env.insert("A".to_owned(), secret("a"));
                 }),
                 "action.secret_env",
             ),
             (
-                command(|command| drop(command.secret_env.insert("A".to_owned(), secret("")))),
+                check_command(|command| drop(command.secret_env.insert("A".to_owned(), secret("")))),
                 "action.secret_env",
             ),
             (
-                command(|command| {
+                check_command(|command| {
                     let many = (0..=SECRETS_MAX).map(|n| (format!("A{n}"), secret(&n.to_string())));
                     command.secret_env = many.collect();
                 }),
                 "action.secret_env",
             ),
             (
-                command(|command| {
+                check_command(|command| {
                     (command.stdin, command.secret_input) = (vec![0].into(), Some(secret("a")));
                 }),
                 "action.secret_input",
             ),
             (
-                http(|http| drop(http.secret_headers.insert("a b".to_owned(), secret("a")))),
+                check_http(|http| drop(http.secret_headers.insert("a b".to_owned(), secret("a")))),
                 "action.secret_header",
             ),
-            (http(|http| http.secret_input = Some(secret(""))), "action.secret_input"),
+            (
+                check_http(|http| http.secret_input = Some(secret(""))),
+                "action.secret_input",
+            ),
             (Action::Worker(WorkerAction::default()), "action.queue"),
             (
                 Action::Worker(WorkerAction {
@@ -541,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_can_be_repeated_without_harm_is_tried_again() {
+    fn only_idempotent_actions_default_to_at_least_once() {
         let keyed = |http: &mut HttpAction| {
             http.method = "POST".to_owned();
             http.headers.push(Header {
@@ -550,12 +582,12 @@ mod tests {
             });
         };
         for (action, delivery) in [
-            (command(|_| {}), Delivery::AtMostOnce),
-            (mail(&["a@b"], &[], None, "s"), Delivery::AtMostOnce),
-            (http(|_| {}), Delivery::AtLeastOnce),
-            (http(|http| http.method = "PUT".to_owned()), Delivery::AtLeastOnce),
-            (http(|http| http.method = "POST".to_owned()), Delivery::AtMostOnce),
-            (http(keyed), Delivery::AtLeastOnce),
+            (check_command(|_| {}), Delivery::AtMostOnce),
+            (check_mail(&["a@b"], &[], None, "s"), Delivery::AtMostOnce),
+            (check_http(|_| {}), Delivery::AtLeastOnce),
+            (check_http(|http| http.method = "PUT".to_owned()), Delivery::AtLeastOnce),
+            (check_http(|http| http.method = "POST".to_owned()), Delivery::AtMostOnce),
+            (check_http(keyed), Delivery::AtLeastOnce),
         ] {
             assert_eq!(
                 action.clone().check_and_encode().unwrap().delivery,
@@ -567,8 +599,8 @@ mod tests {
 
     #[test]
     fn actions_have_one_encoding_and_unknown_parts_are_detected() {
-        let sparse = http(|_| {});
-        let full = http(|http| {
+        let sparse = check_http(|_| {});
+        let full = check_http(|http| {
             http.method = "GET".to_owned();
             http.timeout_ms = Some(HTTP_TIMEOUT_MS_DEFAULT);
         });

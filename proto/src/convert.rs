@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 
 /// Returns the codes under which a kind of refusal travels over gRPC and HTTP, and whether the same call, under the same request key, may
 /// succeed at another node or a little later.
-fn treatment(kind: FailureKind) -> (Code, StatusCode, bool) {
+fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
     use FailureKind as Kind;
     match kind {
         Kind::Unspecified => (Code::Unknown, StatusCode::INTERNAL_SERVER_ERROR, false),
@@ -47,25 +47,25 @@ fn treatment(kind: FailureKind) -> (Code, StatusCode, bool) {
 }
 
 /// Returns the status code under which a kind of refusal travels.
-pub fn code(kind: FailureKind) -> Code {
-    treatment(kind).0
+pub fn grpc_code(kind: FailureKind) -> Code {
+    classify_failure(kind).0
 }
 
 /// Returns the HTTP status for a kind of refusal.
 pub fn http_status(kind: FailureKind) -> StatusCode {
-    treatment(kind).1
+    classify_failure(kind).1
 }
 
 /// Whether the same call, under the same request key, may succeed at another node or a little later.
 pub fn is_retryable(kind: FailureKind) -> bool {
-    treatment(kind).2
+    classify_failure(kind).2
 }
 
 /// Returns a failure with nothing but a kind and a message, which is cut when it is too long for a header.
 pub fn failure(kind: FailureKind, message: impl Into<String>) -> Failure {
     Failure {
         kind: kind.into(),
-        message: cut(message.into()),
+        message: truncate_message(message.into()),
         ..Failure::default()
     }
 }
@@ -104,10 +104,10 @@ pub fn failure_from_reject(reject: &Reject) -> Failure {
     let mut failure = failure(kind, reject.to_string());
     match reject {
         Reject::NameTaken { by, .. } => failure.existing_task = Some(by.0),
-        Reject::Invalid { field, .. } => failure.field = cut(field.clone()),
-        Reject::UnknownName { name, .. } => failure.unknown_task = cut(name.clone()),
+        Reject::Invalid { field, .. } => failure.field = truncate_message(field.clone()),
+        Reject::UnknownName { name, .. } => failure.unknown_task = truncate_message(name.clone()),
         Reject::UnknownParent { field, name, .. } => {
-            (failure.field, failure.unknown_task) = (field.clone(), cut(name.clone()))
+            (failure.field, failure.unknown_task) = (field.clone(), truncate_message(name.clone()))
         }
         Reject::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,
         _ => {}
@@ -117,7 +117,7 @@ pub fn failure_from_reject(reject: &Reject) -> Failure {
 
 /// Returns the status that carries a failure: its code, its message, and the failure itself in a trailer.
 pub fn status_from_failure(failure: &Failure) -> Status {
-    let mut status = Status::new(code(failure.kind()), failure.message.clone());
+    let mut status = Status::new(grpc_code(failure.kind()), failure.message.clone());
     let encoded = MetadataValue::from_bytes(&failure.encode_to_vec());
     status.metadata_mut().insert_bin(metadata::FAILURE, encoded);
     if !failure.leader.is_empty() {
@@ -135,11 +135,11 @@ pub fn reject_status(refusal: &Reject) -> Status {
 pub fn failure_from_status(status: &Status) -> Option<Failure> {
     let failure = Failure::decode(status.metadata().get_bin(metadata::FAILURE)?.to_bytes().ok()?).ok()?;
     let kind = failure.kind();
-    (kind != FailureKind::Unspecified && code(kind) == status.code()).then_some(failure)
+    (kind != FailureKind::Unspecified && grpc_code(kind) == status.code()).then_some(failure)
 }
 
 /// Cuts a message at the bound of a header.
-fn cut(mut text: String) -> String {
+fn truncate_message(mut text: String) -> String {
     if text.len() <= FAILURE_MESSAGE_BYTES_MAX {
         return text;
     }

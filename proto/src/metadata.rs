@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_told_from_garbage() {
+    fn is_address_accepts_only_host_and_port() {
         for good in ["127.0.0.1:7400", "node-1.sched:7400", "[::1]:7400", "localhost:1"] {
             assert!(is_address(good), "{good}");
         }
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_travels() {
+    fn leader_address_round_trips_through_metadata() {
         let mut metadata = MetadataMap::new();
         assert_eq!(leader(&metadata), None);
         set_leader(&mut metadata, "node-2:7400");
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_call_is_known() {
+    fn forwarded_call_is_detected_from_metadata() {
         let mut metadata = MetadataMap::new();
         assert!(!is_forwarded(&metadata));
         set_forwarded_for(&mut metadata, 7, 3);

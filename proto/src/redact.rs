@@ -1,6 +1,6 @@
 //! Placeholders that viewers see in place of secret values, and their detection when they are sent back.
 //!
-//! A stored placeholder would replace the value, so [`refuse`] finds whatever [`hide`] has hidden.
+//! A stored placeholder would replace the value, so [`check_not_redacted`] finds whatever [`redact`] has hidden.
 
 use crate::action::Action;
 use crate::v1;
@@ -20,14 +20,14 @@ const HIDDEN_CONTAINER: &str = r#""name":"(hidden)""#;
 
 /// Hides the values of a task's environment, headers, input and payload, and the addresses of webhooks and heartbeats.
 pub fn redact(task: &mut v1::TaskSpec) {
-    task.policy.iter_mut().for_each(hide_address);
+    task.policy.iter_mut().for_each(redact_address);
     if let Some(action) = task.action.as_mut().and_then(|action| action.kind.as_mut()) {
-        hide_values(action);
+        redact_values(action);
     }
 }
 
 /// Hides the address of a webhook or heartbeat, which is enough to use it. Mail addresses stay.
-fn hide_address(policy: &mut v1::Param) {
+fn redact_address(policy: &mut v1::Param) {
     let address = match policy.key.as_str() {
         "notify" => policy.value.split_once('=').map_or("", |(_, address)| address),
         "heartbeat_url" => policy.value.as_str(),
@@ -39,11 +39,11 @@ fn hide_address(policy: &mut v1::Param) {
     }
 }
 
-fn hide_values(action: &mut Action) {
+fn redact_values(action: &mut Action) {
     match action {
         Action::Command(action) => {
             action.env.values_mut().for_each(redact_text);
-            hide_bytes(&mut action.stdin);
+            redact_bytes(&mut action.stdin);
         }
         Action::Http(action) => {
             action.url = mask_passwords(&action.url);
@@ -51,10 +51,10 @@ fn hide_values(action: &mut Action) {
                 .headers
                 .iter_mut()
                 .for_each(|header| redact_text(&mut header.value));
-            hide_bytes(&mut action.body);
+            redact_bytes(&mut action.body);
         }
-        Action::Sample(action) => hide_bytes(&mut action.payload),
-        Action::Worker(action) => hide_bytes(&mut action.payload),
+        Action::Sample(action) => redact_bytes(&mut action.payload),
+        Action::Worker(action) => redact_bytes(&mut action.payload),
         Action::Container(action) => action.env.values_mut().for_each(redact_text),
         Action::Kubernetes(action) => action.job = Bytes::from_static(HIDDEN_JOB.as_bytes()),
         Action::Mail(_) => {}
@@ -68,7 +68,7 @@ pub fn redact_text(value: &mut String) {
     }
 }
 
-fn hide_bytes(value: &mut Bytes) {
+fn redact_bytes(value: &mut Bytes) {
     if !value.is_empty() {
         *value = Bytes::from_static(HIDDEN.as_bytes());
     }
@@ -80,24 +80,25 @@ fn hide_bytes(value: &mut Bytes) {
 /// Names the field of a task document, and what is hidden in it.
 pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Reject> {
     if let Some((name, _)) = policy.pairs().find(|(_, text)| text.ends_with(HIDDEN_URL)) {
-        return Err(hidden(&format!("policy.{name}"), "the address"));
+        return Err(redacted_value_error(&format!("policy.{name}"), "the address"));
     }
     let found = match action {
-        Action::Command(action) => named("action.env", &action.env).or_else(|| content("action.stdin", &action.stdin)),
+        Action::Command(action) => find_redacted_entry("action.env", &action.env)
+            .or_else(|| find_redacted_content("action.stdin", &action.stdin)),
         Action::Http(action) => {
             let headers = action.headers.iter().map(|header| (&header.name, &header.value));
             // Also in an address within the address.
             let has_password = action.url.contains(&format!(":{MASK}@"));
-            named("action.header", headers)
-                .or_else(|| content("action.body", &action.body))
-                .or_else(|| has_password.then(|| hidden("action.http", "the password")))
+            find_redacted_entry("action.header", headers)
+                .or_else(|| find_redacted_content("action.body", &action.body))
+                .or_else(|| has_password.then(|| redacted_value_error("action.http", "the password")))
         }
-        Action::Sample(action) => content("action.sample", &action.payload),
-        Action::Worker(action) => content("action.payload", &action.payload),
-        Action::Container(action) => named("action.env", &action.env),
+        Action::Sample(action) => find_redacted_content("action.sample", &action.payload),
+        Action::Worker(action) => find_redacted_content("action.payload", &action.payload),
+        Action::Container(action) => find_redacted_entry("action.env", &action.env),
         Action::Kubernetes(action) => {
             let is_hidden = String::from_utf8_lossy(&action.job).contains(HIDDEN_CONTAINER);
-            is_hidden.then(|| hidden("action.kubernetes", "the Job"))
+            is_hidden.then(|| redacted_value_error("action.kubernetes", "the Job"))
         }
         Action::Mail(_) => None,
     };
@@ -110,23 +111,23 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
 /// Names the parameter.
 pub fn check_params_not_redacted(params: &[(String, String)]) -> Result<(), Reject> {
     let pairs = params.iter().map(|(name, value)| (name, value));
-    named("params", pairs).map_or(Ok(()), Err)
+    find_redacted_entry("params", pairs).map_or(Ok(()), Err)
 }
 
 /// Returns the refusal of the first hidden value that has a name.
-fn named<'a>(field: &str, values: impl IntoIterator<Item = (&'a String, &'a String)>) -> Option<Reject> {
+fn find_redacted_entry<'a>(field: &str, values: impl IntoIterator<Item = (&'a String, &'a String)>) -> Option<Reject> {
     let mut values = values.into_iter();
     let (name, _) = values.find(|(_, value)| *value == HIDDEN)?;
-    Some(hidden(field, &format!("the value of {name:?}")))
+    Some(redacted_value_error(field, &format!("the value of {name:?}")))
 }
 
-fn content(field: &str, value: &[u8]) -> Option<Reject> {
+fn find_redacted_content(field: &str, value: &[u8]) -> Option<Reject> {
     // A document holds the payload for a remote worker as JSON, so the placeholder has become a JSON text.
     let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
-    (text.unwrap_or(value) == HIDDEN.as_bytes()).then(|| hidden(field, "the value"))
+    (text.unwrap_or(value) == HIDDEN.as_bytes()).then(|| redacted_value_error(field, "the value"))
 }
 
-fn hidden(field: &str, what: &str) -> Reject {
+fn redacted_value_error(field: &str, what: &str) -> Reject {
     let problem = format!(
         "{what} is hidden, because a viewer has read this document; read it with a token that may change the task"
     );
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_hidden_is_refused_when_it_comes_back() {
+    fn redacted_values_are_refused_when_resubmitted() {
         let http = |edit: fn(&mut HttpAction)| {
             let mut action = HttpAction {
                 url: "https://example.org/".to_owned(),
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_with_a_hidden_job_can_be_read() {
+    fn redacted_kubernetes_job_is_still_a_valid_action() {
         let mut task = task(Action::Kubernetes(KubernetesAction { job: "key".into() }));
         redact(&mut task);
         let action = task.action.and_then(|action| action.kind).unwrap();
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_parameters_are_refused() {
+    fn redacted_parameters_are_refused() {
         let params = |value: &str| [("key".to_owned(), value.to_owned())];
         assert!(check_params_not_redacted(&params("large")).is_ok());
         let refusal = check_params_not_redacted(&params(HIDDEN)).unwrap_err().to_string();

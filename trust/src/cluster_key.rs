@@ -3,7 +3,7 @@
 use crate::error::{Result, TrustError};
 use crate::fingerprint::{Fingerprint, encode, sha256};
 use crate::node_key::{self, NodeCertificate, NodeKey, to_pem};
-use crate::token::{ADMIN, Secret, SecretHash, Token};
+use crate::token::{ADMIN_TOKEN_ID, Secret, SecretHash, Token};
 use crate::{files, pkcs8};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
@@ -41,7 +41,7 @@ impl ClusterKey {
     /// The system has no random numbers.
     pub fn generate() -> Result<Self> {
         let key = pkcs8::generate()?;
-        let certificate = params(&key).self_signed(&key)?;
+        let certificate = ca_certificate_params(&key).self_signed(&key)?;
         Self::new(key, vec![certificate.into()])
     }
 
@@ -57,7 +57,7 @@ impl ClusterKey {
             )));
         }
         let key = pkcs8::generate()?;
-        let certificate = params(&key).signed_by(&key, &self.issuer)?;
+        let certificate = ca_certificate_params(&key).signed_by(&key, &self.issuer)?;
         let chain = std::iter::once(certificate.into()).chain(self.chain.iter().cloned());
         let successor = Self::new(key, chain.collect())?;
         let node = successor.certify(&NodeKey::generate()?, 0)?;
@@ -74,7 +74,7 @@ impl ClusterKey {
     /// # Errors
     /// The key is not a P-256 key in PKCS#8, the first certificate does not belong to it, or it cannot certify nodes.
     pub fn from_pem(text: &str) -> Result<Self> {
-        let blocks = pkcs8::blocks(text)?;
+        let blocks = pkcs8::parse_pem_blocks(text)?;
         let key = pkcs8::private_key(&blocks)?;
         let certificates = blocks.into_iter().filter(|block| block.tag() == pkcs8::CERTIFICATE);
         let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.into_contents().into()).collect();
@@ -86,13 +86,13 @@ impl ClusterKey {
     }
 
     fn new(key: KeyPair, chain: Vec<CertificateDer<'static>>) -> Result<Self> {
-        let root = Salt::new(HKDF_SHA256, SALT).extract(pkcs8::scalar(&key)?.as_ref());
-        let own = chain.first().ok_or_else(no_certificate)?;
+        let root = Salt::new(HKDF_SHA256, SALT).extract(pkcs8::private_scalar(&key)?.as_ref());
+        let own = chain.first().ok_or_else(no_certificate_error)?;
         let issuer = Issuer::from_ca_cert_der(own, key);
         let issuer = issuer.map_err(|_| TrustError::Key("the certificate's subject cannot be read".to_owned()))?;
         Ok(Self {
             issuer,
-            fingerprint: Fingerprint::of(own),
+            fingerprint: Fingerprint::from_certificate(own),
             chain,
             admin: admin_secret(&root).hash(),
             root,
@@ -102,7 +102,7 @@ impl ClusterKey {
     /// Returns the key and its certificates in PEM.
     pub fn to_pem(&self) -> Zeroizing<String> {
         let key = self.issuer.key().serialized_der();
-        let mut text = Zeroizing::new(pkcs8::block(pkcs8::PRIVATE_KEY, key));
+        let mut text = Zeroizing::new(pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY, key));
         text.push_str(&self.certificates());
         text
     }
@@ -170,7 +170,7 @@ impl ClusterKey {
     /// # Errors
     /// Clients would not accept certificates of this authority.
     pub fn certify(&self, key: &NodeKey, node: u64) -> Result<NodeCertificate> {
-        let certificate = self.sign(&node_key::params(node)?, key)?;
+        let certificate = self.sign(&node_key::node_certificate_params(node)?, key)?;
         match certificate.verify(self.fingerprint) {
             Ok(()) => Ok(certificate),
             Err(why) => Err(TrustError::Key(format!(
@@ -181,7 +181,7 @@ impl ClusterKey {
 
     pub(crate) fn sign(&self, params: &CertificateParams, key: &NodeKey) -> Result<NodeCertificate> {
         Ok(NodeCertificate::new(
-            params.signed_by(key.pair(), &self.issuer)?,
+            params.signed_by(key.key_pair(), &self.issuer)?,
             &self.chain,
             key,
         ))
@@ -189,7 +189,7 @@ impl ClusterKey {
 
     /// Returns the admin token. Every holder of the key can compute it, and no record of it exists.
     pub fn admin_token(&self) -> Token {
-        Token::new(self.fingerprint(), ADMIN, admin_secret(&self.root))
+        Token::new(self.fingerprint(), ADMIN_TOKEN_ID, admin_secret(&self.root))
     }
 
     /// Whether a token is the admin token of this key. Its fingerprint does not matter, because users can replace it.
@@ -234,7 +234,7 @@ impl fmt::Debug for ClusterKey {
 }
 
 /// Returns the content of a cluster's certificate.
-fn params(key: &KeyPair) -> CertificateParams {
+fn ca_certificate_params(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     // Browsers and OpenSSL confuse authorities that have the same name.
     let id = encode(&sha256(&key.subject_public_key_info())[..5]);
@@ -244,11 +244,11 @@ fn params(key: &KeyPair) -> CertificateParams {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.use_authority_key_identifier_extension = true;
-    node_key::always_valid(&mut params);
+    node_key::set_unlimited_validity(&mut params);
     params
 }
 
-fn no_certificate() -> TrustError {
+fn no_certificate_error() -> TrustError {
     TrustError::Key("contains no certificate; expected the key and its certificate, as from `schednode key`".to_owned())
 }
 
@@ -268,7 +268,7 @@ fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
             _ => return refuse(format!("certificate {} is damaged", index + 1)),
         }
     }
-    let own = parsed.first().ok_or_else(no_certificate)?;
+    let own = parsed.first().ok_or_else(no_certificate_error)?;
     if own.public_key().raw != key.subject_public_key_info() {
         return refuse("the first certificate does not belong to the private key".to_owned());
     }
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn the_admin_token_belongs_to_its_key() {
+    fn admin_token_is_valid_only_for_its_cluster_key() {
         let (key, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
         let token = |of: &ClusterKey| {
             let mut token = of.admin_token();

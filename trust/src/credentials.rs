@@ -2,13 +2,13 @@
 
 use crate::error::TrustError;
 use crate::paths::{self, Environment};
-use crate::{ClusterKey, Contexts, Fingerprint, NotAFingerprint, Token, TokenError, files};
+use crate::{ClusterKey, Contexts, Fingerprint, ParseFingerprintError, Token, TokenError, files};
 use std::path::{Path, PathBuf};
 
-const TOKEN: &str = "SCHED_TOKEN";
-const TOKEN_FILE: &str = "SCHED_TOKEN_FILE";
-const DATA_DIR: &str = "SCHED_DATA_DIR";
-const TRUST: &str = "SCHED_TRUST";
+const TOKEN_ENV_VAR: &str = "SCHED_TOKEN";
+const TOKEN_FILE_ENV_VAR: &str = "SCHED_TOKEN_FILE";
+const DATA_DIR_ENV_VAR: &str = "SCHED_DATA_DIR";
+const TRUST_ENV_VAR: &str = "SCHED_TRUST";
 
 /// The source of a client's token.
 #[derive(Clone, Debug)]
@@ -33,15 +33,15 @@ enum Source {
 pub enum CredentialsError {
     /// There is none in any of the places.
     #[error(
-        "no credentials found; run `schedcli login`, or set {TOKEN} or {TOKEN_FILE}, or on a node's machine {DATA_DIR}"
+        "no credentials found; run `schedcli login`, or set {TOKEN_ENV_VAR} or {TOKEN_FILE_ENV_VAR}, or on a node's machine {DATA_DIR_ENV_VAR}"
     )]
     Missing,
     /// A variable contains no token.
-    #[error("{TOKEN}: {0}")]
+    #[error("{TOKEN_ENV_VAR}: {0}")]
     Variable(TokenError),
     /// A variable contains no fingerprint.
-    #[error("{TRUST}: {0}")]
-    Trust(NotAFingerprint),
+    #[error("{TRUST_ENV_VAR}: {0}")]
+    Trust(ParseFingerprintError),
     /// The context does not exist.
     #[error("there is no context {name:?}; known contexts: {}", known.join(", "))]
     Context {
@@ -85,7 +85,7 @@ impl Credentials {
     /// There are none, or the first ones are unusable. Later ones are not tried then: they may have other rights.
     pub fn find(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
         let mut found = Self::find_token(environment, context)?;
-        if let Some(trust) = environment(TRUST) {
+        if let Some(trust) = environment(TRUST_ENV_VAR) {
             found.trust = Some(trust.to_string_lossy().parse().map_err(CredentialsError::Trust)?);
         }
         Ok(found)
@@ -93,11 +93,11 @@ impl Credentials {
 
     fn find_token(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
         if context.is_none() {
-            if let Some(token) = environment(TOKEN) {
+            if let Some(token) = environment(TOKEN_ENV_VAR) {
                 let token = token.to_string_lossy().parse::<Token>();
                 return Ok(token.map_err(CredentialsError::Variable)?.into());
             }
-            if let Some(file) = environment(TOKEN_FILE) {
+            if let Some(file) = environment(TOKEN_FILE_ENV_VAR) {
                 return Ok(Self::new(Source::File(file.into())));
             }
         }
@@ -114,7 +114,7 @@ impl Credentials {
                 ..context.token.into()
             });
         }
-        let data = environment(DATA_DIR).map(|data| paths::cluster_key(Path::new(&data)));
+        let data = environment(DATA_DIR_ENV_VAR).map(|data| paths::cluster_key(Path::new(&data)));
         let keys = data.into_iter().chain(paths::user_key(environment));
         let key = keys.into_iter().find(|path| files::exists(path));
         key.map(|path| Self::new(Source::Key(path)))
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_place_with_credentials_counts() {
+    fn credential_sources_are_tried_in_priority_order() {
         let dir = tempfile::tempdir().unwrap();
         let at = |path: &str| OsString::from(dir.path().join(path));
         let mut variables: BTreeMap<&str, OsString> = BTreeMap::new();
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!((found.id, found.cluster), (0, own.fingerprint()));
 
         // A data folder without a key, as that of a stand-alone worker, does not count.
-        variables.insert(DATA_DIR, at("data"));
+        variables.insert(DATA_DIR_ENV_VAR, at("data"));
         assert_eq!(
             find(&variables, None).unwrap().token().unwrap().cluster,
             own.fingerprint()
@@ -231,7 +231,7 @@ mod tests {
             (1, &["node1:7400".to_owned()][..])
         );
 
-        variables.insert(TOKEN_FILE, at("token"));
+        variables.insert(TOKEN_FILE_ENV_VAR, at("token"));
         let credentials = find(&variables, None).unwrap();
         let error = credentials.token().unwrap_err().to_string();
         assert!(error.ends_with("token: does not exist"), "{error}");
@@ -240,28 +240,28 @@ mod tests {
             assert_eq!(credentials.token().unwrap().id, id, "the file is read each time");
         }
 
-        variables.insert(TOKEN, OsString::from(token(5).to_text().as_str()));
+        variables.insert(TOKEN_ENV_VAR, OsString::from(token(5).to_text().as_str()));
         assert_eq!(find(&variables, None).unwrap().token().unwrap().id, 5);
         assert_eq!(find(&variables, Some("c2")).unwrap().token().unwrap().id, 2);
         let error = find(&variables, Some("c3")).unwrap_err().to_string();
         assert_eq!(error, "there is no context \"c3\"; known contexts: c1, c2");
 
-        variables.insert(TRUST, OsString::from(own.fingerprint().to_string()));
+        variables.insert(TRUST_ENV_VAR, OsString::from(own.fingerprint().to_string()));
         let found = find(&variables, None).unwrap().token().unwrap();
         assert_eq!((found.id, found.cluster), (5, own.fingerprint()));
     }
 
     #[test]
-    fn unusable_credentials_are_not_replaced_by_others() {
+    fn invalid_credentials_fail_without_fallback() {
         for (name, value, expected) in [
-            (TOKEN, "", "SCHED_TOKEN: the token is empty"),
+            (TOKEN_ENV_VAR, "", "SCHED_TOKEN: the token is empty"),
             (
-                TOKEN,
+                TOKEN_ENV_VAR,
                 "3.0",
                 "SCHED_TOKEN: this is not a token; a token begins with `sched_`",
             ),
             (
-                TRUST,
+                TRUST_ENV_VAR,
                 "x",
                 "SCHED_TRUST: \"x\" is not a fingerprint; expected 26 characters from a to z and 2 to 7",
             ),
@@ -269,7 +269,7 @@ mod tests {
             let token = token(1).to_text();
             let environment = |wanted: &str| match wanted {
                 _ if wanted == name => Some(value.into()),
-                TOKEN => Some(token.as_str().into()),
+                TOKEN_ENV_VAR => Some(token.as_str().into()),
                 _ => None,
             };
             let error = Credentials::find(&environment, None).unwrap_err();

@@ -13,14 +13,14 @@ use tempfile::{Builder, NamedTempFile};
 use zeroize::Zeroizing;
 
 /// Maximum size of a file: far more than a key, a chain of certificates or a hundred contexts need.
-const BYTES_MAX: u64 = 256 * 1024;
+const FILE_BYTES_MAX: u64 = 256 * 1024;
 
 /// Reads a file that only its owner may read. Returns `None` if it does not exist.
 ///
 /// # Errors
 /// The file cannot be read, others can read it, or it belongs to another user.
 pub(crate) fn read_private(path: &Path) -> Result<Option<Zeroizing<String>>> {
-    read_if(path, |meta| check_access(path, meta))
+    read_checked(path, |meta| check_access(path, meta))
 }
 
 /// Reads a file that others may read too. Returns `None` if it does not exist.
@@ -28,10 +28,10 @@ pub(crate) fn read_private(path: &Path) -> Result<Option<Zeroizing<String>>> {
 /// # Errors
 /// The file cannot be read.
 pub(crate) fn read(path: &Path) -> Result<Option<Zeroizing<String>>> {
-    read_if(path, |_| Ok(()))
+    read_checked(path, |_| Ok(()))
 }
 
-fn read_if(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Result<Option<Zeroizing<String>>> {
+fn read_checked(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Result<Option<Zeroizing<String>>> {
     // A named pipe without a writer would block.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
@@ -45,12 +45,15 @@ fn read_if(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Result<O
     }
     check(&meta)?;
     let mut text = Zeroizing::new(String::new());
-    let read = file.take(BYTES_MAX + 1).read_to_string(&mut text);
+    let read = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
     match read {
         Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(TrustError::file(path, "is not a text file")),
         Err(e) => Err(TrustError::io(path, "read", e)),
-        Ok(bytes) if bytes as u64 > BYTES_MAX => {
-            let problem = format!("has more than {} KiB; it cannot be the right file", BYTES_MAX / 1024);
+        Ok(bytes) if bytes as u64 > FILE_BYTES_MAX => {
+            let problem = format!(
+                "has more than {} KiB; it cannot be the right file",
+                FILE_BYTES_MAX / 1024
+            );
             Err(TrustError::file(path, problem))
         }
         Ok(_) => Ok(Some(text)),
@@ -81,7 +84,7 @@ fn check_access(path: &Path, meta: &Metadata) -> Result<()> {
 /// # Errors
 /// The file cannot be written.
 pub(crate) fn create(path: &Path, text: &str) -> Result<bool> {
-    let file = prepare(path, text)?;
+    let file = write_temp_file(path, text)?;
     match file.persist_noclobber(path) {
         // The other process may not have synced it yet.
         Err(e) if e.error.kind() == io::ErrorKind::AlreadyExists => sync_folder(path).map(|()| false),
@@ -95,7 +98,7 @@ pub(crate) fn create(path: &Path, text: &str) -> Result<bool> {
 /// # Errors
 /// The file cannot be written. Then the old one is unchanged.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
-    let file = prepare(path, text)?;
+    let file = write_temp_file(path, text)?;
     file.persist(path)
         .map_err(|e| TrustError::io(path, "replace", e.error))?;
     sync_folder(path)
@@ -113,7 +116,7 @@ pub(crate) fn lock_folder(path: &Path) -> Result<File> {
 }
 
 /// Writes a temporary file next to `path`. Its mode is 0600.
-fn prepare(path: &Path, text: &str) -> Result<NamedTempFile> {
+fn write_temp_file(path: &Path, text: &str) -> Result<NamedTempFile> {
     let folder = create_folder(path)?;
     let prepare = || {
         let mut file = Builder::new().prefix(".new-").tempfile_in(folder)?;
@@ -125,7 +128,7 @@ fn prepare(path: &Path, text: &str) -> Result<NamedTempFile> {
 }
 
 fn create_folder(path: &Path) -> Result<&Path> {
-    let folder = folder(path);
+    let folder = parent_folder(path);
     let missing: Vec<&Path> = folder.ancestors().take_while(|folder| !folder.exists()).collect();
     let mut builder = DirBuilder::new();
     let created = builder.recursive(true).mode(0o700).create(folder);
@@ -136,12 +139,12 @@ fn create_folder(path: &Path) -> Result<&Path> {
 
 /// Makes the name of a file or folder durable.
 fn sync_folder(path: &Path) -> Result<()> {
-    let folder = folder(path);
+    let folder = parent_folder(path);
     let synced = File::open(folder).and_then(|folder| folder.sync_all());
     synced.map_err(|e| TrustError::io(folder, "sync", e))
 }
 
-fn folder(path: &Path) -> &Path {
+fn parent_folder(path: &Path) -> &Path {
     // The parent of a bare file name is empty.
     match path.parent() {
         Some(folder) if folder != Path::new("") => folder,
@@ -212,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_file_of_a_sensible_size_is_refused() {
+    fn special_oversized_and_binary_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let refusal = |path: &Path| read_private(path).unwrap_err().to_string();
@@ -228,7 +231,7 @@ mod tests {
         for not_a_file in [dir.path(), &pipe] {
             assert!(refusal(not_a_file).ends_with("is not a file"));
         }
-        create(&path, &"x".repeat(BYTES_MAX as usize + 1)).unwrap();
+        create(&path, &"x".repeat(FILE_BYTES_MAX as usize + 1)).unwrap();
         assert!(refusal(&path).contains("more than 256 KiB"));
         fs::write(&path, [0xff]).unwrap();
         assert!(refusal(&path).ends_with("is not a text file"));

@@ -11,7 +11,7 @@ pub struct Fingerprint(pub [u8; 16]);
 
 impl Fingerprint {
     /// Returns the fingerprint of a certificate in DER.
-    pub fn of(certificate: &[u8]) -> Self {
+    pub fn from_certificate(certificate: &[u8]) -> Self {
         let mut first = [0; 16];
         first.copy_from_slice(&sha256(certificate)[..16]);
         Self(first)
@@ -33,13 +33,13 @@ impl fmt::Debug for Fingerprint {
 /// Error for text that is not a fingerprint.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0:?} is not a fingerprint; expected 26 characters from a to z and 2 to 7")]
-pub struct NotAFingerprint(pub String);
+pub struct ParseFingerprintError(pub String);
 
 impl FromStr for Fingerprint {
-    type Err = NotAFingerprint;
+    type Err = ParseFingerprintError;
 
-    fn from_str(text: &str) -> Result<Self, NotAFingerprint> {
-        let bytes = decode(text.trim()).ok_or_else(|| NotAFingerprint(text.chars().take(100).collect()))?;
+    fn from_str(text: &str) -> Result<Self, ParseFingerprintError> {
+        let bytes = decode(text.trim()).ok_or_else(|| ParseFingerprintError(text.chars().take(100).collect()))?;
         Ok(Self(bytes))
     }
 }
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn fingerprints_are_26_characters() {
         // `printf abc | sha256sum` begins with ba7816bf8f01cfea414140de5dae2223.
-        let fingerprint = Fingerprint::of(b"abc");
+        let fingerprint = Fingerprint::from_certificate(b"abc");
         assert_eq!(fingerprint.to_string(), "xj4bnp4pahh6uqkbidpf3lrcem");
         for text in ["xj4bnp4pahh6uqkbidpf3lrcem", " XJ4BNP4PAHH6UQKBIDPF3LRCEM\n"] {
             assert_eq!(text.parse(), Ok(fingerprint));
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_refused() {
+    fn malformed_fingerprints_are_refused() {
         for text in [
             "",
             "xj4bnp4pahh6uqkbidpf3lrce",

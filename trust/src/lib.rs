@@ -40,7 +40,7 @@ pub use contexts::{Context, Contexts};
 pub use credentials::{Credentials, CredentialsError};
 pub use endpoint::{endpoint, is_loopback};
 pub use error::TrustError;
-pub use fingerprint::{Fingerprint, NotAFingerprint};
+pub use fingerprint::{Fingerprint, ParseFingerprintError};
 pub use listener::Listener;
 pub use node_key::{KeyHash, NodeCertificate, NodeKey};
 pub use passphrase::EncryptedValue;

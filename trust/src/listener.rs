@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 /// Time until a new connection must have completed its handshake and been taken by the server, or have its plain answer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Smallest limit of these connections. A handshake takes about a millisecond, so a few clients never reach it.
-const HANDSHAKES_MIN: usize = 256;
+const HANDSHAKE_LIMIT_MIN: usize = 256;
 /// First byte of a TLS connection: a record of the type "handshake". HTTP begins with a letter.
 const TLS_HANDSHAKE: u8 = 22;
 /// Pause after a failed accept. Usually the process is out of file handles, and an immediate retry only wastes CPU time.
@@ -54,7 +54,7 @@ impl Listener {
         // One, so that few connections complete their handshake and then wait for a busy server.
         let (sender, ready) = mpsc::channel(1);
         let port = Port { tls, plain, sender };
-        let handshakes = Handshakes::new(clients.max(HANDSHAKES_MIN));
+        let handshakes = Handshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));
         let accepting = tokio::spawn(accept(listener, Arc::new(port), handshakes));
         Self {
             ready,
@@ -122,19 +122,19 @@ impl Handshakes {
             self.remove(task.id());
         }
         self.last += 1;
-        let (network, number, task) = (network(from.ip()), self.last, self.tasks.spawn(handshake));
+        let (network, number, task) = (network_prefix(from.ip()), self.last, self.tasks.spawn(handshake));
         self.running.insert(task.id(), (network, number));
-        self.change(network, |tasks| drop(tasks.insert(number, task)));
+        self.update_network(network, |tasks| drop(tasks.insert(number, task)));
     }
 
     fn remove(&mut self, id: Id) {
         if let Some((network, number)) = self.running.remove(&id) {
-            self.change(network, |tasks| drop(tasks.remove(&number)));
+            self.update_network(network, |tasks| drop(tasks.remove(&number)));
         }
     }
 
     /// Changes the tasks of a network, and its place in the surplus.
-    fn change(&mut self, network: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>)) {
+    fn update_network(&mut self, network: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, AbortHandle>)) {
         let place = |tasks: &BTreeMap<u64, _>| Some((Reverse(tasks.len()), *tasks.keys().next()?, network));
         let mut tasks = self.by_network.remove(&network).unwrap_or_default();
         if let Some(before) = place(&tasks) {
@@ -149,7 +149,7 @@ impl Handshakes {
 }
 
 /// Returns the part of an address that a client cannot choose: every host has a whole /64 of IPv6 addresses.
-fn network(address: IpAddr) -> IpAddr {
+fn network_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         v4 @ IpAddr::V4(_) => v4,
@@ -158,14 +158,18 @@ fn network(address: IpAddr) -> IpAddr {
 
 impl Port {
     async fn serve(self: Arc<Self>, stream: TcpStream, from: SocketAddr) {
-        match timeout(HANDSHAKE_TIMEOUT, self.greet(stream, from)).await {
+        match timeout(HANDSHAKE_TIMEOUT, self.handshake_or_serve_plain(stream, from)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(%from, %error, "connection closed before the end of its handshake"),
             Err(_) => tracing::debug!(%from, "connection closed: no handshake in time"),
         }
     }
 
-    async fn greet(&self, stream: TcpStream, from: SocketAddr) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn handshake_or_serve_plain(
+        &self,
+        stream: TcpStream,
+        from: SocketAddr,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         // Disable Nagle's algorithm, which would delay small messages.
         stream.set_nodelay(true)?;
         let mut first = [0];
@@ -187,7 +191,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn at_the_limit_a_connection_replaces_the_oldest_of_the_largest_network() {
+    async fn handshake_limit_evicts_oldest_connection_of_busiest_network() {
         for (addresses, expected) in [
             (&["10.0.0.1", "10.0.0.2"][..], 0),
             (&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.2"], 1),

@@ -40,13 +40,13 @@ impl NodeKey {
             files::create(path, &text)?;
         }
         let text = files::read_private(path)?.ok_or_else(|| TrustError::file(path, "disappeared"))?;
-        let read = pkcs8::blocks(&text).and_then(|blocks| pkcs8::private_key(&blocks));
+        let read = pkcs8::parse_pem_blocks(&text).and_then(|blocks| pkcs8::private_key(&blocks));
         read.map(Self).map_err(|e| e.in_file(path))
     }
 
     /// Returns the hash of the public key, by which the other members know this node.
     pub fn hash(&self) -> KeyHash {
-        KeyHash::of(&self.0.subject_public_key_info())
+        KeyHash::from_public_key(&self.0.subject_public_key_info())
     }
 
     /// Returns a certificate that only shows that this node has the key: for a node without the cluster key.
@@ -54,11 +54,11 @@ impl NodeKey {
     /// # Errors
     /// The system has no random numbers.
     pub fn self_signed_certificate(&self, node: u64) -> Result<NodeCertificate> {
-        let certificate = params(node)?.self_signed(&self.0)?;
+        let certificate = node_certificate_params(node)?.self_signed(&self.0)?;
         Ok(NodeCertificate::new(certificate, &[], self))
     }
 
-    pub(crate) fn pair(&self) -> &KeyPair {
+    pub(crate) fn key_pair(&self) -> &KeyPair {
         &self.0
     }
 }
@@ -74,7 +74,7 @@ impl fmt::Debug for NodeKey {
 pub struct KeyHash(pub [u8; 32]);
 
 impl KeyHash {
-    pub(crate) fn of(public_key: &[u8]) -> Self {
+    pub(crate) fn from_public_key(public_key: &[u8]) -> Self {
         Self(sha256(public_key))
     }
 }
@@ -104,7 +104,7 @@ impl NodeCertificate {
         Self {
             certificate: certificate.into(),
             above: above.to_vec(),
-            key: key.pair().serialize_der().into(),
+            key: key.key_pair().serialize_der().into(),
         }
     }
 
@@ -124,7 +124,7 @@ impl NodeCertificate {
 
     /// Returns the form that tonic expects.
     pub(crate) fn to_identity(&self) -> Identity {
-        let key = pkcs8::block(pkcs8::PRIVATE_KEY, self.key.secret_pkcs8_der());
+        let key = pkcs8::encode_pem_block(pkcs8::PRIVATE_KEY, self.key.secret_pkcs8_der());
         Identity::from_pem(to_pem(&self.chain()), Zeroizing::new(key).as_bytes())
     }
 }
@@ -138,23 +138,23 @@ impl fmt::Debug for NodeCertificate {
 pub(crate) fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
     certificates
         .iter()
-        .map(|der| pkcs8::block(pkcs8::CERTIFICATE, der))
+        .map(|der| pkcs8::encode_pem_block(pkcs8::CERTIFICATE, der))
         .collect()
 }
 
 /// Returns the content of a node's certificate.
-pub(crate) fn params(node: u64) -> Result<CertificateParams> {
+pub(crate) fn node_certificate_params(node: u64) -> Result<CertificateParams> {
     let mut params = CertificateParams::new([CLUSTER_NAME.to_owned(), format!("{node}{NODE_SUFFIX}")])?;
     params
         .distinguished_name
         .push(DnType::CommonName, format!("sched node {node}"));
-    always_valid(&mut params);
-    for_tls(&mut params);
+    set_unlimited_validity(&mut params);
+    set_tls_usages(&mut params);
     Ok(params)
 }
 
 /// Sets what all certificates of servers have in common.
-pub(crate) fn for_tls(params: &mut CertificateParams) {
+pub(crate) fn set_tls_usages(params: &mut CertificateParams) {
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     // OpenSSL needs it to tell authorities with similar names apart.
@@ -162,13 +162,13 @@ pub(crate) fn for_tls(params: &mut CertificateParams) {
 }
 
 /// Makes a certificate valid whatever the clock says: clients of other languages do look at it.
-pub(crate) fn always_valid(params: &mut CertificateParams) {
+pub(crate) fn set_unlimited_validity(params: &mut CertificateParams) {
     params.not_before = date_time_ymd(1970, 1, 1);
     params.not_after = date_time_ymd(4096, 1, 1);
 }
 
 /// Returns the node's number from the names in its certificate.
-pub(crate) fn number<'a>(names: impl Iterator<Item = &'a str>) -> Option<u64> {
+pub(crate) fn parse_node_id<'a>(names: impl Iterator<Item = &'a str>) -> Option<u64> {
     names
         .filter_map(|name| name.strip_suffix(NODE_SUFFIX))
         .find_map(|number| number.parse().ok())

@@ -9,9 +9,9 @@ use std::num::NonZeroU32;
 use zeroize::Zeroizing;
 
 /// Rounds of the derivation. They cost an attacker as much for each guess: some tenths of a second.
-const ROUNDS: u32 = 600_000;
+const PBKDF2_ROUNDS: u32 = 600_000;
 /// Most rounds that are accepted from a file, so that a hostile one cannot keep a processor busy.
-const ROUNDS_MAX: u32 = 10_000_000;
+const PBKDF2_ROUNDS_MAX: u32 = 10_000_000;
 /// Shortest passphrase. Shorter ones can be guessed whatever the derivation costs.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 
@@ -38,13 +38,13 @@ impl EncryptedValue {
         filled.map_err(|_| TrustError::Key("the system has no random numbers".to_owned()))?;
         let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
         ciphertext.extend_from_slice(value);
-        let sealed = key(ROUNDS, &salt, passphrase).and_then(|key| {
+        let sealed = derive_key(PBKDF2_ROUNDS, &salt, passphrase).and_then(|key| {
             key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext)
                 .ok()
         });
         sealed.ok_or_else(|| TrustError::Key("the value cannot be encrypted".to_owned()))?;
         Ok(Self {
-            rounds: ROUNDS,
+            rounds: PBKDF2_ROUNDS,
             salt,
             ciphertext,
         })
@@ -52,7 +52,7 @@ impl EncryptedValue {
 
     /// Decrypts the value. Returns `None` if the passphrase is another one, or the value is damaged.
     pub fn decrypt(&self, passphrase: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-        let key = key(self.rounds, &self.salt, passphrase)?;
+        let key = derive_key(self.rounds, &self.salt, passphrase)?;
         let mut value = Zeroizing::new(self.ciphertext.clone());
         let length = key.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
         value.truncate(length);
@@ -65,8 +65,8 @@ fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
-fn key(rounds: u32, salt: &[u8], passphrase: &[u8]) -> Option<LessSafeKey> {
-    let rounds = NonZeroU32::new(rounds).filter(|rounds| rounds.get() <= ROUNDS_MAX)?;
+fn derive_key(rounds: u32, salt: &[u8], passphrase: &[u8]) -> Option<LessSafeKey> {
+    let rounds = NonZeroU32::new(rounds).filter(|rounds| rounds.get() <= PBKDF2_ROUNDS_MAX)?;
     let mut key = Zeroizing::new([0u8; 32]);
     derive(PBKDF2_HMAC_SHA256, rounds, salt, passphrase, &mut key[..]);
     Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key[..]).ok()?))
@@ -77,13 +77,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_passphrase_opens_a_value() {
+    fn decryption_requires_correct_passphrase_and_intact_value() {
         let locked = EncryptedValue::new(b"canary", b"correct horse").unwrap();
         assert_eq!(locked.decrypt(b"correct horse").unwrap().as_slice(), b"canary");
         assert!(locked.decrypt(b"correct horsf").is_none());
         for (rounds, ciphertext) in [
             (0, locked.ciphertext.clone()),
-            (ROUNDS_MAX + 1, locked.ciphertext.clone()),
+            (PBKDF2_ROUNDS_MAX + 1, locked.ciphertext.clone()),
             (1, Vec::new()),
         ] {
             let hostile = EncryptedValue {

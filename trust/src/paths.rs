@@ -21,16 +21,16 @@ pub fn node_key(data: &Path) -> PathBuf {
 /// Returns the file with the user's own cluster key, which all nodes and clients of this user on this machine share:
 /// `$XDG_STATE_HOME/sched/cluster.key`. Returns `None` without a home folder.
 pub fn user_key(environment: Environment<'_>) -> Option<PathBuf> {
-    Some(base(environment, "XDG_STATE_HOME", ".local/state")?.join("sched/cluster.key"))
+    Some(xdg_base_dir(environment, "XDG_STATE_HOME", ".local/state")?.join("sched/cluster.key"))
 }
 
 /// Returns the file with the user's contexts: `$XDG_CONFIG_HOME/sched/contexts.toml`. Returns `None` without a home folder.
 pub fn contexts(environment: Environment<'_>) -> Option<PathBuf> {
-    Some(base(environment, "XDG_CONFIG_HOME", ".config")?.join("sched/contexts.toml"))
+    Some(xdg_base_dir(environment, "XDG_CONFIG_HOME", ".config")?.join("sched/contexts.toml"))
 }
 
 /// Returns a base folder of the XDG specification, which says that relative paths are ignored.
-fn base(environment: Environment<'_>, variable: &str, default: &str) -> Option<PathBuf> {
+fn xdg_base_dir(environment: Environment<'_>, variable: &str, default: &str) -> Option<PathBuf> {
     let folder = |variable| {
         environment(variable)
             .map(PathBuf::from)

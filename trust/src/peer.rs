@@ -1,7 +1,7 @@
 //! The node at the other end of a connection.
 
 use crate::fingerprint::Fingerprint;
-use crate::node_key::{KeyHash, number};
+use crate::node_key::{KeyHash, parse_node_id};
 use crate::trusted::verify_chain;
 use tokio_rustls::server::TlsStream;
 use webpki::EndEntityCert;
@@ -28,8 +28,8 @@ impl Peer {
         let (certificate, above) = stream.get_ref().1.peer_certificates()?.split_first()?;
         let parsed = EndEntityCert::try_from(certificate).ok()?;
         Some(Self {
-            node: number(parsed.valid_dns_names())?,
-            key: KeyHash::of(&parsed.subject_public_key_info()),
+            node: parse_node_id(parsed.valid_dns_names())?,
+            key: KeyHash::from_public_key(&parsed.subject_public_key_info()),
             is_certified: verify_chain(certificate, above, cluster).is_ok(),
         })
     }

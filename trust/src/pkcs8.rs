@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 pub(crate) const PRIVATE_KEY: &str = "PRIVATE KEY";
 pub(crate) const CERTIFICATE: &str = "CERTIFICATE";
 /// How to get a usable key.
-const EXPECTED: &str =
+const KEY_FORMAT_HINT: &str =
     "expected a P-256 key in PKCS#8, as from `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256`";
 
 pub(crate) fn generate() -> Result<KeyPair> {
@@ -17,12 +17,12 @@ pub(crate) fn generate() -> Result<KeyPair> {
 }
 
 /// Writes a block in PEM.
-pub(crate) fn block(tag: &str, der: &[u8]) -> String {
+pub(crate) fn encode_pem_block(tag: &str, der: &[u8]) -> String {
     pem::encode_config(&Pem::new(tag, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
 }
 
 /// Splits a file in PEM into its blocks. Text between them is ignored.
-pub(crate) fn blocks(text: &str) -> Result<Vec<Pem>> {
+pub(crate) fn parse_pem_blocks(text: &str) -> Result<Vec<Pem>> {
     let blocks = pem::parse_many(text).map_err(|e| TrustError::Key(format!("is not a file in PEM format: {e}")))?;
     if blocks.is_empty() {
         return Err(TrustError::Key("contains no key in PEM format".to_owned()));
@@ -46,20 +46,22 @@ pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
             return refuse("the key is in the format SEC1; convert it with `openssl pkcs8 -topk8 -nocrypt`");
         }
         "ENCRYPTED PRIVATE KEY" => return refuse("the key is encrypted; decrypt it with `openssl pkcs8`"),
-        other => return refuse(&format!("contains a block `{other:.40}`; {EXPECTED}")),
+        other => return refuse(&format!("contains a block `{other:.40}`; {KEY_FORMAT_HINT}")),
     }
     let key = PrivatePkcs8KeyDer::from(key.contents());
     KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256)
-        .map_err(|_| TrustError::Key(format!("the private key cannot be used; {EXPECTED}")))
+        .map_err(|_| TrustError::Key(format!("the private key cannot be used; {KEY_FORMAT_HINT}")))
 }
 
 /// Returns the number that is the private key. Unlike the file, it is the same in every encoding of the key.
-pub(crate) fn scalar(key: &KeyPair) -> Result<Zeroizing<[u8; 32]>> {
+pub(crate) fn private_scalar(key: &KeyPair) -> Result<Zeroizing<[u8; 32]>> {
     /// Beginning of `ECPrivateKey` (RFC 5915): version 1, then an octet string of 32 bytes. Nothing before it has these bytes.
-    const BEFORE: [u8; 5] = [2, 1, 1, 4, 32];
+    const SCALAR_PREFIX: [u8; 5] = [2, 1, 1, 4, 32];
     let der = key.serialized_der();
-    let at = der.windows(BEFORE.len()).position(|bytes| bytes == BEFORE);
-    let bytes = at.and_then(|at| der.get(at + BEFORE.len()..)?.first_chunk::<32>());
-    let bytes = bytes.ok_or_else(|| TrustError::Key(format!("the private key cannot be read; {EXPECTED}")))?;
+    let at = der
+        .windows(SCALAR_PREFIX.len())
+        .position(|bytes| bytes == SCALAR_PREFIX);
+    let bytes = at.and_then(|at| der.get(at + SCALAR_PREFIX.len()..)?.first_chunk::<32>());
+    let bytes = bytes.ok_or_else(|| TrustError::Key(format!("the private key cannot be read; {KEY_FORMAT_HINT}")))?;
     Ok(Zeroizing::new(*bytes))
 }

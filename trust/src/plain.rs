@@ -14,11 +14,12 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// Answer to everything but the three paths.
-const REFUSAL: &str = "this port requires TLS: use schedcli, an SDK or https://; GET /trust returns the certificate";
+const TLS_REQUIRED_MESSAGE: &str =
+    "this port requires TLS: use schedcli, an SDK or https://; GET /trust returns the certificate";
 /// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-type Ready = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
+type ReadinessCheck = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 
 /// The three paths that are served without TLS. They need no authentication and reveal nothing secret.
 ///
@@ -32,7 +33,7 @@ type Ready = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 #[derive(Clone)]
 pub struct PlaintextHandler {
     certificates: Arc<ArcSwap<String>>,
-    ready: Ready,
+    ready: ReadinessCheck,
 }
 
 impl PlaintextHandler {
@@ -70,8 +71,8 @@ impl PlaintextHandler {
                 Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
             },
             "/trust" if is_read => (StatusCode::OK, self.certificates.load().to_string()),
-            _ if is_grpc(request) => return Status::unauthenticated(REFUSAL).into_http(),
-            _ => (StatusCode::BAD_REQUEST, format!("{REFUSAL}\n")),
+            _ if is_grpc(request) => return Status::unauthenticated(TLS_REQUIRED_MESSAGE).into_http(),
+            _ => (StatusCode::BAD_REQUEST, format!("{TLS_REQUIRED_MESSAGE}\n")),
         };
         let mut response = Response::new(Body::new(text));
         *response.status_mut() = status;

@@ -67,7 +67,7 @@ impl ServerTls {
 }
 
 fn node_config(certificate: &NodeCertificate) -> std::result::Result<Arc<ServerConfig>, rustls::Error> {
-    config(certificate.chain(), certificate.key(), Arc::new(AnyClient))
+    config(certificate.chain(), certificate.key(), Arc::new(AnyClientVerifier))
 }
 
 fn is_cluster_name(name: Option<&str>) -> bool {
@@ -112,9 +112,9 @@ pub(crate) fn web_config(
 /// Accepts clients with any certificate or none. rustls makes each prove that it has the key; [`Peer`](crate::Peer) determines its
 /// identity.
 #[derive(Debug)]
-struct AnyClient;
+struct AnyClientVerifier;
 
-impl ClientCertVerifier for AnyClient {
+impl ClientCertVerifier for AnyClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

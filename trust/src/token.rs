@@ -15,7 +15,7 @@ const PREFIX: &str = "sched_";
 /// Number of characters of a secret.
 const SECRET_CHARACTERS: usize = 52;
 /// Id of the admin token, which is derived from the cluster key. Records of tokens have ids from 1.
-pub(crate) const ADMIN: u64 = 0;
+pub(crate) const ADMIN_TOKEN_ID: u64 = 0;
 
 /// The secret part of a token: 256 random bits.
 ///
@@ -82,7 +82,7 @@ impl Token {
 
     /// Whether this is an admin token, which every holder of the cluster key can compute.
     pub fn is_admin(&self) -> bool {
-        self.id == ADMIN
+        self.id == ADMIN_TOKEN_ID
     }
 
     /// Returns the whole token as text, with its secret. There is no `Display`, so that no log shows it by accident.
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_written_and_read() {
+    fn token_round_trips_through_text() {
         let text = token().to_text();
         let secret = "vov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvovq";
         assert_eq!(*text, format!("sched_{CLUSTER}_7_{secret}"));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_has_its_own_message() {
+    fn malformed_tokens_yield_specific_errors() {
         let secret = "a".repeat(52);
         for (text, expected) in [
             ("", TokenError::Empty),

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The time at which certificates are checked: 1 January 2000. All of a cluster's certificates are valid then.
-const CHECKED_AT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(946_684_800));
+const VERIFICATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(946_684_800));
 
 /// The servers that a client trusts.
 ///
@@ -96,7 +96,7 @@ impl TrustAnchor {
         match self {
             Self::Cluster(fingerprint) => verify_chain(node, above, fingerprint),
             Self::Node(expected) => {
-                let found = KeyHash::of(&ParsedCertificate::try_from(node)?.subject_public_key_info());
+                let found = KeyHash::from_public_key(&ParsedCertificate::try_from(node)?.subject_public_key_info());
                 let is_same = found == expected;
                 is_same
                     .then_some(())
@@ -115,8 +115,8 @@ pub(crate) fn verify_chain(
     let parsed = ParsedCertificate::try_from(node)?;
     let name = ServerName::try_from(CLUSTER_NAME).map_err(|e| UntrustedServerError::Invalid(e.to_string()))?;
     verify_server_name(&parsed, &name).map_err(|_| UntrustedServerError::NotANode)?;
-    let Some(anchor) = above.iter().find(|der| Fingerprint::of(der) == cluster) else {
-        let found = Fingerprint::of(above.last().unwrap_or(node));
+    let Some(anchor) = above.iter().find(|der| Fingerprint::from_certificate(der) == cluster) else {
+        let found = Fingerprint::from_certificate(above.last().unwrap_or(node));
         return Err(UntrustedServerError::Cluster {
             expected: cluster,
             found,
@@ -128,7 +128,7 @@ pub(crate) fn verify_chain(
         &parsed,
         &anchors,
         above,
-        CHECKED_AT,
+        VERIFICATION_TIME,
         algorithms().all,
     )?)
 }

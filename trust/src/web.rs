@@ -1,7 +1,7 @@
 //! The certificate for browsers, monitoring and load balancers. Nothing in the cluster depends on it.
 
 use crate::error::{Result, TrustError};
-use crate::node_key::{NodeKey, for_tls};
+use crate::node_key::{NodeKey, set_tls_usages};
 use crate::{ClusterKey, files, server};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -18,11 +18,11 @@ use zeroize::Zeroizing;
 
 const DAY_S: u64 = 24 * 60 * 60;
 /// Lifetime of a generated certificate. Browsers refuse long ones.
-const GENERATED_S: u64 = 30 * DAY_S;
+const GENERATED_LIFETIME_S: u64 = 30 * DAY_S;
 /// Age at which a generated certificate is replaced, so that it is always valid for weeks.
-const RENEWED_AFTER_S: u64 = 10 * DAY_S;
+const RENEWAL_AGE_S: u64 = 10 * DAY_S;
 /// A client whose clock is behind still accepts a new certificate.
-const BACKDATED_S: u64 = DAY_S;
+const CLOCK_SKEW_MARGIN_S: u64 = DAY_S;
 /// End of the time for which certificates can be generated, far before the last year that their format can express.
 const TIME_S_MAX: u64 = 2000 * 365 * DAY_S;
 
@@ -43,12 +43,12 @@ pub struct WebCertificate {
     names: Vec<String>,
     files: Option<WebFiles>,
     config: ArcSwap<ServerConfig>,
-    served: Mutex<Served>,
+    served: Mutex<ActiveCertificate>,
 }
 
 /// The certificate that is being served.
 #[derive(Clone, Copy)]
-enum Served {
+enum ActiveCertificate {
     Generated { at: u64 },
     Files { hash: [u8; 32], expires_at: i64 },
 }
@@ -65,7 +65,7 @@ impl WebCertificate {
             names,
             files,
             config: ArcSwap::new(config),
-            served: Mutex::new(Served::Generated { at: now_unix_s }),
+            served: Mutex::new(ActiveCertificate::Generated { at: now_unix_s }),
         })
     }
 
@@ -81,20 +81,20 @@ impl WebCertificate {
             None => Ok(()),
         };
         // A clock that was set back also gets a new one.
-        if let Served::Generated { at } = *served
-            && !(at..at.saturating_add(RENEWED_AFTER_S)).contains(&now_unix_s)
+        if let ActiveCertificate::Generated { at } = *served
+            && !(at..at.saturating_add(RENEWAL_AGE_S)).contains(&now_unix_s)
         {
             self.config.store(generate(&self.cluster, &self.names, now_unix_s)?);
-            *served = Served::Generated { at: now_unix_s };
+            *served = ActiveCertificate::Generated { at: now_unix_s };
         }
         loaded
     }
 
-    fn load(&self, files: &WebFiles, served: &mut Served, now_unix_s: u64) -> Result<()> {
+    fn load(&self, files: &WebFiles, served: &mut ActiveCertificate, now_unix_s: u64) -> Result<()> {
         let (certificate, key) = (read(&files.certificate)?, read(&files.key)?);
         let hash = hash(&certificate, &key);
         let known = match *served {
-            Served::Files { hash: old, expires_at } if old == hash => Some(expires_at),
+            ActiveCertificate::Files { hash: old, expires_at } if old == hash => Some(expires_at),
             _ => None,
         };
         let expires_at = match known {
@@ -102,7 +102,7 @@ impl WebCertificate {
             None => {
                 let (config, expires_at) = files.parse(&certificate, &key)?;
                 self.config.store(config);
-                *served = Served::Files { hash, expires_at };
+                *served = ActiveCertificate::Files { hash, expires_at };
                 expires_at
             }
         };
@@ -177,12 +177,12 @@ fn hash(certificate: &str, key: &str) -> [u8; 32] {
 fn generate(cluster: &ClusterKey, names: &[String], now_unix_s: u64) -> Result<Arc<ServerConfig>> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, "sched");
-    for_tls(&mut params);
+    set_tls_usages(&mut params);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let now = now_unix_s.min(TIME_S_MAX);
     let date = |unix_s| date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_s);
-    params.not_before = date(now.saturating_sub(BACKDATED_S));
-    params.not_after = date(now + GENERATED_S);
+    params.not_before = date(now.saturating_sub(CLOCK_SKEW_MARGIN_S));
+    params.not_after = date(now + GENERATED_LIFETIME_S);
     let certificate = cluster.sign(&params, &NodeKey::generate()?)?;
     Ok(server::web_config(certificate.chain(), certificate.key())?)
 }

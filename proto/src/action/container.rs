@@ -1,6 +1,6 @@
 //! Checks of containers.
 
-use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, secret_refs, variable};
+use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, check_env_variable, check_secret_refs};
 use sched_core::text::truncate_for_message;
 use sched_core::{Reject, limits};
 
@@ -15,22 +15,22 @@ impl Volume {
 }
 
 pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
-    image("action.image", &action.image)?;
+    check_image_name("action.image", &action.image)?;
     let mut words = action.command.iter().chain(&action.entrypoint);
     if words.any(|word| word.contains('\0')) {
         return Err(Reject::invalid("action.command", "contains a zero byte"));
     }
     let mut env = action.env.iter();
-    env.try_for_each(|(key, value)| variable("action.env", key, value))?;
+    env.try_for_each(|(key, value)| check_env_variable("action.env", key, value))?;
     let field = "action.secret_env";
     for (key, secret) in &action.secret_env {
-        variable(field, key, &secret.prefix)?;
+        check_env_variable(field, key, &secret.prefix)?;
         if action.env.contains_key(key) {
             return Err(Reject::invalid(field, format!("{key:?} is given twice")));
         }
     }
-    secret_refs(field, &action.secret_env, None, &[])?;
-    if let Some(dir) = action.dir.as_ref().filter(|dir| !is_path(dir)) {
+    check_secret_refs(field, &action.secret_env, None, &[])?;
+    if let Some(dir) = action.dir.as_ref().filter(|dir| !is_safe_absolute_path(dir)) {
         let problem = format!("{dir:?} is not an absolute path in the container");
         return Err(Reject::invalid("action.dir", problem));
     }
@@ -59,16 +59,16 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Reject> {
         let problem = format!("{} given, at most {most}", action.volumes.len());
         return Err(Reject::invalid("action.volume", problem));
     }
-    action.volumes.iter().try_for_each(volume)?;
+    action.volumes.iter().try_for_each(check_volume)?;
     if action.pull() == PullPolicy::Missing {
         action.set_pull(PullPolicy::Unspecified);
     }
     action.limits = action.limits.filter(|limits| *limits != ContainerLimits::default());
-    container_limits(&action.limits.unwrap_or_default())
+    check_container_limits(&action.limits.unwrap_or_default())
 }
 
 /// Checks the name of an image, as far as it can be wrong for every engine.
-pub(super) fn image(field: &str, name: &str) -> Result<(), Reject> {
+pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Reject> {
     let is_name = (1..=limits::NAME_BYTES_MAX).contains(&name.len())
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name
@@ -85,18 +85,21 @@ pub(super) fn image(field: &str, name: &str) -> Result<(), Reject> {
 }
 
 /// An absolute path that leads where it seems to lead. Engines take a colon for the end of a path.
-fn is_path(path: &str) -> bool {
+fn is_safe_absolute_path(path: &str) -> bool {
     path.starts_with('/') && !path.contains(['\0', ':']) && !path.split('/').any(|part| part == "..")
 }
 
-fn volume(volume: &Volume) -> Result<(), Reject> {
+fn check_volume(volume: &Volume) -> Result<(), Reject> {
     let is_name = |name: &str| {
         (2..=limits::NAME_BYTES_MAX).contains(&name.len())
             && name.starts_with(|c: char| c.is_ascii_alphanumeric())
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
     };
     let source = &volume.source;
-    if (is_path(source) || is_name(source)) && is_path(&volume.target) && volume.target != "/" {
+    if (is_safe_absolute_path(source) || is_name(source))
+        && is_safe_absolute_path(&volume.target)
+        && volume.target != "/"
+    {
         return Ok(());
     }
     let given = format!("{source}:{}", volume.target);
@@ -107,7 +110,7 @@ fn volume(volume: &Volume) -> Result<(), Reject> {
     Err(Reject::invalid("action.volume", problem))
 }
 
-fn container_limits(given: &ContainerLimits) -> Result<(), Reject> {
+fn check_container_limits(given: &ContainerLimits) -> Result<(), Reject> {
     let least = limits::CONTAINER_MEMORY_BYTES_MIN;
     if let Some(bytes) = given.memory_bytes.filter(|bytes| *bytes < least) {
         let problem = format!("{bytes}; a container needs at least {least}, for example 67108864 for 64 MiB");
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_by_its_field() {
+    fn invalid_container_error_names_the_field() {
         let network = |name: &'static str| container(move |container| container.network = Some(name.to_owned()));
         for (action, field) in [
             (container(|_| {}), ""),

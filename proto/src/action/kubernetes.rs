@@ -3,15 +3,15 @@
 //! Only what the scheduler depends on is checked here. The API of the cluster checks the rest, and may know newer fields.
 
 use super::KubernetesAction;
-use super::container::image;
+use super::container::check_image_name;
 use sched_core::Reject;
 use serde_json::Value;
 
 const FIELD: &str = "action.kubernetes";
 /// Lists of containers in the specification of a pod.
-const CONTAINERS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
+const CONTAINER_LIST_FIELDS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
 /// Kinds of volumes whose files have modes.
-const WITH_MODES: [&str; 4] = ["secret", "configMap", "downwardAPI", "projected"];
+const VOLUME_KINDS_WITH_MODES: [&str; 4] = ["secret", "configMap", "downwardAPI", "projected"];
 
 pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Reject> {
     let invalid = |problem: String| Err(Reject::invalid(FIELD, problem));
@@ -42,14 +42,14 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Reject> {
         let problem = "spec.podFailurePolicy has the action Ignore, which starts another pod; the scheduler does the retries (`policy.tries`)";
         return invalid(problem.to_owned());
     }
-    images_in(&job).try_for_each(|name| image(FIELD, name))?;
+    list_images(&job).try_for_each(|name| check_image_name(FIELD, name))?;
     let volumes = job
         .pointer_mut("/spec/template/spec/volumes")
         .and_then(Value::as_array_mut);
     for volume in volumes.into_iter().flatten() {
-        for kind in WITH_MODES {
+        for kind in VOLUME_KINDS_WITH_MODES {
             if let Some(files) = volume.get_mut(kind) {
-                number_modes(files);
+                convert_octal_modes(files);
             }
         }
     }
@@ -59,16 +59,16 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Reject> {
 }
 
 /// Makes file modes such as `0400` numbers. `kubectl` reads them so, but in YAML 1.2 they are texts, which the API refuses.
-fn number_modes(value: &mut Value) {
+fn convert_octal_modes(value: &mut Value) {
     match value {
-        Value::Array(list) => list.iter_mut().for_each(number_modes),
+        Value::Array(list) => list.iter_mut().for_each(convert_octal_modes),
         Value::Object(fields) => {
             for (name, value) in fields {
                 let is_mode = matches!(name.as_str(), "defaultMode" | "mode");
                 let mode = value.as_str().filter(|text| is_mode && text.starts_with('0'));
                 match mode.and_then(|text| u32::from_str_radix(text, 8).ok()) {
                     Some(mode) => *value = mode.into(),
-                    None => number_modes(value),
+                    None => convert_octal_modes(value),
                 }
             }
         }
@@ -80,13 +80,13 @@ fn number_modes(value: &mut Value) {
 pub(super) fn with_images<T>(action: &KubernetesAction, with: impl FnOnce(&[&str]) -> T) -> T {
     // Stored templates were checked.
     let job: Value = serde_json::from_slice(&action.job).unwrap_or_default();
-    with(&images_in(&job).collect::<Vec<_>>())
+    with(&list_images(&job).collect::<Vec<_>>())
 }
 
 /// Returns all images. One that is missing counts as empty, which no rule allows.
-fn images_in(job: &Value) -> impl Iterator<Item = &str> {
+fn list_images(job: &Value) -> impl Iterator<Item = &str> {
     let pod = &job["spec"]["template"]["spec"];
-    let lists = CONTAINERS
+    let lists = CONTAINER_LIST_FIELDS
         .into_iter()
         .flat_map(move |list| pod[list].as_array().into_iter().flatten());
     let of_containers = lists.map(|container| container["image"].as_str().unwrap_or_default());
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_see_every_image() {
+    fn namespace_rules_check_every_image_of_a_job() {
         let rules = NamespaceRules {
             images: AllowList::from_names(["alpine"]),
             ..NamespaceRules::default()

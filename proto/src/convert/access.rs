@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_requests_name_the_field() {
+    fn invalid_token_request_error_names_the_field() {
         type Spoil = fn(&mut v1::CreateTokenRequest);
         let table: [(&str, Spoil); 4] = [
             ("secret_sha256", |request| request.secret_sha256 = vec![7; 31].into()),

@@ -14,12 +14,12 @@ use sched_core::{Reject, Timestamp};
 const NAMESPACE_DEFAULT: &str = "default";
 const ZONE_DEFAULT: &str = "UTC";
 
-fn missing(field: &str, expected: &str) -> Reject {
+fn missing_field(field: &str, expected: &str) -> Reject {
     Reject::invalid(field, format!("is missing; expected {expected}"))
 }
 
 /// Returns the value of an enumeration, refusing numbers this release does not know.
-fn enumeration<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Reject> {
+fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Reject> {
     E::try_from(number).map_err(|_| {
         Reject::invalid(
             field,
@@ -52,7 +52,7 @@ fn or_default(text: String, default: &str) -> String {
 /// Names the field that is missing or not understood.
 pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec, Reject> {
     let action = wire.action.and_then(|action| action.kind);
-    let action = action.ok_or_else(|| missing("action", "one of command, http, mail, queue, sample"))?;
+    let action = action.ok_or_else(|| missing_field("action", "one of command, http, mail, queue, sample"))?;
     Ok(TaskSpec {
         namespace: or_default(wire.namespace, NAMESPACE_DEFAULT),
         name: wire.name,
@@ -81,7 +81,7 @@ pub fn bounds(wire: v1::Bounds) -> Result<Bounds, Reject> {
         count: wire.count,
         jitter: wire.jitter_ms.map(|ms| Jitter { ms, seed: 0 }),
         calendars: wire.calendars,
-        on_closed: match enumeration("schedule.on_closed", wire.on_closed)? {
+        on_closed: match decode_enum("schedule.on_closed", wire.on_closed)? {
             v1::OnClosed::Unspecified | v1::OnClosed::Skip => ClosedTimePolicy::Skip,
             v1::OnClosed::Before => ClosedTimePolicy::Before,
             v1::OnClosed::After => ClosedTimePolicy::After,
@@ -95,7 +95,7 @@ pub fn bounds(wire: v1::Bounds) -> Result<Bounds, Reject> {
 ///
 /// When it is absent or an instant is out of range.
 pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Reject> {
-    let wire = wire.ok_or_else(|| missing("calendar", "days and intervals"))?;
+    let wire = wire.ok_or_else(|| missing_field("calendar", "days and intervals"))?;
     let interval = |wire: v1::ClosedInterval| {
         Ok(Interval {
             from: instant("calendar.intervals.from", wire.from_unix_ms)?,
@@ -151,7 +151,7 @@ pub fn calendar_name(namespace: String, name: String) -> Result<(String, String)
 pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, Reject> {
     use v1::schedule::Form;
     let form = wire.form.ok_or_else(|| {
-        missing(
+        missing_field(
             "schedule",
             "one of now, at, in, every, cron, rrule, after, manual, before",
         )
@@ -180,7 +180,7 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
                 .into_iter()
                 .map(|task| task_ref(Some(task)))
                 .collect::<Result<_, _>>()?,
-            on: match enumeration("schedule.on", after.on)? {
+            on: match decode_enum("schedule.on", after.on)? {
                 v1::Ending::Unspecified | v1::Ending::Success => RequiredOutcome::Success,
                 v1::Ending::Failure => RequiredOutcome::Failure,
                 v1::Ending::Any => RequiredOutcome::Any,
@@ -198,7 +198,7 @@ fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Re
         list.into_iter().map(|unix_ms| instant(field, unix_ms)).collect()
     };
     if wire.rules.is_empty() {
-        return Err(missing(
+        return Err(missing_field(
             "schedule.rrule",
             "at least one rule, for example FREQ=DAILY;BYHOUR=9",
         ));
@@ -228,7 +228,7 @@ pub fn ceil_to_second(at: Timestamp) -> Timestamp {
 }
 
 fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Reject> {
-    let wire: v1::DstPolicy = enumeration(field, number)?;
+    let wire: v1::DstPolicy = decode_enum(field, number)?;
     let found = DstPolicy::ALL
         .into_iter()
         .find(|(dst, _)| super::to_wire::dst_policy(*dst) == wire);
@@ -241,7 +241,7 @@ fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Reject> {
 ///
 /// When it is absent or not known.
 pub fn resolution(number: i32) -> Result<Resolution, Reject> {
-    Ok(match enumeration("resolution", number)? {
+    Ok(match decode_enum("resolution", number)? {
         v1::Resolution::Unspecified => {
             return Err(Reject::invalid(
                 "resolution",
@@ -272,7 +272,7 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Reject> {
                 name: named.name,
             })
         }
-        None => Err(missing("task", "an id or a name")),
+        None => Err(missing_field("task", "an id or a name")),
     }
 }
 
@@ -282,7 +282,7 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Reject> {
 ///
 /// When it is absent.
 pub fn run_id(wire: Option<v1::RunId>) -> Result<RunId, Reject> {
-    let id = wire.ok_or_else(|| missing("run", "a task id and a number"))?;
+    let id = wire.ok_or_else(|| missing_field("run", "a task id and a number"))?;
     Ok(RunId::new(TaskId(id.task), id.number))
 }
 
@@ -312,7 +312,10 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Reject> {
                 key: caller.key,
             })
         }
-        None => Err(missing("request", "a request key, so that a repeat is recognised")),
+        None => Err(missing_field(
+            "request",
+            "a request key, so that a repeat is recognised",
+        )),
     }
 }
 
@@ -357,8 +360,8 @@ pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec
 ///
 /// The number is not a state.
 pub fn task_state(number: i32) -> Result<TaskState, Reject> {
-    Ok(match enumeration("state", number)? {
-        v1::TaskState::Unspecified => return Err(missing("state", "a task state")),
+    Ok(match decode_enum("state", number)? {
+        v1::TaskState::Unspecified => return Err(missing_field("state", "a task state")),
         v1::TaskState::Spooled => TaskState::Spooled,
         v1::TaskState::Queued => TaskState::Queued,
         v1::TaskState::Running => TaskState::Running,
@@ -382,6 +385,6 @@ pub fn next_run(wire: Option<v1::NextRun>) -> Result<NextRun, Reject> {
             retry_at: instant("next_run.retry_at", gave_up.retry_at_unix_ms)?,
             searched_until: instant("next_run.searched_until", gave_up.searched_until_unix_ms)?,
         },
-        None => return Err(missing("next_run", "an instant, never, or gave up")),
+        None => return Err(missing_field("next_run", "an instant, never, or gave up")),
     })
 }

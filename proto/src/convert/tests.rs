@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 
 mod refusals;
 
-const ACCEPTED: Timestamp = Timestamp::from_millis(1_700_000_000_123);
+const ACCEPTED_AT: Timestamp = Timestamp::from_millis(1_700_000_000_123);
 
 /// A task in which no field has its default value.
-fn full() -> TaskSpec {
+fn full_task_spec() -> TaskSpec {
     TaskSpec {
         namespace: "billing".into(),
         name: Some("nightly".into()),
@@ -161,27 +161,27 @@ fn actions() -> Vec<Action> {
 }
 
 #[test]
-fn a_task_comes_back_with_every_field() {
-    let spec = full();
-    assert_eq!(from_wire::task_spec(to_wire::task_spec(&spec), ACCEPTED), Ok(spec));
+fn task_with_every_field_round_trips() {
+    let spec = full_task_spec();
+    assert_eq!(from_wire::task_spec(to_wire::task_spec(&spec), ACCEPTED_AT), Ok(spec));
 }
 
 #[test]
-fn a_task_of_defaults_comes_back() {
+fn task_with_defaults_round_trips() {
     let spec = TaskSpec::new(
         Schedule::Now,
         actions().remove(2).check_and_encode().expect("acceptable"),
     );
     let wire = to_wire::task_spec(&spec);
     assert!(wire.policy.is_empty(), "{:?}", wire.policy);
-    assert_eq!(from_wire::task_spec(wire, ACCEPTED), Ok(spec));
+    assert_eq!(from_wire::task_spec(wire, ACCEPTED_AT), Ok(spec));
 }
 
 #[test]
-fn every_schedule_action_and_resolution_comes_back() {
+fn every_schedule_action_and_resolution_round_trips() {
     for schedule in schedules() {
         assert_eq!(
-            from_wire::schedule(to_wire::schedule(&schedule), ACCEPTED),
+            from_wire::schedule(to_wire::schedule(&schedule), ACCEPTED_AT),
             Ok(schedule)
         );
     }
@@ -198,10 +198,10 @@ fn every_schedule_action_and_resolution_comes_back() {
 }
 
 #[test]
-fn a_calendar_comes_back_with_its_source() {
+fn calendar_with_source_round_trips() {
     let interval = Interval {
         from: Timestamp::EPOCH,
-        to: ACCEPTED,
+        to: ACCEPTED_AT,
     };
     let source = CalendarSource {
         url: "https://x".into(),
@@ -218,7 +218,7 @@ fn a_calendar_comes_back_with_its_source() {
     };
     let mut wire = to_wire::calendar(&spec);
     // Callers read the status, and cannot set it.
-    let status = SourceStatus::after_success(ACCEPTED).after_failure(ACCEPTED, "no answer");
+    let status = SourceStatus::after_success(ACCEPTED_AT).after_failure(ACCEPTED_AT, "no answer");
     let shown = to_wire::calendar_source(&source, Some(&status));
     assert_eq!((shown.failures, shown.problem.as_str()), (1, "no answer"));
     wire.source = Some(shown);
@@ -226,7 +226,7 @@ fn a_calendar_comes_back_with_its_source() {
 }
 
 #[test]
-fn names_keys_and_states_come_back() {
+fn names_keys_and_states_round_trip() {
     let named = TaskRef::Name {
         namespace: "n".into(),
         name: "x".into(),
@@ -238,11 +238,11 @@ fn names_keys_and_states_come_back() {
     assert_eq!(from_wire::run_id(Some(to_wire::run_id(run))), Ok(run));
     let keys = [
         RequestKey::Client {
-            expires_at: ACCEPTED,
+            expires_at: ACCEPTED_AT,
             nonce: u128::MAX - 7,
         },
         RequestKey::Client {
-            expires_at: ACCEPTED,
+            expires_at: ACCEPTED_AT,
             nonce: 1 << 64,
         },
         RequestKey::Caller {
@@ -254,10 +254,10 @@ fn names_keys_and_states_come_back() {
         assert_eq!(from_wire::request_key(Some(to_wire::request_key(&key))), Ok(key));
     }
     for next in [
-        NextRun::At(ACCEPTED),
+        NextRun::At(ACCEPTED_AT),
         NextRun::Never,
         NextRun::GaveUp {
-            retry_at: ACCEPTED,
+            retry_at: ACCEPTED_AT,
             searched_until: Timestamp::EPOCH,
         },
     ] {
@@ -270,14 +270,14 @@ fn names_keys_and_states_come_back() {
 }
 
 #[test]
-fn an_absent_dtstart_is_the_first_second_from_acceptance_on() {
+fn missing_dtstart_defaults_to_acceptance_time_rounded_up() {
     let wire = v1::Schedule {
         form: Some(v1::schedule::Form::Rrule(v1::RruleSchedule {
             rules: vec!["FREQ=DAILY".into()],
             ..v1::RruleSchedule::default()
         })),
     };
-    let Ok(Schedule::Rrule { dtstart, zone, .. }) = from_wire::schedule(wire, ACCEPTED) else {
+    let Ok(Schedule::Rrule { dtstart, zone, .. }) = from_wire::schedule(wire, ACCEPTED_AT) else {
         panic!("not a rule");
     };
     assert_eq!((dtstart.as_millis(), zone.as_str()), (1_700_000_001_000, "UTC"));
@@ -290,10 +290,10 @@ fn an_absent_dtstart_is_the_first_second_from_acceptance_on() {
 }
 
 /// Changes one field of a good task, and names the field the refusal must name.
-type Spoil = (&'static str, fn(&mut v1::TaskSpec));
+type InvalidFieldCase = (&'static str, fn(&mut v1::TaskSpec));
 
 #[test]
-fn nonsense_is_refused_by_the_name_of_its_field() {
+fn invalid_task_error_names_the_field() {
     fn cron(spec: &mut v1::TaskSpec, dst: i32) {
         let cron = v1::CronSchedule {
             dst,
@@ -307,7 +307,7 @@ fn nonsense_is_refused_by_the_name_of_its_field() {
         let (key, value) = (key.into(), value.into());
         spec.policy = vec![v1::Param { key, value }];
     }
-    let table: [Spoil; 9] = [
+    let table: [InvalidFieldCase; 9] = [
         ("schedule", |spec| spec.schedule = None),
         ("schedule", |spec| spec.schedule = Some(v1::Schedule::default())),
         ("schedule.at", |spec| {
@@ -334,9 +334,9 @@ fn nonsense_is_refused_by_the_name_of_its_field() {
         ("policy.moon_phase", |spec| policy(spec, "moon_phase", "full")),
     ];
     for (expected, spoil) in table {
-        let mut wire = to_wire::task_spec(&full());
+        let mut wire = to_wire::task_spec(&full_task_spec());
         spoil(&mut wire);
-        match from_wire::task_spec(wire, ACCEPTED) {
+        match from_wire::task_spec(wire, ACCEPTED_AT) {
             Err(Reject::Invalid { field, problem }) => {
                 assert_eq!(field, expected);
                 assert!(!problem.is_empty());
@@ -358,9 +358,9 @@ fn nonsense_is_refused_by_the_name_of_its_field() {
 }
 
 /// Numbers that look random and are the same in every run.
-struct Numbers(u64);
+struct XorShiftRng(u64);
 
-impl Numbers {
+impl XorShiftRng {
     fn below(&mut self, bound: usize) -> usize {
         // Xorshift: plenty for choosing bytes to damage.
         self.0 ^= self.0 << 13;
@@ -374,15 +374,15 @@ impl Numbers {
 fn damaged_messages_are_refused_or_read_but_never_panic() {
     let request = v1::SubmitRequest {
         request: Some(to_wire::request_key(&RequestKey::Client {
-            expires_at: ACCEPTED,
+            expires_at: ACCEPTED_AT,
             nonce: 7,
         })),
-        task: Some(to_wire::task_spec(&full())),
+        task: Some(to_wire::task_spec(&full_task_spec())),
         late_ok: true,
         document: None,
     };
     let good = request.encode_to_vec();
-    let mut numbers = Numbers(0x5eed);
+    let mut numbers = XorShiftRng(0x5eed);
     let mut understood = 0;
     for _ in 0..50_000 {
         let mut bytes = good.clone();
@@ -398,12 +398,12 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
             continue;
         };
         let key = from_wire::request_key(request.request);
-        let task = from_wire::task_spec(request.task.unwrap_or_default(), ACCEPTED);
+        let task = from_wire::task_spec(request.task.unwrap_or_default(), ACCEPTED_AT);
         if let (Ok(_), Ok(task)) = (key, task) {
             understood += 1;
             // What is understood is also checked and written again without a panic.
             let _ = sched_core::validate::task_spec(&task, &Policy::default());
-            assert_eq!(from_wire::task_spec(to_wire::task_spec(&task), ACCEPTED), Ok(task));
+            assert_eq!(from_wire::task_spec(to_wire::task_spec(&task), ACCEPTED_AT), Ok(task));
         }
     }
     assert!(

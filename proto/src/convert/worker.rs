@@ -224,7 +224,7 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
         action: Action::decode(&run.action).map_err(|_| WireError::Action)?,
         time_limit: run.time_limit_ms.map(Duration::from_millis),
         params: run.params.into_iter().map(|p| (p.key, p.value)).collect(),
-        delivery: match known::<pb::Delivery>("delivery", run.delivery)? {
+        delivery: match decode_enum::<pb::Delivery>("delivery", run.delivery)? {
             pb::Delivery::Unspecified | pb::Delivery::AtLeastOnce => Delivery::AtLeastOnce,
             pb::Delivery::AtMostOnce => Delivery::AtMostOnce,
         },
@@ -272,7 +272,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
 /// # Errors
 /// The verdict is missing or not known.
 pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
-    let verdict = match known::<pb::Verdict>("result.verdict", result.verdict)? {
+    let verdict = match decode_enum::<pb::Verdict>("result.verdict", result.verdict)? {
         pb::Verdict::Unspecified => return Err(WireError::Missing("result.verdict")),
         pb::Verdict::Success => Verdict::Success,
         pb::Verdict::Failure => Verdict::Failure { reason: result.reason },
@@ -387,7 +387,7 @@ fn out_of_range(field: &'static str, value: u64, expected: String) -> WireError 
     WireError::OutOfRange { field, value, expected }
 }
 
-fn known<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, WireError> {
+fn decode_enum<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, WireError> {
     E::try_from(value).map_err(|_| WireError::Unknown {
         field,
         value: value.into(),

@@ -28,12 +28,12 @@ fn key() -> KeyPair {
 }
 
 #[tokio::test]
-async fn a_company_certifies_the_cluster() {
+async fn cluster_key_signed_by_external_ca_is_accepted() {
     let root = CertifiedIssuer::self_signed(params("Example Root"), key()).unwrap();
     let own = CertifiedIssuer::signed_by(params("Example Scheduler"), key(), &root).unwrap();
     let text = own.key().serialize_pem() + &own.pem() + &root.pem();
-    let cluster = Cluster::with(ClusterKey::from_pem(&text).unwrap());
-    assert_eq!(cluster.key.fingerprint(), Fingerprint::of(own.der()));
+    let cluster = Cluster::with_key(ClusterKey::from_pem(&text).unwrap());
+    assert_eq!(cluster.key.fingerprint(), Fingerprint::from_certificate(own.der()));
     assert_eq!(*cluster.key.to_pem(), text);
 
     // Its certificate has expired, which does not matter.
@@ -60,7 +60,7 @@ async fn a_company_certifies_the_cluster() {
 }
 
 /// From OpenSSL, because rcgen does not write such names: `DC=org, DC=example, CN=Scheduler`.
-const REPEATED_PARTS: &str = include_str!("repeated_parts.key");
+const REPEATED_SUBJECT_PARTS_KEY: &str = include_str!("repeated_parts.key");
 
 #[test]
 fn authorities_that_cannot_certify_nodes_are_refused() {
@@ -83,6 +83,8 @@ fn authorities_that_cannot_certify_nodes_are_refused() {
             .to_string();
         assert!(error.starts_with(expected), "{error}");
     }
-    let error = ClusterKey::from_pem(REPEATED_PARTS).unwrap_err().to_string();
+    let error = ClusterKey::from_pem(REPEATED_SUBJECT_PARTS_KEY)
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("the certificate's subject is too complex"), "{error}");
 }

@@ -5,25 +5,28 @@ use sched_trust::{ClusterKey, Fingerprint, NodeKey};
 use std::collections::BTreeSet;
 
 /// A key file of this release. What is derived from it must stay the same: existing tokens and secrets depend on it.
-const KNOWN: &str = include_str!("cluster.key");
+const GOLDEN_KEY_PEM: &str = include_str!("cluster.key");
 
 #[test]
 fn derived_keys_never_change() {
-    let key = ClusterKey::from_pem(KNOWN).unwrap();
-    assert_eq!(*key.to_pem(), KNOWN);
+    let key = ClusterKey::from_pem(GOLDEN_KEY_PEM).unwrap();
+    assert_eq!(*key.to_pem(), GOLDEN_KEY_PEM);
     assert_eq!(key.fingerprint().to_string(), "wauxr24dnml3ahn3yh3gcymy7q");
     let admin = "sched_wauxr24dnml3ahn3yh3gcymy7q_0_tna2g7whcggpdvgdr7fac25prk23zz5ro7fglvxr5ncc4xpulywa";
     assert_eq!(*key.admin_token().to_text(), admin);
     let secret = key.secret_key(b"salt", "default", "db", 1);
     assert_eq!(
-        Fingerprint::of(secret.as_ref()).to_string(),
+        Fingerprint::from_certificate(secret.as_ref()).to_string(),
         "aznnh72storz24nkjzqme5w2rq"
     );
 }
 
 #[test]
 fn each_version_of_each_secret_has_its_own_key() {
-    let (key, other) = (ClusterKey::from_pem(KNOWN).unwrap(), ClusterKey::generate().unwrap());
+    let (key, other) = (
+        ClusterKey::from_pem(GOLDEN_KEY_PEM).unwrap(),
+        ClusterKey::generate().unwrap(),
+    );
     let keys = [
         key.secret_key(b"salt", "default", "db", 1),
         key.secret_key(b"salt", "default", "db", 2),
@@ -71,9 +74,9 @@ fn a_stored_key_is_never_replaced_by_another() {
 }
 
 #[test]
-fn each_mistake_in_a_key_file_has_its_own_message() {
+fn malformed_key_files_yield_specific_errors() {
     let pem = |algorithm| KeyPair::generate_for(algorithm).unwrap().serialize_pem();
-    let (key, certificate) = KNOWN.split_at(KNOWN.find("-----BEGIN CERT").unwrap());
+    let (key, certificate) = GOLDEN_KEY_PEM.split_at(GOLDEN_KEY_PEM.find("-----BEGIN CERT").unwrap());
     let own = pem(&PKCS_ECDSA_P256_SHA256);
     let other = ClusterKey::generate().unwrap();
     let not_p256 = "the private key cannot be used; expected a P-256 key in PKCS#8";
@@ -82,7 +85,7 @@ fn each_mistake_in_a_key_file_has_its_own_message() {
         ("SCHED", "contains no key in PEM format"),
         (key, "contains no certificate; expected the key and its certificate"),
         (certificate, "contains no private key"),
-        (&format!("{KNOWN}{own}"), "contains several private keys"),
+        (&format!("{GOLDEN_KEY_PEM}{own}"), "contains several private keys"),
         (
             &key.replace("PRIVATE", "EC PRIVATE"),
             "the key is in the format SEC1; convert it with `openssl pkcs8",
@@ -102,7 +105,7 @@ fn each_mistake_in_a_key_file_has_its_own_message() {
             "the first certificate does not belong to the private key",
         ),
         (
-            &format!("{KNOWN}{}", other.certificates()),
+            &format!("{GOLDEN_KEY_PEM}{}", other.certificates()),
             "certificate 2 is not from the issuer of certificate 1",
         ),
         (

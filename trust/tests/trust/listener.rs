@@ -21,7 +21,7 @@ use tower::Service;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Begins a TLS record, and announces more than ever follows.
-const HALF_A_HELLO: [u8; 6] = [22, 3, 1, 2, 0, 1];
+const PARTIAL_CLIENT_HELLO: [u8; 6] = [22, 3, 1, 2, 0, 1];
 
 /// Returns a listener, its address, and whether the node says that it is ready.
 async fn open(cluster: &Cluster) -> (Listener, SocketAddr, Arc<AtomicBool>) {
@@ -45,7 +45,7 @@ async fn http(address: SocketAddr, request: &str) -> String {
 }
 
 #[tokio::test]
-async fn without_tls_there_are_three_paths() {
+async fn plaintext_serves_only_livez_readyz_and_trust() {
     let cluster = Cluster::new();
     let (_listener, address, is_ready) = open(&cluster).await;
     let certificate = cluster.key.certificates();
@@ -112,7 +112,7 @@ async fn call(channel: Channel, text: &str) -> Result<String, Status> {
 }
 
 #[tokio::test]
-async fn grpc_works_with_tls_and_says_so_without() {
+async fn grpc_works_over_tls_and_plaintext_gets_tls_required_error() {
     let cluster = Cluster::new();
     let (listener, address, _) = open(&cluster).await;
     let incoming = stream::unfold(listener, async |mut listener| {
@@ -140,7 +140,7 @@ async fn grpc_works_with_tls_and_says_so_without() {
 }
 
 /// Waits until the server closes a connection.
-async fn closed(mut stream: TcpStream) {
+async fn wait_until_closed(mut stream: TcpStream) {
     let mut rest = Vec::new();
     // A reset also ends it.
     let _ = stream.read_to_end(&mut rest).await;
@@ -153,41 +153,41 @@ async fn silent_connections_are_closed() {
     let (_listener, address, _) = open(&cluster).await;
     for sent in [
         &[][..],
-        &HALF_A_HELLO,
+        &PARTIAL_CLIENT_HELLO,
         b"G",
         b"GET /livez HTTP/1.1\r\n",
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
     ] {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(sent).await.unwrap();
-        closed(stream).await;
+        wait_until_closed(stream).await;
     }
 }
 
 #[tokio::test]
-async fn many_half_open_connections_lock_nobody_out() {
+async fn half_open_connections_do_not_block_other_clients() {
     // One after the other, because each needs 600 open files.
-    a_flood_replaces_itself().await;
-    a_crowd_within_the_limit_replaces_nobody().await;
+    assert_flood_evicts_only_own_connections().await;
+    assert_no_eviction_within_limit().await;
 }
 
-async fn half_open(address: SocketAddr) -> Vec<TcpStream> {
+async fn create_half_open_connections(address: SocketAddr) -> Vec<TcpStream> {
     let mut streams = Vec::new();
     for _ in 0..300 {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(&HALF_A_HELLO).await.unwrap();
+        stream.write_all(&PARTIAL_CLIENT_HELLO).await.unwrap();
         streams.push(stream);
     }
     streams
 }
 
-async fn a_crowd_within_the_limit_replaces_nobody() {
+async fn assert_no_eviction_within_limit() {
     let (cluster, socket) = (Cluster::new(), listen().await);
     let address = socket.local_addr().unwrap();
     let plain = PlaintextHandler::new(&cluster.key, || Ok(String::new()));
     let mut listener = Listener::with_handshake_limit(400, socket, cluster.tls(), plain);
     let first = TcpStream::connect(address).await.unwrap();
-    let _crowd = half_open(address).await;
+    let _crowd = create_half_open_connections(address).await;
     // All before it are accepted by then.
     assert!(http(address, "GET /livez").await.ends_with("alive\n"));
     let trusted = Arc::new(TrustAnchor::Cluster(cluster.key.fingerprint()));
@@ -195,15 +195,15 @@ async fn a_crowd_within_the_limit_replaces_nobody() {
     assert!(listener.accept().await.is_some());
 }
 
-async fn a_flood_replaces_itself() {
+async fn assert_flood_evicts_only_own_connections() {
     let cluster = Cluster::new();
     let (mut listener, address, _) = open(&cluster).await;
     let elsewhere = TcpSocket::new_v4().unwrap();
     elsewhere.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let elsewhere = elsewhere.connect(address).await.unwrap();
 
-    let mut flood = half_open(address).await;
-    closed(flood.remove(0)).await;
+    let mut flood = create_half_open_connections(address).await;
+    wait_until_closed(flood.remove(0)).await;
     let trusted = Arc::new(TrustAnchor::Cluster(cluster.key.fingerprint()));
     Client::default().handshake(elsewhere, trusted.clone()).await.unwrap();
     assert!(listener.accept().await.is_some());

@@ -30,10 +30,10 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new() -> Self {
-        Self::with(ClusterKey::generate().unwrap())
+        Self::with_key(ClusterKey::generate().unwrap())
     }
 
-    pub(crate) fn with(key: ClusterKey) -> Self {
+    pub(crate) fn with_key(key: ClusterKey) -> Self {
         let node_key = NodeKey::generate().unwrap();
         Self {
             certificate: key.certify(&node_key, 7).unwrap(),

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test]
-async fn clocks_do_not_matter() {
+async fn handshake_succeeds_with_any_client_clock() {
     let cluster = Cluster::new();
     let now = now_unix_s();
     for now_unix_s in [0, now - 30 * YEAR_S, now, now + 30 * YEAR_S, 3000 * YEAR_S] {
@@ -36,7 +36,7 @@ async fn clocks_do_not_matter() {
 }
 
 #[tokio::test]
-async fn other_servers_are_refused() {
+async fn server_with_wrong_cluster_or_node_key_is_refused() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
     let (here, there) = (cluster.key.fingerprint(), other.key.fingerprint());
     let (this_key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
@@ -80,7 +80,7 @@ impl ResolvesServerCert for Impostor {
 }
 
 #[tokio::test]
-async fn a_copied_certificate_is_worth_nothing() {
+async fn copied_certificate_without_private_key_is_refused() {
     let cluster = Cluster::new();
     let trusted = TrustAnchor::Cluster(cluster.key.fingerprint());
     let (address, _) = serve_one(cluster.tls(), &cluster).await;
@@ -106,7 +106,7 @@ async fn a_copied_certificate_is_worth_nothing() {
 }
 
 #[tokio::test]
-async fn servers_know_which_node_connects() {
+async fn server_identifies_peer_by_client_certificate() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
     let joining = NodeKey::generate().unwrap();
     let itself = joining.self_signed_certificate(9).unwrap();
@@ -168,7 +168,7 @@ async fn older_versions_of_tls_are_refused() {
 }
 
 #[tokio::test]
-async fn a_server_that_never_answers_is_given_up() {
+async fn connect_to_unresponsive_server_times_out() {
     // The system accepts the connection for a process that is stopped.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

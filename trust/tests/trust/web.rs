@@ -17,7 +17,7 @@ use std::sync::Arc;
 const DAY_S: u64 = 24 * 60 * 60;
 
 /// Checks certificates as browsers and monitoring do: by dates, names and known authorities.
-fn browser(roots: &[CertificateDer<'static>]) -> Arc<dyn ServerCertVerifier> {
+fn browser_verifier(roots: &[CertificateDer<'static>]) -> Arc<dyn ServerCertVerifier> {
     let mut store = RootCertStore::empty();
     roots.iter().for_each(|root| store.add(root.clone()).unwrap());
     let provider = Arc::new(default_provider());
@@ -27,14 +27,21 @@ fn browser(roots: &[CertificateDer<'static>]) -> Arc<dyn ServerCertVerifier> {
 }
 
 /// Connects with a name other than the cluster's, and returns the server's certificate.
-async fn visit(cluster: &Cluster, web: &Arc<WebCertificate>, now_unix_s: u64) -> Option<CertificateDer<'static>> {
+async fn fetch_web_certificate(
+    cluster: &Cluster,
+    web: &Arc<WebCertificate>,
+    now_unix_s: u64,
+) -> Option<CertificateDer<'static>> {
     let (address, _) = serve_one(cluster.tls().with_web(web.clone()), cluster).await;
     let authority = CertificateDer::from_pem_slice(cluster.key.certificates().as_bytes()).unwrap();
     let client = Client {
         name: "localhost",
         now_unix_s,
     };
-    let stream = client.connect_with(address, browser(&[authority])).await.ok()?;
+    let stream = client
+        .connect_with(address, browser_verifier(&[authority]))
+        .await
+        .ok()?;
     certificates(&stream).into_iter().next()
 }
 
@@ -43,14 +50,21 @@ async fn a_generated_certificate_is_renewed_in_time() {
     let (cluster, now) = (Cluster::new(), now_unix_s());
     let names = ["localhost", "127.0.0.1"].map(str::to_owned).to_vec();
     let web = Arc::new(WebCertificate::new(cluster.key.clone(), names, None, now).unwrap());
-    let first = visit(&cluster, &web, now).await.unwrap();
+    let first = fetch_web_certificate(&cluster, &web, now).await.unwrap();
     web.refresh(now + 10 * DAY_S - 1).unwrap();
-    assert_eq!(visit(&cluster, &web, now + 29 * DAY_S).await, Some(first.clone()));
-    assert_eq!(visit(&cluster, &web, now + 31 * DAY_S).await, None, "it has expired");
+    assert_eq!(
+        fetch_web_certificate(&cluster, &web, now + 29 * DAY_S).await,
+        Some(first.clone())
+    );
+    assert_eq!(
+        fetch_web_certificate(&cluster, &web, now + 31 * DAY_S).await,
+        None,
+        "it has expired"
+    );
     for refreshed_at in [now + 10 * DAY_S, now - 1000 * DAY_S, u64::MAX, now] {
         web.refresh(refreshed_at).unwrap();
     }
-    let last = visit(&cluster, &web, now).await.unwrap();
+    let last = fetch_web_certificate(&cluster, &web, now).await.unwrap();
     assert_ne!(last, first);
 
     // Without a name in the request: the address is checked.
@@ -60,7 +74,10 @@ async fn a_generated_certificate_is_renewed_in_time() {
         name: "127.0.0.1",
         ..Client::default()
     };
-    client.connect_with(address, browser(&[authority])).await.unwrap();
+    client
+        .connect_with(address, browser_verifier(&[authority]))
+        .await
+        .unwrap();
 
     // It is no node's certificate.
     let (address, _) = serve_one(cluster.tls().with_web(web), &cluster).await;
@@ -86,7 +103,7 @@ fn write(path: &Path, text: &str) {
 }
 
 #[tokio::test]
-async fn own_files_are_reloaded_once_they_match() {
+async fn custom_certificate_files_are_reloaded_once_key_matches() {
     let (cluster, now, dir) = (Cluster::new(), now_unix_s(), tempfile::tempdir().unwrap());
     let (certificate, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
     let files = WebFiles {
@@ -102,7 +119,7 @@ async fn own_files_are_reloaded_once_they_match() {
             now_unix_s: now,
         };
         // This client accepts everything that it is shown.
-        let shown = client.connect_with(address, Arc::new(Anything)).await.unwrap();
+        let shown = client.connect_with(address, Arc::new(AcceptAllVerifier)).await.unwrap();
         certificates(&shown).remove(0)
     };
     let generated = served(now).await;
@@ -162,9 +179,9 @@ async fn own_files_are_reloaded_once_they_match() {
 
 /// Accepts every certificate, so that a test can look at it.
 #[derive(Debug)]
-struct Anything;
+struct AcceptAllVerifier;
 
-impl ServerCertVerifier for Anything {
+impl ServerCertVerifier for AcceptAllVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

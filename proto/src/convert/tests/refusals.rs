@@ -1,7 +1,7 @@
 //! Refusals, as statuses of gRPC and back.
 
 use super::super::*;
-use super::ACCEPTED;
+use super::ACCEPTED_AT;
 use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
 
 fn rejects() -> Vec<(Reject, tonic::Code)> {
@@ -29,8 +29,8 @@ fn rejects() -> Vec<(Reject, tonic::Code)> {
         (Reject::invalid("name", "is empty"), Code::InvalidArgument),
         (
             Reject::RequestExpired {
-                expired_at: ACCEPTED,
-                now: ACCEPTED,
+                expired_at: ACCEPTED_AT,
+                now: ACCEPTED_AT,
             },
             Code::FailedPrecondition,
         ),
@@ -88,7 +88,7 @@ fn rejects() -> Vec<(Reject, tonic::Code)> {
 }
 
 #[test]
-fn every_refusal_survives_its_status() {
+fn every_reject_round_trips_through_grpc_status() {
     for (refusal, code) in rejects() {
         let status = reject_status(&refusal);
         assert_eq!(status.code(), code, "{refusal}");
@@ -113,7 +113,7 @@ fn a_follower_names_the_leader_in_details_and_metadata() {
 }
 
 #[test]
-fn foreign_details_are_not_taken_for_ours() {
+fn status_with_missing_or_invalid_details_has_no_failure() {
     assert_eq!(failure_from_status(&tonic::Status::unavailable("no route")), None);
     let internal = |bytes: &[u8]| {
         let mut status = tonic::Status::internal("x");
@@ -130,7 +130,7 @@ fn foreign_details_are_not_taken_for_ours() {
 }
 
 #[test]
-fn a_message_fits_into_headers() {
+fn long_failure_message_is_truncated_to_fit_headers() {
     let failure = failure(FailureKind::Invalid, "ü".repeat(100_000));
     assert!(failure.message.len() <= crate::limits::FAILURE_MESSAGE_BYTES_MAX + '…'.len_utf8());
     assert!(failure.message.ends_with('…'));

@@ -51,7 +51,7 @@ fn jobs() -> Vec<Job> {
 }
 
 #[test]
-fn jobs_read_back_through_bytes() {
+fn jobs_round_trip_through_bytes() {
     for job in jobs() {
         let bytes = job_to_wire(&job).encode_to_vec();
         assert_eq!(job_from_wire(pb::Run::decode(bytes.as_slice()).unwrap()), Ok(job));
@@ -59,7 +59,7 @@ fn jobs_read_back_through_bytes() {
 }
 
 #[test]
-fn secrets_are_not_printed_and_unknown_rules_start_nothing() {
+fn job_debug_omits_secret_values_and_unknown_rules_are_refused() {
     let job = jobs().remove(0);
     assert_eq!(job.secrets.get("db"), Some(&b"canary"[..]));
     assert_eq!(format!("{:?}", job.secrets), "{\"db\"}");
@@ -72,7 +72,7 @@ fn secrets_are_not_printed_and_unknown_rules_start_nothing() {
 }
 
 #[test]
-fn results_read_back_and_long_tails_keep_their_end() {
+fn results_round_trip_and_long_output_keeps_its_end() {
     let verdicts = [
         Verdict::Success,
         Verdict::Failure {
@@ -167,7 +167,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
 }
 
 #[test]
-fn what_a_newer_leader_might_send_is_refused_by_name() {
+fn run_with_missing_or_unknown_field_is_refused_with_field_name() {
     type Edit = fn(&mut pb::Run);
     let bad: [(Edit, &str); 5] = [
         (|r| r.attempt = None, "attempt is missing"),
@@ -190,7 +190,7 @@ fn what_a_newer_leader_might_send_is_refused_by_name() {
 }
 
 #[test]
-fn a_reason_of_any_length_makes_a_report_that_can_be_recorded() {
+fn oversized_result_fields_are_truncated() {
     // Two bytes a character: the bound lies in the middle of one.
     let reason = format!("x{}", "é".repeat(4 << 20));
     for verdict in [
