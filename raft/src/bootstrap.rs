@@ -14,7 +14,7 @@ use crate::error::RaftError;
 use crate::join;
 use crate::net::wire;
 use crate::role::BootstrapState;
-use crate::types::Addresses;
+use crate::types::MemberInfo;
 use sched_core::codec::{self, Kind};
 use sched_core::text::hex;
 use sched_proto::peer::{HelloReply, HelloRequest};
@@ -30,33 +30,33 @@ const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// Rounds between two log lines about missing members.
 const ROUNDS_PER_LOG_LINE: u32 = 50;
 /// Rounds that the member with the lowest id waits for the others to adopt the cluster id, at a quarter of the pause each.
-const OTHERS_ROUNDS_MAX: u32 = 40;
+const ADOPTION_WAIT_ROUNDS_MAX: u32 = 40;
 /// Timeout of one member's answer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Advice for a member with a different agreement.
-const OTHER_MEMBERS: &str = "has agreed on different members, because a data folder was replaced in the meantime. If the cluster was never \
+const AGREEMENT_MISMATCH_ADVICE: &str = "has agreed on different members, because a data folder was replaced in the meantime. If the cluster was never \
      bootstrapped, empty the data folders of all members and start again";
 
 /// Version 1 of the agreement of the initial members.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Agreement {
     /// The members, by node id. Empty on a node that joined later.
-    members: BTreeMap<u64, Addresses>,
+    members: BTreeMap<u64, MemberInfo>,
     /// Set once this node's log has held a membership. An empty log then means that the log was lost.
     pub(crate) begun: bool,
 }
 
 impl Agreement {
-    pub(crate) fn new(members: BTreeMap<u64, Addresses>) -> Self {
+    pub(crate) fn new(members: BTreeMap<u64, MemberInfo>) -> Self {
         Self { members, begun: false }
     }
 
     /// Returns the cluster id. It does not depend on names and client addresses, which may change. So the members also agree on their keys.
-    pub(crate) fn cluster(&self) -> [u8; 16] {
+    pub(crate) fn cluster_id(&self) -> [u8; 16] {
         let mut hash = Sha256::new();
         hash.update(b"sched cluster 1\n");
-        for (node, Addresses { peer_address, key, .. }) in &self.members {
+        for (node, MemberInfo { peer_address, key, .. }) in &self.members {
             hash.update(format!("{node} {peer_address} {key}\n"));
         }
         let mut name = [0; 16];
@@ -88,7 +88,7 @@ pub(crate) fn load(core: &Core) -> Result<(), RaftError> {
 }
 
 /// Returns this node's agreement.
-pub(crate) fn agreed(core: &Core) -> Option<Agreement> {
+pub(crate) fn current_agreement(core: &Core) -> Option<Agreement> {
     core.agreed.lock().clone()
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn agreed(core: &Core) -> Option<Agreement> {
 pub(crate) fn has_lost_log(core: &Core) -> bool {
     let log = &core.log_store;
     let is_empty = log.vote().is_none() && log.purged().is_none() && log.first_index().is_none();
-    is_empty && agreed(core).is_some_and(|agreement| agreement.begun)
+    is_empty && current_agreement(core).is_some_and(|agreement| agreement.begun)
 }
 
 fn save(core: &Core, agreement: Agreement) -> Result<(), RaftError> {
@@ -110,7 +110,7 @@ fn save(core: &Core, agreement: Agreement) -> Result<(), RaftError> {
 /// up to date.
 pub(crate) async fn run(core: Arc<Core>) {
     let entered = tokio::select! {
-        entered = enter_cluster(&core) => entered,
+        entered = bootstrap_or_join(&core) => entered,
         () = core.stop.cancelled() => return,
     };
     match entered {
@@ -128,24 +128,24 @@ pub(crate) async fn run(core: Arc<Core>) {
     }
 }
 
-async fn enter_cluster(core: &Core) -> Result<[u8; 16], RaftError> {
+async fn bootstrap_or_join(core: &Core) -> Result<[u8; 16], RaftError> {
     if let Some(cluster) = core.peers.cluster() {
         if !is_initialized(core).await? {
-            match agreed(core) {
-                Some(agreement) if agreement.begun => return Err(lost_log()),
-                Some(agreement) if agreement.cluster() == cluster => initialize_once(core, agreement).await?,
+            match current_agreement(core) {
+                Some(agreement) if agreement.begun => return Err(lost_log_error()),
+                Some(agreement) if agreement.cluster_id() == cluster => initialize_once(core, agreement).await?,
                 _ => join::request_membership(core).await?,
             }
         }
         wait_initialized(core).await?;
         return Ok(cluster);
     }
-    if let Some(agreement) = agreed(core) {
+    if let Some(agreement) = current_agreement(core) {
         return create_cluster(core, agreement).await;
     }
     if !core.options.join.is_empty() {
         let cluster = join::find_cluster(core).await?;
-        join::enter(core, cluster).await?;
+        join::join_cluster(core, cluster).await?;
         wait_initialized(core).await?;
         return Ok(cluster);
     }
@@ -155,11 +155,11 @@ async fn enter_cluster(core: &Core) -> Result<[u8; 16], RaftError> {
                 .to_owned(),
         ));
     }
-    match agree(core).await? {
-        Agreed::Members(agreement) => create_cluster(core, agreement).await,
-        Agreed::Exists(cluster) => {
+    match negotiate_agreement(core).await? {
+        AgreementOutcome::Members(agreement) => create_cluster(core, agreement).await,
+        AgreementOutcome::Exists(cluster) => {
             tracing::warn!(node = core.node, cluster = %hex(&cluster), "the cluster exists already, joining it as a new node");
-            join::enter(core, cluster).await?;
+            join::join_cluster(core, cluster).await?;
             wait_initialized(core).await?;
             Ok(cluster)
         }
@@ -167,7 +167,7 @@ async fn enter_cluster(core: &Core) -> Result<[u8; 16], RaftError> {
 }
 
 /// What the initial members say.
-enum Agreed {
+enum AgreementOutcome {
     /// They form a cluster with this node.
     Members(Agreement),
     /// They have formed one without it.
@@ -175,32 +175,34 @@ enum Agreed {
 }
 
 /// Asks all initial members for their node ids until all have answered, and stores the agreement.
-async fn agree(core: &Core) -> Result<Agreed, RaftError> {
+async fn negotiate_agreement(core: &Core) -> Result<AgreementOutcome, RaftError> {
     let list: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
     let mut round = 0;
     loop {
-        let asked = list.iter().map(|address| hello(core, address, 0));
+        let asked = list.iter().map(|address| query_member(core, address, 0));
         let answers = futures::future::join_all(asked).await;
         let mut replies = Vec::new();
         let mut waiting = Vec::new();
         for (address, answer) in list.iter().zip(answers) {
-            match answer.and_then(|reply| check_pristine(core, &list, reply)) {
+            match answer.and_then(|reply| check_not_bootstrapped(core, &list, reply)) {
                 Ok(reply) => replies.push((address, reply)),
-                Err(Obstacle::Temporary(why)) => waiting.push(format!("{address}: {why}")),
-                Err(Obstacle::Exists(cluster)) if core.options.rejoin => return Ok(Agreed::Exists(cluster)),
-                Err(Obstacle::Exists(cluster)) => {
+                Err(BootstrapError::Temporary(why)) => waiting.push(format!("{address}: {why}")),
+                Err(BootstrapError::Exists(cluster)) if core.options.rejoin => {
+                    return Ok(AgreementOutcome::Exists(cluster));
+                }
+                Err(BootstrapError::Exists(cluster)) => {
                     let cluster = hex(&cluster);
                     return Err(RaftError::Bootstrap(format!(
                         "{address} already belongs to cluster {cluster}; start this node with --join in place of --initial-cluster"
                     )));
                 }
-                Err(Obstacle::Permanent(why)) => return Err(RaftError::Bootstrap(format!("{address} {why}"))),
+                Err(BootstrapError::Permanent(why)) => return Err(RaftError::Bootstrap(format!("{address} {why}"))),
             }
         }
         if waiting.is_empty() {
-            let agreement = agreement_from(core.node, &replies)?;
+            let agreement = build_agreement(core.node, &replies)?;
             save(core, agreement.clone())?;
-            return Ok(Agreed::Members(agreement));
+            return Ok(AgreementOutcome::Members(agreement));
         }
         report_waiting(core, round, waiting);
         round += 1;
@@ -209,11 +211,12 @@ async fn agree(core: &Core) -> Result<Agreed, RaftError> {
 }
 
 /// Builds the agreement from the answers of all members.
-fn agreement_from(node: u64, replies: &[(&String, HelloReply)]) -> Result<Agreement, RaftError> {
+fn build_agreement(node: u64, replies: &[(&String, HelloReply)]) -> Result<Agreement, RaftError> {
     let mut members = BTreeMap::new();
     for (address, reply) in replies {
-        let key = wire::key(reply).ok_or_else(|| RaftError::Bootstrap(format!("{address} has no valid key")))?;
-        let addresses = Addresses {
+        let key =
+            wire::decode_key_hash(reply).ok_or_else(|| RaftError::Bootstrap(format!("{address} has no valid key")))?;
+        let addresses = MemberInfo {
             peer_address: (*address).clone(),
             client_address: reply.client_address.clone(),
             name: reply.name.clone(),
@@ -230,29 +233,32 @@ fn agreement_from(node: u64, replies: &[(&String, HelloReply)]) -> Result<Agreem
         return Err(RaftError::Bootstrap(why.to_owned()));
     }
     let agreement = Agreement::new(members);
-    let cluster = agreement.cluster();
+    let cluster = agreement.cluster_id();
     let differs = |reply: &HelloReply| !reply.agreed.is_empty() && reply.agreed != cluster[..];
     match replies.iter().find(|(_, reply)| differs(reply)) {
-        Some((address, _)) => Err(RaftError::Bootstrap(format!("{address} {OTHER_MEMBERS}"))),
+        Some((address, _)) => Err(RaftError::Bootstrap(format!("{address} {AGREEMENT_MISMATCH_ADVICE}"))),
         None => Ok(agreement),
     }
 }
 
 /// Why bootstrap cannot continue.
-enum Obstacle {
+enum BootstrapError {
     Temporary(String),
     Permanent(String),
     /// The member belongs to a cluster that was formed without this node.
     Exists([u8; 16]),
 }
 
-async fn hello(core: &Core, address: &str, to: u64) -> Result<HelloReply, Obstacle> {
-    call_hello(core, address, to).await.map_err(Obstacle::Temporary)
+async fn query_member(core: &Core, address: &str, to: u64) -> Result<HelloReply, BootstrapError> {
+    call_hello(core, address, to).await.map_err(BootstrapError::Temporary)
 }
 
 /// Asks the node at an address for its id and cluster. It refuses if `to` is neither 0 nor its id, and must have the key of that member.
 pub(crate) async fn call_hello(core: &Core, address: &str, to: u64) -> Result<HelloReply, String> {
-    let mut client = core.peers.dial(address, core.key_of(to)).map_err(|e| e.to_string())?;
+    let mut client = core
+        .peers
+        .dial(address, core.member_key(to))
+        .map_err(|e| e.to_string())?;
     let cluster = core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default();
     let request = HelloRequest {
         from: core.node,
@@ -264,33 +270,37 @@ pub(crate) async fn call_hello(core: &Core, address: &str, to: u64) -> Result<He
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             Err("is not a peer port; give the node's --peer-listen address, not that of --listen".to_owned())
         }
-        Ok(Err(status)) => Err(reason(&status)),
+        Ok(Err(status)) => Err(describe_status(&status)),
         Err(_) => Err(format!("no answer within {} ms", HELLO_TIMEOUT.as_millis())),
     }
 }
 
 /// Returns why a call has failed. A refusal explains itself.
-pub(crate) fn reason(status: &Status) -> String {
+pub(crate) fn describe_status(status: &Status) -> String {
     match status.code() {
         Code::FailedPrecondition => status.message().to_owned(),
         code => format!("{code}: {}", status.message()),
     }
 }
 
-fn check_pristine(core: &Core, list: &BTreeSet<String>, reply: HelloReply) -> Result<HelloReply, Obstacle> {
+fn check_not_bootstrapped(
+    core: &Core,
+    list: &BTreeSet<String>,
+    reply: HelloReply,
+) -> Result<HelloReply, BootstrapError> {
     if reply.node == core.node {
         return Ok(reply);
     }
     // A member adopts its cluster id only after all members have agreed, and this node has not.
     if !reply.cluster.is_empty() {
         return Err(match <[u8; 16]>::try_from(&reply.cluster[..]) {
-            Ok(cluster) => Obstacle::Exists(cluster),
-            Err(_) => Obstacle::Permanent(format!("has an invalid cluster id ({})", hex(&reply.cluster))),
+            Ok(cluster) => BootstrapError::Exists(cluster),
+            Err(_) => BootstrapError::Permanent(format!("has an invalid cluster id ({})", hex(&reply.cluster))),
         });
     }
     let theirs: BTreeSet<String> = reply.initial_cluster.iter().cloned().collect();
     if reply.agreed.is_empty() && theirs != *list {
-        return Err(Obstacle::Temporary(format!(
+        return Err(BootstrapError::Temporary(format!(
             "has other initial members: {}",
             reply.initial_cluster.join(",")
         )));
@@ -300,25 +310,26 @@ fn check_pristine(core: &Core, list: &BTreeSet<String>, reply: HelloReply) -> Re
 
 /// Waits until all members have the same agreement, then adopts the cluster id and initializes the log.
 async fn create_cluster(core: &Core, agreement: Agreement) -> Result<[u8; 16], RaftError> {
-    let cluster = agreement.cluster();
+    let cluster = agreement.cluster_id();
     let mut round = 0;
     loop {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
-        let answers = others
-            .map(|(node, addresses)| async move { (*node, addresses, hello(core, &addresses.peer_address, 0).await) });
+        let answers = others.map(|(node, addresses)| async move {
+            (*node, addresses, query_member(core, &addresses.peer_address, 0).await)
+        });
         let mut waiting = Vec::new();
         let mut all_agreed = false;
         for (node, addresses, answer) in futures::future::join_all(answers).await {
-            match answer.and_then(|reply| check_agreed(node, &cluster, &reply)) {
+            match answer.and_then(|reply| check_same_agreement(node, &cluster, &reply)) {
                 // A member that has adopted the cluster id has seen all members agree.
                 Ok(belongs) => all_agreed |= belongs,
-                Err(Obstacle::Temporary(why)) => waiting.push(format!("{}: {why}", addresses.peer_address)),
+                Err(BootstrapError::Temporary(why)) => waiting.push(format!("{}: {why}", addresses.peer_address)),
                 // `check_agreed` accepts the cluster of this agreement, and no other.
-                Err(Obstacle::Exists(cluster)) => {
+                Err(BootstrapError::Exists(cluster)) => {
                     let why = format!("{} belongs to cluster {}", addresses.peer_address, hex(&cluster));
                     return Err(RaftError::Bootstrap(why));
                 }
-                Err(Obstacle::Permanent(why)) => {
+                Err(BootstrapError::Permanent(why)) => {
                     return Err(RaftError::Bootstrap(format!("{} {why}", addresses.peer_address)));
                 }
             }
@@ -333,7 +344,7 @@ async fn create_cluster(core: &Core, agreement: Agreement) -> Result<[u8; 16], R
     core.data.set_cluster(cluster)?;
     core.peers.set_cluster(cluster);
     if is_initializer(core, &agreement) {
-        wait_for_others(core, &agreement).await;
+        wait_for_cluster_id_adoption(core, &agreement).await;
     }
     initialize_once(core, agreement).await?;
     wait_initialized(core).await?;
@@ -346,13 +357,14 @@ fn is_initializer(core: &Core, agreement: &Agreement) -> bool {
 }
 
 /// Gives the others time to adopt the cluster id. An election before that fails and costs a full timeout.
-async fn wait_for_others(core: &Core, agreement: &Agreement) {
-    let cluster = agreement.cluster();
-    for _ in 0..OTHERS_ROUNDS_MAX {
+async fn wait_for_cluster_id_adoption(core: &Core, agreement: &Agreement) {
+    let cluster = agreement.cluster_id();
+    for _ in 0..ADOPTION_WAIT_ROUNDS_MAX {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
-        let asked = others.map(|(_, addresses)| hello(core, &addresses.peer_address, 0));
+        let asked = others.map(|(_, addresses)| query_member(core, &addresses.peer_address, 0));
         let answers = futures::future::join_all(asked).await;
-        let belongs = |answer: &Result<HelloReply, Obstacle>| answer.as_ref().is_ok_and(|r| r.cluster == cluster[..]);
+        let belongs =
+            |answer: &Result<HelloReply, BootstrapError>| answer.as_ref().is_ok_and(|r| r.cluster == cluster[..]);
         if answers.iter().all(belongs) {
             return;
         }
@@ -361,9 +373,9 @@ async fn wait_for_others(core: &Core, agreement: &Agreement) {
 }
 
 /// Checks that a member has the same agreement. Returns whether it has adopted the cluster id.
-fn check_agreed(node: u64, cluster: &[u8; 16], reply: &HelloReply) -> Result<bool, Obstacle> {
+fn check_same_agreement(node: u64, cluster: &[u8; 16], reply: &HelloReply) -> Result<bool, BootstrapError> {
     if reply.node != node {
-        return Err(Obstacle::Permanent(format!(
+        return Err(BootstrapError::Permanent(format!(
             "is node {} now, but node {node} was there when the members agreed: its data folder was replaced. If the \
              cluster was never bootstrapped, empty the data folders of all members and start again; otherwise let the new node join",
             reply.node
@@ -373,12 +385,12 @@ fn check_agreed(node: u64, cluster: &[u8; 16], reply: &HelloReply) -> Result<boo
         return Ok(reply.cluster == cluster[..]);
     }
     if reply.agreed.is_empty() && reply.cluster.is_empty() {
-        return Err(Obstacle::Temporary("has not agreed yet".to_owned()));
+        return Err(BootstrapError::Temporary("has not agreed yet".to_owned()));
     }
-    Err(Obstacle::Permanent(OTHER_MEMBERS.to_owned()))
+    Err(BootstrapError::Permanent(AGREEMENT_MISMATCH_ADVICE.to_owned()))
 }
 
-fn lost_log() -> RaftError {
+fn lost_log_error() -> RaftError {
     RaftError::Data {
         path: "groups/0/log in the data folder".to_owned(),
         problem: "the log is empty, although this node is a member of the cluster".to_owned(),
@@ -418,7 +430,7 @@ async fn wait_initialized(core: &Core) -> Result<(), RaftError> {
     let wait = core.raft.wait(None);
     let reached = wait.metrics(|m| m.membership_config.nodes().next().is_some(), "the first membership");
     reached.await.map_err(|e| RaftError::Stopped(e.to_string()))?;
-    let agreement = agreed(core).unwrap_or_else(|| Agreement::new(BTreeMap::new()));
+    let agreement = current_agreement(core).unwrap_or_else(|| Agreement::new(BTreeMap::new()));
     if agreement.begun {
         return Ok(());
     }
@@ -448,10 +460,10 @@ mod tests {
     use super::*;
     use sched_trust::KeyHash;
 
-    fn member_addresses(nodes: &[(u64, &str)]) -> BTreeMap<u64, Addresses> {
-        let addresses = |address: &str| Addresses {
+    fn member_addresses(nodes: &[(u64, &str)]) -> BTreeMap<u64, MemberInfo> {
+        let addresses = |address: &str| MemberInfo {
             peer_address: address.to_owned(),
-            ..Addresses::default()
+            ..MemberInfo::default()
         };
         nodes
             .iter()
@@ -465,12 +477,15 @@ mod tests {
         let mut other = Agreement::new(member_addresses(&[(1, "a:1"), (2, "b:1")]));
         other.members.entry(1).or_default().client_address = "elsewhere:1".to_owned();
         other.begun = true;
-        assert_eq!(one.cluster(), other.cluster());
+        assert_eq!(one.cluster_id(), other.cluster_id());
         for different in [&[(1, "a:1"), (3, "b:1")][..], &[(1, "a:1"), (2, "c:1")], &[(1, "a:1")]] {
-            assert_ne!(one.cluster(), Agreement::new(member_addresses(different)).cluster());
+            assert_ne!(
+                one.cluster_id(),
+                Agreement::new(member_addresses(different)).cluster_id()
+            );
         }
         other.members.entry(1).or_default().key = KeyHash([7; 32]);
-        assert_ne!(one.cluster(), other.cluster());
+        assert_ne!(one.cluster_id(), other.cluster_id());
     }
 
     #[test]
@@ -482,26 +497,26 @@ mod tests {
             ..HelloReply::default()
         };
         let (a, b) = ("a:1".to_owned(), "b:1".to_owned());
-        let good = agreement_from(1, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).unwrap();
-        let again = agreement_from(2, &[(&a, reply(1, &good.cluster())), (&b, reply(2, &[]))]).unwrap();
+        let good = build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).unwrap();
+        let again = build_agreement(2, &[(&a, reply(1, &good.cluster_id())), (&b, reply(2, &[]))]).unwrap();
         assert_eq!(good, again);
         assert!(
-            agreement_from(1, &[(&a, reply(1, &[])), (&b, reply(1, &[]))]).is_err(),
+            build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(1, &[]))]).is_err(),
             "one node twice"
         );
         assert!(
-            agreement_from(3, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).is_err(),
+            build_agreement(3, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).is_err(),
             "not this node"
         );
         assert!(
-            agreement_from(1, &[(&a, reply(1, &[])), (&b, reply(2, &[7; 16]))]).is_err(),
+            build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[7; 16]))]).is_err(),
             "others agreed on"
         );
         let without_key = HelloReply {
             key: vec![7; 31].into(),
             ..reply(2, &[])
         };
-        assert!(agreement_from(1, &[(&a, reply(1, &[])), (&b, without_key)]).is_err());
+        assert!(build_agreement(1, &[(&a, reply(1, &[])), (&b, without_key)]).is_err());
     }
 
     #[test]
@@ -520,19 +535,25 @@ mod tests {
             cluster: of.to_vec().into(),
             ..HelloReply::default()
         };
-        assert!(matches!(check_agreed(1, &cluster, &reply(1, &cluster, &[])), Ok(false)));
-        assert!(matches!(check_agreed(1, &cluster, &reply(1, &[], &cluster)), Ok(true)));
         assert!(matches!(
-            check_agreed(1, &cluster, &reply(1, &[], &[])),
-            Err(Obstacle::Temporary(_))
+            check_same_agreement(1, &cluster, &reply(1, &cluster, &[])),
+            Ok(false)
         ));
         assert!(matches!(
-            check_agreed(1, &cluster, &reply(2, &cluster, &[])),
-            Err(Obstacle::Permanent(_))
+            check_same_agreement(1, &cluster, &reply(1, &[], &cluster)),
+            Ok(true)
         ));
         assert!(matches!(
-            check_agreed(1, &cluster, &reply(1, &[8; 16], &[])),
-            Err(Obstacle::Permanent(_))
+            check_same_agreement(1, &cluster, &reply(1, &[], &[])),
+            Err(BootstrapError::Temporary(_))
+        ));
+        assert!(matches!(
+            check_same_agreement(1, &cluster, &reply(2, &cluster, &[])),
+            Err(BootstrapError::Permanent(_))
+        ));
+        assert!(matches!(
+            check_same_agreement(1, &cluster, &reply(1, &[8; 16], &[])),
+            Err(BootstrapError::Permanent(_))
         ));
     }
 }

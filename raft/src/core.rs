@@ -4,17 +4,17 @@ use crate::bootstrap::Agreement;
 use crate::election::Timers;
 use crate::fault::FaultCell;
 use crate::log::Log;
-use crate::machine::Machine;
-use crate::net::client::Factory;
+use crate::machine::StateMachine;
+use crate::net::client::ClientFactory;
 use crate::net::peers::Peers;
-use crate::net::refusals::{LogOnce, Returned};
+use crate::net::refusals::{LogOnce, RestartedRemovedNodes};
 use crate::net::wire::StreamAppendResult;
 use crate::options::Options;
 use crate::proposer::Queue;
-use crate::reads::Reads;
+use crate::reads::ReadQueues;
 use crate::role::{BootstrapState, Leader, Role};
-use crate::shared::Board;
-use crate::types::{Addresses, Runtime, StoredMembership, TypeConfig};
+use crate::shared::ApplyPublisher;
+use crate::types::{MemberInfo, Runtime, StoredMembership, TypeConfig};
 use crate::views::Views;
 use futures::Stream;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type AppendReply = Result<StreamAppendResult, Fatal<TypeConfig>>;
 
 /// The Raft group of a running replica.
@@ -46,11 +46,11 @@ pub(crate) struct Core {
     pub(crate) views: Arc<Views>,
     pub(crate) snapshots: Arc<dyn Snapshots>,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) factory: Factory,
+    pub(crate) factory: ClientFactory,
     pub(crate) timers: Arc<Timers>,
-    pub(crate) board: Board,
+    pub(crate) board: ApplyPublisher,
     pub(crate) queue: Queue,
-    pub(crate) reads: Reads,
+    pub(crate) reads: ReadQueues,
     pub(crate) roles: watch::Sender<Role>,
     pub(crate) bootstrap: watch::Sender<BootstrapState>,
     /// The durable agreement of the initial members.
@@ -65,7 +65,7 @@ pub(crate) struct Core {
     /// Cancelled when this node learns that it was removed from the cluster.
     pub(crate) removed: CancellationToken,
     /// Removed nodes that were started again.
-    pub(crate) returned: Returned,
+    pub(crate) returned: RestartedRemovedNodes,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }
@@ -86,7 +86,7 @@ impl Core {
     }
 
     /// Returns the names and addresses of all members.
-    pub(crate) fn member_addresses(&self) -> BTreeMap<u64, Addresses> {
+    pub(crate) fn member_addresses(&self) -> BTreeMap<u64, MemberInfo> {
         self.membership()
             .nodes()
             .map(|(node, addresses)| (*node, addresses.clone()))
@@ -110,7 +110,7 @@ impl Core {
 
     /// Returns the key by which a member is recognized. For this node it is the current one, because the membership may still have an older
     /// one.
-    pub(crate) fn key_of(&self, node: u64) -> Option<KeyHash> {
+    pub(crate) fn member_key(&self, node: u64) -> Option<KeyHash> {
         if node == self.node {
             return Some(self.options.network.key());
         }
@@ -118,8 +118,8 @@ impl Core {
     }
 
     /// Returns the name, the addresses and the key of this node.
-    pub(crate) fn own_addresses(&self) -> Addresses {
-        Addresses {
+    pub(crate) fn own_addresses(&self) -> MemberInfo {
+        MemberInfo {
             peer_address: self.options.peer_advertise.clone(),
             client_address: self.options.client_advertise.clone(),
             name: self.options.name.clone(),

@@ -7,13 +7,13 @@
 //! - A follower that hears its leader has a *lease*, and helps to elect nobody else. After the lease and a random time, it asks the voters
 //!   whether they would elect it (pre-vote). Only if a quorum would, it begins a new term.
 //! - Time in which this node did not run does not count: the leader's messages may be waiting in a socket.
-//! - All timeouts double when they prove too short, up to [`FACTOR_MAX`], and halve after each [`CALM`].
+//! - All timeouts double when they prove too short, up to [`TIMEOUT_FACTOR_MAX`], and halve after each [`TIMEOUT_DECAY_INTERVAL`].
 //! - While a vote is written to a slow disk, the election in progress is not disturbed.
 //! - A leader that hears no quorum stops its heartbeats, so that followers that receive them but cannot answer elect another one.
 
 use crate::core::Core;
 use crate::options::Options;
-use crate::record::vote_of;
+use crate::record::new_vote;
 use crate::types::{TypeConfig, Vote};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -30,11 +30,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// Largest factor of the timeouts. With it, a dead leader is replaced after 3 to 4 s, within the lease of a worker.
-pub(crate) const FACTOR_MAX: u32 = 4;
+pub(crate) const TIMEOUT_FACTOR_MAX: u32 = 4;
 /// Time without trouble after which the timeouts halve.
-const CALM: Duration = Duration::from_secs(15);
+const TIMEOUT_DECAY_INTERVAL: Duration = Duration::from_secs(15);
 /// Leases without an answer of a quorum after which a leader gives up.
-pub(crate) const LEASES_WITHOUT_QUORUM: u32 = 3;
+pub(crate) const LEASES_WITHOUT_QUORUM_MAX: u32 = 3;
 
 /// What a node knows of its leader's silence, and how long it waits.
 pub(crate) struct Timers {
@@ -71,9 +71,9 @@ impl State {
         self.writes_until.is_none_or(|until| self.counted_at < until)
     }
 
-    fn grow(&mut self, reason: &str) {
+    fn increase_timeouts(&mut self, reason: &str) {
         self.adapted_at = self.counted_at;
-        if self.factor < FACTOR_MAX {
+        if self.factor < TIMEOUT_FACTOR_MAX {
             self.factor *= 2;
             tracing::info!(factor = self.factor, reason, "election timeouts grow");
         }
@@ -99,20 +99,20 @@ impl Timers {
         })
     }
 
-    pub(crate) fn of(options: &Options) -> Arc<Self> {
+    pub(crate) fn from_options(options: &Options) -> Arc<Self> {
         let spread = options.election_timeout_ms_min..options.election_timeout_ms_max;
         Self::new(options.heartbeat_ms, spread)
     }
 
     /// Returns the state as of now. [`run`] looks at it once per heartbeat, so a longer gap is time in which this node did not run.
-    fn now(&self) -> MutexGuard<'_, State> {
+    fn current_state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let now = Instant::now();
         let ran = now.duration_since(state.counted_at).min(2 * self.heartbeat);
         state.counted_at = now;
         state.silence = state.silence.map(|silence| silence + ran);
         state.waited += ran;
-        if state.factor > 1 && now >= state.adapted_at + CALM {
+        if state.factor > 1 && now >= state.adapted_at + TIMEOUT_DECAY_INTERVAL {
             (state.factor, state.adapted_at) = (state.factor / 2, now);
             tracing::info!(factor = state.factor, "election timeouts shrink");
         }
@@ -121,86 +121,86 @@ impl Timers {
 
     /// Returns the present length of the lease.
     pub(crate) fn lease(&self) -> Duration {
-        self.spread.end * self.now().factor
+        self.spread.end * self.current_state().factor
     }
 
     /// Returns how long a heartbeat may take. The next one to that member waits for it.
     pub(crate) fn heartbeat_timeout(&self) -> Duration {
-        self.spread.start * self.now().factor
+        self.spread.start * self.current_state().factor
     }
 
     /// Returns the longest time for which any node waits for its leader.
-    pub(crate) fn patience_max(&self) -> Duration {
-        2 * self.spread.end * FACTOR_MAX
+    pub(crate) fn leader_timeout_max(&self) -> Duration {
+        2 * self.spread.end * TIMEOUT_FACTOR_MAX
     }
 
     /// Notes the vote that the log has at the start.
-    pub(crate) fn vote_read(&self, vote: Option<Vote>) {
-        self.now().vote = vote;
+    pub(crate) fn set_initial_vote(&self, vote: Option<Vote>) {
+        self.current_state().vote = vote;
     }
 
     /// Notes a new vote, before it is written. An election takes two more such writes: the winner's, and those of its followers.
-    pub(crate) async fn voting<T>(&self, vote: Vote, write: impl Future<Output = T>) -> T {
+    pub(crate) async fn track_vote_write<T>(&self, vote: Vote, write: impl Future<Output = T>) -> T {
         let began = {
-            let mut state = self.now();
+            let mut state = self.current_state();
             (state.vote, state.writes_until) = (Some(vote), None);
             state.silence = vote.is_committed().then_some(Duration::ZERO);
             state.counted_at
         };
         let written = write.await;
-        let mut state = self.now();
+        let mut state = self.current_state();
         let took = state.counted_at.duration_since(began);
-        state.writes_until = Some(state.counted_at + (2 * took).min(self.patience_max()));
+        state.writes_until = Some(state.counted_at + (2 * took).min(self.leader_timeout_max()));
         state.waited = Duration::ZERO;
         written
     }
 
     /// Notes a message of a leader, unless a newer one is known.
-    pub(crate) fn heard(&self, leader: &Vote) {
-        let mut state = self.now();
+    pub(crate) fn record_leader_contact(&self, leader: &Vote) {
+        let mut state = self.current_state();
         if state.vote.is_some_and(|own| own > *leader) {
             return;
         }
         // A longer silence was an outage, which no timeout would have covered.
-        let late = self.spread.end * state.factor..self.patience_max();
+        let late = self.spread.end * state.factor..self.leader_timeout_max();
         if state.vote == Some(*leader) && state.silence.is_some_and(|silence| late.contains(&silence)) {
-            state.grow("the leader was late");
+            state.increase_timeouts("the leader was late");
         }
         state.silence = Some(Duration::ZERO);
     }
 
     /// Whether this node has accepted this leader, and has voted for no other since.
-    pub(crate) fn follows(&self, leader: &Vote) -> bool {
-        self.now().vote == Some(*leader)
+    pub(crate) fn is_following(&self, leader: &Vote) -> bool {
+        self.current_state().vote == Some(*leader)
     }
 
     /// Whether the lease of a leader runs.
     pub(crate) fn has_leader(&self) -> bool {
-        let state = self.now();
+        let state = self.current_state();
         state
             .silence
             .is_some_and(|silence| silence < self.spread.end * state.factor)
     }
 
     /// Whether this node would help with a new election.
-    fn is_free(&self) -> bool {
-        !self.has_leader() && !self.now().is_writing()
+    fn may_join_election(&self) -> bool {
+        !self.has_leader() && !self.current_state().is_writing()
     }
 
     /// Whether this leader withholds its heartbeats. They return for one lease from time to time, in case no other node can win.
-    pub(crate) fn is_muted(&self) -> bool {
-        let (state, lease) = (self.now(), self.spread.end);
-        let limit = lease * state.factor * LEASES_WITHOUT_QUORUM;
+    pub(crate) fn is_withholding_heartbeats(&self) -> bool {
+        let (state, lease) = (self.current_state(), self.spread.end);
+        let limit = lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
         let Some(muted) = state.silence.and_then(|silence| silence.checked_sub(limit)) else {
             return false;
         };
-        let pause = self.patience_max() + lease;
+        let pause = self.leader_timeout_max() + lease;
         muted.as_millis() % (pause + lease).as_millis() < pause.as_millis()
     }
 
     /// Returns how long this node still waits before it asks for votes. `random` chooses a time of the spread.
-    fn remaining(&self, random: u64) -> Duration {
-        let state = self.now();
+    fn time_until_election(&self, random: u64) -> Duration {
+        let state = self.current_state();
         if state.is_writing() {
             return self.heartbeat;
         }
@@ -212,15 +212,15 @@ impl Timers {
     }
 
     /// Notes that this node asks for votes. Returns its term.
-    fn expire(&self) -> u64 {
-        let mut state = self.now();
+    fn record_election_timeout(&self) -> u64 {
+        let mut state = self.current_state();
         let (term, now) = (state.term(), state.counted_at);
         state.waited = Duration::ZERO;
         // Rounds that find no quorum begin no term. They say nothing about the timeouts.
         if state.expired.is_none_or(|(last, _)| last != term) {
             let soon = 4 * self.spread.end * state.factor;
             if state.expired.is_some_and(|(_, at)| now < at + soon) {
-                state.grow("an election failed, or its leader did not last");
+                state.increase_timeouts("an election failed, or its leader did not last");
             }
             state.expired = Some((term, now));
         }
@@ -228,13 +228,13 @@ impl Timers {
     }
 
     /// Notes how late a timer of this node was. Returns whether that was long enough to matter.
-    fn woke(&self, late: Duration) -> bool {
+    fn record_timer_delay(&self, late: Duration) -> bool {
         let is_long = late >= self.spread.start;
-        let mut state = self.now();
+        let mut state = self.current_state();
         // A longer delay was a freeze, which twice the lease would not have covered. Growing would only slow the next election.
         let too_short = self.spread.start * state.factor..2 * self.spread.end * state.factor;
         if too_short.contains(&late) {
-            state.grow("this node did not run");
+            state.increase_timeouts("this node did not run");
         } else if is_long && late < too_short.start {
             state.adapted_at = state.counted_at;
         }
@@ -254,7 +254,7 @@ pub(crate) async fn run(core: Arc<Core>) {
             () = core.stop.cancelled() => return,
             Some(won) = rounds.next() => {
                 // The leader may have returned meanwhile, or another election begun.
-                if won == Some(timers.now().term()) && timers.is_free() {
+                if won == Some(timers.current_state().term()) && timers.may_join_election() {
                     rounds.clear();
                     // If consensus has stopped, `watch::fatal` reports it.
                     let _ = core.raft.trigger().elect(false).await;
@@ -264,36 +264,38 @@ pub(crate) async fn run(core: Arc<Core>) {
             () = sleep_until(next) => {}
         }
         let late = next.elapsed();
-        if timers.woke(late) {
+        if timers.record_timer_delay(late) {
             core.board.counters.delays.add(1);
             tracing::warn!(late_ms = late.as_millis() as u64, "consensus did not run in time");
         }
         let mut pause = timers.heartbeat;
-        let (state, is_alone, may_lead) = standing(&core);
+        let (state, is_alone, may_lead) = election_status(&core);
         if state == ServerState::Leader {
             let newest = core.raft.data_metrics().borrow_watched().last_quorum_acked;
             if is_alone || std::mem::replace(&mut acked, newest) != newest {
-                timers.now().silence = Some(Duration::ZERO);
+                timers.current_state().silence = Some(Duration::ZERO);
             }
             let _ = core.raft.trigger().heartbeat().await;
         } else if is_alone {
             // The state is published only after the vote is written. Each further election would begin a term, and another write.
-            if timers.is_free() && (state != ServerState::Candidate || timers.remaining(random).is_zero()) {
+            if timers.may_join_election()
+                && (state != ServerState::Candidate || timers.time_until_election(random).is_zero())
+            {
                 let _ = core.raft.trigger().elect(false).await;
             }
         } else if may_lead {
-            if timers.remaining(random).is_zero() {
+            if timers.time_until_election(random).is_zero() {
                 random = draw(random);
-                rounds.push(pre_vote(&core, timers.expire()));
+                rounds.push(pre_vote(&core, timers.record_election_timeout()));
             }
-            pause = pause.min(timers.remaining(random));
+            pause = pause.min(timers.time_until_election(random));
         }
         next = Instant::now() + pause;
     }
 }
 
 /// Returns this node's state, whether it is the only voter, and whether it may be elected: a voter whose removal is not committed may.
-fn standing(core: &Core) -> (ServerState, bool, bool) {
+fn election_status(core: &Core) -> (ServerState, bool, bool) {
     let metrics = core.raft.server_metrics();
     let metrics = metrics.borrow_watched();
     let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
@@ -308,11 +310,11 @@ fn standing(core: &Core) -> (ServerState, bool, bool) {
 async fn pre_vote(core: &Core, term: u64) -> Option<u64> {
     let membership = core.membership();
     let last = core.raft.data_metrics().borrow_watched().last_log;
-    let request = VoteRequest::<TypeConfig>::new(vote_of(term.saturating_add(1), core.node, false), last);
-    let limit = core.timers.spread.start * FACTOR_MAX;
+    let request = VoteRequest::<TypeConfig>::new(new_vote(term.saturating_add(1), core.node, false), last);
+    let limit = core.timers.spread.start * TIMEOUT_FACTOR_MAX;
     let others = membership.voter_ids().filter(|voter| *voter != core.node);
     let ask = |voter| {
-        let mut net = core.factory.net(voter, membership.get_node(&voter)?, false);
+        let mut net = core.factory.create_client(voter, membership.get_node(&voter)?, false);
         let request = request.clone();
         Some(async move { (voter, net.pre_vote(request, RPCOption::new(limit)).await) })
     };
@@ -334,13 +336,13 @@ async fn pre_vote(core: &Core, term: u64) -> Option<u64> {
 
 /// Answers whether this node would elect another one. Terms do not count: a candidate learns of a higher one in the election itself.
 pub(crate) fn answer_pre_vote(core: &Core, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
-    let mut answer = refusal(core);
-    answer.vote_granted = core.timers.is_free() && request.last_log_id >= answer.last_log_id;
+    let mut answer = denied_vote_response(core);
+    answer.vote_granted = core.timers.may_join_election() && request.last_log_id >= answer.last_log_id;
     answer
 }
 
 /// Returns the answer to a candidate that gets no vote.
-pub(crate) fn refusal(core: &Core) -> VoteResponse<TypeConfig> {
+pub(crate) fn denied_vote_response(core: &Core) -> VoteResponse<TypeConfig> {
     let vote = core.raft.server_metrics().borrow_watched().vote;
     VoteResponse::new(vote, core.raft.data_metrics().borrow_watched().last_log, false)
 }
@@ -354,96 +356,99 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    async fn follower() -> Arc<Timers> {
+    async fn follower_timers() -> Arc<Timers> {
         let timers = Timers::new(50, 250..500);
-        timers.voting(vote_of(1, 1, true), async {}).await;
+        timers.track_vote_write(new_vote(1, 1, true), async {}).await;
         timers
     }
 
     /// Lets time pass in which the node runs.
-    async fn pass(timers: &Timers, time: Duration) {
+    async fn advance_while_running(timers: &Timers, time: Duration) {
         for _ in 0..time.as_millis() / 50 {
             advance(ms(50)).await;
-            drop(timers.now());
+            drop(timers.current_state());
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_leader_is_given_up_within_a_second() {
-        let timers = follower().await;
-        pass(&timers, ms(450)).await;
+    async fn follower_times_out_on_silent_leader_within_a_second() {
+        let timers = follower_timers().await;
+        advance_while_running(&timers, ms(450)).await;
         assert!(timers.has_leader());
-        pass(&timers, ms(300)).await;
-        assert!(timers.is_free());
-        assert_eq!((timers.remaining(0), timers.remaining(512)), (ms(0), ms(125)));
+        advance_while_running(&timers, ms(300)).await;
+        assert!(timers.may_join_election());
+        assert_eq!(
+            (timers.time_until_election(0), timers.time_until_election(512)),
+            (ms(0), ms(125))
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn time_in_which_a_node_did_not_run_does_not_count() {
-        let timers = follower().await;
+    async fn process_pause_does_not_count_towards_election_timeout() {
+        let timers = follower_timers().await;
         advance(Duration::from_secs(25)).await;
         assert!(timers.has_leader());
-        assert_eq!(timers.remaining(0), ms(650));
+        assert_eq!(timers.time_until_election(0), ms(650));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn timeouts_grow_with_elections_that_follow_each_other_and_shrink_again() {
-        let timers = follower().await;
+    async fn timeouts_grow_with_repeated_elections_and_shrink_afterwards() {
+        let timers = follower_timers().await;
         for (term, lease) in [(2, 500), (3, 1000), (4, 2000), (5, 2000)] {
-            pass(&timers, ms(1000)).await;
+            advance_while_running(&timers, ms(1000)).await;
             // Rounds in the same term count once.
-            timers.expire();
-            timers.expire();
+            timers.record_election_timeout();
+            timers.record_election_timeout();
             assert_eq!(timers.lease(), ms(lease), "before term {term}");
-            timers.voting(vote_of(term, 2, false), async {}).await;
+            timers.track_vote_write(new_vote(term, 2, false), async {}).await;
         }
         for lease in [1000, 500, 500] {
-            pass(&timers, CALM).await;
+            advance_while_running(&timers, TIMEOUT_DECAY_INTERVAL).await;
             assert_eq!(timers.lease(), ms(lease));
         }
-        timers.expire();
+        timers.record_election_timeout();
         assert_eq!(timers.lease(), ms(500), "a single election");
     }
 
     #[tokio::test(start_paused = true)]
     async fn timeouts_grow_when_the_leader_or_this_node_is_late() {
-        let timers = follower().await;
+        let timers = follower_timers().await;
         for (silence, lease) in [(450, 500), (600, 1000), (10_000, 1000)] {
-            pass(&timers, ms(silence)).await;
-            timers.heard(&vote_of(1, 1, true));
+            advance_while_running(&timers, ms(silence)).await;
+            timers.record_leader_contact(&new_vote(1, 1, true));
             assert_eq!(timers.lease(), ms(lease), "after {silence} ms");
         }
-        assert!(timers.woke(ms(2000)));
+        assert!(timers.record_timer_delay(ms(2000)));
         assert_eq!(timers.lease(), ms(1000), "after a freeze");
-        assert!(!timers.woke(ms(100)) && timers.woke(ms(500)));
+        assert!(!timers.record_timer_delay(ms(100)) && timers.record_timer_delay(ms(500)));
         assert_eq!(timers.lease(), ms(2000));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_old_leader_is_neither_heard_nor_confirmed_once_a_new_vote_is_being_written() {
-        let (timers, old) = (follower().await, vote_of(1, 1, true));
-        assert!(timers.follows(&old));
+    async fn old_leader_is_ignored_while_new_vote_is_written() {
+        let (timers, old) = (follower_timers().await, new_vote(1, 1, true));
+        assert!(timers.is_following(&old));
         let write = async {
-            timers.heard(&old);
-            assert!(!timers.follows(&old) && !timers.has_leader() && !timers.is_free());
+            timers.record_leader_contact(&old);
+            assert!(!timers.is_following(&old) && !timers.has_leader() && !timers.may_join_election());
             sleep(ms(1000)).await;
         };
-        timers.voting(vote_of(2, 2, false), write).await;
-        pass(&timers, ms(1900)).await;
+        timers.track_vote_write(new_vote(2, 2, false), write).await;
+        advance_while_running(&timers, ms(1900)).await;
         assert!(
-            !timers.is_free() && !timers.remaining(0).is_zero(),
+            !timers.may_join_election() && !timers.time_until_election(0).is_zero(),
             "the others write, too"
         );
-        pass(&timers, ms(200)).await;
-        assert!(timers.is_free() && timers.remaining(0).is_zero());
+        advance_while_running(&timers, ms(200)).await;
+        assert!(timers.may_join_election() && timers.time_until_election(0).is_zero());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_without_a_quorum_is_silent_for_longer_than_any_follower_waits() {
-        let timers = follower().await;
+    async fn leader_without_quorum_withholds_heartbeats_beyond_follower_timeout() {
+        let timers = follower_timers().await;
         for (time, is_muted) in [(1450, false), (50, true), (4450, true), (50, false), (500, true)] {
-            pass(&timers, ms(time)).await;
-            assert_eq!(timers.is_muted(), is_muted);
+            advance_while_running(&timers, ms(time)).await;
+            assert_eq!(timers.is_withholding_heartbeats(), is_muted);
         }
     }
 }

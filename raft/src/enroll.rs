@@ -56,74 +56,80 @@ pub async fn enroll(
     certificate: &NodeCertificate,
     token: &str,
 ) -> Result<Vec<(u32, String)>, EnrollError> {
-    let leader = match ask(address, trusted, certificate, token).await? {
-        Answer::Keys(keys) => return Ok(keys),
-        Answer::Leader(leader) => leader,
+    let leader = match request_keys(address, trusted, certificate, token).await? {
+        EnrollResponse::Keys(keys) => return Ok(keys),
+        EnrollResponse::Leader(leader) => leader,
     };
-    match ask(&leader, trusted, certificate, token).await? {
-        Answer::Keys(keys) => Ok(keys),
-        Answer::Leader(_) => Err(unavailable(&leader, "the leader is changing")),
+    match request_keys(&leader, trusted, certificate, token).await? {
+        EnrollResponse::Keys(keys) => Ok(keys),
+        EnrollResponse::Leader(_) => Err(unavailable_error(&leader, "the leader is changing")),
     }
 }
 
-enum Answer {
+enum EnrollResponse {
     Keys(Vec<(u32, String)>),
     /// Peer address of the leader.
     Leader(String),
 }
 
-async fn ask(
+async fn request_keys(
     address: &str,
     trusted: TrustAnchor,
     certificate: &NodeCertificate,
     token: &str,
-) -> Result<Answer, EnrollError> {
+) -> Result<EnrollResponse, EnrollError> {
     let endpoint = sched_trust::endpoint(address, trusted, Some(certificate), DIAL_TIMEOUT);
-    let endpoint = endpoint.map_err(|e| refused(address, e.to_string()))?;
+    let endpoint = endpoint.map_err(|e| refused_error(address, e.to_string()))?;
     let channel = endpoint
         .connect()
         .await
         .map_err(|e| match UntrustedServerError::find_in_error_chain(&e) {
-            Some(reason) => refused(address, reason.to_string()),
-            None => unavailable(address, &root(&e)),
+            Some(reason) => refused_error(address, reason.to_string()),
+            None => unavailable_error(address, &root_cause(&e)),
         })?;
     let request = EnterRequest {
         token: token.to_owned(),
     };
     let mut client = EntranceClient::new(channel);
     let reply = tokio::time::timeout(CALL_TIMEOUT, client.enter(request)).await;
-    let reply = reply.map_err(|_| unavailable(address, "no answer in time"))?;
-    match reply.map_err(|status| failed(address, &status))?.into_inner().outcome {
-        Some(Outcome::Keys(ClusterKeys { keys })) => {
-            Ok(Answer::Keys(keys.into_iter().map(|key| (key.epoch, key.pem)).collect()))
+    let reply = reply.map_err(|_| unavailable_error(address, "no answer in time"))?;
+    match reply
+        .map_err(|status| status_to_error(address, &status))?
+        .into_inner()
+        .outcome
+    {
+        Some(Outcome::Keys(ClusterKeys { keys })) => Ok(EnrollResponse::Keys(
+            keys.into_iter().map(|key| (key.epoch, key.pem)).collect(),
+        )),
+        Some(Outcome::NotLeader(NotLeader { leader: Some(leader) })) => Ok(EnrollResponse::Leader(leader.peer_address)),
+        Some(Outcome::NotLeader(NotLeader { leader: None })) => {
+            Err(unavailable_error(address, "no leader is known there"))
         }
-        Some(Outcome::NotLeader(NotLeader { leader: Some(leader) })) => Ok(Answer::Leader(leader.peer_address)),
-        Some(Outcome::NotLeader(NotLeader { leader: None })) => Err(unavailable(address, "no leader is known there")),
-        None => Err(unavailable(address, "an empty answer")),
+        None => Err(unavailable_error(address, "an empty answer")),
     }
 }
 
 /// Returns the error for a call that has failed. Only these codes are the cluster's decision.
-fn failed(address: &str, status: &Status) -> EnrollError {
+fn status_to_error(address: &str, status: &Status) -> EnrollError {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument | Code::FailedPrecondition => {
-            refused(address, status.message().to_owned())
+            refused_error(address, status.message().to_owned())
         }
         // Ports for clients do not know the call.
-        Code::Unimplemented => refused(
+        Code::Unimplemented => refused_error(
             address,
             "is not a peer address; --join needs those of --peer-listen, by default with port 7500".to_owned(),
         ),
-        _ => unavailable(address, status.message()),
+        _ => unavailable_error(address, status.message()),
     }
 }
 
-fn refused(address: &str, problem: String) -> EnrollError {
+fn refused_error(address: &str, problem: String) -> EnrollError {
     let address = address.to_owned();
     EnrollError::Refused { address, problem }
 }
 
-fn unavailable(address: &str, problem: &str) -> EnrollError {
+fn unavailable_error(address: &str, problem: &str) -> EnrollError {
     EnrollError::Unavailable {
         address: address.to_owned(),
         problem: problem.to_owned(),
@@ -131,7 +137,7 @@ fn unavailable(address: &str, problem: &str) -> EnrollError {
 }
 
 /// Returns the cause of a transport error, which alone says something.
-fn root(error: &dyn Error) -> String {
+fn root_cause(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {
         cause = next;
@@ -144,8 +150,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_for_clients_is_recognized() {
-        let error = failed("node1:7400", &Status::unimplemented("unknown method"));
+    fn enrolling_at_client_port_is_refused_with_peer_port_hint() {
+        let error = status_to_error("node1:7400", &Status::unimplemented("unknown method"));
         assert!(matches!(error, EnrollError::Refused { .. }), "{error:?}");
         assert!(error.to_string().contains("--peer-listen"), "{error}");
     }

@@ -1,6 +1,6 @@
 //! Keeps the first failure of log, tables or snapshots, because openraft reports failures as text without a source.
 
-use crate::error::Fatal;
+use crate::error::FatalError;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -32,7 +32,7 @@ impl FaultCell {
     }
 
     /// Returns the error for the operator. `reported` is openraft's message.
-    pub(crate) fn fatal(&self, reported: &dyn Display) -> Fatal {
+    pub(crate) fn to_fatal_error(&self, reported: &dyn Display) -> FatalError {
         let (problem, advice) = match self.first.get() {
             Some(first) => (first.clone(), "acknowledged data is safe while a quorum of the other nodes is alive; fix the problem, or restart this node with an empty data folder and add it to the cluster again".to_owned()),
             None => (
@@ -40,7 +40,7 @@ impl FaultCell {
                 "restart the node; if it stops again, keep the data folder and report a bug".to_owned(),
             ),
         };
-        Fatal {
+        FatalError {
             node: self.node,
             group: self.group,
             folder: self.folder.to_string(),

@@ -1,12 +1,12 @@
 //! Membership changes after the bootstrap: joining, moving and removing nodes.
 
-use crate::bootstrap::{call_hello, reason};
+use crate::bootstrap::{call_hello, describe_status};
 use crate::core::Core;
 use crate::error::RaftError;
 use crate::net::wire;
 use crate::reads;
 use crate::role::BootstrapState;
-use crate::types::{Addresses, TypeConfig};
+use crate::types::{MemberInfo, TypeConfig};
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError as CoreError};
 use openraft::raft::ClientWriteResponse;
@@ -23,7 +23,7 @@ use std::time::Duration;
 /// A follower without a message from a leader for this long asks whether it is still a member.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two join requests.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
+const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Rounds of join requests between two log lines about members that do not accept this node.
 const ROUNDS_PER_LOG_LINE: u32 = 10;
 /// Timeout of a membership change: two quorum rounds, and the time for a learner to catch up before it votes.
@@ -32,7 +32,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the members through which this node joins: those configured for it, or the initial ones.
-fn contacts(core: &Core) -> &[String] {
+fn join_addresses(core: &Core) -> &[String] {
     if core.options.join.is_empty() {
         &core.options.initial_cluster
     } else {
@@ -41,7 +41,7 @@ fn contacts(core: &Core) -> &[String] {
 }
 
 /// Makes this node a member of an existing cluster.
-pub(crate) async fn enter(core: &Core, cluster: [u8; 16]) -> Result<(), RaftError> {
+pub(crate) async fn join_cluster(core: &Core, cluster: [u8; 16]) -> Result<(), RaftError> {
     core.data.set_cluster(cluster)?;
     core.peers.set_cluster(cluster);
     request_membership(core).await
@@ -63,7 +63,7 @@ pub(crate) async fn find_cluster(core: &Core) -> Result<[u8; 16], RaftError> {
         }
         report_waiting(core, round, waiting);
         round += 1;
-        tokio::time::sleep(ATTEMPT_PAUSE).await;
+        tokio::time::sleep(JOIN_RETRY_PAUSE).await;
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn request_membership(core: &Core) -> Result<(), RaftError> {
     let mut round = 0;
     loop {
         let mut waiting = Vec::new();
-        for address in contacts(core) {
+        for address in join_addresses(core) {
             match join_via(core, address, JoinKind::New).await {
                 Ok(MemberStatus::Member) => return Ok(()),
                 Ok(MemberStatus::Removed) => {
@@ -94,7 +94,7 @@ pub(crate) async fn request_membership(core: &Core) -> Result<(), RaftError> {
         }
         report_waiting(core, round, waiting);
         round += 1;
-        tokio::time::sleep(ATTEMPT_PAUSE).await;
+        tokio::time::sleep(JOIN_RETRY_PAUSE).await;
     }
 }
 
@@ -121,25 +121,25 @@ async fn join_via(core: &Core, address: &str, kind: JoinKind) -> Result<MemberSt
         return Err(format!("belongs to another cluster ({})", hex(&reply.cluster)));
     }
     match send_join(core, address, reply.node, kind).await? {
-        Answer::Status(status) => Ok(status),
-        Answer::Leader(leader) if leader.node == core.node => Err("names this node as the leader".to_owned()),
-        Answer::Leader(LeaderHint { node, peer_address, .. }) => {
+        JoinResponse::Status(status) => Ok(status),
+        JoinResponse::Leader(leader) if leader.node == core.node => Err("names this node as the leader".to_owned()),
+        JoinResponse::Leader(LeaderHint { node, peer_address, .. }) => {
             match send_join(core, &peer_address, node, kind).await? {
-                Answer::Status(status) => Ok(status),
-                Answer::Leader(_) => Err("the leader is changing".to_owned()),
+                JoinResponse::Status(status) => Ok(status),
+                JoinResponse::Leader(_) => Err("the leader is changing".to_owned()),
             }
         }
     }
 }
 
-enum Answer {
+enum JoinResponse {
     Status(MemberStatus),
     Leader(LeaderHint),
 }
 
 /// Sends a join request to one node.
-async fn send_join(core: &Core, address: &str, node: u64, kind: JoinKind) -> Result<Answer, String> {
-    let client = core.peers.dial(address, core.key_of(node));
+async fn send_join(core: &Core, address: &str, node: u64, kind: JoinKind) -> Result<JoinResponse, String> {
+    let client = core.peers.dial(address, core.member_key(node));
     let mut client = client.map_err(|e| e.to_string())?;
     let request = JoinRequest {
         route: core.peers.route(node),
@@ -148,12 +148,12 @@ async fn send_join(core: &Core, address: &str, node: u64, kind: JoinKind) -> Res
     };
     let reply = tokio::time::timeout(JOIN_TIMEOUT, client.join(request)).await;
     let reply = reply.map_err(|_| format!("no answer within {} ms", JOIN_TIMEOUT.as_millis()))?;
-    let reply = reply.map_err(|status| reason(&status))?;
+    let reply = reply.map_err(|status| describe_status(&status))?;
     match reply.into_inner().outcome {
-        Some(Outcome::Joined(_)) => Ok(Answer::Status(MemberStatus::Member)),
-        Some(Outcome::Removed(_)) => Ok(Answer::Status(MemberStatus::Removed)),
+        Some(Outcome::Joined(_)) => Ok(JoinResponse::Status(MemberStatus::Member)),
+        Some(Outcome::Removed(_)) => Ok(JoinResponse::Status(MemberStatus::Removed)),
         Some(Outcome::NotLeader(not)) => match not.leader {
-            Some(leader) => Ok(Answer::Leader(leader)),
+            Some(leader) => Ok(JoinResponse::Leader(leader)),
             None => Err("no leader is known there".to_owned()),
         },
         Some(Outcome::Refused(why)) => Err(why),
@@ -163,22 +163,22 @@ async fn send_join(core: &Core, address: &str, node: u64, kind: JoinKind) -> Res
 
 /// Handles a join request. Only a leader can add the node or update its address. The certificate has proved which key the node has.
 pub(crate) async fn handle_request(core: &Core, sender: &Peer, request: &JoinRequest) -> JoinReply {
-    let outcome = match admit(core, sender, request).await {
+    let outcome = match admit_member(core, sender, request).await {
         Ok(MemberStatus::Member) => Outcome::Joined(Default::default()),
         Ok(MemberStatus::Removed) => Outcome::Removed(Default::default()),
-        Err(RaftError::NotLeader { leader }) => Outcome::NotLeader(crate::net::service::not_leader(core, leader)),
+        Err(RaftError::NotLeader { leader }) => Outcome::NotLeader(crate::net::service::not_leader_reply(core, leader)),
         Err(error) => Outcome::Refused(error.to_string()),
     };
     JoinReply { outcome: Some(outcome) }
 }
 
-async fn admit(core: &Core, sender: &Peer, request: &JoinRequest) -> Result<MemberStatus, RaftError> {
+async fn admit_member(core: &Core, sender: &Peer, request: &JoinRequest) -> Result<MemberStatus, RaftError> {
     let (node, address) = (sender.node, &request.peer_address);
     crate::options::check_address("peer_address", address)?;
     // The second case: the removal is not applied yet.
     let is_removed = core.was_removed(node) || (request.was_member && core.is_removed(node));
     if !is_removed {
-        let added = add_or_move(core, node, address, Some(sender.key)).await;
+        let added = add_or_update_member(core, node, address, Some(sender.key)).await;
         return added.map(|()| MemberStatus::Member);
     }
     // A deposed leader that does not know it yet may have missed that the node was added.
@@ -192,7 +192,12 @@ async fn admit(core: &Core, sender: &Peer, request: &JoinRequest) -> Result<Memb
 }
 
 /// Adds the node, or updates its address. The node must answer at this address under its own id, and with its key if that is known.
-async fn add_or_move(core: &Core, node: u64, peer_address: &str, key: Option<KeyHash>) -> Result<(), RaftError> {
+async fn add_or_update_member(
+    core: &Core,
+    node: u64,
+    peer_address: &str,
+    key: Option<KeyHash>,
+) -> Result<(), RaftError> {
     if !core.is_leader() {
         return Err(RaftError::NotLeader { leader: core.leader() });
     }
@@ -217,7 +222,7 @@ async fn add_or_move(core: &Core, node: u64, peer_address: &str, key: Option<Key
 }
 
 /// Checks that the expected node answers at an address. With a wrong address, two nodes could vote as one.
-async fn verify_address(core: &Core, node: u64, peer_address: &str) -> Result<Addresses, RaftError> {
+async fn verify_address(core: &Core, node: u64, peer_address: &str) -> Result<MemberInfo, RaftError> {
     crate::options::check_address("peer_address", peer_address)?;
     let no = |why: String| RaftError::Membership(format!("{peer_address}: {why}"));
     let reply = call_hello(core, peer_address, node).await.map_err(no)?;
@@ -229,8 +234,8 @@ async fn verify_address(core: &Core, node: u64, peer_address: &str) -> Result<Ad
     }
     crate::options::check_address("client_address", &reply.client_address)?;
     crate::options::check_name(&reply.name)?;
-    let key = wire::key(&reply).ok_or_else(|| no("has no valid key".to_owned()))?;
-    Ok(Addresses {
+    let key = wire::decode_key_hash(&reply).ok_or_else(|| no("has no valid key".to_owned()))?;
+    Ok(MemberInfo {
         peer_address: peer_address.to_owned(),
         client_address: reply.client_address,
         name: reply.name,
@@ -251,10 +256,10 @@ pub(crate) async fn maintain_membership(core: &Core) {
             (true, true) => Ok(MemberStatus::Member),
             _ if core.is_leader() => {
                 let own = core.own_addresses();
-                let updated = add_or_move(core, core.node, &own.peer_address, Some(own.key)).await;
+                let updated = add_or_update_member(core, core.node, &own.peer_address, Some(own.key)).await;
                 updated.map(|()| MemberStatus::Member).map_err(|e| e.to_string())
             }
-            _ => ask_any_member(core).await,
+            _ => query_own_membership(core).await,
         };
         match status {
             Ok(MemberStatus::Member) => {}
@@ -268,7 +273,7 @@ pub(crate) async fn maintain_membership(core: &Core) {
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(if address_current { CONTACT_CHECK_INTERVAL } else { ATTEMPT_PAUSE }) => {}
+            () = tokio::time::sleep(if address_current { CONTACT_CHECK_INTERVAL } else { JOIN_RETRY_PAUSE }) => {}
             // Another leader can accept the new address at once.
             changed = roles.changed(), if !address_current => if changed.is_err() { return },
             () = core.stop.cancelled() => return,
@@ -277,7 +282,7 @@ pub(crate) async fn maintain_membership(core: &Core) {
 }
 
 /// Asks the other members in turn, until one of them or the leader it names has answered.
-async fn ask_any_member(core: &Core) -> Result<MemberStatus, String> {
+async fn query_own_membership(core: &Core) -> Result<MemberStatus, String> {
     let mut failures = Vec::new();
     for (_, addresses) in core
         .member_addresses()
@@ -294,7 +299,7 @@ async fn ask_any_member(core: &Core) -> Result<MemberStatus, String> {
 
 /// See [`crate::Replica::add_learner`].
 pub(crate) async fn add_learner(core: &Core, node: NodeId, peer_address: &str) -> Result<(), RaftError> {
-    add_or_move(core, node.0, peer_address, core.key_of(node.0)).await
+    add_or_update_member(core, node.0, peer_address, core.member_key(node.0)).await
 }
 
 /// Changes the voters. With `retain`, those that lose their vote stay as learners; otherwise they are removed.

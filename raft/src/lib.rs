@@ -77,9 +77,9 @@ mod views;
 mod watch;
 
 pub use enroll::{EnrollError, KeyHolder, enroll};
-pub use error::{Fatal, ProposeError, RaftError};
+pub use error::{FatalError, ProposeError, RaftError};
 pub use options::{
-    Apply, Clock, ELECTION_TIMEOUT_MS_DEFAULT, FATAL_EXIT_CODE, FatalHook, HEARTBEAT_MS_DEFAULT, Options,
+    ApplyFn, Clock, ELECTION_TIMEOUT_MS_DEFAULT, FATAL_EXIT_CODE, FatalHook, HEARTBEAT_MS_DEFAULT, Options,
 };
 pub use proposer::{FairQueue, Origin, Ticket};
 pub use replica::Replica;

@@ -5,7 +5,7 @@
 
 use crate::election::Timers;
 use crate::fault::FaultCell;
-use crate::record::{decode_entry, decode_vote, encode_vote, id_of, position_of};
+use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 use bytes::Bytes;
 use futures::{FutureExt, Stream, stream};
@@ -33,7 +33,7 @@ pub(crate) struct Log {
     store: Arc<dyn LogStore>,
     faults: FaultCell,
     timers: Arc<Timers>,
-    sizes: Sizes,
+    sizes: EntrySizes,
     /// Index of the last entry.
     end: watch::Sender<u64>,
 }
@@ -44,22 +44,22 @@ impl Log {
             store,
             faults,
             timers,
-            sizes: Sizes::default(),
+            sizes: EntrySizes::default(),
             end: watch::Sender::default(),
         }
     }
 
     /// Returns the sizes of the entries appended since the start.
-    pub(crate) fn sizes(&self) -> Sizes {
+    pub(crate) fn sizes(&self) -> EntrySizes {
         self.sizes.clone()
     }
 
     /// Returns a watch of the index of the last entry.
-    pub(crate) fn end(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_last_index(&self) -> watch::Receiver<u64> {
         self.end.subscribe()
     }
 
-    async fn read_some(&self, from: u64, to: u64) -> Result<Vec<LogEntry>, io::Error> {
+    async fn read_batch(&self, from: u64, to: u64) -> Result<Vec<LogEntry>, io::Error> {
         let records = if from + RECENT_ENTRIES < *self.end.borrow() {
             let store = self.store.clone();
             let read = offload(move || store.read(from, to, READ_BYTES_MAX)).await;
@@ -75,14 +75,14 @@ impl Log {
     }
 
     fn decode(&self, index: u64, record: Bytes) -> Result<LogEntry, io::Error> {
-        let entry = decode_entry(record).map_err(|e| self.damaged(index, &e))?;
+        let entry = decode_entry(record).map_err(|e| self.damaged_entry_error(index, &e))?;
         if entry.id().index() != index {
-            return Err(self.damaged(index, &format!("holds entry {}", entry.id().index())));
+            return Err(self.damaged_entry_error(index, &format!("holds entry {}", entry.id().index())));
         }
         Ok(entry)
     }
 
-    fn damaged(&self, index: u64, problem: &dyn std::fmt::Display) -> io::Error {
+    fn damaged_entry_error(&self, index: u64, problem: &dyn std::fmt::Display) -> io::Error {
         self.faults
             .record(self.store.damaged_entry_error(index, &problem.to_string()))
     }
@@ -111,7 +111,7 @@ impl RaftLogReader<TypeConfig> for Log {
         let (mut from, to) = self.clamp(&range);
         let mut entries: Vec<LogEntry> = Vec::new();
         while from < to {
-            let some = self.read_some(from, to).await?;
+            let some = self.read_batch(from, to).await?;
             let Some(last) = some.last() else { break };
             from = last.id().index() + 1;
             entries.extend(some);
@@ -127,7 +127,7 @@ impl RaftLogReader<TypeConfig> for Log {
         let start = (self.clone(), self.clamp(&range), VecDeque::new());
         stream::unfold(start, |(log, (mut from, to), mut read)| async move {
             if read.is_empty() && from < to {
-                match log.read_some(from, to).await {
+                match log.read_batch(from, to).await {
                     Ok(entries) => read = entries.into(),
                     Err(error) => return Some((Err(error), (log, (to, to), read))),
                 }
@@ -141,12 +141,12 @@ impl RaftLogReader<TypeConfig> for Log {
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         let vote = self.store.vote().map(|bytes| decode_vote(&bytes)).transpose();
         let vote = vote.map_err(|e| self.faults.record(format!("the stored vote is damaged: {e}")))?;
-        self.timers.vote_read(vote);
+        self.timers.set_initial_vote(vote);
         Ok(vote)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
-        self.read_some(start, end).await
+        self.read_batch(start, end).await
     }
 }
 
@@ -154,7 +154,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let purged = self.store.purged().map(|p| id_of(&p));
+        let purged = self.store.purged().map(|p| to_log_id(&p));
         let last = self.store.last_entry().map_err(|e| self.faults.record(e))?;
         let last = last
             .map(|(index, record)| self.decode(index, record))
@@ -174,18 +174,18 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let write = async { self.store.save_vote(encode_vote(vote)).await };
         self.timers
-            .voting(*vote, write)
+            .track_vote_write(*vote, write)
             .await
             .map_err(|e| self.faults.record(e))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        let committed = committed.map(|id| position_of(&id));
+        let committed = committed.map(|id| to_log_position(&id));
         self.store.save_committed(committed).map_err(|e| self.faults.record(e))
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.store.committed().map(|position| id_of(&position)))
+        Ok(self.store.committed().map(|position| to_log_id(&position)))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -194,7 +194,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: OptionalSend,
     {
         let records: Vec<(u64, Bytes)> = entries.into_iter().map(|e| (e.id().index(), e.record())).collect();
-        self.sizes.appended(&records);
+        self.sizes.record_append(&records);
         let faults = self.faults.clone();
         let done = move |result: Result<(), sched_storage::StorageError>| {
             callback.io_completed(result.map_err(|e| faults.record(e)));
@@ -209,15 +209,15 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let last = last.map(|id| id.index());
-        self.sizes.truncated(last);
+        self.sizes.record_truncation(last);
         self.end.send_replace(last.unwrap_or(0));
         self.store.truncate_after(last).await.map_err(|e| self.faults.record(e))
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.sizes.purged(upto.index());
+        self.sizes.record_purge(upto.index());
         // Consensus would stand still until the disk has synced. Nothing relies on that: later writes follow this one, and fail if it does.
-        let written = self.store.purge(position_of(&upto)).now_or_never();
+        let written = self.store.purge(to_log_position(&upto)).now_or_never();
         written.unwrap_or(Ok(())).map_err(|e| self.faults.record(e))
     }
 }
@@ -226,20 +226,20 @@ impl RaftLogStorage<TypeConfig> for Log {
 ///
 /// Memory is bounded by the number of entries in the log, which the purge limits.
 #[derive(Clone, Default)]
-pub(crate) struct Sizes(Arc<Mutex<SizesInner>>);
+pub(crate) struct EntrySizes(Arc<Mutex<EntrySizesInner>>);
 
 #[derive(Default)]
-struct SizesInner {
+struct EntrySizesInner {
     /// Index, and total bytes up to it since the start of the process.
     sums: VecDeque<(u64, u64)>,
 }
 
-impl Sizes {
-    fn lock(&self) -> parking_lot::MutexGuard<'_, SizesInner> {
+impl EntrySizes {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, EntrySizesInner> {
         self.0.lock()
     }
 
-    fn appended(&self, records: &[(u64, Bytes)]) {
+    fn record_append(&self, records: &[(u64, Bytes)]) {
         let mut inner = self.lock();
         for (index, record) in records {
             let before = inner.sums.back().map_or(0, |(_, sum)| *sum);
@@ -247,7 +247,7 @@ impl Sizes {
         }
     }
 
-    fn truncated(&self, last: Option<u64>) {
+    fn record_truncation(&self, last: Option<u64>) {
         let mut inner = self.lock();
         while inner
             .sums
@@ -258,7 +258,7 @@ impl Sizes {
         }
     }
 
-    fn purged(&self, upto: u64) {
+    fn record_purge(&self, upto: u64) {
         let mut inner = self.lock();
         // Keep one sum as the base for the entries after it.
         while inner.sums.len() > 1 && inner.sums.front().is_some_and(|(index, _)| *index < upto) {
@@ -279,7 +279,7 @@ impl Sizes {
     }
 
     /// Returns the lowest index from which the entries up to `upto` have at most `bytes`.
-    pub(crate) fn first_within(&self, upto: u64, bytes: u64) -> u64 {
+    pub(crate) fn first_index_within_bytes(&self, upto: u64, bytes: u64) -> u64 {
         let inner = self.lock();
         let end = inner.sums.partition_point(|(i, _)| *i <= upto);
         let Some((_, sum)) = end.checked_sub(1).and_then(|last| inner.sums.get(last)) else {
@@ -299,29 +299,29 @@ impl Sizes {
 mod tests {
     use super::*;
 
-    fn append(sizes: &Sizes, entries: impl IntoIterator<Item = (u64, usize)>) {
+    fn append(sizes: &EntrySizes, entries: impl IntoIterator<Item = (u64, usize)>) {
         let records: Vec<(u64, Bytes)> = entries
             .into_iter()
             .map(|(i, len)| (i, Bytes::from(vec![0; len])))
             .collect();
-        sizes.appended(&records);
+        sizes.record_append(&records);
     }
 
     #[test]
     fn sizes_follow_appends_truncations_and_purges() {
-        let sizes = Sizes::default();
+        let sizes = EntrySizes::default();
         append(&sizes, (1..=10).map(|i| (i, 100)));
         assert_eq!(sizes.bytes_after(0), 1000);
         assert_eq!(sizes.bytes_after(7), 300);
-        assert_eq!(sizes.first_within(10, 250), 8);
-        assert_eq!(sizes.first_within(10, 5000), 0, "all entries fit");
-        sizes.truncated(Some(8));
+        assert_eq!(sizes.first_index_within_bytes(10, 250), 8);
+        assert_eq!(sizes.first_index_within_bytes(10, 5000), 0, "all entries fit");
+        sizes.record_truncation(Some(8));
         assert_eq!(sizes.bytes_after(0), 800);
         append(&sizes, [(9, 50)]);
         assert_eq!(sizes.bytes_after(8), 50);
-        sizes.purged(5);
+        sizes.record_purge(5);
         assert_eq!(sizes.bytes_after(5), 350);
-        sizes.truncated(None);
+        sizes.record_truncation(None);
         assert_eq!(sizes.bytes_after(0), 0);
     }
 }

@@ -7,11 +7,11 @@
 //! ends as soon as it would wait for the disk or has read too much. It leaves no trace: `apply` is pure, and nothing was written.
 
 use crate::fault::FaultCell;
-use crate::options::Apply;
-use crate::record::{Members, decode_members, encode_members, id_of, position_of};
-use crate::shared::{AppliedTo, Board};
-use crate::types::{Commands, LogEntry, LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig, term_of};
-use crate::views::{Views, with_limit};
+use crate::options::ApplyFn;
+use crate::record::{Members, decode_members, encode_members, to_log_id, to_log_position};
+use crate::shared::{AppliedPosition, ApplyPublisher};
+use crate::types::{Commands, LogEntry, LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig, log_id_term};
+use crate::views::{Views, with_read_limit};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -44,11 +44,11 @@ pub(crate) enum SnapshotData {
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// The state machine of one group.
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     views: Arc<Views>,
     snapshots: Arc<dyn Snapshots>,
-    apply: Apply,
-    board: Board,
+    apply: ApplyFn,
+    board: ApplyPublisher,
     faults: FaultCell,
     members: Members,
 }
@@ -71,13 +71,13 @@ struct AppliedBatch {
     items: usize,
 }
 
-impl Machine {
+impl StateMachine {
     /// Opens the tables and publishes their applied position.
     pub(crate) fn open(
         views: Arc<Views>,
         snapshots: Arc<dyn Snapshots>,
-        apply: Apply,
-        board: Board,
+        apply: ApplyFn,
+        board: ApplyPublisher,
         faults: FaultCell,
     ) -> Result<Self, io::Error> {
         let mut machine = Self {
@@ -95,13 +95,13 @@ impl Machine {
     /// Reads the applied position and the members, at the start and after the tables were replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
         let applied = self.views.state().applied().map_err(|e| self.faults.record(e))?;
-        self.members = members_of(&applied).map_err(|e| self.faults.record(e))?;
+        self.members = decode_applied_members(&applied).map_err(|e| self.faults.record(e))?;
         self.publish_removed();
-        let last = applied.last.as_ref().map(id_of);
+        let last = applied.last.as_ref().map(to_log_id);
         if let Some(last) = &last {
-            self.board.applied.send_replace(AppliedTo {
+            self.board.applied.send_replace(AppliedPosition {
                 index: last.index(),
-                term: term_of(last),
+                term: log_id_term(last),
             });
         }
         Ok(last)
@@ -119,12 +119,14 @@ impl Machine {
 
     async fn apply_batch(&mut self, batch: Batch) -> Result<(), io::Error> {
         let done = match self.stage_in_place(&batch) {
-            Some(staged) => write(&self.views, staged),
+            Some(staged) => write_batch(&self.views, staged),
             None => {
                 let (views, members, apply, entries) =
                     (self.views.clone(), self.members.clone(), self.apply, batch.entries);
-                self.blocking(move || write(&views, stage(views.state().view(), apply, members, &entries)?))
-                    .await?
+                self.run_blocking(move || {
+                    write_batch(&views, stage_entries(views.state().view(), apply, members, &entries)?)
+                })
+                .await?
             }
         };
         let done = done.map_err(|e| self.faults.record(e))?;
@@ -135,9 +137,9 @@ impl Machine {
         self.members = done.members;
         self.publish_removed();
         // Publish the position and the effects before the proposers get their answers.
-        self.board.applied.send_replace(AppliedTo {
+        self.board.applied.send_replace(AppliedPosition {
             index: done.last.index(),
-            term: term_of(&done.last),
+            term: log_id_term(&done.last),
         });
         // Without receivers, the effects are not needed.
         let _ = self.board.effects.send(done.effects.into());
@@ -155,12 +157,12 @@ impl Machine {
             return None;
         }
         let view = self.views.state().nonblocking_view()?;
-        let stage = |view| stage(view, self.apply, self.members.clone(), &batch.entries).ok();
-        catch_unwind(AssertUnwindSafe(|| with_limit(view, IN_PLACE_READS_MAX, stage))).ok()??
+        let stage = |view| stage_entries(view, self.apply, self.members.clone(), &batch.entries).ok();
+        catch_unwind(AssertUnwindSafe(|| with_read_limit(view, IN_PLACE_READS_MAX, stage))).ok()??
     }
 
     /// Runs blocking work on its own thread. A panic in it is a fatal failure.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, io::Error> {
+    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, io::Error> {
         offload(work)
             .await
             .map_err(|e| self.faults.record(format!("a task on the tables failed: {e}")))
@@ -168,17 +170,17 @@ impl Machine {
 }
 
 /// Returns a stored snapshot in openraft's form.
-fn snapshot_of(reader: Arc<dyn SnapshotReader>, faults: &FaultCell) -> Result<Snapshot, io::Error> {
+fn to_raft_snapshot(reader: Arc<dyn SnapshotReader>, faults: &FaultCell) -> Result<Snapshot, io::Error> {
     Ok(Snapshot {
-        meta: meta_of(&reader.manifest().applied).map_err(|e| faults.record(e))?,
+        meta: to_snapshot_meta(&reader.manifest().applied).map_err(|e| faults.record(e))?,
         snapshot: SnapshotData::Stored(reader),
     })
 }
 
 /// Applies entries to a view, and returns the changes.
-fn stage(
+fn stage_entries(
     view: StateView,
-    apply: Apply,
+    apply: ApplyFn,
     mut members: Members,
     entries: &[LogEntry],
 ) -> Result<(Changes, AppliedBatch), ApplyError> {
@@ -192,12 +194,14 @@ fn stage(
         let mut answers = Vec::new();
         match &entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Membership(new) => members = members.after(StoredMembership::new(Some(id), new.clone())),
+            EntryPayload::Membership(new) => {
+                members = members.with_membership(StoredMembership::new(Some(id), new.clone()))
+            }
             EntryPayload::Normal(Commands(bytes)) => {
                 let entry: Entry = codec::decode(Kind::Entry, bytes).map_err(|e| ApplyError::Unknown(id.index(), e))?;
                 let at = Position {
                     index: id.index(),
-                    term: term_of(&id),
+                    term: log_id_term(&id),
                 };
                 items += entry.items.len();
                 answers.reserve_exact(entry.items.len());
@@ -221,12 +225,12 @@ fn stage(
 }
 
 /// Writes the changes of a batch, with its position.
-fn write(views: &Views, (changes, done): (Changes, AppliedBatch)) -> Result<AppliedBatch, ApplyError> {
+fn write_batch(views: &Views, (changes, done): (Changes, AppliedBatch)) -> Result<AppliedBatch, ApplyError> {
     let applied = AppliedState {
-        last: Some(position_of(&done.last)),
+        last: Some(to_log_position(&done.last)),
         membership: encode_members(&done.members),
     };
-    views.change(|| views.state().write(changes, &applied))?;
+    views.modify_tables(|| views.state().write(changes, &applied))?;
     Ok(done)
 }
 
@@ -246,21 +250,21 @@ enum ApplyError {
 }
 
 /// Returns openraft's metadata for the applied position of tables or a snapshot.
-pub(crate) fn meta_of(applied: &AppliedState) -> Result<SnapshotMeta, String> {
+pub(crate) fn to_snapshot_meta(applied: &AppliedState) -> Result<SnapshotMeta, String> {
     Ok(SnapshotMeta {
-        last_log_id: applied.last.as_ref().map(id_of),
-        last_membership: members_of(applied)?.current,
+        last_log_id: applied.last.as_ref().map(to_log_id),
+        last_membership: decode_applied_members(applied)?.current,
     })
 }
 
-fn members_of(applied: &AppliedState) -> Result<Members, String> {
+fn decode_applied_members(applied: &AppliedState) -> Result<Members, String> {
     let members = decode_members(&applied.membership);
     members.map_err(|e| format!("the membership stored with the tables is damaged: {e}"))
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = TableSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let last = self.reload()?;
@@ -293,8 +297,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
+    async fn get_snapshot_builder(&mut self) -> TableSnapshotBuilder {
+        TableSnapshotBuilder {
             snapshots: self.snapshots.clone(),
             board: self.board.clone(),
             faults: self.faults.clone(),
@@ -303,12 +307,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
         let (snapshots, views) = (self.snapshots.clone(), self.views.clone());
-        let installed = self.blocking(move || {
+        let installed = self.run_blocking(move || {
             let received = match snapshot {
                 SnapshotData::Received(received) => received,
-                SnapshotData::Stored(reader) => copy(&*snapshots, &*reader)?,
+                SnapshotData::Stored(reader) => copy_snapshot(&*snapshots, &*reader)?,
             };
-            views.change(|| received.install())
+            views.modify_tables(|| received.install())
         });
         let info = installed.await?.map_err(|e| self.faults.record(e))?;
         self.reload()?;
@@ -320,20 +324,23 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         self.snapshots
             .newest()
-            .map(|reader| snapshot_of(reader, &self.faults))
+            .map(|reader| to_raft_snapshot(reader, &self.faults))
             .transpose()
     }
 }
 
 /// Copies a stored snapshot so that it can be installed. After a crash a snapshot may be ahead of the tables, which are not synced.
-fn copy(snapshots: &dyn Snapshots, reader: &dyn SnapshotReader) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
-    const STEP: usize = 1024 * 1024;
+fn copy_snapshot(
+    snapshots: &dyn Snapshots,
+    reader: &dyn SnapshotReader,
+) -> Result<Box<dyn ReceivedSnapshot>, StorageError> {
+    const COPY_CHUNK_BYTES: usize = 1024 * 1024;
     let manifest = reader.manifest().clone();
     let mut writer = snapshots.begin_receive(manifest.clone())?;
     for file in &manifest.files {
         let mut offset = 0;
         while offset < file.size {
-            let bytes = reader.read(&file.name, offset, STEP)?;
+            let bytes = reader.read(&file.name, offset, COPY_CHUNK_BYTES)?;
             if bytes.is_empty() {
                 // The file is too short. `finish` detects this by its size.
                 break;
@@ -346,13 +353,13 @@ fn copy(snapshots: &dyn Snapshots, reader: &dyn SnapshotReader) -> Result<Box<dy
 }
 
 /// Builds a snapshot while later entries are applied.
-pub(crate) struct Builder {
+pub(crate) struct TableSnapshotBuilder {
     snapshots: Arc<dyn Snapshots>,
-    board: Board,
+    board: ApplyPublisher,
     faults: FaultCell,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for TableSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -364,6 +371,6 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         self.board.counters.snapshots_built.add(1);
         let info = reader.manifest().info();
         tracing::info!(snapshot = %info.id, bytes = info.total_bytes, last = ?info.applied.index(), "snapshot built");
-        snapshot_of(reader, &self.faults)
+        to_raft_snapshot(reader, &self.faults)
     }
 }

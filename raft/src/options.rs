@@ -1,7 +1,7 @@
 //! Replica options and their checks.
 
 use crate::enroll::KeyHolder;
-use crate::error::{Fatal, RaftError};
+use crate::error::{FatalError, RaftError};
 use crate::transport::Network;
 use sched_core::apply::{Position, apply_entry};
 use sched_core::command::{Entry, Outcome};
@@ -20,10 +20,10 @@ use std::sync::Arc;
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
 /// State machine: applies one log entry to the tables.
-pub type Apply = fn(&mut StagedView<StateView>, Position, &Entry) -> Result<Vec<Outcome>, Fault>;
+pub type ApplyFn = fn(&mut StagedView<StateView>, Position, &Entry) -> Result<Vec<Outcome>, Fault>;
 
 /// Callback for a fatal failure, called once.
-pub type FatalHook = Arc<dyn Fn(&Fatal) + Send + Sync>;
+pub type FatalHook = Arc<dyn Fn(&FatalError) + Send + Sync>;
 
 /// Exit code after a replica failure: "internal software error" in `sysexits.h`.
 pub const FATAL_EXIT_CODE: i32 = 70;
@@ -64,7 +64,7 @@ pub struct Options {
     /// Seed of the random election timeouts; random by default. The simulation sets it, to replay a run.
     pub seed: u64,
     /// [`apply_entry`] by default. The simulation passes faulty ones, which its checks must detect.
-    pub apply: Apply,
+    pub apply: ApplyFn,
     /// Called once after a fatal failure. By default it logs the failure and exits with [`FATAL_EXIT_CODE`].
     pub on_fatal: FatalHook,
     /// Heartbeat interval of the leader.
@@ -118,7 +118,7 @@ impl Options {
             // The standard library has no other source of random numbers.
             seed: RandomState::new().hash_one(0),
             apply: apply_entry,
-            on_fatal: Arc::new(end_process),
+            on_fatal: Arc::new(log_and_exit),
             heartbeat_ms: HEARTBEAT_MS_DEFAULT,
             election_timeout_ms_min: ELECTION_TIMEOUT_MS_DEFAULT.start,
             election_timeout_ms_max: ELECTION_TIMEOUT_MS_DEFAULT.end,
@@ -222,7 +222,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), RaftError> {
     })
 }
 
-fn end_process(fatal: &Fatal) {
+fn log_and_exit(fatal: &FatalError) {
     tracing::error!(node = fatal.node, group = fatal.group, "{fatal}");
     // Logs may go to a file or a collector, so write to the terminal too.
     #[allow(clippy::print_stderr, reason = "the process is about to exit")]

@@ -20,30 +20,30 @@ pub(crate) type ReadIndex = Option<u64>;
 type Waiter = oneshot::Sender<Result<ReadIndex, ProposeError>>;
 
 /// Maximum number of reads that wait for the next round; more are rejected.
-const WAITING_MAX: usize = 16 * 1024;
+const WAITING_READS_MAX: usize = 16 * 1024;
 /// Pause between two tries of a node to catch up.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
 
 /// Queues of reads that wait for a round. If this node is not the leader, its own reads ask the leader. Reads of peers never do, or two
 /// nodes that each take the other for the leader would wait for each other.
-pub(crate) struct Reads {
+pub(crate) struct ReadQueues {
     own: mpsc::Sender<Waiter>,
     peers: mpsc::Sender<Waiter>,
 }
 
-/// The receiving ends of [`Reads`].
-pub(crate) struct Rounds {
+/// The receiving ends of [`ReadQueues`].
+pub(crate) struct ReadReceivers {
     own: mpsc::Receiver<Waiter>,
     peers: mpsc::Receiver<Waiter>,
 }
 
-impl Reads {
-    pub(crate) fn new() -> (Self, Rounds) {
-        let (own, own_rounds) = mpsc::channel(WAITING_MAX);
-        let (peers, peers_rounds) = mpsc::channel(WAITING_MAX);
+impl ReadQueues {
+    pub(crate) fn new() -> (Self, ReadReceivers) {
+        let (own, own_rounds) = mpsc::channel(WAITING_READS_MAX);
+        let (peers, peers_rounds) = mpsc::channel(WAITING_READS_MAX);
         (
             Self { own, peers },
-            Rounds {
+            ReadReceivers {
                 own: own_rounds,
                 peers: peers_rounds,
             },
@@ -51,7 +51,7 @@ impl Reads {
     }
 }
 
-impl Rounds {
+impl ReadReceivers {
     /// Starts the tasks that run rounds until the replica stops.
     pub(crate) fn start(self, core: &Arc<Core>) {
         core.tasks.spawn(run(core.clone(), self.own, true));
@@ -63,7 +63,7 @@ impl Rounds {
 pub(crate) async fn barrier(core: &Core) -> Result<(), ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let waited = tokio::time::timeout(limit, async {
-        let Some(index) = join(&core.reads.own).await? else {
+        let Some(index) = join_next_round(&core.reads.own).await? else {
             return Ok(());
         };
         let mut applied = core.board.applied.subscribe();
@@ -76,7 +76,7 @@ pub(crate) async fn barrier(core: &Core) -> Result<(), ProposeError> {
     }
 }
 
-/// See [`crate::Replica::caught_up`]. A barrier alone shows only that this node reaches the leader: the log may not have grown.
+/// See [`crate::Replica::wait_caught_up`]. A barrier alone shows only that this node reaches the leader: the log may not have grown.
 pub(crate) async fn catch_up(core: &Core) {
     let is_reached = || core.is_leader() || core.leader_contacts.load(Ordering::Relaxed) > 0;
     while !is_reached() || barrier(core).await.is_err() {
@@ -88,7 +88,7 @@ pub(crate) async fn catch_up(core: &Core) {
 pub(crate) async fn confirm_leadership(core: &Core) -> Result<(), ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     tokio::select! {
-        joined = tokio::time::timeout(limit, join(&core.reads.peers)) => match joined {
+        joined = tokio::time::timeout(limit, join_next_round(&core.reads.peers)) => match joined {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(ProposeError::NotLeader { leader: None }),
         },
@@ -97,16 +97,16 @@ pub(crate) async fn confirm_leadership(core: &Core) -> Result<(), ProposeError> 
 }
 
 /// Returns the index that a peer must apply before a read that begins now. Only a leader knows it.
-pub(crate) async fn for_peer(core: &Core) -> Result<ReadIndex, ProposeError> {
-    join(&core.reads.peers).await
+pub(crate) async fn read_index_for_peer(core: &Core) -> Result<ReadIndex, ProposeError> {
+    join_next_round(&core.reads.peers).await
 }
 
-async fn join(rounds: &mpsc::Sender<Waiter>) -> Result<ReadIndex, ProposeError> {
+async fn join_next_round(rounds: &mpsc::Sender<Waiter>) -> Result<ReadIndex, ProposeError> {
     let (waiter, answer) = oneshot::channel();
     match rounds.try_send(waiter) {
         Ok(()) => answer.await.unwrap_or(Err(ProposeError::Stopped)),
         Err(mpsc::error::TrySendError::Full(_)) => Err(ProposeError::Overloaded {
-            waiting: WAITING_MAX,
+            waiting: WAITING_READS_MAX,
             retry_after_ms: 100,
         }),
         Err(mpsc::error::TrySendError::Closed(_)) => Err(ProposeError::Stopped),
@@ -117,12 +117,12 @@ async fn run(core: Arc<Core>, mut waiting: mpsc::Receiver<Waiter>, forward: bool
     let mut waiters = Vec::new();
     loop {
         tokio::select! {
-            taken = waiting.recv_many(&mut waiters, WAITING_MAX) => if taken == 0 { return },
+            taken = waiting.recv_many(&mut waiters, WAITING_READS_MAX) => if taken == 0 { return },
             () = core.stop.cancelled() => return,
         }
         // Reads that arrive from here on wait for the next round, because this one may have begun before them.
         let answer = tokio::select! {
-            answer = round(&core, forward) => answer,
+            answer = run_round(&core, forward) => answer,
             () = core.stop.cancelled() => return,
         };
         for waiter in waiters.drain(..) {
@@ -134,14 +134,14 @@ async fn run(core: Arc<Core>, mut waiting: mpsc::Receiver<Waiter>, forward: bool
 
 /// Asks the leader, and asks again when the role changes. A leader that hangs or is partitioned never answers, and every read of this node
 /// would wait until the timeout. A repeated round still begins after the call.
-async fn round(core: &Core, forward: bool) -> Result<ReadIndex, ProposeError> {
+async fn run_round(core: &Core, forward: bool) -> Result<ReadIndex, ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let mut roles = core.roles.subscribe();
     let asked = tokio::time::timeout(limit, async {
         loop {
             let role = roles.borrow_and_update().clone();
             tokio::select! {
-                answer = ask(core, &role, forward) => return answer,
+                answer = request_read_index(core, &role, forward) => return answer,
                 changed = roles.wait_for(|now| *now != role) => if changed.is_err() {
                     return Err(ProposeError::Stopped);
                 },
@@ -151,11 +151,11 @@ async fn round(core: &Core, forward: bool) -> Result<ReadIndex, ProposeError> {
     asked.await.unwrap_or(Err(ProposeError::NotLeader { leader: None }))
 }
 
-async fn ask(core: &Core, role: &Role, forward: bool) -> Result<ReadIndex, ProposeError> {
+async fn request_read_index(core: &Core, role: &Role, forward: bool) -> Result<ReadIndex, ProposeError> {
     if forward {
         let leader = role.leader.as_ref().ok_or(ProposeError::NotLeader { leader: None })?;
         if leader.node != NodeId(core.node) {
-            return ask_peer(core, leader).await;
+            return request_read_index_from_leader(core, leader).await;
         }
     }
     // Always a new quorum round. The leader lease is never used for reads.
@@ -163,7 +163,7 @@ async fn ask(core: &Core, role: &Role, forward: bool) -> Result<ReadIndex, Propo
     let fresh = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
     match core.raft.get_read_linearizer(fresh).await {
         Ok(linearizer) => Ok(read_index(&linearizer)),
-        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(not_leader(core)),
+        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(not_leader_error(core)),
         Err(RaftError::APIError(_)) => Err(ProposeError::NotLeader { leader: None }),
         Err(RaftError::Fatal(_)) => Err(ProposeError::Stopped),
     }
@@ -173,19 +173,19 @@ fn read_index(state: &LinearizeState<crate::types::TypeConfig>) -> ReadIndex {
     Some(state.read_log_id().index())
 }
 
-fn not_leader(core: &Core) -> ProposeError {
+fn not_leader_error(core: &Core) -> ProposeError {
     ProposeError::NotLeader {
         leader: core.leader().filter(|leader| leader.node != NodeId(core.node)),
     }
 }
 
-async fn ask_peer(core: &Core, leader: &Leader) -> Result<ReadIndex, ProposeError> {
+async fn request_read_index_from_leader(core: &Core, leader: &Leader) -> Result<ReadIndex, ProposeError> {
     let unknown = || ProposeError::NotLeader { leader: None };
     let route = core.peers.route(leader.node.0).ok_or_else(unknown)?;
     let mut peer = core.peers.get(leader.node.0).ok_or_else(unknown)?;
     let reply = peer.control.read_index(ReadIndexRequest { route: Some(route) }).await;
     match reply.map_err(|_| unknown())?.into_inner().outcome {
-        Some(Outcome::Read(read)) => Ok(read.last.as_ref().map(|last| wire::id(last).index())),
+        Some(Outcome::Read(read)) => Ok(read.last.as_ref().map(|last| wire::decode_log_id(last).index())),
         Some(Outcome::NotLeader(NotLeader { leader: Some(hint) })) => Err(ProposeError::NotLeader {
             leader: Some(Leader {
                 node: NodeId(hint.node),

@@ -8,7 +8,7 @@
 //! receipt, and again whenever they are read from disk.
 
 use crate::types::{
-    Addresses, Commands, LogEntry, LogId, Membership, Payload, StoredMembership, Vote, log_id, term_of,
+    Commands, LogEntry, LogId, MemberInfo, Membership, Payload, StoredMembership, Vote, log_id, log_id_term,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -24,7 +24,7 @@ pub(crate) const ENTRY_RECORD_BYTES_MAX: usize = RECORD_BYTES_MAX + 2 + u16::MAX
 pub(crate) const MEMBERS_MAX: usize = 64;
 /// Maximum number of removed members that are remembered. They are written with each batch of the tables, and a cluster seldom replaces a
 /// node.
-const REMOVED_MAX: usize = 256;
+const REMOVED_MEMBERS_MAX: usize = 256;
 
 /// Why bytes are not a valid record.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -67,7 +67,7 @@ struct MembershipV1 {
     /// The voters; two sets during a joint consensus.
     configs: Vec<Vec<u64>>,
     /// All members, voters and learners.
-    nodes: Vec<(u64, Addresses)>,
+    nodes: Vec<(u64, MemberInfo)>,
 }
 
 /// The members as of an applied entry.
@@ -81,11 +81,11 @@ pub(crate) struct Members {
 
 impl Members {
     /// Returns the members after a committed change.
-    pub(crate) fn after(self, next: StoredMembership) -> Self {
+    pub(crate) fn with_membership(self, next: StoredMembership) -> Self {
         let Self { current, mut removed } = self;
         removed.extend(current.nodes().map(|(node, _)| *node));
         removed.retain(|node| next.get_node(node).is_none());
-        let excess = removed.len().saturating_sub(REMOVED_MAX);
+        let excess = removed.len().saturating_sub(REMOVED_MEMBERS_MAX);
         removed.drain(..excess);
         Self { current: next, removed }
     }
@@ -128,7 +128,7 @@ pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
     let header = codec::encode(
         Kind::LogEntry,
         &HeaderV1 {
-            term: term_of(id),
+            term: log_id_term(id),
             index: id.index(),
             body,
         },
@@ -197,11 +197,11 @@ pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
 /// Decodes a vote.
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
     let VoteV1 { term, node, committed } = codec::decode(Kind::Vote, bytes)?;
-    Ok(vote_of(term, node, committed))
+    Ok(new_vote(term, node, committed))
 }
 
 /// Returns openraft's type of a vote.
-pub(crate) fn vote_of(term: u64, node: u64, committed: bool) -> Vote {
+pub(crate) fn new_vote(term: u64, node: u64, committed: bool) -> Vote {
     if committed {
         Vote::new_committed(term, node)
     } else {
@@ -210,16 +210,16 @@ pub(crate) fn vote_of(term: u64, node: u64, committed: bool) -> Vote {
 }
 
 /// Returns storage's type of a log position. A term has one leader, so the node is not needed.
-pub(crate) fn position_of(id: &LogId) -> LogPosition {
+pub(crate) fn to_log_position(id: &LogId) -> LogPosition {
     LogPosition {
-        term: term_of(id),
+        term: log_id_term(id),
         node: 0,
         index: id.index(),
     }
 }
 
 /// Returns openraft's type of a log position.
-pub(crate) fn id_of(position: &LogPosition) -> LogId {
+pub(crate) fn to_log_id(position: &LogPosition) -> LogId {
     log_id(position.term, position.index)
 }
 
@@ -246,9 +246,9 @@ pub(crate) fn decode_members(bytes: &[u8]) -> Result<Members, RecordError> {
         Ok(members) => members,
         Err(error) => return refuse(error.to_string()),
     };
-    if removed.len() > REMOVED_MAX {
+    if removed.len() > REMOVED_MEMBERS_MAX {
         return refuse(format!(
-            "{} removed members exceed the limit of {REMOVED_MAX}",
+            "{} removed members exceed the limit of {REMOVED_MEMBERS_MAX}",
             removed.len()
         ));
     }
@@ -310,8 +310,8 @@ mod tests {
     ];
     const GOLDEN_VOTE: &str = "2003030900e7d16058";
 
-    fn addresses(n: u64) -> Addresses {
-        Addresses {
+    fn addresses(n: u64) -> MemberInfo {
+        MemberInfo {
             peer_address: format!("node-{n}:7500"),
             client_address: format!("node-{n}:7400"),
             name: format!("n{n}"),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     fn payloads() -> Vec<Payload> {
-        let nodes: BTreeMap<u64, Addresses> = (1..=4).map(|n| (n, addresses(n))).collect();
+        let nodes: BTreeMap<u64, MemberInfo> = (1..=4).map(|n| (n, addresses(n))).collect();
         let joint = Membership::new(vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])], nodes).unwrap();
         vec![
             EntryPayload::Blank,
@@ -406,7 +406,7 @@ mod tests {
             assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
         }
         let members = Members {
-            current: membership_of(&[1], 0),
+            current: stored_membership(&[1], 0),
             removed: vec![7, u64::MAX],
         };
         for members in [Members::default(), members] {
@@ -418,7 +418,7 @@ mod tests {
         };
         let too_many = MembersV1 {
             entry: encode_entry(&log_id(1, 1), &EntryPayload::Blank).to_vec(),
-            removed: vec![1; REMOVED_MAX + 1],
+            removed: vec![1; REMOVED_MEMBERS_MAX + 1],
         };
         for bad in [not_members, too_many] {
             let decoded = decode_members(&codec::encode(Kind::Applied, &bad));
@@ -426,7 +426,7 @@ mod tests {
         }
     }
 
-    fn membership_of(nodes: &[u64], index: u64) -> StoredMembership {
+    fn stored_membership(nodes: &[u64], index: u64) -> StoredMembership {
         let voters = BTreeSet::from_iter(nodes.iter().copied());
         let nodes = BTreeMap::from_iter(nodes.iter().map(|node| (*node, addresses(*node))));
         StoredMembership::new(Some(log_id(1, index)), Membership::new(vec![voters], nodes).unwrap())
@@ -439,14 +439,14 @@ mod tests {
             .into_iter()
             .enumerate()
         {
-            members = members.after(membership_of(nodes, index as u64));
+            members = members.with_membership(stored_membership(nodes, index as u64));
         }
         assert_eq!(members.removed, [1, 2, 3]);
-        for index in 0..REMOVED_MAX as u64 {
-            members = members.after(membership_of(&[100 + index], 9));
+        for index in 0..REMOVED_MEMBERS_MAX as u64 {
+            members = members.with_membership(stored_membership(&[100 + index], 9));
         }
-        assert_eq!(members.removed.len(), REMOVED_MAX);
-        assert_eq!(members.removed.last(), Some(&(100 + REMOVED_MAX as u64 - 2)));
+        assert_eq!(members.removed.len(), REMOVED_MEMBERS_MAX);
+        assert_eq!(members.removed.last(), Some(&(100 + REMOVED_MEMBERS_MAX as u64 - 2)));
     }
 
     #[test]

@@ -1,23 +1,23 @@
 //! The public API: one replica of the log and of the tables.
 
 use crate::core::{Core, Raft};
-use crate::election::{self, FACTOR_MAX, Timers};
+use crate::election::{self, TIMEOUT_FACTOR_MAX, Timers};
 use crate::error::{ProposeError, RaftError};
 use crate::fault::FaultCell;
 use crate::log::Log;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::net::MESSAGE_BYTES_MAX;
-use crate::net::client::Factory;
-use crate::net::enroll::{Entrance, TOKEN_BYTES_MAX};
+use crate::net::client::ClientFactory;
+use crate::net::enroll::{EnrollService, TOKEN_BYTES_MAX};
 use crate::net::peers::Peers;
-use crate::net::refusals::{LogOnce, Returned, STRANGER_LOG_INTERVAL};
-use crate::net::senders::Guard;
+use crate::net::refusals::{LogOnce, RestartedRemovedNodes, STRANGER_LOG_INTERVAL};
+use crate::net::senders::PeerAuthInterceptor;
 use crate::net::service::Service;
 use crate::options::Options;
 use crate::proposer::{self, Lane, Origin, Queue};
-use crate::reads::{self, Reads, Rounds};
+use crate::reads::{self, ReadQueues, ReadReceivers};
 use crate::role::{BootstrapState, Member, Metrics, Role};
-use crate::shared::Board;
+use crate::shared::ApplyPublisher;
 use crate::types::Runtime;
 use crate::views::Views;
 use crate::{bootstrap, join, transfer, watch as watching};
@@ -70,16 +70,16 @@ impl Replica {
         })
         .await;
         let group = group.map_err(|e| RaftError::Stopped(e.to_string()))??;
-        let (core, rounds) = build(data, group, options).await?;
+        let (core, rounds) = build_core(data, group, options).await?;
         bootstrap::load(&core)?;
         let (network, stop, routes) = (core.options.network.clone(), core.stop.clone(), routes(&core));
         if !bootstrap::has_lost_log(&core) {
             core.tasks.spawn(async move { network.serve(routes, stop).await });
         }
-        core.tasks.spawn(watching::fatal(core.clone()));
+        core.tasks.spawn(watching::watch_fatal_error(core.clone()));
         core.tasks.spawn(election::run(core.clone()));
-        core.tasks.spawn(watching::roles(core.clone()));
-        core.tasks.spawn(watching::removals(core.clone()));
+        core.tasks.spawn(watching::publish_roles(core.clone()));
+        core.tasks.spawn(watching::disconnect_removed_members(core.clone()));
         core.tasks.spawn(watching::limit_log_size(core.clone()));
         core.tasks.spawn(proposer::run(core.clone()));
         rounds.start(&core);
@@ -153,7 +153,7 @@ impl Replica {
     /// [`view`](Self::view) for records that each call needs, but slower for scans: what a scan learns of deleted entries helps only later
     /// views.
     pub fn shared_view(&self) -> StateView {
-        self.core.views.shared()
+        self.core.views.shared_view()
     }
 
     /// Returns a watch of this node's role and the leader.
@@ -177,9 +177,9 @@ impl Replica {
             ended = ended => match ended.as_deref() {
                 Ok(BootstrapState::Failed { reason }) => Err(RaftError::Bootstrap(reason.clone())),
                 Ok(_) => Ok(()),
-                Err(_) => Err(stopped()),
+                Err(_) => Err(shutdown_error()),
             },
-            () = self.core.stop.cancelled() => Err(stopped()),
+            () = self.core.stop.cancelled() => Err(shutdown_error()),
             () = tokio::time::sleep(timeout) => {
                 Err(RaftError::Timeout { what: "cluster bootstrap", after_ms: timeout.as_millis() as u64 })
             }
@@ -213,7 +213,7 @@ impl Replica {
 
     /// Whether a node is a member, and has the member's key.
     pub fn is_member(&self, node: &Peer) -> bool {
-        self.core.key_of(node.node) == Some(node.key)
+        self.core.member_key(node.node) == Some(node.key)
     }
 
     /// Returns the peer addresses and keys of the other members.
@@ -307,7 +307,7 @@ impl Replica {
                 .await
                 .map_err(|e| RaftError::Stopped(e.to_string()))?;
             while metrics.borrow_and_update().snapshot == before {
-                metrics.changed().await.map_err(|_| stopped())?;
+                metrics.changed().await.map_err(|_| shutdown_error())?;
             }
         }
     }
@@ -356,11 +356,11 @@ fn routes(core: &Arc<Core>) -> Routes {
     let peer = PeerServer::new(Service::new(core))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let entrance = EntranceServer::new(Entrance::new(core)).max_decoding_message_size(TOKEN_BYTES_MAX);
-    Routes::new(InterceptedService::new(peer, Guard::new(core))).add_service(entrance)
+    let entrance = EntranceServer::new(EnrollService::new(core)).max_decoding_message_size(TOKEN_BYTES_MAX);
+    Routes::new(InterceptedService::new(peer, PeerAuthInterceptor::new(core))).add_service(entrance)
 }
 
-fn stopped() -> RaftError {
+fn shutdown_error() -> RaftError {
     RaftError::Stopped("shutdown was requested".to_owned())
 }
 
@@ -385,23 +385,27 @@ fn snapshot_if_tables_ahead(group: &Group) -> Result<(), StorageError> {
     Ok(())
 }
 
-async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result<(Arc<Core>, Rounds), RaftError> {
+async fn build_core(
+    data: Arc<dyn Storage>,
+    group: Group,
+    options: Options,
+) -> Result<(Arc<Core>, ReadReceivers), RaftError> {
     let identity = data.identity();
     let node = identity.node.0;
     let faults = FaultCell::new(node, GROUP, data.path().display().to_string());
-    let board = Board::new();
+    let board = ApplyPublisher::new();
     let start_error = |e: &dyn std::fmt::Display| {
-        let fatal = faults.fatal(e);
+        let fatal = faults.to_fatal_error(e);
         RaftError::Data {
             path: fatal.folder,
             problem: fatal.problem,
             advice: fatal.advice,
         }
     };
-    let timers = Timers::of(&options);
+    let timers = Timers::from_options(&options);
     let log = Log::new(group.log.clone(), faults.clone(), timers.clone());
     let views = Views::new(group.state);
-    let machine = Machine::open(
+    let machine = StateMachine::open(
         views.clone(),
         group.snapshots.clone(),
         options.apply,
@@ -410,16 +414,16 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
     );
     let machine = machine.map_err(|e| start_error(&e))?;
     let peers = Peers::new(node, GROUP, identity.cluster, options.network.clone());
-    let factory = Factory {
+    let factory = ClientFactory {
         timers: timers.clone(),
         peers: peers.clone(),
         counters: board.counters.clone(),
-        log_end: log.end(),
+        log_end: log.watch_last_index(),
     };
     let config = config(&options)?;
     let raft = Raft::new(node, Arc::new(config), factory.clone(), log.clone(), machine);
     let raft = Runtime::scope(options.seed, raft).await.map_err(|e| start_error(&e))?;
-    let (reads, rounds) = Reads::new();
+    let (reads, rounds) = ReadQueues::new();
     let bootstrap = match identity.cluster {
         Some(cluster) => BootstrapState::Done { cluster },
         None => BootstrapState::Waiting { waiting: Vec::new() },
@@ -444,10 +448,10 @@ async fn build(data: Arc<dyn Storage>, group: Group, options: Options) -> Result
         agreed: Mutex::new(None),
         faults: faults.clone(),
         refusal_log: LogOnce::default(),
-        stranger_log: LogOnce::every(STRANGER_LOG_INTERVAL),
+        stranger_log: LogOnce::with_interval(STRANGER_LOG_INTERVAL),
         leader_contacts: AtomicU64::new(0),
         removed: CancellationToken::new(),
-        returned: Returned::default(),
+        returned: RestartedRemovedNodes::default(),
         stop: CancellationToken::new(),
         tasks: TaskTracker::new(),
     };
@@ -460,9 +464,9 @@ fn config(options: &Options) -> Result<Config, RaftError> {
         cluster_name: "sched".to_owned(),
         // `election.rs` has the timers. These three remain as the longest time for a heartbeat, for a vote, and without a quorum.
         enable_tick: false,
-        heartbeat_interval: step * u64::from(FACTOR_MAX),
-        election_timeout_min: 3 * call_ms * u64::from(FACTOR_MAX),
-        election_timeout_max: 3 * call_ms * u64::from(FACTOR_MAX) + 1,
+        heartbeat_interval: step * u64::from(TIMEOUT_FACTOR_MAX),
+        election_timeout_min: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX),
+        election_timeout_max: 3 * call_ms * u64::from(TIMEOUT_FACTOR_MAX) + 1,
         // A follower that has just acknowledged entries needs no heartbeat.
         heartbeat_min_interval: Some(options.heartbeat_ms * 2 / 3),
         // `watch::limit_log_size` triggers snapshots and purges, by bytes as well as by entries.
@@ -490,7 +494,7 @@ pub(crate) fn members(core: &Core) -> Vec<Member> {
     let voters: std::collections::BTreeSet<u64> = membership.voter_ids().collect();
     let alive = core.timers.lease();
     let purged = metrics.purged.map(|id| id.index());
-    let member = |(node, addresses): (&u64, &crate::types::Addresses)| {
+    let member = |(node, addresses): (&u64, &crate::types::MemberInfo)| {
         let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(node));
         let matched = metrics.replication.as_ref().and_then(|matched| matched.get(node));
         let matched = matched.and_then(|id| id.map(|id| id.index()));
@@ -537,12 +541,12 @@ fn metrics(core: &Core) -> Metrics {
             .as_ref()
             .map(|at| at.elapsed().as_millis() as u64),
         lease_ms: core.timers.lease().as_millis() as u64,
-        waiting_items: core.queue.waiting() as u64,
+        waiting_items: core.queue.queued_items() as u64,
         log_syncs: log.syncs,
         log_sync_ns: log.write_ns,
         ..Metrics::default()
     };
-    core.board.counters.fill(&mut metrics);
+    core.board.counters.copy_to(&mut metrics);
     metrics
 }
 
@@ -551,7 +555,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_without_entries_is_not_behind_by_the_index_of_the_last_one() {
+    fn lag_is_unknown_for_member_without_acknowledged_entries() {
         let begin = 1_800_000_000_000_000;
         for (matched, last, expected) in [
             (Some(begin + 2), Some(begin + 9), Some(7)),

@@ -1,13 +1,13 @@
 //! Makes restored tables the state of a new cluster.
 
-use crate::record::{Members, encode_members, encode_vote, id_of};
-use crate::types::{Addresses, Membership, StoredMembership, Vote};
+use crate::record::{Members, encode_members, encode_vote, to_log_id};
+use crate::types::{MemberInfo, Membership, StoredMembership, Vote};
 use sched_storage::{AppliedState, Group, LogPosition, Storage, StorageError};
 use sched_trust::KeyHash;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Addresses until the node starts, which then enters its own.
-const UNKNOWN: &str = "localhost:1";
+const PLACEHOLDER_ADDRESS: &str = "localhost:1";
 
 /// Makes this node the only member of a new cluster with the state in its tables. `key` is the node's own key.
 ///
@@ -30,16 +30,16 @@ pub async fn create_cluster_from_restore(
         node: 0,
         index: index.max(last.map_or(0, |last| last.index) + 1),
     };
-    let member = Addresses {
-        peer_address: UNKNOWN.to_owned(),
-        client_address: UNKNOWN.to_owned(),
+    let member = MemberInfo {
+        peer_address: PLACEHOLDER_ADDRESS.to_owned(),
+        client_address: PLACEHOLDER_ADDRESS.to_owned(),
         name: String::new(),
         key,
     };
     let membership = Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, member)]))
         .map_err(|e| StorageError::misuse(data.path(), e.to_string()))?;
     let members = Members {
-        current: StoredMembership::new(Some(id_of(&begin)), membership),
+        current: StoredMembership::new(Some(to_log_id(&begin)), membership),
         removed: Vec::new(),
     };
     let applied = AppliedState {

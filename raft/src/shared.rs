@@ -11,7 +11,7 @@ const EFFECT_BATCHES_MAX: usize = 1024;
 
 /// Position of the last applied entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct AppliedTo {
+pub(crate) struct AppliedPosition {
     pub(crate) index: u64,
     pub(crate) term: u64,
 }
@@ -51,7 +51,7 @@ pub(crate) struct Counters {
 
 impl Counters {
     /// Copies these counters to `metrics`.
-    pub(crate) fn fill(&self, metrics: &mut Metrics) {
+    pub(crate) fn copy_to(&self, metrics: &mut Metrics) {
         metrics.proposed_items = self.proposed_items.get();
         metrics.proposed_entries = self.proposed_entries.get();
         metrics.overloaded = self.overloaded.get();
@@ -71,18 +71,18 @@ impl Counters {
 
 /// Where apply publishes its progress, effects and counters.
 #[derive(Clone)]
-pub(crate) struct Board {
-    pub(crate) applied: Arc<watch::Sender<AppliedTo>>,
+pub(crate) struct ApplyPublisher {
+    pub(crate) applied: Arc<watch::Sender<AppliedPosition>>,
     /// Ids of the members that were removed, as of the last applied entry.
     pub(crate) removed: Arc<watch::Sender<Vec<u64>>>,
     pub(crate) effects: broadcast::Sender<Arc<[Effect]>>,
     pub(crate) counters: Arc<Counters>,
 }
 
-impl Board {
+impl ApplyPublisher {
     pub(crate) fn new() -> Self {
         Self {
-            applied: Arc::new(watch::Sender::new(AppliedTo::default())),
+            applied: Arc::new(watch::Sender::new(AppliedPosition::default())),
             removed: Arc::default(),
             effects: broadcast::Sender::new(EFFECT_BATCHES_MAX),
             counters: Arc::new(Counters::default()),
@@ -90,7 +90,7 @@ impl Board {
     }
 
     /// Returns the position of the last applied entry.
-    pub(crate) fn applied(&self) -> AppliedTo {
+    pub(crate) fn applied(&self) -> AppliedPosition {
         *self.applied.borrow()
     }
 }

@@ -8,15 +8,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time for one voter to win the election before the next voter is tried.
-const TRY_TIMEOUT: Duration = Duration::from_millis(700);
+const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// See [`crate::Replica::hand_over`].
+/// See [`crate::Replica::transfer_leadership`].
 pub(crate) async fn transfer_leadership(core: &Core, timeout: Duration) -> Result<(), RaftError> {
     let deadline = Instant::now() + timeout;
     let mut roles = core.roles.subscribe();
     let mut turn = 0;
     while core.is_leader() {
-        let Some(next) = successor(core, turn) else {
+        let Some(next) = pick_successor(core, turn) else {
             return Err(RaftError::Membership(
                 "there is no other voter to transfer leadership to".to_owned(),
             ));
@@ -30,7 +30,7 @@ pub(crate) async fn transfer_leadership(core: &Core, timeout: Duration) -> Resul
             .map_err(|e| RaftError::Stopped(e.to_string()))?;
         let own = core.node;
         let gone = roles.wait_for(|role| role.leader.as_ref().is_some_and(|leader| leader.node.0 != own));
-        let until = deadline.min(Instant::now() + TRY_TIMEOUT);
+        let until = deadline.min(Instant::now() + TRANSFER_ATTEMPT_TIMEOUT);
         if let Ok(gone) = tokio::time::timeout_at(until, gone).await {
             return gone
                 .map(drop)
@@ -47,15 +47,15 @@ pub(crate) async fn transfer_leadership(core: &Core, timeout: Duration) -> Resul
 }
 
 /// Returns the `turn`-th best voter; wraps around.
-fn successor(core: &Core, turn: usize) -> Option<u64> {
+fn pick_successor(core: &Core, turn: usize) -> Option<u64> {
     let others = members(core).into_iter().filter(|member| member.node.0 != core.node);
-    let voters = best_first(others.filter(|member| member.voter).collect());
+    let voters = rank_successors(others.filter(|member| member.voter).collect());
     voters.get(turn.checked_rem(voters.len())?).copied()
 }
 
-/// Orders voters: reachable ones first, then by the length of their logs. A try with a voter that is down costs [`TRY_TIMEOUT`] without a
+/// Orders voters: reachable ones first, then by the length of their logs. A try with a voter that is down costs [`TRANSFER_ATTEMPT_TIMEOUT`] without a
 /// leader.
-fn best_first(mut voters: Vec<Member>) -> Vec<u64> {
+fn rank_successors(mut voters: Vec<Member>) -> Vec<u64> {
     voters.sort_by_key(|member| (member.reachable != Some(true), member.lag_entries.unwrap_or(u64::MAX)));
     voters.into_iter().map(|member| member.node.0).collect()
 }
@@ -66,7 +66,7 @@ mod tests {
     use sched_core::NodeId;
 
     #[test]
-    fn voters_that_answer_come_first() {
+    fn reachable_voters_rank_first_as_successors() {
         let voter = |node, reachable, lag_entries| Member {
             node: NodeId(node),
             name: String::new(),
@@ -85,6 +85,6 @@ mod tests {
             voter(3, Some(true), Some(0)),
             voter(4, None, None),
         ];
-        assert_eq!(best_first(voters), [3, 2, 1, 4]);
+        assert_eq!(rank_successors(voters), [3, 2, 1, 4]);
     }
 }

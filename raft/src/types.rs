@@ -26,7 +26,7 @@ impl RaftTypeConfig for TypeConfig {
     type D = Commands;
     type R = Replies;
     type NodeId = u64;
-    type Node = Addresses;
+    type Node = MemberInfo;
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
@@ -62,10 +62,10 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Callback<T> {
 
 pub(crate) type Vote = <TypeConfig as RaftTypeConfig>::Vote;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
-pub(crate) type Membership = openraft::Membership<u64, Addresses>;
+pub(crate) type Membership = openraft::Membership<u64, MemberInfo>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Payload = EntryPayload<Commands, u64, Addresses>;
+pub(crate) type Payload = EntryPayload<Commands, u64, MemberInfo>;
 pub(crate) type CommittedLeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
 
 /// Returns the openraft id of a log position.
@@ -74,14 +74,14 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
 }
 
 /// Returns the term of a log position.
-pub(crate) fn term_of(id: &LogId) -> u64 {
+pub(crate) fn log_id_term(id: &LogId) -> u64 {
     id.committed_leader_id().term
 }
 
 /// Where a member is reached, its name, and the key by which the others recognize it. The addresses contain host names, resolved at each
 /// dial. The order of the fields is on disk and on the wire.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Addresses {
+pub(crate) struct MemberInfo {
     pub(crate) peer_address: String,
     pub(crate) client_address: String,
     /// For people. They know a node by it when the node is gone.

@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 /// Maximum number of records that a view keeps of a table: more than there are callers between two batches.
-const RECORDS_MAX: usize = 1024;
+const CACHED_RECORDS_MAX: usize = 1024;
 
 /// The tables and their shared view.
 pub(crate) struct Views {
     state: Arc<dyn StateStore>,
-    shared: Mutex<Option<Arc<Shared>>>,
+    shared: Mutex<Option<Arc<ViewCache>>>,
 }
 
 impl Views {
@@ -27,33 +27,33 @@ impl Views {
         })
     }
 
-    /// Returns the tables. Change them only through [`change`](Self::change).
+    /// Returns the tables. Change them only through [`change`](Self::modify_tables).
     pub(crate) fn state(&self) -> &dyn StateStore {
         &*self.state
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<Shared>>> {
+    fn lock(&self) -> MutexGuard<'_, Option<Arc<ViewCache>>> {
         self.shared.lock()
     }
 
     /// Returns the shared view. It shows all changes that were complete before the call.
-    pub(crate) fn shared(&self) -> StateView {
+    pub(crate) fn shared_view(&self) -> StateView {
         let mut shared = self.lock();
-        let view = shared.get_or_insert_with(|| Arc::new(Shared::new(self.state.view())));
+        let view = shared.get_or_insert_with(|| Arc::new(ViewCache::new(self.state.view())));
         Box::new(SharedView(view.clone()))
     }
 
     /// Changes the tables. The change may be announced only after this returns: until then, calls can get the old view.
-    pub(crate) fn change<T>(&self, change: impl FnOnce() -> T) -> T {
+    pub(crate) fn modify_tables<T>(&self, change: impl FnOnce() -> T) -> T {
         // First, so that the tables do not keep their old state for an unused view.
-        self.end_shared();
+        self.invalidate_shared_view();
         let changed = change();
-        self.end_shared();
+        self.invalidate_shared_view();
         changed
     }
 
     /// Lets the next call get a new view. Callers that have the old one keep it.
-    fn end_shared(&self) {
+    fn invalidate_shared_view(&self) {
         let old = self.lock().take();
         // Without the lock, because the database is locked to drop a view.
         drop(old);
@@ -63,13 +63,13 @@ impl Views {
 /// Values by key; `None` for records that do not exist.
 type Records = HashMap<Vec<u8>, Option<Vec<u8>>>;
 
-struct Shared {
+struct ViewCache {
     view: StateView,
     /// Records read so far, of the tables that many calls read.
     records: Mutex<BTreeMap<Table, Records>>,
 }
 
-impl Shared {
+impl ViewCache {
     fn new(view: StateView) -> Self {
         Self {
             view,
@@ -81,20 +81,20 @@ impl Shared {
         self.records.lock()
     }
 
-    fn known(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
+    fn get_cached(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
         self.records().get(&table)?.get(key).cloned()
     }
 
-    fn keep(&self, table: Table, key: &[u8], value: Option<Vec<u8>>) {
+    fn insert_cached(&self, table: Table, key: &[u8], value: Option<Vec<u8>>) {
         let mut tables = self.records();
         let records = tables.entry(table).or_default();
-        if records.len() < RECORDS_MAX {
+        if records.len() < CACHED_RECORDS_MAX {
             records.insert(key.to_vec(), value);
         }
     }
 }
 
-struct SharedView(Arc<Shared>);
+struct SharedView(Arc<ViewCache>);
 
 impl View for SharedView {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
@@ -102,11 +102,11 @@ impl View for SharedView {
         if !matches!(table, Table::Meta | Table::Access) {
             return shared.view.get(table, key);
         }
-        if let Some(value) = shared.known(table, key) {
+        if let Some(value) = shared.get_cached(table, key) {
             return Ok(value);
         }
         let value = shared.view.get(table, key)?;
-        shared.keep(table, key, value.clone());
+        shared.insert_cached(table, key, value.clone());
         Ok(value)
     }
 
@@ -120,24 +120,24 @@ impl View for SharedView {
 }
 
 /// Runs `read` on a view that allows at most `records` in all. Returns `None` if there were more or a read failed, whatever `read` made of it.
-pub(crate) fn with_limit<T>(view: StateView, records: usize, read: impl FnOnce(StateView) -> T) -> Option<T> {
+pub(crate) fn with_read_limit<T>(view: StateView, records: usize, read: impl FnOnce(StateView) -> T) -> Option<T> {
     let left = Arc::new(Mutex::new(Some(records)));
-    let result = read(Box::new(Limited {
+    let result = read(Box::new(ReadLimitedView {
         view,
         left: left.clone(),
     }));
     left.lock().map(|_| result)
 }
 
-struct Limited {
+struct ReadLimitedView {
     view: StateView,
     /// Records that may still be read; `None` after a failure.
     left: Arc<Mutex<Option<usize>>>,
 }
 
-impl Limited {
+impl ReadLimitedView {
     /// Runs a read, which gets the number of records that are left. Each read counts as one in addition to its `records`.
-    fn spend<T>(
+    fn read_within_limit<T>(
         &self,
         read: impl FnOnce(usize) -> Result<T, Fault>,
         records: impl FnOnce(&T) -> usize,
@@ -151,18 +151,18 @@ impl Limited {
     }
 }
 
-impl View for Limited {
+impl View for ReadLimitedView {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
-        self.spend(|_| self.view.get(table, key), |_| 0)
+        self.read_within_limit(|_| self.view.get(table, key), |_| 0)
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
         // One more than is left shows whether the whole scan would have read too many.
-        self.spend(|left| self.view.scan(table, from, to, limit.min(left + 1)), Vec::len)
+        self.read_within_limit(|left| self.view.scan(table, from, to, limit.min(left + 1)), Vec::len)
     }
 
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, Fault> {
-        self.spend(
+        self.read_within_limit(
             |left| self.view.scan_back(table, from, to, limit.min(left + 1)),
             Vec::len,
         )
@@ -183,9 +183,9 @@ mod tests {
         reads: Arc<AtomicUsize>,
     }
 
-    struct Counting(MemTables, Arc<AtomicUsize>);
+    struct CountingView(MemTables, Arc<AtomicUsize>);
 
-    impl View for Counting {
+    impl View for CountingView {
         fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
             self.1.fetch_add(1, Ordering::Relaxed);
             self.0.get(table, key)
@@ -211,7 +211,7 @@ mod tests {
         }
 
         fn view(&self) -> StateView {
-            Box::new(Counting(self.tables.lock().clone(), self.reads.clone()))
+            Box::new(CountingView(self.tables.lock().clone(), self.reads.clone()))
         }
 
         fn nonblocking_view(&self) -> Option<StateView> {
@@ -225,11 +225,11 @@ mod tests {
             key: vec![1],
             value: value.to_vec(),
         }];
-        views.change(|| views.state().write(changes, &AppliedState::default()).unwrap());
+        views.modify_tables(|| views.state().write(changes, &AppliedState::default()).unwrap());
     }
 
     #[test]
-    fn a_limited_view_fails_and_never_returns_too_little() {
+    fn exceeding_read_limit_fails_instead_of_truncating_results() {
         let mut tables = MemTables::new();
         let put = |key| Change::Put {
             table: Table::Ready,
@@ -240,28 +240,28 @@ mod tests {
         for (records, limit, found) in [(6, 100, Some(5)), (5, 100, None), (5, 4, Some(4)), (0, 1, None)] {
             // The reader ignores errors.
             let count = |pairs: Result<Vec<Pair>, Fault>| pairs.unwrap_or_default().len();
-            let up = with_limit(Box::new(tables.clone()), records, |view| {
+            let up = with_read_limit(Box::new(tables.clone()), records, |view| {
                 count(view.scan(Table::Ready, &[], &[9], limit))
             });
-            let down = with_limit(Box::new(tables.clone()), records, |view| {
+            let down = with_read_limit(Box::new(tables.clone()), records, |view| {
                 count(view.scan_back(Table::Ready, &[], &[9], limit))
             });
             assert_eq!((up, down), (found, found), "{records}, {limit}");
         }
         let twice = |view: StateView| [0, 1].map(|key| view.get(Table::Ready, &[key]).is_ok());
-        assert_eq!(with_limit(Box::new(tables.clone()), 2, twice), Some([true; 2]));
-        assert_eq!(with_limit(Box::new(tables), 1, twice), None);
+        assert_eq!(with_read_limit(Box::new(tables.clone()), 2, twice), Some([true; 2]));
+        assert_eq!(with_read_limit(Box::new(tables), 1, twice), None);
     }
 
     #[test]
-    fn calls_read_a_record_once_until_the_tables_change() {
+    fn shared_view_caches_records_until_tables_change() {
         let store = Arc::new(Store::default());
         let views = Views::new(store.clone());
-        let get = |table| views.shared().get(table, &[1]).unwrap();
+        let get = |table| views.shared_view().get(table, &[1]).unwrap();
         let reads = || store.reads.swap(0, Ordering::Relaxed);
         assert_eq!((get(Table::Access), get(Table::Access), reads()), (None, None, 1));
         put(&views, Table::Access, b"a");
-        let old = views.shared();
+        let old = views.shared_view();
         for _ in 0..3 {
             assert_eq!(get(Table::Access).as_deref(), Some(&b"a"[..]));
         }

@@ -1,7 +1,7 @@
 //! Background tasks that observe consensus: role changes, fatal failures, snapshot and purge triggers.
 
 use crate::core::Core;
-use crate::election::LEASES_WITHOUT_QUORUM;
+use crate::election::LEASES_WITHOUT_QUORUM_MAX;
 use crate::role::{Leader, Role};
 use crate::types::{StoredMembership, TypeConfig};
 use openraft::Instant as _;
@@ -15,17 +15,17 @@ use std::time::Duration;
 
 /// Shortest time between two looks at the size of the log. It changes with every entry, and a wake-up for each would cost every node
 /// processor time.
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Publishes role changes and keeps the peer addresses up to date.
-pub(crate) async fn roles(core: Arc<Core>) {
+pub(crate) async fn publish_roles(core: Arc<Core>) {
     let mut server = core.raft.server_metrics();
     let mut applied = core.board.applied.subscribe();
     let election = Duration::from_millis(core.options.election_timeout_ms_max);
     loop {
         let metrics = server.borrow_and_update().clone();
         update_peers(&core, &metrics.membership_config);
-        let role = role(&core, &metrics);
+        let role = compute_role(&core, &metrics);
         let won = role.leading && !core.roles.borrow().leading;
         let changed = core.roles.send_if_modified(|current| {
             let changed = *current != role;
@@ -56,7 +56,7 @@ fn has_quorum_contact(core: &Core, metrics: &RaftServerMetrics<TypeConfig>) -> b
     if metrics.membership_config.voter_ids().count() < 2 {
         return true;
     }
-    let limit = LEASES_WITHOUT_QUORUM * core.timers.lease();
+    let limit = LEASES_WITHOUT_QUORUM_MAX * core.timers.lease();
     let acked = core.raft.data_metrics().borrow_watched().last_quorum_acked;
     acked.is_none_or(|at| at.into_inner().elapsed() < limit)
 }
@@ -66,7 +66,7 @@ fn waits_for_apply(metrics: &RaftServerMetrics<TypeConfig>, core: &Core) -> bool
     metrics.state == ServerState::Leader && !core.roles.borrow().leading
 }
 
-fn role(core: &Core, metrics: &RaftServerMetrics<TypeConfig>) -> Role {
+fn compute_role(core: &Core, metrics: &RaftServerMetrics<TypeConfig>) -> Role {
     let term = metrics.vote.leader_id().term;
     let leader = metrics.current_leader.map(|node| {
         let addresses = metrics.membership_config.get_node(&node).cloned().unwrap_or_default();
@@ -106,7 +106,7 @@ fn update_peers(core: &Core, membership: &StoredMembership) {
 }
 
 /// Cuts off members that are removed.
-pub(crate) async fn removals(core: Arc<Core>) {
+pub(crate) async fn disconnect_removed_members(core: Arc<Core>) {
     let mut removed = core.board.removed.subscribe();
     loop {
         let nodes = removed.borrow_and_update().clone();
@@ -119,7 +119,7 @@ pub(crate) async fn removals(core: Arc<Core>) {
 }
 
 /// Reports a fatal failure of consensus to the owner of the replica.
-pub(crate) async fn fatal(core: Arc<Core>) {
+pub(crate) async fn watch_fatal_error(core: Arc<Core>) {
     // These metrics change seldom, and their sender ends with the task of consensus.
     let mut server = core.raft.server_metrics();
     tokio::select! {
@@ -127,7 +127,7 @@ pub(crate) async fn fatal(core: Arc<Core>) {
         () = core.stop.cancelled() => return,
     }
     let state = core.raft.metrics().borrow_watched().running_state.clone();
-    report(
+    report_fatal_error(
         &core,
         &state
             .err()
@@ -135,19 +135,19 @@ pub(crate) async fn fatal(core: Arc<Core>) {
     );
 }
 
-/// Waits for [`LOOK_INTERVAL`]. Changes meanwhile are seen after it. Returns false when the replica stops.
-async fn pause(core: &Core) -> bool {
+/// Waits for [`LOG_SIZE_CHECK_INTERVAL`]. Changes meanwhile are seen after it. Returns false when the replica stops.
+async fn sleep_check_interval(core: &Core) -> bool {
     tokio::select! {
-        () = tokio::time::sleep(LOOK_INTERVAL) => true,
+        () = tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL) => true,
         () = core.stop.cancelled() => false,
     }
 }
 
-fn report(core: &Core, reported: &str) {
+fn report_fatal_error(core: &Core, reported: &str) {
     if core.stop.is_cancelled() {
         return;
     }
-    let fatal = core.faults.fatal(&reported);
+    let fatal = core.faults.to_fatal_error(&reported);
     tracing::error!(node = fatal.node, group = fatal.group, folder = %fatal.folder, problem = %fatal.problem, "the replica failed");
     core.queue.close();
     (core.options.on_fatal)(&fatal);
@@ -180,7 +180,7 @@ pub(crate) async fn limit_log_size(core: Arc<Core>) {
         }
         let upto = snapshot.saturating_sub(core.options.log_keep_entries).max(
             sizes
-                .first_within(snapshot, core.options.log_keep_bytes)
+                .first_index_within_bytes(snapshot, core.options.log_keep_bytes)
                 .saturating_sub(1),
         );
         // Purge once per snapshot, as each purge is a write that delays the log.
@@ -188,7 +188,7 @@ pub(crate) async fn limit_log_size(core: Arc<Core>) {
         if due && core.raft.trigger().purge_log(upto.min(snapshot)).await.is_err() {
             return;
         }
-        if !pause(&core).await {
+        if !sleep_check_interval(&core).await {
             return;
         }
         tokio::select! {

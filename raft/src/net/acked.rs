@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 
 /// By member: the leader's term, and the newest entry acknowledged in it.
 #[derive(Default)]
-pub(crate) struct Acked {
+pub(crate) struct AckedPositions {
     members: Mutex<BTreeMap<u64, (u64, Option<LogId>)>>,
 }
 
-impl Acked {
+impl AckedPositions {
     /// Records that a member has acknowledged the log up to `matched` to the leader of `term`.
     pub(crate) fn record(&self, member: u64, term: u64, matched: Option<LogId>) {
         let mut members = self.members.lock();
@@ -28,7 +28,7 @@ impl Acked {
     }
 
     /// Whether a member that lacks the entry at `lacking` had acknowledged it to the leader of `term`.
-    pub(crate) fn went_backwards(&self, member: u64, term: u64, lacking: LogId) -> bool {
+    pub(crate) fn has_lost_acked_entry(&self, member: u64, term: u64, lacking: LogId) -> bool {
         let members = self.members.lock();
         members
             .get(&member)

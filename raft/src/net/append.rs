@@ -5,7 +5,7 @@
 //! next append only when the log has new entries, or after the delay. A read on a follower does not wait for that: its quorum round carries
 //! the commit index.
 
-use super::client::{RpcError, error_of};
+use super::client::{RpcError, status_to_rpc_error};
 use super::peers::Client;
 use super::{DIAL_TIMEOUT, wire};
 use crate::types::{LogId, TypeConfig};
@@ -32,22 +32,22 @@ const COMMIT_DELAY: Duration = Duration::from_millis(5);
 /// The same while entries come steadily, each less than this after the one before. The next entry will carry the index anyway.
 const STEADY_COMMIT_DELAY: Duration = Duration::from_millis(40);
 /// Appends with entries after which they count as steady. A single task takes fewer.
-const STEADY_APPENDS: u32 = 8;
+const STEADY_APPENDS_MIN: u32 = 8;
 
 /// An append without a reply so far.
-struct Sent {
+struct InFlightAppend {
     previous: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
     at: Instant,
 }
 
-struct Exchange<S, R> {
+struct AppendStream<S, R> {
     /// `None` once openraft has no more appends for this stream.
     input: Option<S>,
     outbound: Option<mpsc::Sender<AppendRequest>>,
     inbound: R,
-    in_flight: VecDeque<Sent>,
+    in_flight: VecDeque<InFlightAppend>,
     bytes: usize,
     /// Index of the last entry of this node's log.
     log_end: watch::Receiver<u64>,
@@ -66,7 +66,7 @@ struct Exchange<S, R> {
 ///
 /// Polling the replies drives the stream. Dropping them ends it and releases the input at once, which openraft needs before it opens the
 /// next one.
-pub(crate) async fn exchange<'s, S, T>(
+pub(crate) async fn open_stream<'s, S, T>(
     mut client: Client,
     route: Route,
     mut input: S,
@@ -79,21 +79,21 @@ where
 {
     let (outbound, requests) = mpsc::channel(IN_FLIGHT_MAX);
     let first = input.next().await;
-    let sent = first.as_ref().map(Sent::now);
+    let sent = first.as_ref().map(InFlightAppend::from_request);
     if let Some(request) = &first {
         // Cannot fail: the channel is new and has room.
-        let _ = outbound.try_send(wire::append_request(Some(route), request));
+        let _ = outbound.try_send(wire::encode_append_request(Some(route), request));
     }
     let opened = tokio::time::timeout(DIAL_TIMEOUT * 2, client.append_stream(ReceiverStream::new(requests))).await;
     let inbound = opened
         .map_err(|_| timeout(DIAL_TIMEOUT * 2))?
-        .map_err(|e| error_of(&e))?
+        .map_err(|e| status_to_rpc_error(&e))?
         .into_inner();
-    let exchange = Exchange::new(input, outbound, inbound, sent, log_end);
+    let exchange = AppendStream::new(input, outbound, inbound, sent, log_end);
     Ok(stream::unfold(
         (exchange, timeout),
         |(mut exchange, timeout)| async move {
-            let item = exchange.next(&timeout).await?;
+            let item = exchange.next_reply(&timeout).await?;
             // After any other reply than an acknowledgement, the follower has ended the stream and openraft opens a new one.
             exchange.ended = !matches!(item, Ok(Ok(_)));
             Some((item, (exchange, timeout)))
@@ -101,8 +101,8 @@ where
     ))
 }
 
-impl Sent {
-    fn now(request: &AppendEntriesRequest<TypeConfig>) -> Self {
+impl InFlightAppend {
+    fn from_request(request: &AppendEntriesRequest<TypeConfig>) -> Self {
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
         let bytes = request.entries.iter().map(|entry| entry.record().len()).sum();
         Self {
@@ -114,7 +114,7 @@ impl Sent {
     }
 }
 
-impl<S, R> Exchange<S, R>
+impl<S, R> AppendStream<S, R>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     R: Stream<Item = Result<AppendReply, Status>> + Unpin,
@@ -124,7 +124,7 @@ where
         input: S,
         outbound: mpsc::Sender<AppendRequest>,
         inbound: R,
-        first: Option<Sent>,
+        first: Option<InFlightAppend>,
         log_end: watch::Receiver<u64>,
     ) -> Self {
         Self {
@@ -143,7 +143,7 @@ where
     }
 
     /// Returns the next reply and meanwhile sends appends. Returns `None` when the stream has ended.
-    async fn next(
+    async fn next_reply(
         &mut self,
         timeout: &impl Fn(Duration) -> RpcError,
     ) -> Option<Result<wire::StreamAppendResult, RpcError>> {
@@ -164,7 +164,7 @@ where
                         return Some(reply);
                     }
                 }
-                request = next_of(&mut self.input), if may_send => self.send(request),
+                request = next_input(&mut self.input), if may_send => self.send(request),
                 changed = self.log_end.changed(), if !has_entries && !is_quiet => changed.ok()?,
                 () = tokio::time::sleep_until(wake_at), if !is_quiet => if oldest.is_some() {
                     return Some(Err(timeout(REPLY_TIMEOUT)));
@@ -174,7 +174,7 @@ where
     }
 
     fn commit_delay(&self) -> Duration {
-        if self.streak.0 < STEADY_APPENDS {
+        if self.streak.0 < STEADY_APPENDS_MIN {
             COMMIT_DELAY
         } else {
             STEADY_COMMIT_DELAY
@@ -195,7 +195,7 @@ where
             self.outbound = None;
             return;
         };
-        let sent = Sent::now(&request);
+        let sent = InFlightAppend::from_request(&request);
         if !request.entries.is_empty() {
             let (count, at) = self.streak;
             let before = if sent.at < at + STEADY_COMMIT_DELAY { count } else { 0 };
@@ -212,7 +212,7 @@ where
             }
             _ => self.announced = Some((request.leader_commit, sent.at)),
         }
-        let wire = wire::append_request(None, &request);
+        let wire = wire::encode_append_request(None, &request);
         // The channel holds all appends that may be in flight. If it is closed, the reply stream has ended.
         if self
             .outbound
@@ -234,7 +234,7 @@ where
         let broken = |why: &str| RPCError::Network(NetworkError::from_string(why));
         let reply = reply
             .transpose()
-            .map_err(|e| error_of(&e))?
+            .map_err(|e| status_to_rpc_error(&e))?
             .ok_or_else(|| broken("the follower ended the stream"))?;
         let sent = self
             .in_flight
@@ -242,11 +242,11 @@ where
             .ok_or_else(|| broken("a reply without a request"))?;
         self.bytes -= sent.bytes;
         self.replied_at = Instant::now();
-        wire::append_result(reply, sent.previous, sent.last).map_err(|e| error_of(&e))
+        wire::decode_append_reply(reply, sent.previous, sent.last).map_err(|e| status_to_rpc_error(&e))
     }
 }
 
-async fn next_of<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
+async fn next_input<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
     match input {
         Some(input) => input.next().await,
         None => None,
@@ -256,7 +256,7 @@ async fn next_of<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::vote_of;
+    use crate::record::new_vote;
     use crate::types::{LogEntry, log_id};
     use futures::FutureExt;
     use openraft::EntryPayload;
@@ -265,8 +265,8 @@ mod tests {
     type Replies = ReceiverStream<Result<AppendReply, Status>>;
 
     /// An exchange whose entry 1 is in flight, and the other ends of its streams.
-    struct Scene {
-        exchange: Exchange<ReceiverStream<AppendEntriesRequest<TypeConfig>>, Replies>,
+    struct Fixture {
+        exchange: AppendStream<ReceiverStream<AppendEntriesRequest<TypeConfig>>, Replies>,
         openraft: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
         sent: mpsc::Receiver<AppendRequest>,
         follower: mpsc::Sender<Result<AppendReply, Status>>,
@@ -277,20 +277,20 @@ mod tests {
     fn append(previous: u64, last: u64) -> AppendEntriesRequest<TypeConfig> {
         let entry = |index| LogEntry::new(log_id(1, index), EntryPayload::Blank);
         AppendEntriesRequest {
-            vote: vote_of(1, 1, true),
+            vote: new_vote(1, 1, true),
             prev_log_id: Some(log_id(1, previous)),
             entries: (previous + 1..=last).map(entry).collect(),
             leader_commit: Some(log_id(1, previous)),
         }
     }
 
-    impl Scene {
+    impl Fixture {
         fn new() -> Self {
             let ((openraft, input), (outbound, sent)) = (mpsc::channel(8), mpsc::channel(8));
             let ((follower, inbound), (log_end, end)) = (mpsc::channel(8), watch::channel(1));
-            let first = Some(Sent::now(&append(0, 1)));
+            let first = Some(InFlightAppend::from_request(&append(0, 1)));
             Self {
-                exchange: Exchange::new(input.into(), outbound, inbound.into(), first, end),
+                exchange: AppendStream::new(input.into(), outbound, inbound.into(), first, end),
                 openraft,
                 sent,
                 follower,
@@ -301,41 +301,41 @@ mod tests {
         /// Lets the exchange work. Returns the entry that it reports as acknowledged.
         fn poll(&mut self) -> Option<u64> {
             let timeout = |_| RPCError::Network(NetworkError::from_string("timeout"));
-            let reply = self.exchange.next(&timeout).now_or_never()?;
+            let reply = self.exchange.next_reply(&timeout).now_or_never()?;
             reply.unwrap().unwrap().unwrap().map(|id| id.index())
         }
 
         fn acknowledge(&mut self, last: u64) -> Option<u64> {
-            let reply = wire::append_reply(&Ok(Some(log_id(1, last))));
+            let reply = wire::encode_append_reply(&Ok(Some(log_id(1, last))));
             self.follower.try_send(Ok(reply)).unwrap();
             self.poll()
         }
 
         /// Returns the number of entries of the next append that was sent.
-        fn sent(&mut self) -> Option<usize> {
+        fn next_sent_entry_count(&mut self) -> Option<usize> {
             assert_eq!(self.poll(), None);
             self.sent.try_recv().ok().map(|request| request.entries.len())
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_index_alone_waits_and_entries_do_not() {
-        let mut scene = Scene::new();
+    async fn commit_only_append_is_delayed_but_entries_are_sent_at_once() {
+        let mut scene = Fixture::new();
         scene.openraft.try_send(append(1, 2)).unwrap();
         scene.log_end.send_replace(2);
-        assert_eq!(scene.sent(), Some(1));
+        assert_eq!(scene.next_sent_entry_count(), Some(1));
         scene.openraft.try_send(append(2, 2)).unwrap();
         tokio::time::advance(COMMIT_DELAY).await;
-        assert_eq!(scene.sent(), None, "appends are in flight");
+        assert_eq!(scene.next_sent_entry_count(), None, "appends are in flight");
         assert_eq!((scene.acknowledge(1), scene.acknowledge(2)), (Some(1), Some(2)));
-        assert_eq!(scene.sent(), None, "entries may follow");
+        assert_eq!(scene.next_sent_entry_count(), None, "entries may follow");
         tokio::time::advance(COMMIT_DELAY).await;
-        assert_eq!(scene.sent(), Some(0));
+        assert_eq!(scene.next_sent_entry_count(), Some(0));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn entries_carry_a_new_commit_index_once_in_the_delay() {
-        let mut scene = Scene::new();
+    async fn appends_advance_commit_index_at_most_once_per_commit_delay() {
+        let mut scene = Fixture::new();
         for (last, pause, committed) in [(2, 0, 1), (3, 0, 1), (4, 1, 3), (5, 0, 3)] {
             tokio::time::advance(COMMIT_DELAY * pause).await;
             scene.openraft.try_send(append(last - 1, last)).unwrap();
@@ -347,28 +347,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn steady_entries_need_no_appends_between_them() {
-        let (mut scene, last) = (Scene::new(), 1 + u64::from(STEADY_APPENDS));
+    async fn steady_load_extends_delay_of_commit_only_append() {
+        let (mut scene, last) = (Fixture::new(), 1 + u64::from(STEADY_APPENDS_MIN));
         for index in 2..=last {
             scene.openraft.try_send(append(index - 1, index)).unwrap();
             scene.log_end.send_replace(index);
-            assert_eq!(scene.sent(), Some(1));
+            assert_eq!(scene.next_sent_entry_count(), Some(1));
         }
         (1..=last).for_each(|index| assert_eq!(scene.acknowledge(index), Some(index)));
         scene.openraft.try_send(append(last, last)).unwrap();
         tokio::time::advance(STEADY_COMMIT_DELAY - COMMIT_DELAY).await;
-        assert_eq!(scene.sent(), None);
+        assert_eq!(scene.next_sent_entry_count(), None);
         tokio::time::advance(COMMIT_DELAY).await;
-        assert_eq!(scene.sent(), Some(0));
+        assert_eq!(scene.next_sent_entry_count(), Some(0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_old_reply_does_not_count_for_a_later_append_without_entries() {
-        let mut scene = Scene::new();
+        let mut scene = Fixture::new();
         // The log has an entry that openraft has not announced to its stream yet.
         scene.log_end.send_replace(2);
         scene.openraft.try_send(append(1, 1)).unwrap();
-        assert_eq!(scene.sent(), Some(0));
+        assert_eq!(scene.next_sent_entry_count(), Some(0));
         assert_eq!((scene.acknowledge(1), scene.acknowledge(1)), (None, Some(1)));
     }
 }

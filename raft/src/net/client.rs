@@ -1,11 +1,11 @@
-//! openraft's network interface: one [`Net`] per member and purpose, over shared connections.
+//! openraft's network interface: one [`RaftClient`] per member and purpose, over shared connections.
 
-use super::peers::{Peer, Peers};
+use super::peers::{PeerConnections, Peers};
 use super::{append, snapshot, wire};
 use crate::election::Timers;
 use crate::machine::{Snapshot, SnapshotData};
 use crate::shared::Counters;
-use crate::types::{Addresses, TypeConfig, Vote};
+use crate::types::{MemberInfo, TypeConfig, Vote};
 use futures::{Stream, StreamExt as _, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -28,7 +28,7 @@ pub(crate) type RpcError = RPCError<TypeConfig>;
 
 /// Creates the network client for one member and purpose.
 #[derive(Clone)]
-pub(crate) struct Factory {
+pub(crate) struct ClientFactory {
     pub(crate) timers: Arc<Timers>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) counters: Arc<Counters>,
@@ -37,20 +37,20 @@ pub(crate) struct Factory {
 }
 
 /// The network client for one member.
-pub(crate) struct Net {
+pub(crate) struct RaftClient {
     timers: Arc<Timers>,
     peers: Arc<Peers>,
     counters: Arc<Counters>,
     log_end: watch::Receiver<u64>,
     target: u64,
-    addresses: Addresses,
+    addresses: MemberInfo,
     heartbeat: bool,
 }
 
-impl Factory {
-    pub(crate) fn net(&self, target: u64, addresses: &Addresses, heartbeat: bool) -> Net {
+impl ClientFactory {
+    pub(crate) fn create_client(&self, target: u64, addresses: &MemberInfo, heartbeat: bool) -> RaftClient {
         let (peers, counters) = (self.peers.clone(), self.counters.clone());
-        Net {
+        RaftClient {
             timers: self.timers.clone(),
             peers,
             counters,
@@ -62,32 +62,35 @@ impl Factory {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Factory {
-    type Network = Net;
+impl RaftNetworkFactory<TypeConfig> for ClientFactory {
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: u64, addresses: &Addresses) -> Net {
-        self.net(target, addresses, false)
+    async fn new_client(&mut self, target: u64, addresses: &MemberInfo) -> RaftClient {
+        self.create_client(target, addresses, false)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, addresses: &Addresses) -> Net {
-        self.net(target, addresses, true)
+    async fn new_heartbeat_client(&mut self, target: u64, addresses: &MemberInfo) -> RaftClient {
+        self.create_client(target, addresses, true)
     }
 }
 
-impl Net {
+impl RaftClient {
     /// Returns the connections and the route. The member may have moved since this client was created.
-    fn reach(&self) -> Result<(Peer, Route), RpcError> {
+    fn peer_and_route(&self) -> Result<(PeerConnections, Route), RpcError> {
         let route = self.peers.route(self.target);
-        let route = route.ok_or_else(|| unreachable("this node belongs to no cluster yet"))?;
+        let route = route.ok_or_else(|| unreachable_error("this node belongs to no cluster yet"))?;
         let peer = match self.peers.get(self.target) {
             Some(peer) => peer,
-            None => self.peers.connect(self.target, &self.addresses).map_err(unreachable)?,
+            None => self
+                .peers
+                .connect(self.target, &self.addresses)
+                .map_err(unreachable_error)?,
         };
         Ok((peer, route))
     }
 
     /// Waits for a call, at most for `limit`, and records whether the member refused it.
-    async fn within<T>(
+    async fn call_with_timeout<T>(
         &self,
         action: RPCTypes,
         limit: Duration,
@@ -105,16 +108,16 @@ impl Net {
                         .refusals
                         .record(self.target, &self.addresses.peer_address, status.message());
                 }
-                Err(error_of(&status))
+                Err(status_to_rpc_error(&status))
             }
-            Err(_) => Err(self.timeout(action, limit)),
+            Err(_) => Err(self.timeout_error(action, limit)),
         }
     }
 
-    fn timeout(&self, action: RPCTypes, timeout: Duration) -> RpcError {
+    fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> RpcError {
         RPCError::Timeout(Timeout {
             action,
-            id: self.peers.me(),
+            id: self.peers.local_node_id(),
             target: self.target,
             timeout,
         })
@@ -126,13 +129,14 @@ impl Net {
         request: AppendEntriesRequest<TypeConfig>,
         limit: Duration,
     ) -> Result<wire::StreamAppendResult, RpcError> {
-        let (mut peer, route) = self.reach()?;
-        let wire = wire::append_request(Some(route), &request);
-        let reply = self.within(RPCTypes::AppendEntries, limit, async {
+        let (mut peer, route) = self.peer_and_route()?;
+        let wire = wire::encode_append_request(Some(route), &request);
+        let reply = self.call_with_timeout(RPCTypes::AppendEntries, limit, async {
             Ok(peer.control.append(wire).await?.into_inner())
         });
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
-        let result = wire::append_result(reply.await?, request.prev_log_id, last).map_err(|e| error_of(&e))?;
+        let result =
+            wire::decode_append_reply(reply.await?, request.prev_log_id, last).map_err(|e| status_to_rpc_error(&e))?;
         self.peers
             .check_append_result(self.target, request.vote.leader_id().term, result)
     }
@@ -149,14 +153,16 @@ impl Peers {
     ) -> Result<wire::StreamAppendResult, RpcError> {
         match &result {
             Ok(matched) => self.acked.record(member, term, *matched),
-            Err(StreamAppendError::Conflict(lacking)) if self.acked.went_backwards(member, term, *lacking) => {
+            Err(StreamAppendError::Conflict(lacking)) if self.acked.has_lost_acked_entry(member, term, *lacking) => {
                 let index = lacking.index();
                 tracing::error!(
                     member,
                     index,
                     "a member lost log entries that it had acknowledged, its data folder was restored or copied; replace the node"
                 );
-                return Err(unreachable(format!("its log went backwards, it lacks entry {index}")));
+                return Err(unreachable_error(format!(
+                    "its log went backwards, it lacks entry {index}"
+                )));
             }
             Err(_) => {}
         }
@@ -164,12 +170,12 @@ impl Peers {
     }
 }
 
-pub(crate) fn unreachable(why: impl ToString) -> RpcError {
+pub(crate) fn unreachable_error(why: impl ToString) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(why))
 }
 
 /// Maps a status to openraft's reaction: back off if the peer is down or refuses this node, otherwise retry at once.
-pub(crate) fn error_of(status: &Status) -> RpcError {
+pub(crate) fn status_to_rpc_error(status: &Status) -> RpcError {
     let text = format!("{}: {}", status.code(), status.message());
     match status.code() {
         // A broken connection shows as `Unknown` or `Cancelled`.
@@ -179,12 +185,12 @@ pub(crate) fn error_of(status: &Status) -> RpcError {
         | Code::InvalidArgument
         | Code::ResourceExhausted
         | Code::Unknown
-        | Code::Cancelled => unreachable(text),
+        | Code::Cancelled => unreachable_error(text),
         _ => RPCError::Network(NetworkError::from_string(text)),
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Net {
+impl RaftNetworkV2<TypeConfig> for RaftClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
@@ -206,23 +212,23 @@ impl RaftNetworkV2<TypeConfig> for Net {
     {
         Box::pin(async move {
             if !self.heartbeat {
-                let (peer, route) = self.reach()?;
-                let limit = |limit| self.timeout(RPCTypes::AppendEntries, limit);
+                let (peer, route) = self.peer_and_route()?;
+                let limit = |limit| self.timeout_error(RPCTypes::AppendEntries, limit);
                 // All appends of one stream come from the same leader.
                 let term = Arc::new(AtomicU64::new(0));
                 let seen = term.clone();
                 let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
                     seen.store(request.vote.leader_id().term, Ordering::Relaxed);
                 });
-                let exchange = append::exchange(peer.log, route, input, self.log_end.clone(), limit).await?;
+                let exchange = append::open_stream(peer.log, route, input, self.log_end.clone(), limit).await?;
                 let (peers, target) = (self.peers.clone(), self.target);
                 let replies =
                     exchange.map(move |reply| peers.check_append_result(target, term.load(Ordering::Relaxed), reply?));
                 let replies: BoxStream<'s, _> = Box::pin(replies);
                 return Ok(replies);
             }
-            if self.timers.is_muted() {
-                return Err(unreachable(
+            if self.timers.is_withholding_heartbeats() {
+                return Err(unreachable_error(
                     "no quorum answers, so the followers may elect another leader",
                 ));
             }
@@ -242,10 +248,10 @@ impl RaftNetworkV2<TypeConfig> for Net {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let (mut peer, route) = self.reach()?;
-        let wire = wire::vote_request(route, &request);
-        let call = async { wire::vote_response(&peer.control.vote(wire).await?.into_inner()) };
-        self.within(RPCTypes::Vote, option.hard_ttl(), call).await
+        let (mut peer, route) = self.peer_and_route()?;
+        let wire = wire::encode_vote_request(route, &request);
+        let call = async { wire::decode_vote_reply(&peer.control.vote(wire).await?.into_inner()) };
+        self.call_with_timeout(RPCTypes::Vote, option.hard_ttl(), call).await
     }
 
     async fn pre_vote(
@@ -253,10 +259,10 @@ impl RaftNetworkV2<TypeConfig> for Net {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let (mut peer, route) = self.reach()?;
-        let wire = wire::vote_request(route, &request);
-        let call = async { wire::vote_response(&peer.control.pre_vote(wire).await?.into_inner()) };
-        self.within(RPCTypes::Vote, option.hard_ttl(), call).await
+        let (mut peer, route) = self.peer_and_route()?;
+        let wire = wire::encode_vote_request(route, &request);
+        let call = async { wire::decode_vote_reply(&peer.control.pre_vote(wire).await?.into_inner()) };
+        self.call_with_timeout(RPCTypes::Vote, option.hard_ttl(), call).await
     }
 
     async fn transfer_leader(
@@ -264,11 +270,13 @@ impl RaftNetworkV2<TypeConfig> for Net {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        let (mut peer, route) = self.reach()?;
-        let wire = wire::transfer_request(route, &request);
-        let call = async { wire::transfer_result(peer.control.transfer_leader(wire).await?.into_inner(), &request) };
+        let (mut peer, route) = self.peer_and_route()?;
+        let wire = wire::encode_transfer_request(route, &request);
+        let call =
+            async { wire::decode_transfer_reply(peer.control.transfer_leader(wire).await?.into_inner(), &request) };
         // The receiver waits for the rest of the log, up to its election timeout.
-        self.within(RPCTypes::TransferLeader, option.hard_ttl() * 2, call).await
+        self.call_with_timeout(RPCTypes::TransferLeader, option.hard_ttl() * 2, call)
+            .await
     }
 
     async fn full_snapshot(
@@ -278,11 +286,11 @@ impl RaftNetworkV2<TypeConfig> for Net {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (peer, route) = self.reach()?;
+        let (peer, route) = self.peer_and_route()?;
         let SnapshotData::Stored(reader) = snapshot.snapshot else {
             return Err(NetworkError::from_string("only a stored snapshot can be sent").into());
         };
-        let timeout = |limit| self.timeout(RPCTypes::InstallSnapshot, limit);
+        let timeout = |limit| self.timeout_error(RPCTypes::InstallSnapshot, limit);
         let sent = snapshot::send(peer.bulk, route, &vote, reader, timeout);
         tokio::select! {
             closed = cancel => Err(closed.into()),

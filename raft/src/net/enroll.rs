@@ -1,6 +1,6 @@
 //! `Enter`: gives the cluster key to nodes that do not have it. It is the only call that strangers can make.
 
-use super::service::not_leader;
+use super::service::not_leader_reply;
 use crate::core::Core;
 use crate::enroll::KeyHolder;
 use crate::transport::RemoteEnd;
@@ -14,28 +14,28 @@ use tonic::{Request, Response, Status};
 /// Maximum size of a request. A token has about 100 characters.
 pub(crate) const TOKEN_BYTES_MAX: usize = 1024;
 /// Maximum number of requests at a time.
-const ENTERING_MAX: usize = 8;
+const CONCURRENT_ENROLLMENTS_MAX: usize = 8;
 /// Time for which a refused request keeps its place. So this node tries at most eight tokens a second.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+const REFUSAL_PENALTY: Duration = Duration::from_secs(1);
 
 /// The service for nodes without the cluster key. Like that for peers, it does not keep a stopped replica alive.
 #[derive(Clone)]
-pub(crate) struct Entrance {
+pub(crate) struct EnrollService {
     core: Weak<Core>,
     places: Arc<Semaphore>,
 }
 
-impl Entrance {
+impl EnrollService {
     pub(crate) fn new(core: &Arc<Core>) -> Self {
         Self {
             core: Arc::downgrade(core),
-            places: Arc::new(Semaphore::new(ENTERING_MAX)),
+            places: Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX)),
         }
     }
 }
 
 #[tonic::async_trait]
-impl peer::entrance_server::Entrance for Entrance {
+impl peer::entrance_server::Entrance for EnrollService {
     async fn enter(&self, request: Request<EnterRequest>) -> Result<Response<EnterReply>, Status> {
         let core = self.core.upgrade().filter(|core| !core.stop.is_cancelled());
         let core = core.ok_or_else(|| Status::unavailable("the node is stopping"))?;
@@ -46,7 +46,7 @@ impl peer::entrance_server::Entrance for Entrance {
         };
         let remote = request.extensions().get::<RemoteEnd>().cloned();
         let token = request.into_inner().token;
-        match enter(&core, remote.as_ref(), &token).await {
+        match handle_enroll(&core, remote.as_ref(), &token).await {
             Ok(outcome) => Ok(Response::new(EnterReply { outcome: Some(outcome) })),
             Err(status) => {
                 let address = remote.as_ref().and_then(RemoteEnd::address);
@@ -60,7 +60,7 @@ impl peer::entrance_server::Entrance for Entrance {
                     );
                 }
                 tokio::spawn(async move {
-                    tokio::time::sleep(REFUSED_PAUSE).await;
+                    tokio::time::sleep(REFUSAL_PENALTY).await;
                     drop(place);
                 });
                 Err(status)
@@ -69,15 +69,15 @@ impl peer::entrance_server::Entrance for Entrance {
     }
 }
 
-async fn enter(core: &Core, remote: Option<&RemoteEnd>, token: &str) -> Result<Outcome, Status> {
+async fn handle_enroll(core: &Core, remote: Option<&RemoteEnd>, token: &str) -> Result<Outcome, Status> {
     let holder = core.options.key_holder.as_deref();
     let holder = holder.ok_or_else(|| Status::unavailable("this node has no cluster key"))?;
     let Some(node) = remote.and_then(RemoteEnd::peer) else {
         return Err(Status::unauthenticated("the sender has shown no node's certificate"));
     };
     let number = node.node;
-    if core.key_of(number) == Some(node.key) {
-        return Ok(keys(holder));
+    if core.member_key(number) == Some(node.key) {
+        return Ok(keys_outcome(holder));
     }
     if core.was_removed(number) {
         return Err(Status::permission_denied(format!(
@@ -91,16 +91,16 @@ async fn enter(core: &Core, remote: Option<&RemoteEnd>, token: &str) -> Result<O
         )));
     }
     if !core.is_leader() {
-        return Ok(Outcome::NotLeader(not_leader(core, core.leader())));
+        return Ok(Outcome::NotLeader(not_leader_reply(core, core.leader())));
     }
     holder
         .redeem_join_token(token, node, remote.and_then(RemoteEnd::address))
         .await?;
     tracing::info!(node = number, "a new node has got the cluster key");
-    Ok(keys(holder))
+    Ok(keys_outcome(holder))
 }
 
-fn keys(holder: &dyn KeyHolder) -> Outcome {
+fn keys_outcome(holder: &dyn KeyHolder) -> Outcome {
     let keys = holder.keys().into_iter();
     Outcome::Keys(ClusterKeys {
         keys: keys.map(|(epoch, pem)| peer::ClusterKey { epoch, pem }).collect(),

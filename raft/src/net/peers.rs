@@ -1,10 +1,10 @@
 //! Connections to the other members, dialled by name on first use and again after a failure.
 
 use super::MESSAGE_BYTES_MAX;
-use super::acked::Acked;
+use super::acked::AckedPositions;
 use super::refusals::{LogOnce, Refusals};
 use crate::transport::{Channel, Network};
-use crate::types::Addresses;
+use crate::types::MemberInfo;
 use parking_lot::Mutex;
 use sched_proto::peer::Route;
 use sched_proto::peer::peer_client::PeerClient;
@@ -17,8 +17,8 @@ pub(crate) type Client = PeerClient<Channel>;
 
 /// The connections to one member. Separate ones keep urgent messages from waiting behind large ones.
 #[derive(Clone)]
-pub(crate) struct Peer {
-    pub(crate) addresses: Addresses,
+pub(crate) struct PeerConnections {
+    pub(crate) addresses: MemberInfo,
     /// Log entries.
     pub(crate) log: Client,
     /// Votes, heartbeats, read indexes: small and urgent.
@@ -33,9 +33,9 @@ pub(crate) struct Peers {
     group: u32,
     cluster: OnceLock<[u8; 16]>,
     network: Arc<dyn Network>,
-    peers: Mutex<BTreeMap<u64, Peer>>,
+    peers: Mutex<BTreeMap<u64, PeerConnections>>,
     /// Log positions that members have acknowledged to this leader.
-    pub(crate) acked: Acked,
+    pub(crate) acked: AckedPositions,
     /// Members that refuse this node's messages.
     pub(crate) refusals: Refusals,
     /// Members to which a snapshot could not be sent.
@@ -55,13 +55,13 @@ impl Peers {
             cluster: known,
             network,
             peers: Mutex::new(BTreeMap::new()),
-            acked: Acked::default(),
+            acked: AckedPositions::default(),
             refusals: Refusals::default(),
             unsent_snapshots: LogOnce::default(),
         })
     }
 
-    pub(crate) fn me(&self) -> u64 {
+    pub(crate) fn local_node_id(&self) -> u64 {
         self.me
     }
 
@@ -94,7 +94,7 @@ impl Peers {
     ///
     /// # Errors
     /// The address is invalid. Addresses are checked before they enter a membership.
-    pub(crate) fn connect(&self, node: u64, addresses: &Addresses) -> Result<Peer, Error> {
+    pub(crate) fn connect(&self, node: u64, addresses: &MemberInfo) -> Result<PeerConnections, Error> {
         let mut peers = self.peers.lock();
         if let Some(peer) = peers
             .get(&node)
@@ -103,7 +103,7 @@ impl Peers {
             return Ok(peer.clone());
         }
         let connect = || self.dial(&addresses.peer_address, Some(addresses.key));
-        let peer = Peer {
+        let peer = PeerConnections {
             addresses: addresses.clone(),
             log: connect()?,
             control: connect()?,
@@ -124,12 +124,12 @@ impl Peers {
     }
 
     /// Returns the connections to a member, if it is known.
-    pub(crate) fn get(&self, node: u64) -> Option<Peer> {
+    pub(crate) fn get(&self, node: u64) -> Option<PeerConnections> {
         self.peers.lock().get(&node).cloned()
     }
 
     /// Drops the connections to nodes that are no longer members.
-    pub(crate) fn retain_members(&self, members: &BTreeMap<u64, Addresses>) {
+    pub(crate) fn retain_members(&self, members: &BTreeMap<u64, MemberInfo>) {
         self.peers.lock().retain(|node, _| members.contains_key(node));
         self.refusals.retain_members(members);
     }

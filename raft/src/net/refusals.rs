@@ -1,7 +1,7 @@
 //! Members that refuse this node's messages, because one of the two was started with another node's data folder or address. openraft
 //! retries forever, so repeated log lines are suppressed.
 
-use crate::types::Addresses;
+use crate::types::MemberInfo;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
 use std::collections::BTreeMap;
@@ -23,13 +23,13 @@ pub(crate) struct Refusals {
 }
 
 impl Refusals {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
+    fn lock_reasons(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
         self.known.lock()
     }
 
     /// Records that a member refused a message.
     pub(crate) fn record(&self, member: u64, address: &str, why: &str) {
-        self.known().insert(member, why.to_owned());
+        self.lock_reasons().insert(member, why.to_owned());
         if self.logged.should_log(member) {
             tracing::warn!(member, address, why, "a member refuses this node's messages");
         }
@@ -37,31 +37,31 @@ impl Refusals {
 
     /// Records that a member accepted a message.
     pub(crate) fn clear(&self, member: u64) {
-        self.known().remove(&member);
+        self.lock_reasons().remove(&member);
     }
 
     /// Returns why a member currently refuses this node.
     pub(crate) fn reason(&self, member: u64) -> Option<String> {
-        self.known().get(&member).cloned()
+        self.lock_reasons().get(&member).cloned()
     }
 
     /// Forgets nodes that are no longer members.
-    pub(crate) fn retain_members(&self, members: &BTreeMap<u64, Addresses>) {
-        self.known().retain(|member, _| members.contains_key(member));
+    pub(crate) fn retain_members(&self, members: &BTreeMap<u64, MemberInfo>) {
+        self.lock_reasons().retain(|member, _| members.contains_key(member));
     }
 }
 
 /// Time for which a restarted removed node is remembered.
-const RETURNED_REMEMBERED: Duration = Duration::from_secs(3600);
+const REMOVED_NODE_RETENTION: Duration = Duration::from_secs(3600);
 
 /// Removed nodes that were started again, with their address and the time of their last request.
 #[derive(Default)]
-pub(crate) struct Returned(Mutex<BTreeMap<u64, (String, Instant)>>);
+pub(crate) struct RestartedRemovedNodes(Mutex<BTreeMap<u64, (String, Instant)>>);
 
-impl Returned {
+impl RestartedRemovedNodes {
     pub(crate) fn record(&self, node: u64, address: &str) {
         let mut known = self.0.lock();
-        known.retain(|_, (_, at)| at.elapsed() < RETURNED_REMEMBERED);
+        known.retain(|_, (_, at)| at.elapsed() < REMOVED_NODE_RETENTION);
         if known.len() < SENDERS_MAX || known.contains_key(&node) {
             known.insert(node, (address.to_owned(), Instant::now()));
         }
@@ -70,7 +70,9 @@ impl Returned {
     /// Returns the nodes of the last hour.
     pub(crate) fn list(&self) -> Vec<(NodeId, String)> {
         let known = self.0.lock();
-        let recent = known.iter().filter(|(_, (_, at))| at.elapsed() < RETURNED_REMEMBERED);
+        let recent = known
+            .iter()
+            .filter(|(_, (_, at))| at.elapsed() < REMOVED_NODE_RETENTION);
         recent
             .map(|(node, (address, _))| (NodeId(*node), address.clone()))
             .collect()
@@ -85,12 +87,12 @@ pub(crate) struct LogOnce<T = u64> {
 
 impl<T> Default for LogOnce<T> {
     fn default() -> Self {
-        Self::every(LOG_INTERVAL)
+        Self::with_interval(LOG_INTERVAL)
     }
 }
 
 impl<T> LogOnce<T> {
-    pub(crate) fn every(interval: Duration) -> Self {
+    pub(crate) fn with_interval(interval: Duration) -> Self {
         let logged = Mutex::new(BTreeMap::new());
         Self { interval, logged }
     }
@@ -116,14 +118,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn returned_nodes_are_remembered_for_an_hour_and_limited() {
-        let returned = Returned::default();
+    async fn restarted_removed_nodes_expire_after_an_hour_and_are_bounded() {
+        let returned = RestartedRemovedNodes::default();
         returned.record(7, "a:1");
         returned.record(7, "b:1");
         assert_eq!(returned.list(), [(NodeId(7), "b:1".to_owned())]);
         (0..1000).for_each(|node| returned.record(node, "c:1"));
         assert_eq!(returned.list().len(), SENDERS_MAX);
-        tokio::time::advance(RETURNED_REMEMBERED).await;
+        tokio::time::advance(REMOVED_NODE_RETENTION).await;
         assert_eq!(returned.list(), []);
         returned.record(8, "d:1");
         assert_eq!(returned.list(), [(NodeId(8), "d:1".to_owned())]);

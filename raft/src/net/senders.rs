@@ -15,30 +15,30 @@ use tonic::{Request, Status};
 
 /// Refuses the calls of strangers before their messages are read.
 #[derive(Clone)]
-pub(crate) struct Guard(Weak<Core>);
+pub(crate) struct PeerAuthInterceptor(Weak<Core>);
 
-impl Guard {
+impl PeerAuthInterceptor {
     pub(crate) fn new(core: &Arc<Core>) -> Self {
         Self(Arc::downgrade(core))
     }
 }
 
-impl Interceptor for Guard {
+impl Interceptor for PeerAuthInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         let core = self
             .0
             .upgrade()
             .ok_or_else(|| Status::unavailable("the node is stopping"))?;
         let remote = request.extensions().get::<RemoteEnd>();
-        match identify(&core, remote) {
+        match authenticate_peer(&core, remote) {
             Ok(_) => Ok(request),
-            Err(why) => Err(refuse(&core, remote, why)),
+            Err(why) => Err(refuse_and_close(&core, remote, why)),
         }
     }
 }
 
-/// Returns the node at the other end of a call that [`Guard`] has let through.
-pub(crate) fn remote<T>(request: &Request<T>) -> Result<RemoteEnd, Status> {
+/// Returns the node at the other end of a call that [`PeerAuthInterceptor`] has let through.
+pub(crate) fn request_remote<T>(request: &Request<T>) -> Result<RemoteEnd, Status> {
     let remote = request.extensions().get::<RemoteEnd>().cloned();
     remote.ok_or_else(|| Status::internal("the network does not say who sent the request"))
 }
@@ -48,32 +48,32 @@ pub(crate) fn check_member(core: &Core, remote: &RemoteEnd, from: u64) -> Result
     let peer = check_sender(core, remote, from)?;
     if core.was_removed(peer.node) {
         let why = format!("node {} was removed from the cluster", peer.node);
-        return Err(refuse(core, Some(remote), why));
+        return Err(refuse_and_close(core, Some(remote), why));
     }
     Ok(())
 }
 
 /// As [`check_member`], also for removed members.
 pub(crate) fn check_sender(core: &Core, remote: &RemoteEnd, from: u64) -> Result<Peer, Status> {
-    let peer = identify(core, Some(remote)).map_err(|why| refuse(core, Some(remote), why))?;
+    let peer = authenticate_peer(core, Some(remote)).map_err(|why| refuse_and_close(core, Some(remote), why))?;
     if peer.node != from {
         let why = format!(
             "a message says that it comes from node {from}, but its sender has the certificate of node {}",
             peer.node
         );
-        return Err(refuse(core, Some(remote), why));
+        return Err(refuse_and_close(core, Some(remote), why));
     }
-    remote.admit();
+    remote.mark_authenticated();
     Ok(peer)
 }
 
 /// Returns the node that has opened a connection, or why it may not send messages.
-fn identify(core: &Core, remote: Option<&RemoteEnd>) -> Result<Peer, String> {
+fn authenticate_peer(core: &Core, remote: Option<&RemoteEnd>) -> Result<Peer, String> {
     let Some(peer) = remote.and_then(RemoteEnd::peer) else {
         return Err("the sender has shown no node's certificate".to_owned());
     };
     let node = peer.node;
-    match core.key_of(node) {
+    match core.member_key(node) {
         Some(key) if key == peer.key => Ok(peer),
         Some(key) => Err(format!(
             "the sender's key is {}, but that of node {node} is {key}; if node {node} has lost its key, remove it from the cluster, and add \
@@ -88,7 +88,7 @@ fn identify(core: &Core, remote: Option<&RemoteEnd>) -> Result<Peer, String> {
 }
 
 /// Returns the refusal of a message, and closes the connection.
-fn refuse(core: &Core, remote: Option<&RemoteEnd>, why: String) -> Status {
+fn refuse_and_close(core: &Core, remote: Option<&RemoteEnd>, why: String) -> Status {
     core.board.counters.peer_refused.add(1);
     let address = remote.and_then(RemoteEnd::address);
     if core.stranger_log.should_log(address) {

@@ -1,11 +1,11 @@
 //! The gRPC service for peers. Every call is checked for its sender and its receiver. Invalid input ends only that call or stream.
 
-use super::senders::{check_member, check_sender, remote};
+use super::senders::{check_member, check_sender, request_remote};
 use super::{CALL_TIMEOUT, snapshot, wire};
-use crate::bootstrap::agreed;
+use crate::bootstrap::current_agreement;
 use crate::core::Core;
 use crate::error::ProposeError;
-use crate::machine::{Snapshot, SnapshotData, meta_of};
+use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
 use crate::role::Leader;
 use crate::transport::RemoteEnd;
 use crate::{election, join, reads};
@@ -36,7 +36,7 @@ pub(crate) struct Service {
 }
 
 /// Advice when a message reaches the wrong node. Only an operator knows which of the two is misplaced.
-const MISPLACED: &str = "one of the two nodes was started with the data folder or address of another: stop it, and start it \
+const WRONG_NODE_ADVICE: &str = "one of the two nodes was started with the data folder or address of another: stop it, and start it \
      with its own folder, or with an empty one and --join";
 
 /// Time for which a heartbeat waits for this node's disk.
@@ -59,7 +59,7 @@ impl Service {
 }
 
 /// Checks that a message is for this node, and comes from a node that may send it.
-fn check(core: &Core, remote: &RemoteEnd, route: Option<&Route>) -> Result<(), Status> {
+fn check_route_and_sender(core: &Core, remote: &RemoteEnd, route: Option<&Route>) -> Result<(), Status> {
     let route = check_receiver(core, route)?;
     check_member(core, remote, route.from)
 }
@@ -92,7 +92,7 @@ fn check_route<'a>(core: &Core, route: Option<&'a Route>) -> Result<&'a Route, S
     };
     if route.cluster != cluster[..] {
         return no(format!(
-            "this is node {} of cluster {}, the message comes from node {} of cluster {}; {MISPLACED}",
+            "this is node {} of cluster {}, the message comes from node {} of cluster {}; {WRONG_NODE_ADVICE}",
             core.node,
             hex(&cluster),
             route.from,
@@ -101,7 +101,10 @@ fn check_route<'a>(core: &Core, route: Option<&'a Route>) -> Result<&'a Route, S
         ));
     }
     if route.to != core.node {
-        return no(format!("this is node {}, not {}; {MISPLACED}", core.node, route.to));
+        return no(format!(
+            "this is node {}, not {}; {WRONG_NODE_ADVICE}",
+            core.node, route.to
+        ));
     }
     if route.group != core.peers.group() {
         return no(format!("there is no group {} here", route.group));
@@ -112,15 +115,15 @@ fn check_route<'a>(core: &Core, route: Option<&'a Route>) -> Result<&'a Route, S
     Ok(route)
 }
 
-fn fatal(error: &Fatal<crate::types::TypeConfig>) -> Status {
+fn fatal_status(error: &Fatal<crate::types::TypeConfig>) -> Status {
     Status::unavailable(format!("consensus has stopped on this node: {error}"))
 }
 
-fn raft_error(error: &impl std::fmt::Display) -> Status {
+fn raft_error_status(error: &impl std::fmt::Display) -> Status {
     Status::unavailable(format!("consensus: {error}"))
 }
 
-fn hint(core: &Core, leader: Leader) -> LeaderHint {
+fn to_leader_hint(core: &Core, leader: Leader) -> LeaderHint {
     let term = core.roles.borrow().term;
     LeaderHint {
         node: leader.node.0,
@@ -131,10 +134,10 @@ fn hint(core: &Core, leader: Leader) -> LeaderHint {
 }
 
 /// Returns the reply of a node that is not the leader.
-pub(crate) fn not_leader(core: &Core, leader: Option<Leader>) -> peer::NotLeader {
+pub(crate) fn not_leader_reply(core: &Core, leader: Option<Leader>) -> peer::NotLeader {
     let leader = leader.filter(|leader| leader.node.0 != core.node);
     peer::NotLeader {
-        leader: leader.map(|leader| hint(core, leader)),
+        leader: leader.map(|leader| to_leader_hint(core, leader)),
     }
 }
 
@@ -154,12 +157,15 @@ impl peer::peer_server::Peer for Service {
         Ok(Response::new(HelloReply {
             node: core.node,
             cluster: core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default().into(),
-            agreed: agreed(&core).map(|a| a.cluster().to_vec()).unwrap_or_default().into(),
+            agreed: current_agreement(&core)
+                .map(|a| a.cluster_id().to_vec())
+                .unwrap_or_default()
+                .into(),
             initial_cluster,
             peer_address: core.options.peer_advertise.clone(),
             client_address: core.options.client_advertise.clone(),
             name: core.options.name.clone(),
-            leader: core.leader().map(|leader| hint(&core, leader)),
+            leader: core.leader().map(|leader| to_leader_hint(&core, leader)),
             key: core.options.network.key().0.to_vec().into(),
         }))
     }
@@ -170,17 +176,17 @@ impl peer::peer_server::Peer for Service {
         &self,
         request: Request<Streaming<AppendRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        let (core, remote) = (self.core()?, remote(&request)?);
+        let (core, remote) = (self.core()?, request_remote(&request)?);
         Ok(Response::new(append_stream(core, remote, request.into_inner()).await))
     }
 
     async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendReply>, Status> {
-        let (core, remote) = (self.core()?, remote(&request)?);
+        let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
-        check(&core, &remote, request.route.as_ref())?;
-        let append = wire::append(request)?;
+        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let append = wire::decode_append_request(request)?;
         core.leader_contacts.fetch_add(1, Ordering::Relaxed);
-        core.timers.heard(&append.vote);
+        core.timers.record_leader_contact(&append.vote);
         let (leader, known, is_heartbeat) = (append.vote, append.prev_log_id, append.entries.is_empty());
         // Sent as a stream of one append, because only the stream API reports the position of a conflict.
         let replies = core.stream_append(stream::iter([append])).await;
@@ -188,8 +194,8 @@ impl peer::peer_server::Peer for Service {
         let reply = match tokio::time::timeout(HEARTBEAT_WAIT, replies.next()).await {
             // openraft answers after all earlier entries are synced. A heartbeat claims less: that this node has voted for no other leader,
             // and has an entry that it acknowledged before.
-            Err(_) if is_heartbeat && core.timers.follows(&leader) => {
-                return Ok(Response::new(wire::append_reply(&Ok(known))));
+            Err(_) if is_heartbeat && core.timers.is_following(&leader) => {
+                return Ok(Response::new(wire::encode_append_reply(&Ok(known))));
             }
             Err(_) => tokio::time::timeout(CALL_TIMEOUT, replies.next()).await,
             reply => reply,
@@ -197,49 +203,51 @@ impl peer::peer_server::Peer for Service {
         let reply = reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
         let result = reply
             .ok_or_else(|| Status::unavailable("consensus has stopped"))?
-            .map_err(|e| fatal(&e))?;
-        Ok(Response::new(wire::append_reply(&result)))
+            .map_err(|e| fatal_status(&e))?;
+        Ok(Response::new(wire::encode_append_reply(&result)))
     }
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
-        let (core, remote) = (self.core()?, remote(&request)?);
+        let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
-        check(&core, &remote, request.route.as_ref())?;
-        let mut request = wire::ask_vote(&request)?;
+        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let mut request = wire::decode_vote_request(&request)?;
         if !request.leadership_transfer && core.timers.has_leader() {
-            return Ok(Response::new(wire::vote_reply(&election::refusal(&core))));
+            return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(
+                &core,
+            ))));
         }
         // All that this changes is that openraft's own, longer lease does not count.
         request.leadership_transfer = true;
-        let reply = core.raft.vote(request).await.map_err(|e| raft_error(&e))?;
-        Ok(Response::new(wire::vote_reply(&reply)))
+        let reply = core.raft.vote(request).await.map_err(|e| raft_error_status(&e))?;
+        Ok(Response::new(wire::encode_vote_reply(&reply)))
     }
 
     async fn pre_vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
-        let (core, remote) = (self.core()?, remote(&request)?);
+        let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
-        check(&core, &remote, request.route.as_ref())?;
-        let reply = election::answer_pre_vote(&core, &wire::ask_vote(&request)?);
-        Ok(Response::new(wire::vote_reply(&reply)))
+        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let reply = election::answer_pre_vote(&core, &wire::decode_vote_request(&request)?);
+        Ok(Response::new(wire::encode_vote_reply(&reply)))
     }
 
     async fn transfer_leader(
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
-        let (core, remote) = (self.core()?, remote(&request)?);
+        let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
-        check(&core, &remote, request.route.as_ref())?;
+        check_route_and_sender(&core, &remote, request.route.as_ref())?;
         let result = core
             .raft
-            .handle_transfer_leader(wire::transfer(&request)?)
+            .handle_transfer_leader(wire::decode_transfer_request(&request)?)
             .await
-            .map_err(|e| fatal(&e))?;
-        Ok(Response::new(wire::transfer_reply(&result)))
+            .map_err(|e| fatal_status(&e))?;
+        Ok(Response::new(wire::encode_transfer_reply(&result)))
     }
 
     async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<SnapshotReply>, Status> {
-        let (core, remote) = (self.core()?, remote(&request)?);
+        let (core, remote) = (self.core()?, request_remote(&request)?);
         let Ok(_one) = self.receiving.clone().try_acquire_owned() else {
             return Err(Status::resource_exhausted("another snapshot is being received"));
         };
@@ -252,10 +260,10 @@ impl peer::peer_server::Peer for Service {
 
     async fn read_index(&self, request: Request<ReadIndexRequest>) -> Result<Response<ReadIndexReply>, Status> {
         use peer::read_index_reply::Outcome;
-        let (core, remote) = (self.core()?, remote(&request)?);
+        let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
-        check(&core, &remote, request.route.as_ref())?;
-        let outcome = match reads::for_peer(&core).await {
+        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let outcome = match reads::read_index_for_peer(&core).await {
             Ok(index) => {
                 // Only the index matters: up to a committed index, all nodes apply the same entries.
                 let last = index.map(|index| peer::Position {
@@ -264,7 +272,7 @@ impl peer::peer_server::Peer for Service {
                 });
                 Outcome::Read(peer::Accepted { last })
             }
-            Err(ProposeError::NotLeader { leader }) => Outcome::NotLeader(not_leader(&core, leader)),
+            Err(ProposeError::NotLeader { leader }) => Outcome::NotLeader(not_leader_reply(&core, leader)),
             Err(ProposeError::Overloaded { .. }) => return Err(Status::resource_exhausted("too many reads wait")),
             Err(_) => return Err(Status::unavailable("the node is stopping")),
         };
@@ -272,7 +280,7 @@ impl peer::peer_server::Peer for Service {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let (core, remote) = (self.core()?, remote(&request)?);
+        let (core, remote) = (self.core()?, request_remote(&request)?);
         let request = request.into_inner();
         let route = check_receiver(&core, request.route.as_ref())?;
         // A removed member asks whether it still is one.
@@ -301,8 +309,8 @@ async fn append_stream(core: Arc<Core>, remote: RemoteEnd, inbound: Streaming<Ap
         })
     };
     let replies = core.stream_append(appends).await.map(|reply| match reply {
-        Ok(result) => Ok(wire::append_reply(&result)),
-        Err(error) => Err(fatal(&error)),
+        Ok(result) => Ok(wire::encode_append_reply(&result)),
+        Err(error) => Err(fatal_status(&error)),
     });
     let final_error = stream::once(async move { bad.lock().take() });
     let stop = core.stop.clone().cancelled_owned();
@@ -331,8 +339,8 @@ async fn next_append(
     check_member(&core, remote, from)?;
     *sender = Some(from);
     core.leader_contacts.fetch_add(1, Ordering::Relaxed);
-    let append = wire::append(request)?;
-    core.timers.heard(&append.vote);
+    let append = wire::decode_append_request(request)?;
+    core.timers.record_leader_contact(&append.vote);
     Ok(Some(append))
 }
 
@@ -344,17 +352,17 @@ async fn receive_snapshot(
     let Some(Part::Head(head)) = snapshot::next_part(inbound).await? else {
         return Err(Status::invalid_argument("a snapshot must begin with its head"));
     };
-    check(core, remote, head.route.as_ref())?;
-    let vote = wire::vote(head.ballot.as_ref())?;
+    check_route_and_sender(core, remote, head.route.as_ref())?;
+    let vote = wire::decode_ballot(head.ballot.as_ref())?;
     let own = core.raft.server_metrics().borrow_watched().vote;
     if own > vote {
         // An old leader learns of the newer vote before it sends the whole snapshot.
         return Ok(SnapshotReply {
-            ballot: Some(wire::ballot(&own)),
+            ballot: Some(wire::encode_ballot(&own)),
         });
     }
-    let manifest = snapshot::manifest(&head)?;
-    let meta = meta_of(&manifest.applied).map_err(Status::invalid_argument)?;
+    let manifest = snapshot::decode_manifest(&head)?;
+    let meta = to_snapshot_meta(&manifest.applied).map_err(Status::invalid_argument)?;
     tracing::info!(node = core.node, snapshot = %manifest.id, bytes = manifest.total_bytes(), "receiving a snapshot");
     let received = snapshot::receive(&core.snapshots, manifest, inbound).await?;
     let snapshot = Snapshot {
@@ -365,8 +373,8 @@ async fn receive_snapshot(
         .raft
         .install_full_snapshot(vote, snapshot)
         .await
-        .map_err(|e| fatal(&e))?;
+        .map_err(|e| fatal_status(&e))?;
     Ok(SnapshotReply {
-        ballot: Some(wire::ballot(&response.vote)),
+        ballot: Some(wire::encode_ballot(&response.vote)),
     })
 }

@@ -1,6 +1,6 @@
 //! Snapshot transfer: the manifest, then the files in order and in chunks. Sizes and hashes are checked before installation.
 
-use super::client::{RpcError, error_of};
+use super::client::{RpcError, status_to_rpc_error};
 use super::peers::Client;
 use super::wire;
 use crate::types::Vote;
@@ -22,7 +22,7 @@ pub(crate) const CHUNK_BYTES: usize = 512 * 1024;
 /// installed.
 const BYTES_PER_SECOND: u32 = 128 << 20;
 /// Chunks read ahead of the network.
-const CHUNKS_AHEAD: usize = 4;
+const READ_AHEAD_CHUNKS: usize = 4;
 /// Time without a chunk after which the sender or receiver is treated as gone.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for the receiver to hash, sync and install the snapshot after the last chunk. This runs at disk speed, and the tables have a few
@@ -41,49 +41,49 @@ pub(crate) async fn send(
 ) -> Result<Vote, RpcError> {
     let head = SnapshotHead {
         route: Some(route),
-        ballot: Some(wire::ballot(vote)),
+        ballot: Some(wire::encode_ballot(vote)),
         manifest: reader.manifest().encode().into(),
     };
-    let (parts, outbound) = mpsc::channel(CHUNKS_AHEAD);
-    let feed = feed(parts, head, reader);
+    let (parts, outbound) = mpsc::channel(READ_AHEAD_CHUNKS);
+    let feed = send_parts(parts, head, reader);
     let call = client.snapshot(ReceiverStream::new(outbound));
     tokio::pin!(feed, call);
     let mut fed = false;
     loop {
         tokio::select! {
             reply = &mut call => {
-                let reply = reply.map_err(|e| error_of(&e))?.into_inner();
-                return wire::vote(reply.ballot.as_ref()).map_err(|e| error_of(&e));
+                let reply = reply.map_err(|e| status_to_rpc_error(&e))?.into_inner();
+                return wire::decode_ballot(reply.ballot.as_ref()).map_err(|e| status_to_rpc_error(&e));
             }
             result = &mut feed, if !fed => match result {
                 Ok(()) => fed = true,
-                Err(Feed::Stalled) => return Err(timeout(STALL_TIMEOUT)),
+                Err(SendPartsError::Stalled) => return Err(timeout(STALL_TIMEOUT)),
                 // The result of the call will tell why the receiver stopped reading.
-                Err(Feed::Closed) => fed = true,
-                Err(Feed::Read(why)) => return Err(RPCError::Network(NetworkError::from_string(why))),
+                Err(SendPartsError::Closed) => fed = true,
+                Err(SendPartsError::Read(why)) => return Err(RPCError::Network(NetworkError::from_string(why))),
             },
             () = tokio::time::sleep(INSTALL_TIMEOUT), if fed => return Err(timeout(INSTALL_TIMEOUT)),
         }
     }
 }
 
-enum Feed {
+enum SendPartsError {
     Stalled,
     Closed,
     Read(String),
 }
 
-async fn feed(
+async fn send_parts(
     parts: mpsc::Sender<SnapshotPart>,
     head: SnapshotHead,
     reader: Arc<dyn SnapshotReader>,
-) -> Result<(), Feed> {
+) -> Result<(), SendPartsError> {
     let put = async |part: Part| {
         let part = SnapshotPart { part: Some(part) };
         match parts.send_timeout(part, STALL_TIMEOUT).await {
             Ok(()) => Ok(()),
-            Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(Feed::Stalled),
-            Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(Feed::Closed),
+            Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(SendPartsError::Stalled),
+            Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(SendPartsError::Closed),
         }
     };
     put(Part::Head(head)).await?;
@@ -95,10 +95,10 @@ async fn feed(
             let (reader, name) = (reader.clone(), file.name.clone());
             let read = offload(move || reader.read(&name, offset, CHUNK_BYTES)).await;
             let data = read
-                .map_err(|e| Feed::Read(e.to_string()))?
-                .map_err(|e| Feed::Read(e.to_string()))?;
+                .map_err(|e| SendPartsError::Read(e.to_string()))?
+                .map_err(|e| SendPartsError::Read(e.to_string()))?;
             if data.is_empty() {
-                return Err(Feed::Read(format!(
+                return Err(SendPartsError::Read(format!(
                     "{} ends at {offset} instead of {}",
                     file.name, file.size
                 )));
@@ -117,7 +117,7 @@ async fn feed(
 }
 
 /// Decodes the manifest in a snapshot head.
-pub(crate) fn manifest(head: &SnapshotHead) -> Result<Manifest, Status> {
+pub(crate) fn decode_manifest(head: &SnapshotHead) -> Result<Manifest, Status> {
     let manifest = Manifest::decode(&head.manifest).map_err(|e| Status::invalid_argument(format!("manifest: {e}")))?;
     if manifest.files.len() > FILES_MAX {
         return Err(Status::invalid_argument(format!(
@@ -146,16 +146,16 @@ pub(crate) async fn receive(
 ) -> Result<Box<dyn ReceivedSnapshot>, Status> {
     let snapshots = snapshots.clone();
     let files = manifest.files.clone();
-    let mut writer = blocking(move || snapshots.begin_receive(manifest)).await?;
+    let mut writer = run_blocking(move || snapshots.begin_receive(manifest)).await?;
     while let Some(part) = next_part(inbound).await? {
         let Part::Chunk(chunk) = part else {
             return Err(Status::invalid_argument("unexpected second head"));
         };
         let name = files.get(chunk.file as usize).map(|file| file.name.clone());
         let name = name.ok_or_else(|| Status::invalid_argument(format!("there is no file {}", chunk.file)))?;
-        writer = blocking(move || write(writer, &name, &chunk)).await?;
+        writer = run_blocking(move || write(writer, &name, &chunk)).await?;
     }
-    blocking(move || writer.finish()).await
+    run_blocking(move || writer.finish()).await
 }
 
 fn write(
@@ -168,7 +168,7 @@ fn write(
 }
 
 /// Runs blocking work on its own thread. Errors refuse the transfer and are not fatal: no data of this node was changed yet.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Status> {
     let done = offload(work).await.map_err(|e| Status::internal(e.to_string()))?;

@@ -1,7 +1,7 @@
 //! Conversions between the wire types and openraft's. All peer input is checked here, so that it cannot cause a panic later.
 
-use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, vote_of};
-use crate::types::{LogId, TypeConfig, Vote, log_id, term_of};
+use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, new_vote};
+use crate::types::{LogId, TypeConfig, Vote, log_id, log_id_term};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
@@ -19,32 +19,32 @@ pub(crate) type StreamAppendResult = Result<Option<LogId>, StreamAppendError<Typ
 pub(crate) type TransferLeaderResult = Result<(), TransferLeaderError<TypeConfig>>;
 
 /// Returns the key of the node that has answered.
-pub(crate) fn key(reply: &peer::HelloReply) -> Option<KeyHash> {
+pub(crate) fn decode_key_hash(reply: &peer::HelloReply) -> Option<KeyHash> {
     <[u8; 32]>::try_from(&reply.key[..]).ok().map(KeyHash)
 }
 
-fn missing(what: &'static str) -> Status {
+fn missing_field_error(what: &'static str) -> Status {
     Status::invalid_argument(format!("{what} is missing"))
 }
 
-pub(crate) fn position(id: &LogId) -> peer::Position {
+pub(crate) fn encode_log_id(id: &LogId) -> peer::Position {
     peer::Position {
-        term: term_of(id),
+        term: log_id_term(id),
         index: id.index(),
     }
 }
 
-pub(crate) fn id(position: &peer::Position) -> LogId {
+pub(crate) fn decode_log_id(position: &peer::Position) -> LogId {
     log_id(position.term, position.index)
 }
 
-pub(crate) fn accepted(last: Option<&LogId>) -> peer::Accepted {
+pub(crate) fn encode_accepted(last: Option<&LogId>) -> peer::Accepted {
     peer::Accepted {
-        last: last.map(position),
+        last: last.map(encode_log_id),
     }
 }
 
-pub(crate) fn ballot(vote: &Vote) -> peer::Ballot {
+pub(crate) fn encode_ballot(vote: &Vote) -> peer::Ballot {
     let leader = vote.leader_id();
     peer::Ballot {
         term: leader.term,
@@ -53,39 +53,39 @@ pub(crate) fn ballot(vote: &Vote) -> peer::Ballot {
     }
 }
 
-pub(crate) fn vote(ballot: Option<&peer::Ballot>) -> Result<Vote, Status> {
-    let ballot = ballot.ok_or_else(|| missing("ballot"))?;
-    Ok(vote_of(ballot.term, ballot.node, ballot.committed))
+pub(crate) fn decode_ballot(ballot: Option<&peer::Ballot>) -> Result<Vote, Status> {
+    let ballot = ballot.ok_or_else(|| missing_field_error("ballot"))?;
+    Ok(new_vote(ballot.term, ballot.node, ballot.committed))
 }
 
-pub(crate) fn append_request(
+pub(crate) fn encode_append_request(
     route: Option<peer::Route>,
     request: &AppendEntriesRequest<TypeConfig>,
 ) -> peer::AppendRequest {
     peer::AppendRequest {
         route,
-        ballot: Some(ballot(&request.vote)),
-        previous: request.prev_log_id.as_ref().map(position),
-        committed: request.leader_commit.as_ref().map(position),
+        ballot: Some(encode_ballot(&request.vote)),
+        previous: request.prev_log_id.as_ref().map(encode_log_id),
+        committed: request.leader_commit.as_ref().map(encode_log_id),
         entries: request.entries.iter().map(|entry| entry.record()).collect(),
     }
 }
 
 /// Decodes an append. Its entries must follow `previous` without a gap, or openraft would stop the node.
-pub(crate) fn append(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+pub(crate) fn decode_append_request(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     if request.entries.len() > APPEND_ENTRIES_MAX {
         return Err(Status::invalid_argument(format!(
             "{} entries exceed {APPEND_ENTRIES_MAX}",
             request.entries.len()
         )));
     }
-    let vote = vote(request.ballot.as_ref())?;
+    let vote = decode_ballot(request.ballot.as_ref())?;
     if !vote.is_committed() {
         return Err(Status::invalid_argument(
             "only a leader appends: the ballot is not committed",
         ));
     }
-    let prev_log_id = request.previous.as_ref().map(id);
+    let prev_log_id = request.previous.as_ref().map(decode_log_id);
     let mut next = match &prev_log_id {
         Some(previous) => previous
             .index()
@@ -93,23 +93,23 @@ pub(crate) fn append(request: peer::AppendRequest) -> Result<AppendEntriesReques
             .ok_or_else(|| Status::invalid_argument("index overflow"))?,
         None => 0,
     };
-    let mut term = prev_log_id.as_ref().map_or(0, term_of);
+    let mut term = prev_log_id.as_ref().map_or(0, log_id_term);
     let mut entries = Vec::with_capacity(request.entries.len());
     for record in request.entries {
         let entry = decode_entry(record).map_err(|e| Status::invalid_argument(format!("entry {next}: {e}")))?;
         let at = entry.id();
-        if at.index() != next || term_of(&at) < term || term_of(&at) > vote.leader_id().term {
+        if at.index() != next || log_id_term(&at) < term || log_id_term(&at) > vote.leader_id().term {
             return Err(Status::invalid_argument(format!(
                 "entry {at} is invalid at index {next} for leader {vote}"
             )));
         }
-        term = term_of(&at);
+        term = log_id_term(&at);
         next = next
             .checked_add(1)
             .ok_or_else(|| Status::invalid_argument("index overflow"))?;
         entries.push(entry);
     }
-    let leader_commit = request.committed.as_ref().map(id);
+    let leader_commit = request.committed.as_ref().map(decode_log_id);
     Ok(AppendEntriesRequest {
         vote,
         prev_log_id,
@@ -118,26 +118,26 @@ pub(crate) fn append(request: peer::AppendRequest) -> Result<AppendEntriesReques
     })
 }
 
-pub(crate) fn append_reply(result: &StreamAppendResult) -> peer::AppendReply {
+pub(crate) fn encode_append_reply(result: &StreamAppendResult) -> peer::AppendReply {
     use peer::append_reply::Outcome;
     let outcome = match result {
-        Ok(last) => Outcome::Accepted(accepted(last.as_ref())),
-        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(position(at)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::Higher(ballot(vote)),
+        Ok(last) => Outcome::Accepted(encode_accepted(last.as_ref())),
+        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(encode_log_id(at)),
+        Err(StreamAppendError::HigherVote(vote)) => Outcome::Higher(encode_ballot(vote)),
     };
     peer::AppendReply { outcome: Some(outcome) }
 }
 
 /// Decodes the reply to an append whose entries follow `previous` and end at `last`.
-pub(crate) fn append_result(
+pub(crate) fn decode_append_reply(
     reply: peer::AppendReply,
     previous: Option<LogId>,
     last: Option<LogId>,
 ) -> Result<StreamAppendResult, Status> {
     use peer::append_reply::Outcome;
-    match reply.outcome.ok_or_else(|| missing("outcome"))? {
+    match reply.outcome.ok_or_else(|| missing_field_error("outcome"))? {
         Outcome::Accepted(peer::Accepted { last: matched }) => {
-            let matched = matched.as_ref().map(id);
+            let matched = matched.as_ref().map(decode_log_id);
             // If a peer could acknowledge entries it was not sent, this node would commit entries that no quorum holds.
             if matched > last {
                 return Err(Status::invalid_argument("more entries were accepted than sent"));
@@ -145,103 +145,105 @@ pub(crate) fn append_result(
             Ok(Ok(matched))
         }
         Outcome::Conflict(at) => match previous {
-            Some(previous) if previous == id(&at) => Ok(Err(StreamAppendError::Conflict(previous))),
+            Some(previous) if previous == decode_log_id(&at) => Ok(Err(StreamAppendError::Conflict(previous))),
             _ => Err(Status::invalid_argument(
                 "the conflict is not at the requested position",
             )),
         },
-        Outcome::Higher(higher) => Ok(Err(StreamAppendError::HigherVote(vote(Some(&higher))?))),
+        Outcome::Higher(higher) => Ok(Err(StreamAppendError::HigherVote(decode_ballot(Some(&higher))?))),
     }
 }
 
-pub(crate) fn vote_request(route: peer::Route, request: &VoteRequest<TypeConfig>) -> peer::VoteRequest {
+pub(crate) fn encode_vote_request(route: peer::Route, request: &VoteRequest<TypeConfig>) -> peer::VoteRequest {
     peer::VoteRequest {
         route: Some(route),
-        ballot: Some(ballot(&request.vote)),
-        last: request.last_log_id.as_ref().map(position),
+        ballot: Some(encode_ballot(&request.vote)),
+        last: request.last_log_id.as_ref().map(encode_log_id),
         transfer: request.leadership_transfer,
     }
 }
 
-pub(crate) fn ask_vote(request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
-    let vote = vote(request.ballot.as_ref())?;
+pub(crate) fn decode_vote_request(request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
+    let vote = decode_ballot(request.ballot.as_ref())?;
     let from = request.route.as_ref().map_or(0, |route| route.from);
     if vote.leader_id().voted_for != from || vote.is_committed() {
         return Err(Status::invalid_argument(
             "a candidate must ask for itself, with an uncommitted ballot",
         ));
     }
-    let mut asked = VoteRequest::new(vote, request.last.as_ref().map(id));
+    let mut asked = VoteRequest::new(vote, request.last.as_ref().map(decode_log_id));
     asked.leadership_transfer = request.transfer;
     Ok(asked)
 }
 
-pub(crate) fn vote_reply(response: &VoteResponse<TypeConfig>) -> peer::VoteReply {
+pub(crate) fn encode_vote_reply(response: &VoteResponse<TypeConfig>) -> peer::VoteReply {
     peer::VoteReply {
-        ballot: Some(ballot(&response.vote)),
+        ballot: Some(encode_ballot(&response.vote)),
         granted: response.vote_granted,
-        last: response.last_log_id.as_ref().map(position),
+        last: response.last_log_id.as_ref().map(encode_log_id),
     }
 }
 
-pub(crate) fn vote_response(reply: &peer::VoteReply) -> Result<VoteResponse<TypeConfig>, Status> {
+pub(crate) fn decode_vote_reply(reply: &peer::VoteReply) -> Result<VoteResponse<TypeConfig>, Status> {
     Ok(VoteResponse::new(
-        vote(reply.ballot.as_ref())?,
-        reply.last.as_ref().map(id),
+        decode_ballot(reply.ballot.as_ref())?,
+        reply.last.as_ref().map(decode_log_id),
         reply.granted,
     ))
 }
 
-pub(crate) fn transfer_request(
+pub(crate) fn encode_transfer_request(
     route: peer::Route,
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> peer::TransferLeaderRequest {
     peer::TransferLeaderRequest {
         route: Some(route),
-        from: Some(ballot(request.from_leader())),
+        from: Some(encode_ballot(request.from_leader())),
         to: *request.to_node_id(),
-        last: request.last_log_id().map(position),
+        last: request.last_log_id().map(encode_log_id),
     }
 }
 
-pub(crate) fn transfer(request: &peer::TransferLeaderRequest) -> Result<TransferLeaderRequest<TypeConfig>, Status> {
-    let from = vote(request.from.as_ref())?;
+pub(crate) fn decode_transfer_request(
+    request: &peer::TransferLeaderRequest,
+) -> Result<TransferLeaderRequest<TypeConfig>, Status> {
+    let from = decode_ballot(request.from.as_ref())?;
     Ok(TransferLeaderRequest::new(
         from,
         request.to,
-        request.last.as_ref().map(id),
+        request.last.as_ref().map(decode_log_id),
     ))
 }
 
-pub(crate) fn transfer_reply(result: &TransferLeaderResult) -> peer::TransferLeaderReply {
+pub(crate) fn encode_transfer_reply(result: &TransferLeaderResult) -> peer::TransferLeaderReply {
     use peer::transfer_leader_reply::Outcome;
     let outcome = match result {
-        Ok(()) => Outcome::Accepted(accepted(None)),
-        Err(TransferLeaderError::VoteChanged { actual, .. }) => Outcome::Changed(ballot(actual)),
-        Err(TransferLeaderError::LogNotFlushed { actual, .. }) => Outcome::Behind(accepted(actual.as_ref())),
+        Ok(()) => Outcome::Accepted(encode_accepted(None)),
+        Err(TransferLeaderError::VoteChanged { actual, .. }) => Outcome::Changed(encode_ballot(actual)),
+        Err(TransferLeaderError::LogNotFlushed { actual, .. }) => Outcome::Behind(encode_accepted(actual.as_ref())),
     };
     peer::TransferLeaderReply { outcome: Some(outcome) }
 }
 
-pub(crate) fn transfer_result(
+pub(crate) fn decode_transfer_reply(
     reply: peer::TransferLeaderReply,
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> Result<TransferLeaderResult, Status> {
     use peer::transfer_leader_reply::Outcome;
-    Ok(match reply.outcome.ok_or_else(|| missing("outcome"))? {
+    Ok(match reply.outcome.ok_or_else(|| missing_field_error("outcome"))? {
         Outcome::Accepted(_) => Ok(()),
         Outcome::Changed(actual) => {
             let expected = *request.from_leader();
             Err(TransferLeaderError::VoteChanged {
                 expected,
-                actual: vote(Some(&actual))?,
+                actual: decode_ballot(Some(&actual))?,
             })
         }
         Outcome::Behind(peer::Accepted { last }) => {
             let expected = request.last_log_id().copied();
             Err(TransferLeaderError::LogNotFlushed {
                 expected,
-                actual: last.as_ref().map(id),
+                actual: last.as_ref().map(decode_log_id),
             })
         }
     })
@@ -275,10 +277,13 @@ mod tests {
     #[test]
     fn appends_round_trip() {
         let wire = request(Some((1, 4)), &[(1, 5), (3, 6)]);
-        let read = append(wire.clone()).unwrap();
-        assert_eq!(append_request(None, &read), wire);
+        let read = decode_append_request(wire.clone()).unwrap();
+        assert_eq!(encode_append_request(None, &read), wire);
         let first = request(None, &[(0, 0)]);
-        assert_eq!(append_request(None, &append(first.clone()).unwrap()), first);
+        assert_eq!(
+            encode_append_request(None, &decode_append_request(first.clone()).unwrap()),
+            first
+        );
     }
 
     #[test]
@@ -315,7 +320,7 @@ mod tests {
                 },
             ),
         ] {
-            assert!(append(bad).is_err(), "{why}");
+            assert!(decode_append_request(bad).is_err(), "{why}");
         }
     }
 
@@ -327,17 +332,17 @@ mod tests {
             })),
         };
         let (previous, last) = (Some(log_id(1, 4)), Some(log_id(1, 6)));
-        assert!(append_result(accepted(1, 6), previous, last).unwrap().is_ok());
-        assert!(append_result(accepted(1, 7), previous, last).is_err());
+        assert!(decode_append_reply(accepted(1, 6), previous, last).unwrap().is_ok());
+        assert!(decode_append_reply(accepted(1, 7), previous, last).is_err());
         let conflict = |index| peer::AppendReply {
             outcome: Some(peer::append_reply::Outcome::Conflict(peer::Position { term: 1, index })),
         };
-        assert!(append_result(conflict(4), previous, last).unwrap().is_err());
-        assert!(append_result(conflict(3), previous, last).is_err());
+        assert!(decode_append_reply(conflict(4), previous, last).unwrap().is_err());
+        assert!(decode_append_reply(conflict(3), previous, last).is_err());
         assert!(
-            append_result(conflict(3), None, last).is_err(),
+            decode_append_reply(conflict(3), None, last).is_err(),
             "nothing can conflict with the start of the log"
         );
-        assert!(append_result(peer::AppendReply { outcome: None }, previous, last).is_err());
+        assert!(decode_append_reply(peer::AppendReply { outcome: None }, previous, last).is_err());
     }
 }

@@ -16,7 +16,7 @@ const IDLE_FLOWS_MAX: usize = 16 * 1024;
 
 /// A fair queue of items `T`, each of a flow `K`.
 pub struct FairQueue<K, T> {
-    waiting: BTreeMap<Place, Waiting<K, T>>,
+    waiting: BTreeMap<QueuePosition, QueuedItem<K, T>>,
     flows: HashMap<K, Flow>,
     /// Start time of the item taken last.
     virtual_time: u64,
@@ -26,7 +26,7 @@ pub struct FairQueue<K, T> {
 
 /// The place of an item in the queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Place {
+struct QueuePosition {
     start: u64,
     /// Sparse flows come first.
     is_busy: bool,
@@ -35,9 +35,9 @@ struct Place {
 
 /// The unique key of a queued item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ticket(Place);
+pub struct Ticket(QueuePosition);
 
-struct Waiting<K, T> {
+struct QueuedItem<K, T> {
     flow: K,
     cost: u64,
     value: T,
@@ -69,7 +69,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
     }
 
     /// Returns the total cost of a flow's queued items.
-    pub fn waiting_of(&self, flow: K) -> u64 {
+    pub fn queued_cost(&self, flow: K) -> u64 {
         self.flows.get(&flow).map_or(0, |flow| flow.waiting)
     }
 
@@ -81,12 +81,12 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         entry.finish = start + cost;
         entry.waiting += cost;
         self.sequence += 1;
-        let place = Place {
+        let place = QueuePosition {
             start,
             is_busy,
             sequence: self.sequence,
         };
-        self.waiting.insert(place, Waiting { flow, cost, value });
+        self.waiting.insert(place, QueuedItem { flow, cost, value });
         Ticket(place)
     }
 
@@ -115,7 +115,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
 
     /// Removes and returns the next item.
     pub fn pop(&mut self) -> Option<T> {
-        let (Place { start, .. }, next) = self.waiting.pop_first()?;
+        let (QueuePosition { start, .. }, next) = self.waiting.pop_first()?;
         self.virtual_time = start;
         if let Some(flow) = self.flows.get_mut(&next.flow) {
             flow.waiting -= next.cost;
@@ -125,7 +125,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
             self.flows.clear();
             self.virtual_time = 0;
         } else if self.flows.len() > self.flows_max() {
-            self.sweep();
+            self.evict_idle_flows();
         }
         Some(next.value)
     }
@@ -135,7 +135,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
     }
 
     /// Forgets idle flows that have had no more than their share; if too many remain, all idle flows.
-    fn sweep(&mut self) {
+    fn evict_idle_flows(&mut self) {
         let virtual_time = self.virtual_time;
         self.flows
             .retain(|_, flow| flow.waiting > 0 || flow.finish > virtual_time);
@@ -156,7 +156,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
 mod tests {
     use super::*;
 
-    fn order(mut queue: FairQueue<char, u32>) -> Vec<u32> {
+    fn pop_all(mut queue: FairQueue<char, u32>) -> Vec<u32> {
         std::iter::from_fn(|| queue.pop()).collect()
     }
 
@@ -166,7 +166,7 @@ mod tests {
         for value in 0..5 {
             queue.push('a', u64::from(value) + 1, value);
         }
-        assert_eq!(order(queue), [0, 1, 2, 3, 4]);
+        assert_eq!(pop_all(queue), [0, 1, 2, 3, 4]);
     }
 
     #[test]
@@ -212,7 +212,7 @@ mod tests {
         for value in 100..110 {
             queue.push('b', 4, value);
         }
-        let first: Vec<u32> = order(queue).into_iter().take(20).collect();
+        let first: Vec<u32> = pop_all(queue).into_iter().take(20).collect();
         let of_b = first.iter().filter(|value| **value >= 100).count();
         assert_eq!(of_b, 4, "16 of a cost as much as 4 of b: {first:?}");
     }
@@ -229,7 +229,7 @@ mod tests {
         for value in 1001..1005 {
             queue.push('b', 1, value);
         }
-        let next: Vec<u32> = order(queue).into_iter().take(6).collect();
+        let next: Vec<u32> = pop_all(queue).into_iter().take(6).collect();
         assert_eq!(next.iter().filter(|value| **value >= 1000).count(), 3, "{next:?}");
     }
 
@@ -239,10 +239,10 @@ mod tests {
         queue.push('a', 1, 1);
         let ticket = queue.push('b', 100, 2);
         assert_eq!((queue.withdraw(ticket), queue.withdraw(ticket)), (Some(2), None));
-        assert_eq!(queue.waiting_of('b'), 0);
+        assert_eq!(queue.queued_cost('b'), 0);
         queue.push('b', 1, 3);
         queue.push('a', 1, 4);
-        assert_eq!(order(queue), [1, 3, 4], "the withdrawn cost of b does not count");
+        assert_eq!(pop_all(queue), [1, 3, 4], "the withdrawn cost of b does not count");
     }
 
     #[test]
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(queue.drain().collect::<Vec<_>>(), [1]);
         queue.push('a', 1, 2);
         assert_eq!(queue.withdraw(first), None);
-        assert_eq!(order(queue), [2]);
+        assert_eq!(pop_all(queue), [2]);
     }
 
     /// A thousand flows that return as soon as they are served, and one with more expensive items: none starves.
@@ -293,7 +293,7 @@ mod tests {
             queue.pop();
         }
         assert!(queue.flows.len() <= 2 + IDLE_FLOWS_MAX + 1, "{}", queue.flows.len());
-        assert_eq!(queue.waiting_of(0), 1);
+        assert_eq!(queue.queued_cost(0), 1);
         queue.pop();
         assert!(queue.is_empty() && queue.flows.is_empty());
     }

@@ -22,8 +22,8 @@ use crate::types::{Callback, Commands, TypeConfig};
 pub use fair::{FairQueue, Ticket};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
-use queue::{Group, Proposal, RETRY_AFTER_MS};
 pub(crate) use queue::{Lane, Queue};
+use queue::{Proposal, ProposalGroup, RETRY_AFTER_MS};
 use sched_core::codec::{self, EncodedItem};
 use sched_core::command::{Item, Reply};
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
@@ -35,7 +35,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// The answer to one command.
-pub(crate) type Answer = Result<Reply, ProposeError>;
+pub(crate) type ProposeResult = Result<Reply, ProposeError>;
 
 /// Maximum size of a command. Half a record leaves room for the rest of the entry.
 pub(crate) const COMMAND_BYTES_MAX: usize = sched_core::limits::RECORD_BYTES_MAX / 2;
@@ -45,24 +45,24 @@ pub(crate) const COMMAND_BYTES_MAX: usize = sched_core::limits::RECORD_BYTES_MAX
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Origin(pub u64);
 
-fn refuse(reply: oneshot::Sender<Vec<Answer>>, items: usize, error: &ProposeError) {
+fn reply_with_error(reply: oneshot::Sender<Vec<ProposeResult>>, items: usize, error: &ProposeError) {
     // The caller may have given up.
     let _ = reply.send(vec![Err(error.clone()); items]);
 }
 
-fn refuse_callers(callers: Vec<(usize, oneshot::Sender<Vec<Answer>>)>, error: &ProposeError) {
+fn refuse_callers(callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, error: &ProposeError) {
     for (items, reply) in callers {
-        refuse(reply, items, error);
+        reply_with_error(reply, items, error);
     }
 }
 
 /// Proposes commands and waits for their answers, one per item, in order.
-pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<Item>) -> Vec<Answer> {
+pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<Item>) -> Vec<ProposeResult> {
     if !core.is_leader() {
         let error = if core.stop.is_cancelled() {
             ProposeError::Stopped
         } else {
-            not_leader(core)
+            not_leader_error(core)
         };
         return vec![Err(error); items.len()];
     }
@@ -74,24 +74,24 @@ pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<Item>) -> Vec<An
         Lane::Client(_) => (core.options.in_flight_items_max / 2).clamp(1, ENTRY_COMMANDS_MAX),
     };
     // Queue all parts before waiting for the first, so that they end up in adjacent entries.
-    let parts = split(items, part_items_max).into_iter();
+    let parts = split_into_parts(items, part_items_max).into_iter();
     let parts: Vec<Part> = parts.map(|part| enqueue(core, lane, part)).collect();
-    core.queue.announce(lane).await;
+    core.queue.notify_proposer(lane).await;
     for part in parts {
         match part {
             Part::Refused(items, error) => answers.extend(std::iter::repeat_n(Err(error), items)),
             Part::Waiting(items, ticket, reply) => match tokio::time::timeout_at(deadline, reply).await {
                 Ok(Ok(part)) => answers.extend(part),
-                Ok(Err(_)) => answers.extend(unknown(core, items, "the replica stopped")),
+                Ok(Err(_)) => answers.extend(unknown_outcomes(core, items, "the replica stopped")),
                 Err(_) if core.queue.withdraw(lane, ticket) => {
                     core.board.counters.overloaded.add(1);
                     let error = ProposeError::Overloaded {
-                        waiting: core.queue.waiting(),
+                        waiting: core.queue.queued_items(),
                         retry_after_ms: RETRY_AFTER_MS,
                     };
                     answers.extend(std::iter::repeat_n(Err(error), items));
                 }
-                Err(_) => answers.extend(unknown(core, items, "no quorum answered in time")),
+                Err(_) => answers.extend(unknown_outcomes(core, items, "no quorum answered in time")),
             },
         }
     }
@@ -100,14 +100,14 @@ pub(crate) async fn propose(core: &Core, lane: Lane, items: Vec<Item>) -> Vec<An
 
 enum Part {
     Refused(usize, ProposeError),
-    Waiting(usize, Ticket, oneshot::Receiver<Vec<Answer>>),
+    Waiting(usize, Ticket, oneshot::Receiver<Vec<ProposeResult>>),
 }
 
 /// Splits a caller's commands into parts of at most `part_items_max` that each fit one entry. A command too large for any entry gets its
 /// own part.
 ///
 /// Commands are encoded here, in the callers' tasks; the proposer only concatenates them.
-fn split(items: Vec<Item>, part_items_max: usize) -> Vec<(Vec<EncodedItem>, usize)> {
+fn split_into_parts(items: Vec<Item>, part_items_max: usize) -> Vec<(Vec<EncodedItem>, usize)> {
     let mut parts: Vec<(Vec<EncodedItem>, usize)> = Vec::new();
     for item in items {
         let item = item.encoded();
@@ -147,7 +147,7 @@ fn enqueue(core: &Core, lane: Lane, (items, bytes): (Vec<EncodedItem>, usize)) -
     }
 }
 
-fn unknown(core: &Core, items: usize, reason: &str) -> impl Iterator<Item = Answer> + use<> {
+fn unknown_outcomes(core: &Core, items: usize, reason: &str) -> impl Iterator<Item = ProposeResult> + use<> {
     core.board.counters.unknown.add(items);
     std::iter::repeat_n(
         Err(ProposeError::Unknown {
@@ -157,7 +157,7 @@ fn unknown(core: &Core, items: usize, reason: &str) -> impl Iterator<Item = Answ
     )
 }
 
-fn not_leader(core: &Core) -> ProposeError {
+fn not_leader_error(core: &Core) -> ProposeError {
     let leader = core.leader().filter(|leader| leader.node.0 != core.node);
     ProposeError::NotLeader { leader }
 }
@@ -167,14 +167,14 @@ pub(crate) async fn run(core: Arc<Core>) {
     let in_flight = Arc::new(Semaphore::new(core.options.in_flight_entries_max));
     let mut roles = core.roles.subscribe();
     loop {
-        let permit = wait_or_refuse(&core, &mut roles, in_flight.clone().acquire_owned()).await;
+        let permit = wait_refusing_on_leadership_loss(&core, &mut roles, in_flight.clone().acquire_owned()).await;
         let Some(Ok(permit)) = permit else { break };
-        let Some(group) = wait_or_refuse(&core, &mut roles, core.queue.next()).await else {
+        let Some(group) = wait_refusing_on_leadership_loss(&core, &mut roles, core.queue.next_group()).await else {
             break;
         };
         // Read as late as possible. `apply` makes sure that time never runs backwards.
         let stamp = (core.options.clock)();
-        let in_flight = InFlight {
+        let in_flight = InFlightEntry {
             core: core.clone(),
             client_items: group.client_items,
             _permit: permit,
@@ -186,7 +186,7 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 /// An entry proposed and not yet applied.
-struct InFlight {
+struct InFlightEntry {
     core: Arc<Core>,
     client_items: usize,
     _permit: OwnedSemaphorePermit,
@@ -194,15 +194,19 @@ struct InFlight {
     _tracked: TaskTrackerToken,
 }
 
-impl Drop for InFlight {
+impl Drop for InFlightEntry {
     fn drop(&mut self) {
-        self.core.queue.release(self.client_items);
+        self.core.queue.release_in_flight(self.client_items);
     }
 }
 
 /// Waits for `wait`, and meanwhile rejects the queue whenever this node loses leadership, as the entries in flight may then never complete.
 /// Returns `None` when the replica stops.
-async fn wait_or_refuse<T>(core: &Core, roles: &mut watch::Receiver<Role>, wait: impl Future<Output = T>) -> Option<T> {
+async fn wait_refusing_on_leadership_loss<T>(
+    core: &Core,
+    roles: &mut watch::Receiver<Role>,
+    wait: impl Future<Output = T>,
+) -> Option<T> {
     tokio::pin!(wait);
     loop {
         tokio::select! {
@@ -210,7 +214,7 @@ async fn wait_or_refuse<T>(core: &Core, roles: &mut watch::Receiver<Role>, wait:
             changed = roles.changed() => {
                 changed.ok()?;
                 if !core.is_leader() {
-                    core.queue.refuse_all(&not_leader(core));
+                    core.queue.refuse_all(&not_leader_error(core));
                 }
             }
             () = core.stop.cancelled() => return None,
@@ -218,11 +222,11 @@ async fn wait_or_refuse<T>(core: &Core, roles: &mut watch::Receiver<Role>, wait:
     }
 }
 
-async fn propose_group(group: Group, stamp: Timestamp, in_flight: InFlight) {
+async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlightEntry) {
     let core = in_flight.core.clone();
-    let Group { items, callers, .. } = group;
+    let ProposalGroup { items, callers, .. } = group;
     let Ok(leader) = core.raft.as_leader() else {
-        return refuse_callers(callers, &not_leader(&core));
+        return refuse_callers(callers, &not_leader_error(&core));
     };
     let commands = Commands(codec::encode_entry(leader.term(), stamp, &items).into());
     drop(items);
@@ -232,7 +236,7 @@ async fn propose_group(group: Group, stamp: Timestamp, in_flight: InFlight) {
         let core = core.clone();
         move |outcome| {
             drop(in_flight);
-            answer(&core, callers, outcome);
+            answer_callers(&core, callers, outcome);
         }
     });
     // Only the leader of this exact term may append the entry, as it contains the leader's timestamp and term.
@@ -247,11 +251,15 @@ async fn propose_group(group: Group, stamp: Timestamp, in_flight: InFlight) {
 }
 
 /// Sends the answers of one entry to its callers.
-fn answer(core: &Core, callers: Vec<(usize, oneshot::Sender<Vec<Answer>>)>, outcome: ClientWriteResult<TypeConfig>) {
+fn answer_callers(
+    core: &Core,
+    callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
+    outcome: ClientWriteResult<TypeConfig>,
+) {
     let replies = match outcome {
         Ok(response) => response.data.0,
         Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)) => {
-            return refuse_callers(callers, &not_leader(core));
+            return refuse_callers(callers, &not_leader_error(core));
         }
         Err(ClientWriteError::LogEntryDiscarded(_)) => {
             return answer_unknown(
@@ -284,7 +292,7 @@ fn answer(core: &Core, callers: Vec<(usize, oneshot::Sender<Vec<Answer>>)>, outc
     }
 }
 
-fn answer_unknown(counters: &Counters, callers: Vec<(usize, oneshot::Sender<Vec<Answer>>)>, reason: &str) {
+fn answer_unknown(counters: &Counters, callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, reason: &str) {
     let error = ProposeError::Unknown {
         reason: reason.to_owned(),
     };

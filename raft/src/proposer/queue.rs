@@ -1,7 +1,7 @@
 //! The proposal queue: one lane for the leader's own commands, one for those of clients.
 
 use super::fair::{FairQueue, Ticket};
-use super::{Answer, Origin, refuse};
+use super::{Origin, ProposeResult, reply_with_error};
 use crate::error::ProposeError;
 use crate::options::Options;
 use parking_lot::{Mutex, MutexGuard};
@@ -12,9 +12,9 @@ use tokio::sync::{Notify, oneshot};
 /// Delay before a retry when the queue is full: the time of some tens of entries.
 pub(super) const RETRY_AFTER_MS: u64 = 100;
 /// One part in this many of an entry is reserved for clients when both lanes have commands.
-const CLIENT_SHARE: usize = 4;
+const CLIENT_SHARE_DIVISOR: usize = 4;
 /// Fair queuing counts this many bytes of a command as one more command.
-const COST_BYTES: usize = 2048;
+const BYTES_PER_COST_UNIT: usize = 2048;
 /// Maximum number of commands of sparse clients in an entry that exceeds the in-flight limit. So this entry hardly delays the next one.
 const SPARSE_ITEMS_MAX: usize = 64;
 
@@ -33,7 +33,7 @@ pub(crate) enum Lane {
 pub(super) struct Proposal {
     pub(super) items: Vec<EncodedItem>,
     pub(super) bytes: usize,
-    pub(super) reply: oneshot::Sender<Vec<Answer>>,
+    pub(super) reply: oneshot::Sender<Vec<ProposeResult>>,
 }
 
 /// Proposals by origin, with their total size. The leader counts as one origin.
@@ -80,7 +80,7 @@ impl Queue {
     }
 
     /// Returns the number of queued commands.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn queued_items(&self) -> usize {
         let lanes = self.lock();
         lanes.internal.items + lanes.clients.items
     }
@@ -98,8 +98,9 @@ impl Queue {
         let (items, bytes) = (queue.items + proposal.items.len(), queue.bytes + proposal.bytes);
         let full = items > self.items_max || bytes > self.bytes_max;
         // An origin may queue at most as much as remains free for others, so that there is always room for another one.
-        let room = (self.items_max.saturating_sub(items)).min(self.bytes_max.saturating_sub(bytes) / COST_BYTES);
-        let greedy = matches!(lane, Lane::Client(_)) && queue.proposals.waiting_of(origin) > room as u64;
+        let room =
+            (self.items_max.saturating_sub(items)).min(self.bytes_max.saturating_sub(bytes) / BYTES_PER_COST_UNIT);
+        let greedy = matches!(lane, Lane::Client(_)) && queue.proposals.queued_cost(origin) > room as u64;
         // An empty queue accepts anything; otherwise a proposal above the limit could never be proposed.
         if (full || greedy) && !queue.proposals.is_empty() {
             return Err(ProposeError::Overloaded {
@@ -115,7 +116,7 @@ impl Queue {
     ///
     /// The proposer has its own thread, and would make an entry for the first of many clients. So a client lets the other tasks of its thread
     /// run first. A lone client is not delayed: it has no other command in flight.
-    pub(super) async fn announce(&self, lane: Lane) {
+    pub(super) async fn notify_proposer(&self, lane: Lane) {
         match lane {
             Lane::Rider => return,
             Lane::Client(_) if self.lock().in_flight > 0 => tokio::task::yield_now().await,
@@ -126,7 +127,7 @@ impl Queue {
 
     /// Proposes the commands that wait for an entry, if there are any.
     pub(crate) fn flush(&self) {
-        if self.waiting() > 0 {
+        if self.queued_items() > 0 {
             self.wake.notify_one();
         }
     }
@@ -147,10 +148,10 @@ impl Queue {
     }
 
     /// Waits until commands are announced, and takes them.
-    pub(super) async fn next(&self) -> Group {
+    pub(super) async fn next_group(&self) -> ProposalGroup {
         loop {
             self.wake.notified().await;
-            let group = self.take();
+            let group = self.take_group();
             if !group.items.is_empty() {
                 return group;
             }
@@ -158,14 +159,14 @@ impl Queue {
     }
 
     /// Takes as many commands as fit into one entry, and drops those whose callers have given up.
-    fn take(&self) -> Group {
+    fn take_group(&self) -> ProposalGroup {
         let mut lanes = self.lock();
-        let mut group = Group::default();
+        let mut group = ProposalGroup::default();
         if lanes.clients_first {
             lanes.take_clients(&mut group, self.in_flight_max);
         }
         let share = if lanes.clients.proposals.is_empty() { 0 } else { 1 };
-        let room = |of: usize| of - of / CLIENT_SHARE * share;
+        let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
         lanes
             .internal
             .take_into(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
@@ -183,7 +184,7 @@ impl Queue {
     }
 
     /// Subtracts applied client commands from the in-flight count. Wakes the proposer only if commands may have waited for that.
-    pub(super) fn release(&self, client_items: usize) {
+    pub(super) fn release_in_flight(&self, client_items: usize) {
         if client_items == 0 {
             return;
         }
@@ -204,7 +205,7 @@ impl Queue {
         let waiting: Vec<Proposal> = lanes.internal.drain().chain(lanes.clients.drain()).collect();
         drop(lanes);
         for proposal in waiting {
-            refuse(proposal.reply, proposal.items.len(), error);
+            reply_with_error(proposal.reply, proposal.items.len(), error);
         }
     }
 
@@ -218,7 +219,7 @@ impl Queue {
 
 impl Lanes {
     /// Adds client commands to the group as far as they fit and the in-flight limit allows. Returns whether any were eligible.
-    fn take_clients(&mut self, group: &mut Group, in_flight_max: usize) -> bool {
+    fn take_clients(&mut self, group: &mut ProposalGroup, in_flight_max: usize) -> bool {
         if self.clients.proposals.is_empty() {
             return false;
         }
@@ -238,7 +239,7 @@ impl Lanes {
 
     /// Adds commands of sparse clients, although the others have reached the in-flight limit. So a single caller waits only for what is in
     /// flight, and not for the next large entry too. The maximum number of entries in flight limits these commands.
-    fn take_sparse(&mut self, group: &mut Group) {
+    fn take_sparse(&mut self, group: &mut ProposalGroup) {
         let items_max = ENTRY_COMMANDS_MAX.min(group.items.len() + SPARSE_ITEMS_MAX);
         while let Some(next) = self.clients.proposals.peek_sparse()
             && (next.reply.is_closed() || group.has_room(next, items_max, ENTRY_BYTES_MAX))
@@ -251,12 +252,12 @@ impl Lanes {
 impl Proposal {
     /// The cost in fair queuing. A large command counts as several.
     fn cost(&self) -> u64 {
-        (self.items.len() + self.bytes / COST_BYTES) as u64
+        (self.items.len() + self.bytes / BYTES_PER_COST_UNIT) as u64
     }
 }
 
 impl LaneQueue {
-    fn take_into(&mut self, group: &mut Group, items_max: usize, bytes_max: usize) {
+    fn take_into(&mut self, group: &mut ProposalGroup, items_max: usize, bytes_max: usize) {
         while let Some(next) = self.proposals.peek() {
             let fits = group.has_room(next, items_max, bytes_max);
             if !fits && !group.items.is_empty() && !next.reply.is_closed() {
@@ -267,7 +268,7 @@ impl LaneQueue {
     }
 
     /// Moves the next proposal to the group, or drops it if its caller has given up.
-    fn move_next(&mut self, group: &mut Group) {
+    fn move_next(&mut self, group: &mut ProposalGroup) {
         let Some(proposal) = self.proposals.pop() else {
             return;
         };
@@ -286,15 +287,15 @@ impl LaneQueue {
 
 /// The commands of one entry, and the callers that wait for the answers.
 #[derive(Default)]
-pub(super) struct Group {
+pub(super) struct ProposalGroup {
     pub(super) items: Vec<EncodedItem>,
     bytes: usize,
     /// Number of client commands among the items that count towards the in-flight limit.
     pub(super) client_items: usize,
-    pub(super) callers: Vec<(usize, oneshot::Sender<Vec<Answer>>)>,
+    pub(super) callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
 }
 
-impl Group {
+impl ProposalGroup {
     fn has_room(&self, next: &Proposal, items_max: usize, bytes_max: usize) -> bool {
         self.items.len() + next.items.len() <= items_max && self.bytes + next.bytes <= bytes_max
     }
@@ -329,26 +330,26 @@ mod tests {
         lane: Lane,
         items: usize,
         bytes: usize,
-    ) -> Result<oneshot::Receiver<Vec<Answer>>, ProposeError> {
+    ) -> Result<oneshot::Receiver<Vec<ProposeResult>>, ProposeError> {
         let (reply, answer) = oneshot::channel();
         let items = vec![Item::internal(Command::Start).encoded(); items];
         queue.push(lane, Proposal { items, bytes, reply }).map(|_| answer)
     }
 
     #[tokio::test]
-    async fn a_rider_causes_no_entry_and_precedes_the_client_that_does() {
+    async fn rider_lane_does_not_wake_proposer_and_precedes_client_commands() {
         use futures::FutureExt;
         let queue = queue(usize::MAX);
         let is_woken = || queue.wake.notified().now_or_never().is_some();
         let rider = push(&queue, Lane::Rider, 2, 10).unwrap();
-        queue.announce(Lane::Rider).await;
+        queue.notify_proposer(Lane::Rider).await;
         assert!(!is_woken());
         queue.flush();
         assert!(is_woken());
         let client = push(&queue, CLIENT, 1, 10).unwrap();
-        queue.announce(CLIENT).await;
+        queue.notify_proposer(CLIENT).await;
         assert!(is_woken());
-        let sizes: Vec<_> = queue.take().callers.iter().map(|(items, _)| *items).collect();
+        let sizes: Vec<_> = queue.take_group().callers.iter().map(|(items, _)| *items).collect();
         assert_eq!(sizes, [2, 1]);
         queue.flush();
         assert!(!is_woken(), "nothing waits");
@@ -359,15 +360,15 @@ mod tests {
     fn groups_are_bounded() {
         let queue = queue(usize::MAX);
         let waiting: Vec<_> = (0..3).map(|_| push(&queue, CLIENT, 500, 1000).unwrap()).collect();
-        assert_eq!(queue.take().callers.len(), 2, "a third does not fit");
-        assert_eq!(queue.take().callers.len(), 1);
-        assert!(queue.take().items.is_empty());
+        assert_eq!(queue.take_group().callers.len(), 2, "a third does not fit");
+        assert_eq!(queue.take_group().callers.len(), 1);
+        assert!(queue.take_group().items.is_empty());
         drop(waiting);
     }
 
     /// Both callers are ready at the same time, and the proposer runs as soon as the first one wakes it.
     #[tokio::test]
-    async fn callers_that_are_ready_share_an_entry_unless_it_would_be_the_only_one() {
+    async fn ready_callers_share_an_entry_only_if_commands_are_in_flight() {
         for (in_flight, expected) in [(0, 1), (1, 2)] {
             let queue = std::sync::Arc::new(queue(usize::MAX));
             queue.lock().in_flight = in_flight;
@@ -376,31 +377,31 @@ mod tests {
                 let queue = queue.clone();
                 async move { push(&queue, CLIENT, 1, 10) }
             });
-            queue.announce(CLIENT).await;
-            assert_eq!(queue.next().await.client_items, expected);
+            queue.notify_proposer(CLIENT).await;
+            assert_eq!(queue.next_group().await.client_items, expected);
             drop((first, second.await.unwrap().unwrap()));
         }
     }
 
     #[test]
-    fn commands_without_an_announcement_follow_the_last_entry_in_flight() {
+    fn releasing_last_in_flight_entry_wakes_proposer_for_queued_commands() {
         use futures::FutureExt;
         let queue = queue(usize::MAX);
         queue.lock().in_flight = 2;
         let _answer = push(&queue, CLIENT, 1, 10).unwrap();
-        queue.release(1);
-        assert!(queue.next().now_or_never().is_none());
-        queue.release(1);
-        assert!(queue.next().now_or_never().is_some());
+        queue.release_in_flight(1);
+        assert!(queue.next_group().now_or_never().is_none());
+        queue.release_in_flight(1);
+        assert!(queue.next_group().now_or_never().is_some());
     }
 
     #[test]
-    fn one_announcement_is_enough_for_several_entries() {
+    fn one_flush_proposes_all_queued_entries() {
         use futures::FutureExt;
         let queue = queue(usize::MAX);
         let waiting = [(); 3].map(|()| push(&queue, CLIENT, ENTRY_COMMANDS_MAX, 10).unwrap());
         queue.flush();
-        assert_eq!(std::iter::from_fn(|| queue.next().now_or_never()).count(), 3);
+        assert_eq!(std::iter::from_fn(|| queue.next_group().now_or_never()).count(), 3);
         drop(waiting);
     }
 
@@ -411,7 +412,7 @@ mod tests {
         let internal: Vec<_> = (0..2000)
             .map(|_| push(&queue, Lane::Internal, 1, 10).unwrap())
             .collect();
-        let group = queue.take();
+        let group = queue.take_group();
         assert_eq!(group.items.len(), ENTRY_COMMANDS_MAX);
         let lanes = queue.lock();
         assert_eq!(lanes.internal.items, 2000 - ENTRY_COMMANDS_MAX * 3 / 4);
@@ -424,13 +425,13 @@ mod tests {
         let queue = queue(usize::MAX);
         let large = push(&queue, CLIENT, 1, 2 * ENTRY_BYTES_MAX).unwrap();
         let small = push(&queue, CLIENT, 1, 10).unwrap();
-        assert_eq!(queue.take().items.len(), 1);
-        assert_eq!(queue.take().items.len(), 1);
+        assert_eq!(queue.take_group().items.len(), 1);
+        assert_eq!(queue.take_group().items.len(), 1);
         drop((large, small));
     }
 
     #[test]
-    fn full_lane_does_not_block_the_other() {
+    fn full_client_lane_does_not_block_internal_lane() {
         let queue = queue(10);
         let waiting = push(&queue, CLIENT, 10, 10).unwrap();
         assert!(matches!(
@@ -447,7 +448,7 @@ mod tests {
         let mut waiting: Vec<_> = (0..200).filter_map(|_| push(&queue, CLIENT, 1, 10).ok()).collect();
         assert!((50..=51).contains(&waiting.len()), "{}", waiting.len());
         waiting.push(push(&queue, Lane::Client(Origin(2)), 1, 10).unwrap());
-        let (second, reply) = (queue.take(), waiting.pop().unwrap());
+        let (second, reply) = (queue.take_group(), waiting.pop().unwrap());
         assert_eq!(second.items.len(), waiting.len() + 1);
         drop(reply);
     }
@@ -459,18 +460,18 @@ mod tests {
             ..queue(usize::MAX)
         };
         let clients: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
-        assert_eq!(queue.take().client_items, 10);
-        assert!(queue.take().items.is_empty(), "the rest waits");
+        assert_eq!(queue.take_group().client_items, 10);
+        assert!(queue.take_group().items.is_empty(), "the rest waits");
         let internal = push(&queue, Lane::Internal, 20, 10).unwrap();
         assert_eq!(
-            (queue.take().items.len(), queue.lock().in_flight),
+            (queue.take_group().items.len(), queue.lock().in_flight),
             (20, 10),
             "the limit does not apply to the leader"
         );
         // A new client is served before the rest of the flood.
         let other = push(&queue, Lane::Client(Origin(2)), 1, 10).unwrap();
-        queue.release(2);
-        let mut next = queue.take();
+        queue.release_in_flight(2);
+        let mut next = queue.take_group();
         assert_eq!(next.client_items, 2);
         let (_, reply) = next.callers.pop().unwrap();
         assert!(reply.send(Vec::new()).is_ok());
@@ -478,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn applied_commands_wake_the_proposer_only_for_waiting_ones() {
+    fn release_wakes_proposer_only_if_commands_are_queued() {
         use futures::FutureExt;
         let queue = Queue {
             in_flight_max: 1,
@@ -486,36 +487,39 @@ mod tests {
         };
         let is_woken = || queue.wake.notified().now_or_never().is_some();
         let first = push(&queue, CLIENT, 1, 10).unwrap();
-        assert_eq!((queue.take().client_items, is_woken()), (1, false));
-        queue.release(1);
+        assert_eq!((queue.take_group().client_items, is_woken()), (1, false));
+        queue.release_in_flight(1);
         assert!(!is_woken(), "nothing waits");
         let second = [(); 2].map(|()| push(&queue, CLIENT, 1, 10).unwrap());
-        assert_eq!((queue.take().client_items, is_woken()), (1, true));
-        queue.release(1);
+        assert_eq!((queue.take_group().client_items, is_woken()), (1, true));
+        queue.release_in_flight(1);
         assert!(is_woken(), "one command waits for the limit");
         drop((first, second));
     }
 
     #[test]
-    fn a_sparse_client_does_not_wait_for_the_next_entry_of_a_flood() {
+    fn sparse_client_bypasses_in_flight_limit_during_flood() {
         let queue = Queue {
             in_flight_max: 10,
             ..queue(usize::MAX)
         };
         let flood: Vec<_> = (0..30).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
-        assert_eq!(queue.take().client_items, 10);
+        assert_eq!(queue.take_group().client_items, 10);
         let other = Lane::Client(Origin(2));
         let mut sparse: Vec<_> = (0..2).map(|_| push(&queue, other, 1, 10).unwrap()).collect();
-        let group = queue.take();
+        let group = queue.take_group();
         assert_eq!((group.items.len(), group.client_items), (1, 0));
         assert_eq!(queue.lock().in_flight, 10, "the limit of the flood stays the same");
         for (_, reply) in group.callers {
             assert!(reply.send(Vec::new()).is_ok());
         }
         assert!(sparse[0].try_recv().is_ok());
-        assert!(queue.take().items.is_empty(), "its second command waits for its turn");
+        assert!(
+            queue.take_group().items.is_empty(),
+            "its second command waits for its turn"
+        );
         let large = push(&queue, Lane::Client(Origin(3)), SPARSE_ITEMS_MAX + 1, 10).unwrap();
-        assert!(queue.take().items.is_empty(), "so do many commands at once");
+        assert!(queue.take_group().items.is_empty(), "so do many commands at once");
         drop((flood, sparse, large));
     }
 
@@ -526,13 +530,13 @@ mod tests {
         let internal: Vec<_> = (0..4000)
             .map(|_| push(&queue, Lane::Internal, 1, 10).unwrap())
             .collect();
-        assert_eq!(queue.take().client_items, 0, "it exceeds the clients' share");
-        assert_eq!(queue.take().client_items, ENTRY_COMMANDS_MAX, "so it goes next");
+        assert_eq!(queue.take_group().client_items, 0, "it exceeds the clients' share");
+        assert_eq!(queue.take_group().client_items, ENTRY_COMMANDS_MAX, "so it goes next");
         drop((large, internal));
     }
 
     #[test]
-    fn withdrawn_proposal_frees_its_room() {
+    fn withdrawn_proposal_frees_queue_capacity() {
         let queue = queue(10);
         let proposal = |items: usize| {
             let (reply, answer) = oneshot::channel();
@@ -547,7 +551,7 @@ mod tests {
         assert!(!queue.withdraw(CLIENT, ticket));
         let (third, _third) = proposal(3);
         let ticket = queue.push(CLIENT, third).unwrap();
-        assert_eq!(queue.take().items.len(), 3);
+        assert_eq!(queue.take_group().items.len(), 3);
         assert!(!queue.withdraw(CLIENT, ticket), "it is already proposed");
     }
 
@@ -556,7 +560,7 @@ mod tests {
         let queue = queue(usize::MAX);
         drop(push(&queue, CLIENT, 1, 1).unwrap());
         let stays = push(&queue, CLIENT, 2, 1).unwrap();
-        assert_eq!(queue.take().items.len(), 2);
+        assert_eq!(queue.take_group().items.len(), 2);
         drop(stays);
     }
 

@@ -2,7 +2,7 @@
 
 use super::support::*;
 use crate::bootstrap::Agreement;
-use crate::types::Addresses;
+use crate::types::MemberInfo;
 use crate::{BootstrapState, RaftError};
 use sched_storage::{DataDir, Storage};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         let waiting = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.len() == 1);
         for node in &order[..2] {
             let mut bootstrap = cluster.nodes[*node].replica().bootstrap();
-            within("two of three to wait for the third", bootstrap.wait_for(waiting))
+            wait_or_panic("two of three to wait for the third", bootstrap.wait_for(waiting))
                 .await
                 .unwrap();
         }
@@ -73,11 +73,11 @@ async fn bootstrap_works_when_all_start_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_cannot_bootstrap_with_a_member_of_another_cluster() {
-    let mut cluster = Cluster::bootstrapped(1, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let mut late = Node::new();
     let list = vec![cluster.nodes[0].address.to_string(), late.address.to_string()];
     let replica = late.start(|options| options.initial_cluster = list).await;
-    let refused = replica.wait_bootstrapped(LONG).await;
+    let refused = replica.wait_bootstrapped(TEST_TIMEOUT).await;
     assert!(
         matches!(&refused, Err(RaftError::Bootstrap(why)) if why.contains("already belongs to cluster")),
         "{refused:?}"
@@ -89,13 +89,13 @@ async fn new_node_cannot_bootstrap_with_a_member_of_another_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_lost_its_folder_must_join() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let lost = cluster.follower(leader);
     cluster.stop(lost).await;
     cluster.nodes[lost].dir = tempfile::tempdir().unwrap();
     let replica = cluster.start(lost).await;
-    let refused = replica.wait_bootstrapped(LONG).await;
+    let refused = replica.wait_bootstrapped(TEST_TIMEOUT).await;
     assert!(
         matches!(&refused, Err(RaftError::Bootstrap(why)) if why.contains("join")),
         "{refused:?}"
@@ -119,7 +119,7 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
     let replica = alone.start(|options| options.initial_cluster = list).await;
     let mut bootstrap = replica.bootstrap();
     let waits = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.iter().any(|w| w.contains("other initial members")));
-    within("the other list to be seen", bootstrap.wait_for(waits))
+    wait_or_panic("the other list to be seen", bootstrap.wait_for(waits))
         .await
         .unwrap();
     drop((replica, theirs, bootstrap));
@@ -128,7 +128,7 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
 
     let empty = alone.start(|_| {}).await;
     assert!(matches!(
-        empty.wait_bootstrapped(LONG).await,
+        empty.wait_bootstrapped(TEST_TIMEOUT).await,
         Err(RaftError::Bootstrap(_))
     ));
     drop(empty);
@@ -142,14 +142,14 @@ fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun
         .iter()
         .map(|n| DataDir::open(n.dir.path()).unwrap())
         .collect();
-    let addresses = |n: &Node| Addresses {
+    let addresses = |n: &Node| MemberInfo {
         peer_address: n.address.to_string(),
         client_address: "somewhere:7400".to_owned(),
         key: node_key(n.dir.path()).hash(),
-        ..Addresses::default()
+        ..MemberInfo::default()
     };
     let nodes = cluster.nodes.iter().zip(&folders);
-    let member_addresses: BTreeMap<u64, Addresses> = nodes
+    let member_addresses: BTreeMap<u64, MemberInfo> = nodes
         .map(|(n, folder)| (folder.identity().node.0, addresses(n)))
         .collect();
     let mut agreement = Agreement::new(member_addresses);
@@ -158,7 +158,7 @@ fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun
         folder.save_bootstrap_agreement(&agreement.encode()).unwrap();
     }
     for folder in &folders[..belong] {
-        folder.set_cluster(agreement.cluster()).unwrap();
+        folder.set_cluster(agreement.cluster_id()).unwrap();
     }
 }
 
@@ -178,21 +178,21 @@ async fn crash_at_any_step_of_bootstrap_is_harmless() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_that_lost_its_log_does_not_start_again() {
+async fn bootstrap_fails_on_node_that_lost_its_log() {
     let mut cluster = Cluster::new(1, |_| {});
     crash_during_bootstrap(&cluster, 1, 1, true);
     let replica = cluster.start(0).await;
     let mut bootstrap = replica.bootstrap();
     let refused =
         |f: &BootstrapState| matches!(f, BootstrapState::Failed { reason } if reason.contains("log is empty"));
-    within("the refusal", bootstrap.wait_for(refused)).await.unwrap();
+    wait_or_panic("the refusal", bootstrap.wait_for(refused)).await.unwrap();
     drop((replica, bootstrap));
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_lost_its_log_neither_votes_nor_follows() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let lost = cluster.follower(leader);
     cluster.stop(lost).await;
@@ -202,7 +202,7 @@ async fn member_that_lost_its_log_neither_votes_nor_follows() {
     let mut bootstrap = replica.bootstrap();
     let refused =
         |f: &BootstrapState| matches!(f, BootstrapState::Failed { reason } if reason.contains("log is empty"));
-    within("the refusal", bootstrap.wait_for(refused)).await.unwrap();
+    wait_or_panic("the refusal", bootstrap.wait_for(refused)).await.unwrap();
     assert!(replica.core().log_store.vote().is_none());
     drop((replica, bootstrap));
     cluster.stop_all().await;

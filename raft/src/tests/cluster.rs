@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-fn quick(_: &mut crate::Options) {}
+fn keep_default_options(_: &mut crate::Options) {}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_node_keeps_acknowledged_tasks_after_restart() {
-    let mut cluster = Cluster::bootstrapped(1, quick).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, keep_default_options).await;
     let mut tasks = Vec::new();
     for _ in 0..10 {
         tasks.push(submit_one(cluster.nodes[0].replica()).await.unwrap());
@@ -19,13 +19,13 @@ async fn single_node_keeps_acknowledged_tasks_after_restart() {
     cluster.start(0).await;
     cluster.leader().await;
     cluster.nodes[0].replica().read_barrier().await.unwrap();
-    assert!(tasks.iter().all(|task| holds(cluster.nodes[0].replica(), *task)));
+    assert!(tasks.iter().all(|task| has_task(cluster.nodes[0].replica(), *task)));
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_callers_share_entries_and_replicas_agree() {
-    let mut cluster = Cluster::bootstrapped(3, quick).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
     let replica = cluster.nodes[leader].replica().clone();
     let before = replica.metrics();
@@ -57,17 +57,17 @@ async fn concurrent_callers_share_entries_and_replicas_agree() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_call_is_answered_in_order() {
-    let mut cluster = Cluster::bootstrapped(1, quick).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, keep_default_options).await;
     let replica = cluster.nodes[0].replica().clone();
-    let again = request();
-    let mut items: Vec<_> = (0..3000).map(|_| submit(request(), 10)).collect();
-    items[0] = submit(again.clone(), 10);
-    items[2999] = submit(again, 10);
+    let again = new_request_key();
+    let mut items: Vec<_> = (0..3000).map(|_| submit_item(new_request_key(), 10)).collect();
+    items[0] = submit_item(again.clone(), 10);
+    items[2999] = submit_item(again, 10);
     let tasks: Vec<_> = replica
         .propose(Origin::default(), items)
         .await
         .into_iter()
-        .map(|a| task_of(a).unwrap().0)
+        .map(|a| task_id_from_reply(a).unwrap().0)
         .collect();
     assert_eq!(tasks[0], tasks[2999], "the same request is executed once");
     assert!(tasks[..2999].is_sorted());
@@ -78,15 +78,15 @@ async fn large_call_is_answered_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_failure_neither_loses_nor_repeats_commands() {
-    let mut cluster = Cluster::bootstrapped(3, quick).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let mut acknowledged = Vec::new();
     for _ in 0..3 {
         let leader = cluster.leader().await;
         let replica = cluster.nodes[leader].replica().clone();
-        let key = request();
-        let first = task_of(
+        let key = new_request_key();
+        let first = task_id_from_reply(
             replica
-                .propose(Origin::default(), vec![submit(key.clone(), 10)])
+                .propose(Origin::default(), vec![submit_item(key.clone(), 10)])
                 .await
                 .remove(0),
         )
@@ -106,13 +106,13 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
     }
     cluster.wait_bootstrapped().await;
     for node in &cluster.nodes {
-        within("the others", async {
+        wait_or_panic("the others", async {
             while node.replica().read_barrier().await.is_err() {
                 tokio::task::yield_now().await;
             }
         })
         .await;
-        assert!(acknowledged.iter().all(|task| holds(node.replica(), *task)));
+        assert!(acknowledged.iter().all(|task| has_task(node.replica(), *task)));
         assert_eq!(meta(node.replica()).tasks, acknowledged.len() as u64);
     }
     cluster.stop_all().await;
@@ -120,16 +120,16 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_read_sees_acknowledged_tasks() {
-    let mut cluster = Cluster::bootstrapped(3, quick).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
     let follower = cluster.nodes[cluster.follower(leader)].replica().clone();
     for _ in 0..50 {
         let task = submit_one(cluster.nodes[leader].replica()).await.unwrap();
         follower.read_barrier().await.unwrap();
-        assert!(holds(&follower, task));
+        assert!(has_task(&follower, task));
     }
     let answer = follower
-        .propose(Origin::default(), vec![submit(request(), 10)])
+        .propose(Origin::default(), vec![submit_item(new_request_key(), 10)])
         .await
         .remove(0);
     let expected = cluster.nodes[leader].replica().node();
@@ -140,7 +140,7 @@ async fn follower_read_sees_acknowledged_tasks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_command_succeeds_without_quorum() {
-    let mut cluster = Cluster::bootstrapped(3, |options| {
+    let mut cluster = Cluster::start_and_bootstrap(3, |options| {
         options.propose_timeout_ms = 1_500;
         options.read_timeout_ms = 1_500;
     })
@@ -153,7 +153,7 @@ async fn no_command_succeeds_without_quorum() {
     }
     let replica = cluster.nodes[leader].replica().clone();
     let answer = replica
-        .propose(Origin::default(), vec![submit(request(), 10)])
+        .propose(Origin::default(), vec![submit_item(new_request_key(), 10)])
         .await
         .remove(0);
     assert!(
@@ -170,7 +170,7 @@ async fn no_command_succeeds_without_quorum() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_transfer_takes_less_than_a_second() {
-    let mut cluster = Cluster::bootstrapped(3, quick).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     for _ in 0..3 {
         let leader = cluster.leader().await;
         submit_one(cluster.nodes[leader].replica()).await.unwrap();
@@ -192,7 +192,7 @@ async fn leadership_transfer_takes_less_than_a_second() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_catches_up_by_snapshot_under_load() {
-    let mut cluster = Cluster::bootstrapped(3, |options| {
+    let mut cluster = Cluster::start_and_bootstrap(3, |options| {
         options.snapshot_entries = 100;
         options.log_keep_entries = 10;
     })
@@ -205,7 +205,7 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
         submit_one(&replica).await.unwrap();
     }
     replica.snapshot_now().await.unwrap().unwrap();
-    within("the purge", async {
+    wait_or_panic("the purge", async {
         let mut applied = replica.core().board.applied.subscribe();
         while replica.metrics().purged_index < 300 {
             submit_one(&replica).await.unwrap();
@@ -244,12 +244,12 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn effects_reach_every_node() {
-    let mut cluster = Cluster::bootstrapped(3, quick).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
     let mut effects: Vec<_> = cluster.nodes.iter().map(|node| node.replica().effects()).collect();
     let task = submit_one(cluster.nodes[leader].replica()).await.unwrap();
     for effects in &mut effects {
-        within("the hint", async {
+        wait_or_panic("the hint", async {
             let changed = sched_core::Effect::TaskChanged { task };
             while !effects.recv().await.unwrap().contains(&changed) {}
         })

@@ -10,7 +10,7 @@ use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_closes_only_its_connection() {
-    let mut cluster = Cluster::bootstrapped(1, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let address = cluster.nodes[0].address;
     for garbage in [
         &b"GET / HTTP/1.1\r\nhost: x\r\n\r\n"[..],
@@ -23,26 +23,26 @@ async fn garbage_closes_only_its_connection() {
         stream.write_all(garbage).await.unwrap();
         let mut answer = Vec::new();
         // A clean close and a reset are both fine.
-        let _ = within("the end of the connection", stream.read_to_end(&mut answer)).await;
+        let _ = wait_or_panic("the end of the connection", stream.read_to_end(&mut answer)).await;
     }
     // The preface, then invalid frames.
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
     stream.write_all(&[0x55; 1024]).await.unwrap();
     let mut answer = Vec::new();
-    let _ = within("the end of the connection", stream.read_to_end(&mut answer)).await;
+    let _ = wait_or_panic("the end of the connection", stream.read_to_end(&mut answer)).await;
     // Half of the preface, then nothing.
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"PRI * HTTP/2.0").await.unwrap();
     let mut answer = Vec::new();
-    let _ = within("the end of a silent connection", stream.read_to_end(&mut answer)).await;
+    let _ = wait_or_panic("the end of a silent connection", stream.read_to_end(&mut answer)).await;
     submit_one(cluster.nodes[0].replica()).await.unwrap();
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misrouted_messages_are_refused() {
-    let mut cluster = Cluster::bootstrapped(1, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let replica = cluster.nodes[0].replica().clone();
     let node = replica.node().0;
     let name = replica.core().peers.cluster().unwrap().to_vec();
@@ -52,8 +52,8 @@ async fn misrouted_messages_are_refused() {
         to: node,
         group: 0,
     };
-    let sender = identity(&CLUSTER, &NodeKey::generate().unwrap(), 5);
-    let mut client = client_as(sender, cluster.nodes[0].address);
+    let sender = identity(&CLUSTER_KEY, &NodeKey::generate().unwrap(), 5);
+    let mut client = client_with_identity(sender, cluster.nodes[0].address);
     let ballot = Some(peer::Ballot {
         term: 1,
         node: 5,
@@ -167,13 +167,13 @@ async fn misrouted_messages_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_entry_stops_the_node_with_advice() {
-    let mut cluster = Cluster::bootstrapped(1, |options| options.propose_timeout_ms = 2_000).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, |options| options.propose_timeout_ms = 2_000).await;
     let replica = cluster.nodes[0].replica().clone();
     submit_one(&replica).await.unwrap();
     let junk = Commands(bytes::Bytes::from_static(b"written by a release of the future"));
     replica.core().raft.write(junk).await.unwrap();
     let mut fatal = cluster.nodes[0].fatal.subscribe();
-    let told = within("the fatal hook", fatal.wait_for(|told| !told.is_empty()))
+    let told = wait_or_panic("the fatal hook", fatal.wait_for(|told| !told.is_empty()))
         .await
         .unwrap()
         .clone();
@@ -198,13 +198,13 @@ async fn unreadable_entry_stops_the_node_with_advice() {
 /// A follower whose folder was restored from a backup is treated as unreachable; the leader continues with the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_with_restored_log_does_not_affect_others() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower(leader);
     submit_one(cluster.nodes[leader].replica()).await.unwrap();
     cluster.stop(follower).await;
     let backup = tempfile::tempdir().unwrap();
-    copy(cluster.nodes[follower].dir.path(), backup.path());
+    copy_tree(cluster.nodes[follower].dir.path(), backup.path());
     let replica = cluster.start(follower).await;
     for _ in 0..20 {
         submit_one(cluster.nodes[leader].replica()).await.unwrap();
@@ -215,7 +215,7 @@ async fn follower_with_restored_log_does_not_affect_others() {
         let mut members = leads.members().into_iter();
         members.any(|member| member.node == lags && member.lag_entries == Some(0))
     };
-    within("the leader to hear that the follower has everything", async {
+    wait_or_panic("the leader to hear that the follower has everything", async {
         while !acknowledged() {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
@@ -225,7 +225,7 @@ async fn follower_with_restored_log_does_not_affect_others() {
     drop(replica);
     cluster.stop(follower).await;
     std::fs::remove_dir_all(cluster.nodes[follower].dir.path()).unwrap();
-    copy(backup.path(), cluster.nodes[follower].dir.path());
+    copy_tree(backup.path(), cluster.nodes[follower].dir.path());
     drop(cluster.start(follower).await);
     let before = cluster.nodes[leader].replica().metrics().term;
     for _ in 0..20 {
@@ -235,7 +235,7 @@ async fn follower_with_restored_log_does_not_affect_others() {
         let members = cluster.nodes[leader].replica().members();
         members.iter().filter(|member| member.reachable == Some(true)).count()
     };
-    within("the leader to take it for gone", async {
+    wait_or_panic("the leader to take it for gone", async {
         while reached(&cluster) != 2 {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
@@ -251,12 +251,12 @@ async fn follower_with_restored_log_does_not_affect_others() {
     cluster.stop_all().await;
 }
 
-fn copy(from: &std::path::Path, to: &std::path::Path) {
+fn copy_tree(from: &std::path::Path, to: &std::path::Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let (path, name) = entry.map(|entry| (entry.path(), entry.file_name())).unwrap();
         if path.is_dir() {
-            copy(&path, &to.join(name));
+            copy_tree(&path, &to.join(name));
         } else {
             std::fs::copy(&path, to.join(name)).unwrap();
         }

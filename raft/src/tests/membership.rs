@@ -7,7 +7,7 @@ use sched_proto::peer::{Route, VoteRequest};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joined_node_replaces_a_voter() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let replica = cluster.nodes[leader].replica().clone();
     let task = submit_one(&replica).await.unwrap();
@@ -16,11 +16,11 @@ async fn joined_node_replaces_a_voter() {
     let asked = cluster.nodes[cluster.follower(leader)].address.to_string();
     let mut new = Node::new();
     let joined = new.start(|options| options.join = vec![asked]).await;
-    joined.wait_bootstrapped(LONG).await.unwrap();
+    joined.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
     assert!(is_member(&replica, joined.node()));
     assert!(!replica.members().iter().any(|m| m.node == joined.node() && m.voter));
-    within("the newcomer to have everything", async {
-        while joined.read_barrier().await.is_err() || !holds(&joined, task) {
+    wait_or_panic("the newcomer to have everything", async {
+        while joined.read_barrier().await.is_err() || !has_task(&joined, task) {
             tokio::task::yield_now().await;
         }
     })
@@ -52,7 +52,7 @@ async fn joined_node_replaces_a_voter() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn add_learner_verifies_the_address() {
-    let mut cluster = Cluster::bootstrapped(1, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let replica = cluster.nodes[0].replica().clone();
     let own = cluster.nodes[0].address.to_string();
     let wrong = replica.add_learner(NodeId(4711), own).await;
@@ -69,8 +69,8 @@ async fn add_learner_verifies_the_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restarted_node_with_new_address_is_found() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+async fn restarted_node_updates_its_address_in_membership() {
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let moves = cluster.follower(leader);
     cluster.stop(moves).await;
@@ -80,7 +80,7 @@ async fn restarted_node_with_new_address_is_found() {
     node.listener = Some(listener);
     let moved = node.start(|_| {}).await;
     let replica = cluster.nodes[leader].replica().clone();
-    within("the new address in the membership", async {
+    wait_or_panic("the new address in the membership", async {
         let mut metrics = replica.core().raft.server_metrics();
         use openraft::async_runtime::watch::WatchReceiver;
         while !replica
@@ -93,20 +93,20 @@ async fn restarted_node_with_new_address_is_found() {
     })
     .await;
     let task = submit_one(&replica).await.unwrap();
-    within("the entry at the new address", async {
+    wait_or_panic("the entry at the new address", async {
         while moved.read_barrier().await.is_err() {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    assert!(holds(&moved, task));
+    assert!(has_task(&moved, task));
     drop((moved, replica));
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restarted_node_has_caught_up_only_after_the_leader_has_reached_it() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+async fn restarted_node_catches_up_only_after_leader_contact() {
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let follower = (cluster.leader().await + 1) % 3;
     cluster.stop(follower).await;
     // It listens elsewhere, like a pod whose old address is still in a cache of names.
@@ -121,14 +121,14 @@ async fn restarted_node_has_caught_up_only_after_the_leader_has_reached_it() {
     drop(unreached);
     cluster.stop(follower).await;
     let reached = cluster.start(follower).await;
-    within("the node has caught up", reached.wait_caught_up()).await;
+    wait_or_panic("the node has caught up", reached.wait_caught_up()).await;
     drop(reached);
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_knows_whether_members_have_its_new_address() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     for node in 0..3 {
         cluster.stop(node).await;
     }
@@ -136,7 +136,7 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
     let node = &mut cluster.nodes[0];
     (node.address, node.listener) = (address, Some(listener));
     let moved = cluster.start(0).await;
-    within("the old address from the log; alone, it can tell no leader", async {
+    wait_or_panic("the old address from the log; alone, it can tell no leader", async {
         while moved.is_own_address_published() {
             tokio::task::yield_now().await;
         }
@@ -145,7 +145,7 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
     for node in 1..3 {
         cluster.start(node).await;
     }
-    within("the new address in the membership", async {
+    wait_or_panic("the new address in the membership", async {
         while !moved.is_own_address_published() {
             tokio::task::yield_now().await;
         }
@@ -157,7 +157,7 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_from_another_cluster_is_refused_with_short_advice() {
-    let mut cluster = Cluster::bootstrapped(1, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let replica = cluster.nodes[0].replica().clone();
     let own = replica.core().peers.cluster().unwrap().to_vec();
     let mut client = replica

@@ -16,16 +16,16 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 /// Returns a client that can have any certificate or none.
-fn client_with(certificate: Option<&NodeCertificate>, address: SocketAddr) -> PeerClient<Channel> {
-    let trusted = TrustAnchor::Cluster(CLUSTER.fingerprint());
-    let endpoint = sched_trust::endpoint(&address.to_string(), trusted, certificate, LONG).unwrap();
+fn client_with_certificate(certificate: Option<&NodeCertificate>, address: SocketAddr) -> PeerClient<Channel> {
+    let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
+    let endpoint = sched_trust::endpoint(&address.to_string(), trusted, certificate, TEST_TIMEOUT).unwrap();
     let channel = endpoint.connect_lazy().map_err(|e| Status::from_error(e.into()));
     PeerClient::new(Channel::new(channel))
 }
 
 /// Sends votes, a snapshot and a new address as node `from`. Returns the answers. Each message has a connection of its own, because the
 /// first refusal closes it.
-async fn attack(connect: impl Fn() -> PeerClient<Channel>, target: &Replica, from: u64) -> Vec<Status> {
+async fn send_forged_messages(connect: impl Fn() -> PeerClient<Channel>, target: &Replica, from: u64) -> Vec<Status> {
     let route = Some(Route {
         cluster: target.core().peers.cluster().unwrap().to_vec().into(),
         from,
@@ -65,7 +65,7 @@ async fn attack(connect: impl Fn() -> PeerClient<Channel>, target: &Replica, fro
 }
 
 /// What no stranger may change.
-fn standing(replica: &Replica) -> (u64, u64, Vec<(u64, String)>) {
+fn consensus_state(replica: &Replica) -> (u64, u64, Vec<(u64, String)>) {
     let Metrics {
         term, last_log_index, ..
     } = replica.metrics();
@@ -78,20 +78,20 @@ fn standing(replica: &Replica) -> (u64, u64, Vec<(u64, String)>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_do_not_reach_consensus() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+async fn messages_from_unauthenticated_peers_are_refused() {
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let (member, posed_as) = ((leader + 1) % 3, (leader + 2) % 3);
     let replica = cluster.nodes[leader].replica().clone();
     let number = |node: usize| cluster.nodes[node].replica().node().0;
     let key = node_key(cluster.nodes[member].dir.path());
-    let before = standing(&replica);
+    let before = consensus_state(&replica);
 
     let other = ClusterKey::generate().unwrap();
     let of_other_cluster = other.certify(&key, number(member)).unwrap();
     let unknown = NodeKey::generate().unwrap();
-    let own = CLUSTER.certify(&key, number(member)).unwrap();
-    let forged = CLUSTER.certify(&key, number(posed_as)).unwrap();
+    let own = CLUSTER_KEY.certify(&key, number(member)).unwrap();
+    let forged = CLUSTER_KEY.certify(&key, number(posed_as)).unwrap();
     for (what, certificate, from, expected) in [
         ("no certificate", None, number(member), "no node's certificate"),
         (
@@ -119,32 +119,32 @@ async fn strangers_do_not_reach_consensus() {
             "the sender's key is",
         ),
     ] {
-        let connect = || client_with(certificate.as_ref(), cluster.nodes[leader].address);
-        for refused in attack(connect, &replica, from).await {
+        let connect = || client_with_certificate(certificate.as_ref(), cluster.nodes[leader].address);
+        for refused in send_forged_messages(connect, &replica, from).await {
             assert_eq!(refused.code(), Code::FailedPrecondition, "{what}: {refused}");
             assert!(refused.message().contains(expected), "{what}: {refused}");
         }
     }
-    assert_eq!(standing(&replica), before);
+    assert_eq!(consensus_state(&replica), before);
 
     // A member is known by its key, whatever authority has certified it.
-    let mut client = client_with(Some(&of_other_cluster), cluster.nodes[leader].address);
+    let mut client = client_with_certificate(Some(&of_other_cluster), cluster.nodes[leader].address);
     client.hello(sched_proto::peer::HelloRequest::default()).await.unwrap();
     drop((client, replica));
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_member_can_only_ask_whether_it_is_one() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+async fn removed_member_can_only_query_its_membership() {
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let leader = cluster.leader().await;
     let leaves = cluster.follower(leader);
     let replica = cluster.nodes[leader].replica().clone();
     let removed = cluster.nodes[leaves].replica().node();
-    let certificate = CLUSTER
+    let certificate = CLUSTER_KEY
         .certify(&node_key(cluster.nodes[leaves].dir.path()), removed.0)
         .unwrap();
-    let mut client = client_with(Some(&certificate), cluster.nodes[leader].address);
+    let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
     client.hello(sched_proto::peer::HelloRequest::default()).await.unwrap();
     cluster.stop(leaves).await;
     let voters: Vec<NodeId> = replica
@@ -155,7 +155,7 @@ async fn removed_member_can_only_ask_whether_it_is_one() {
         .collect();
     replica.change_voters(voters).await.unwrap();
     replica.remove(removed).await.unwrap();
-    let before = standing(&replica);
+    let before = consensus_state(&replica);
 
     let route = Some(Route {
         cluster: replica.core().peers.cluster().unwrap().to_vec().into(),
@@ -173,7 +173,7 @@ async fn removed_member_can_only_ask_whether_it_is_one() {
         last: None,
         transfer: true,
     };
-    let mut client = client_with(Some(&certificate), cluster.nodes[leader].address);
+    let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
     let refused = client.vote(vote).await.unwrap_err();
     assert!(refused.message().contains("was removed from the cluster"), "{refused}");
     for was_member in [true, false] {
@@ -182,17 +182,17 @@ async fn removed_member_can_only_ask_whether_it_is_one() {
             peer_address: "127.0.0.1:1".to_owned(),
             was_member,
         };
-        let mut client = client_with(Some(&certificate), cluster.nodes[leader].address);
+        let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
         let answer = client.join(request).await.unwrap().into_inner();
         assert!(matches!(answer.outcome, Some(Outcome::Removed(_))), "{answer:?}");
     }
-    assert_eq!(standing(&replica), before);
+    assert_eq!(consensus_state(&replica), before);
     // A restart forgets nothing.
     drop((client, replica));
     cluster.stop(leader).await;
     let replica = cluster.start(leader).await;
     let mut known = replica.core().board.removed.subscribe();
-    within("the removal", known.wait_for(|known| known.contains(&removed.0)))
+    wait_or_panic("the removal", known.wait_for(|known| known.contains(&removed.0)))
         .await
         .unwrap();
     drop((known, replica));
@@ -201,7 +201,7 @@ async fn removed_member_can_only_ask_whether_it_is_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_agree_on_their_keys() {
-    let mut cluster = Cluster::bootstrapped(3, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
     let expected: BTreeMap<String, _> = cluster
         .nodes
         .iter()
@@ -226,17 +226,17 @@ async fn members_agree_on_their_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn server_of_another_cluster_gets_no_message() {
-    let mut cluster = Cluster::bootstrapped(1, |_| {}).await;
+async fn client_refuses_server_with_another_cluster_key() {
+    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let (key, other) = (NodeKey::generate().unwrap(), ClusterKey::generate().unwrap());
     let certificate = Arc::new(other.certify(&key, 5).unwrap());
     let identity = crate::Identity::new(key.hash(), certificate, &other, other.fingerprint()).unwrap();
-    let mut client = client_as(identity, cluster.nodes[0].address);
+    let mut client = client_with_identity(identity, cluster.nodes[0].address);
     let refused = client
         .hello(sched_proto::peer::HelloRequest::default())
         .await
         .unwrap_err();
-    let (theirs, own) = (CLUSTER.fingerprint(), other.fingerprint());
+    let (theirs, own) = (CLUSTER_KEY.fingerprint(), other.fingerprint());
     let expected = format!("has another cluster key: its fingerprint is {theirs}, that of this node {own}");
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().starts_with(&expected), "{refused}");
@@ -245,10 +245,10 @@ async fn server_of_another_cluster_gets_no_message() {
 
 /// Has one join token, which works once.
 #[derive(Default)]
-struct OneToken(Mutex<Option<Peer>>);
+struct SingleTokenKeyHolder(Mutex<Option<Peer>>);
 
 #[tonic::async_trait]
-impl KeyHolder for OneToken {
+impl KeyHolder for SingleTokenKeyHolder {
     async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
         assert!(address.is_some_and(|address| address.is_loopback()));
         match (token, *self.0.lock().get_or_insert(node)) {
@@ -259,18 +259,18 @@ impl KeyHolder for OneToken {
     }
 
     fn keys(&self) -> Vec<(u32, String)> {
-        vec![(0, CLUSTER.to_pem().to_string())]
+        vec![(0, CLUSTER_KEY.to_pem().to_string())]
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn join_token_works_for_one_node() {
-    let holder = Arc::new(OneToken::default());
-    let mut cluster = Cluster::bootstrapped(3, move |options| options.key_holder = Some(holder.clone())).await;
+async fn join_token_is_valid_for_only_one_node() {
+    let holder = Arc::new(SingleTokenKeyHolder::default());
+    let mut cluster = Cluster::start_and_bootstrap(3, move |options| options.key_holder = Some(holder.clone())).await;
     let leader = cluster.leader().await;
     let follower = &cluster.nodes[cluster.follower(leader)];
     let address = follower.address.to_string();
-    let trusted = TrustAnchor::Cluster(CLUSTER.fingerprint());
+    let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
     let [first, second] = [7, 8].map(|node| NodeKey::generate().unwrap().self_signed_certificate(node).unwrap());
     // The follower names the leader. A node that did not get the answer asks again.
     for _ in 0..2 {
@@ -278,7 +278,7 @@ async fn join_token_works_for_one_node() {
         let key = ClusterKey::from_pem(&keys[0].1).unwrap();
         assert_eq!(
             (keys.len(), keys[0].0, key.fingerprint()),
-            (1, 0, CLUSTER.fingerprint())
+            (1, 0, CLUSTER_KEY.fingerprint())
         );
     }
     for (token, expected) in [("token", "already used"), ("", "use a join token")] {
@@ -308,17 +308,17 @@ async fn join_token_works_for_one_node() {
 /// A new node gets the log from the beginning, when the members were others than now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
-    let mut cluster = Cluster::bootstrapped(1, |_| {}).await;
+    let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let first = cluster.nodes[0].replica().clone();
     let address = cluster.nodes[0].address.to_string();
     let mut second = Node::new();
     let join = vec![address];
     let leader = second.start(|options| options.join = join).await;
-    leader.wait_bootstrapped(LONG).await.unwrap();
+    leader.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
     first.change_voters(vec![first.node(), leader.node()]).await.unwrap();
     first.transfer_leadership(Duration::from_secs(30)).await.unwrap();
     let mut roles = leader.roles();
-    within("the second node to lead", roles.wait_for(|role| role.leading))
+    wait_or_panic("the second node to lead", roles.wait_for(|role| role.leading))
         .await
         .unwrap();
     let task = submit_one(&leader).await.unwrap();
@@ -326,9 +326,9 @@ async fn new_node_accepts_a_leader_that_joined_after_the_start_of_the_log() {
     let mut third = Node::new();
     let join = vec![second.address.to_string()];
     let joined = third.start(|options| options.join = join).await;
-    joined.wait_bootstrapped(LONG).await.unwrap();
-    within("the new node to have everything", async {
-        while joined.read_barrier().await.is_err() || !holds(&joined, task) {
+    joined.wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
+    wait_or_panic("the new node to have everything", async {
+        while joined.read_barrier().await.is_err() || !has_task(&joined, task) {
             tokio::task::yield_now().await;
         }
     })

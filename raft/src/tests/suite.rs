@@ -4,8 +4,8 @@ use super::support::open_group;
 use crate::election::Timers;
 use crate::fault::FaultCell;
 use crate::log::Log;
-use crate::machine::Machine;
-use crate::shared::Board;
+use crate::machine::StateMachine;
+use crate::shared::ApplyPublisher;
 use crate::types::{Runtime, TypeConfig};
 use crate::views::Views;
 use openraft::StorageError;
@@ -19,20 +19,20 @@ struct Builder;
 /// Keeps the folder while a test case uses it.
 type Guard = (DataDir, TempDir);
 
-impl StoreBuilder<TypeConfig, Log, Machine, Guard> for Builder {
-    async fn build(&self) -> Result<(Guard, Log, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, Log, StateMachine, Guard> for Builder {
+    async fn build(&self) -> Result<(Guard, Log, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (data, group) = open_group(dir.path());
         let faults = FaultCell::new(1, 0, dir.path().display().to_string());
         let log = Log::new(group.log, faults.clone(), Timers::new(75, 250..500));
         let views = Views::new(group.state);
-        let machine = Machine::open(views, group.snapshots, apply_entry, Board::new(), faults).unwrap();
+        let machine = StateMachine::open(views, group.snapshots, apply_entry, ApplyPublisher::new(), faults).unwrap();
         Ok(((data, dir), log, machine))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn openraft_suite_passes_on_rocksdb() {
-    let suite = Suite::<TypeConfig, Log, Machine, Builder, Guard>::test_all(Builder);
+    let suite = Suite::<TypeConfig, Log, StateMachine, Builder, Guard>::test_all(Builder);
     Runtime::scope(1, suite).await.unwrap();
 }

@@ -1,7 +1,7 @@
 //! Test clusters.
 
 use crate::role::Role;
-use crate::{Channel, Fatal, Identity, Network, Options, Origin, ProposeError, Replica, Tcp};
+use crate::{Channel, FatalError, Identity, Network, Options, Origin, ProposeError, Replica, Tcp};
 use sched_core::access::Principal;
 use sched_core::codec::Kind;
 use sched_core::command::{Command, Item, Reply};
@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 
 /// Timeout of all waits; only a failing test waits this long.
-pub(super) const LONG: Duration = Duration::from_secs(60);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn open_group(path: &Path) -> (DataDir, Group) {
     let data = DataDir::open(path).unwrap();
@@ -49,7 +49,7 @@ pub(super) fn bind() -> (TcpListener, SocketAddr) {
 }
 
 /// The key of all test clusters.
-pub(super) static CLUSTER: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().unwrap());
+pub(super) static CLUSTER_KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().unwrap());
 
 /// Returns the key of the node with this data folder.
 pub(super) fn node_key(dir: &Path) -> NodeKey {
@@ -59,11 +59,11 @@ pub(super) fn node_key(dir: &Path) -> NodeKey {
 /// Returns the identity of a node with a certificate of `cluster`, which trusts the test clusters.
 pub(super) fn identity(cluster: &ClusterKey, key: &NodeKey, node: u64) -> Identity {
     let certificate = Arc::new(cluster.certify(key, node).unwrap());
-    Identity::new(key.hash(), certificate, cluster, CLUSTER.fingerprint()).unwrap()
+    Identity::new(key.hash(), certificate, cluster, CLUSTER_KEY.fingerprint()).unwrap()
 }
 
 /// Returns a client of a peer port.
-pub(super) fn client_as(identity: Identity, address: SocketAddr) -> PeerClient<Channel> {
+pub(super) fn client_with_identity(identity: Identity, address: SocketAddr) -> PeerClient<Channel> {
     let network = Tcp::new(bind().0, identity).unwrap();
     PeerClient::new(network.connect(&address.to_string(), None).unwrap())
 }
@@ -74,7 +74,7 @@ pub(super) struct Node {
     pub(super) address: SocketAddr,
     pub(super) listener: Option<TcpListener>,
     replica: Option<Replica>,
-    pub(super) fatal: Arc<watch::Sender<Vec<Fatal>>>,
+    pub(super) fatal: Arc<watch::Sender<Vec<FatalError>>>,
 }
 
 impl Node {
@@ -97,7 +97,7 @@ impl Node {
             None => self.bind_again().await,
         };
         let data = DataDir::open(self.dir.path()).unwrap();
-        let identity = identity(&CLUSTER, &node_key(self.dir.path()), data.identity().node.0);
+        let identity = identity(&CLUSTER_KEY, &node_key(self.dir.path()), data.identity().node.0);
         let client = format!("client-of-{}:7400", self.address.port());
         let mut options = Options::new(
             Tcp::new(listener, identity).unwrap(),
@@ -115,7 +115,7 @@ impl Node {
 
     /// Binds the port of a stopped node, which the runtime releases soon.
     async fn bind_again(&self) -> TcpListener {
-        within("the port to be free", async {
+        wait_or_panic("the port to be free", async {
             loop {
                 match TcpListener::bind(self.address) {
                     Ok(listener) => return listener,
@@ -130,7 +130,7 @@ impl Node {
         self.replica.as_ref().expect("the node runs")
     }
 
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.replica.is_some()
     }
 
@@ -140,7 +140,7 @@ impl Node {
         replica.shutdown().await;
         drop(replica);
         let path = self.dir.path().to_owned();
-        within("the folder to be free", async {
+        wait_or_panic("the folder to be free", async {
             while DataDir::open(&path).is_err() {
                 tokio::task::yield_now().await;
             }
@@ -167,7 +167,10 @@ impl Cluster {
     }
 
     /// Starts all nodes and waits until the cluster has a leader.
-    pub(super) async fn bootstrapped(nodes: usize, change: impl Fn(&mut Options) + Send + Sync + 'static) -> Self {
+    pub(super) async fn start_and_bootstrap(
+        nodes: usize,
+        change: impl Fn(&mut Options) + Send + Sync + 'static,
+    ) -> Self {
         let mut cluster = Self::new(nodes, change);
         for node in 0..nodes {
             cluster.start(node).await;
@@ -190,17 +193,17 @@ impl Cluster {
     }
 
     pub(super) async fn wait_bootstrapped(&self) {
-        for node in self.nodes.iter().filter(|node| node.runs()) {
-            node.replica().wait_bootstrapped(LONG).await.unwrap();
+        for node in self.nodes.iter().filter(|node| node.is_running()) {
+            node.replica().wait_bootstrapped(TEST_TIMEOUT).await.unwrap();
         }
         self.leader().await;
     }
 
     /// Waits until one running node is ready to lead and all others know it. Returns its index.
     pub(super) async fn leader(&self) -> usize {
-        within("a leader", async {
+        wait_or_panic("a leader", async {
             loop {
-                let running = (0..self.nodes.len()).filter(|n| self.nodes[*n].runs());
+                let running = (0..self.nodes.len()).filter(|n| self.nodes[*n].is_running());
                 let mut roles: Vec<_> = running.map(|n| (n, self.nodes[n].replica().roles())).collect();
                 let seen: Vec<Role> = roles
                     .iter_mut()
@@ -225,7 +228,7 @@ impl Cluster {
     /// Returns a running node that is not `leader`.
     pub(super) fn follower(&self, leader: usize) -> usize {
         (0..self.nodes.len())
-            .find(|n| *n != leader && self.nodes[*n].runs())
+            .find(|n| *n != leader && self.nodes[*n].is_running())
             .expect("another node runs")
     }
 
@@ -236,17 +239,17 @@ impl Cluster {
     }
 }
 
-/// Waits for a future, or panics after [`LONG`].
-pub(super) async fn within<T>(what: &str, wait: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LONG, wait)
+/// Waits for a future, or panics after [`TEST_TIMEOUT`].
+pub(super) async fn wait_or_panic<T>(what: &str, wait: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, wait)
         .await
-        .unwrap_or_else(|_| panic!("waited {LONG:?} for {what}"))
+        .unwrap_or_else(|_| panic!("waited {TEST_TIMEOUT:?} for {what}"))
 }
 
 static NONCE: AtomicU64 = AtomicU64::new(1);
 
 /// Returns a unique request key.
-pub(super) fn request() -> RequestKey {
+pub(super) fn new_request_key() -> RequestKey {
     let nonce = u128::from(NONCE.fetch_add(1, Ordering::Relaxed));
     RequestKey::Client {
         expires_at: now().plus_millis(600_000),
@@ -255,7 +258,7 @@ pub(super) fn request() -> RequestKey {
 }
 
 /// Returns a command that submits a task with `payload` bytes.
-pub(super) fn submit(request: RequestKey, payload: usize) -> Item {
+pub(super) fn submit_item(request: RequestKey, payload: usize) -> Item {
     let action = EncodedAction {
         bytes: vec![7; payload],
         ..EncodedAction::default()
@@ -281,15 +284,15 @@ pub(super) fn submit(request: RequestKey, payload: usize) -> Item {
 
 /// Submits one task and returns its id.
 pub(super) async fn submit_one(replica: &Replica) -> Result<TaskId, ProposeError> {
-    task_of(
+    task_id_from_reply(
         replica
-            .propose(Origin::default(), vec![submit(request(), 100)])
+            .propose(Origin::default(), vec![submit_item(new_request_key(), 100)])
             .await
             .remove(0),
     )
 }
 
-pub(super) fn task_of(answer: Result<Reply, ProposeError>) -> Result<TaskId, ProposeError> {
+pub(super) fn task_id_from_reply(answer: Result<Reply, ProposeError>) -> Result<TaskId, ProposeError> {
     match answer? {
         Reply::Task { id, .. } => Ok(id),
         other => panic!("a submit was answered by {other:?}"),
@@ -298,15 +301,15 @@ pub(super) fn task_of(answer: Result<Reply, ProposeError>) -> Result<TaskId, Pro
 
 /// Submits a task under `key` to the current leader until it succeeds, as a client does.
 pub(super) async fn submit_until_done(cluster: &Cluster, key: RequestKey) -> TaskId {
-    within("a submit to be carried out", async {
+    wait_or_panic("a submit to be carried out", async {
         loop {
             let leader = cluster.leader().await;
             let answer = cluster.nodes[leader]
                 .replica()
-                .propose(Origin::default(), vec![submit(key.clone(), 100)])
+                .propose(Origin::default(), vec![submit_item(key.clone(), 100)])
                 .await
                 .remove(0);
-            match task_of(answer) {
+            match task_id_from_reply(answer) {
                 Ok(id) => return id,
                 Err(ProposeError::Reject(reject)) => panic!("refused: {reject}"),
                 Err(_) => tokio::task::yield_now().await,
@@ -324,14 +327,14 @@ pub(super) fn meta(replica: &Replica) -> Meta {
 }
 
 /// Whether a node's tables contain a task.
-pub(super) fn holds(replica: &Replica, task: TaskId) -> bool {
+pub(super) fn has_task(replica: &Replica, task: TaskId) -> bool {
     let key = Key::Task(task);
     replica.view().get(key.table(), &key.encode()).unwrap().is_some()
 }
 
 /// Waits until a node has applied the entry at `index`.
 pub(super) async fn wait_applied(replica: &Replica, index: u64) {
-    within("an index to be applied", async {
+    wait_or_panic("an index to be applied", async {
         let mut applied = replica.core().board.applied.subscribe();
         applied.wait_for(|applied| applied.index >= index).await.unwrap();
     })

@@ -20,9 +20,9 @@ use tonic::transport::server::Connected;
 const CONNECTIONS_MAX: usize = 512;
 /// Maximum number of connections of strangers: nodes that have no certificate of this cluster, and no message accepted yet. Each can make
 /// this node receive a window of data.
-const STRANGERS_MAX: usize = 16;
+const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 16;
 /// Time for a stranger to get the cluster key.
-const STRANGER_TIMEOUT: Duration = Duration::from_secs(15);
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for the last answer to arrive before a connection is closed.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
@@ -37,7 +37,7 @@ impl Default for Connections {
     fn default() -> Self {
         Self {
             places: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            strangers: Arc::new(Semaphore::new(STRANGERS_MAX)),
+            strangers: Arc::new(Semaphore::new(UNAUTHENTICATED_CONNECTIONS_MAX)),
             open: Mutex::default(),
         }
     }
@@ -62,13 +62,13 @@ impl Connections {
             tracing::debug!(%from, is_known, "too many peer connections, closed a new one");
             return None;
         };
-        let remote = RemoteEnd::limited(peer, Some(from.ip().to_canonical()), stranger);
+        let remote = RemoteEnd::with_unauthenticated_permit(peer, Some(from.ip().to_canonical()), stranger);
         let mut open = self.open.lock();
-        open.retain(|remote| !remote.closed().is_cancelled());
+        open.retain(|remote| !remote.close_token().is_cancelled());
         open.push(remote.clone());
         Some(Connection {
             stream,
-            end: Box::pin(end(remote.clone())),
+            end: Box::pin(wait_for_close(remote.clone())),
             is_ended: false,
             remote,
             _place: place,
@@ -84,16 +84,16 @@ impl Connections {
 }
 
 /// Waits until a connection must be closed.
-async fn end(remote: RemoteEnd) {
+async fn wait_for_close(remote: RemoteEnd) {
     let is_overdue = async {
-        tokio::time::sleep(STRANGER_TIMEOUT).await;
-        if !remote.is_stranger() {
+        tokio::time::sleep(UNAUTHENTICATED_TIMEOUT).await;
+        if !remote.is_unauthenticated() {
             std::future::pending().await
         }
     };
     tokio::select! {
-        () = remote.closed().cancelled() => tokio::time::sleep(CLOSE_DELAY).await,
-        () = is_overdue, if remote.is_stranger() => {}
+        () = remote.close_token().cancelled() => tokio::time::sleep(CLOSE_DELAY).await,
+        () = is_overdue, if remote.is_unauthenticated() => {}
     }
 }
 

@@ -7,7 +7,7 @@ use sched_trust::{
 use std::sync::Arc;
 
 /// Text of `/readyz` on the peer port, which has no state of its own.
-const READY: &str = "this is the peer port; ask the client port\n";
+const READYZ_TEXT: &str = "this is the peer port; ask the client port\n";
 
 /// The keys of a node on the peer port. Clones share them, so that a new cluster key takes effect while the port is served.
 #[derive(Clone)]
@@ -17,11 +17,11 @@ struct Inner {
     key: KeyHash,
     tls: ServerTls,
     plain: PlaintextHandler,
-    current: RwLock<Current>,
+    current: RwLock<CurrentCredentials>,
 }
 
 #[derive(Clone)]
-struct Current {
+struct CurrentCredentials {
     /// By which nodes are recognized that are not members yet.
     cluster: Fingerprint,
     certificate: Arc<NodeCertificate>,
@@ -42,8 +42,8 @@ impl Identity {
         Ok(Self(Arc::new(Inner {
             key,
             tls: ServerTls::new(&certificate)?,
-            plain: PlaintextHandler::new(cluster, || Err(READY.to_owned())),
-            current: RwLock::new(Current {
+            plain: PlaintextHandler::new(cluster, || Err(READYZ_TEXT.to_owned())),
+            current: RwLock::new(CurrentCredentials {
                 cluster: trusted,
                 certificate,
             }),
@@ -62,7 +62,7 @@ impl Identity {
     ) -> Result<(), TrustError> {
         self.0.tls.replace(&certificate)?;
         self.0.plain.replace(cluster);
-        *self.0.current.write() = Current {
+        *self.0.current.write() = CurrentCredentials {
             cluster: trusted,
             certificate,
         };
@@ -82,15 +82,15 @@ impl Identity {
     }
 
     /// Returns which server to trust, and the certificate to show to it.
-    pub(super) fn for_dial(&self, key: Option<KeyHash>) -> (TrustAnchor, Arc<NodeCertificate>) {
-        let Current { cluster, certificate } = self.current();
+    pub(super) fn dial_credentials(&self, key: Option<KeyHash>) -> (TrustAnchor, Arc<NodeCertificate>) {
+        let CurrentCredentials { cluster, certificate } = self.current();
         (
             key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node),
             certificate,
         )
     }
 
-    fn current(&self) -> Current {
+    fn current(&self) -> CurrentCredentials {
         self.0.current.read().clone()
     }
 }

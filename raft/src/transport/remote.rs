@@ -24,10 +24,14 @@ struct Inner {
 impl RemoteEnd {
     /// Returns the other end of a connection: what it has proved by its certificate, and its address for the log.
     pub fn new(peer: Option<Peer>, address: Option<IpAddr>) -> Self {
-        Self::limited(peer, address, None)
+        Self::with_unauthenticated_permit(peer, address, None)
     }
 
-    pub(super) fn limited(peer: Option<Peer>, address: Option<IpAddr>, stranger: Option<OwnedSemaphorePermit>) -> Self {
+    pub(super) fn with_unauthenticated_permit(
+        peer: Option<Peer>,
+        address: Option<IpAddr>,
+        stranger: Option<OwnedSemaphorePermit>,
+    ) -> Self {
         Self(Arc::new(Inner {
             peer,
             address,
@@ -45,11 +49,11 @@ impl RemoteEnd {
     }
 
     /// Records that the node may send messages. So it no longer counts as a stranger, whose time is limited.
-    pub(crate) fn admit(&self) {
+    pub(crate) fn mark_authenticated(&self) {
         self.0.stranger.lock().take();
     }
 
-    pub(super) fn is_stranger(&self) -> bool {
+    pub(super) fn is_unauthenticated(&self) -> bool {
         let stranger = self.0.stranger.lock();
         stranger.is_some()
     }
@@ -59,7 +63,7 @@ impl RemoteEnd {
         self.0.closed.cancel();
     }
 
-    pub(super) fn closed(&self) -> &CancellationToken {
+    pub(super) fn close_token(&self) -> &CancellationToken {
         &self.0.closed
     }
 }

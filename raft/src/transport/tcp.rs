@@ -67,7 +67,7 @@ impl Network for Tcp {
     }
 
     fn connect(&self, address: &str, key: Option<KeyHash>) -> Result<Channel, Error> {
-        let (trusted, certificate) = self.identity.for_dial(key);
+        let (trusted, certificate) = self.identity.dial_credentials(key);
         let endpoint = sched_trust::endpoint(address, trusted, Some(&certificate), DIAL_TIMEOUT)?;
         let channel = endpoint
             .tcp_nodelay(true)
@@ -77,7 +77,7 @@ impl Network for Tcp {
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
             .connect_lazy();
-        Ok(Channel::new(channel.map_err(failure)))
+        Ok(Channel::new(channel.map_err(connect_error_status)))
     }
 
     async fn serve(&self, routes: Routes, stop: CancellationToken) {
@@ -113,7 +113,7 @@ impl Network for Tcp {
 }
 
 /// Returns the status for a failed connection. A server that is not the expected one counts as a refusal: an operator must act.
-fn failure(error: Error) -> Status {
+fn connect_error_status(error: Error) -> Status {
     match UntrustedServerError::find_in_error_chain(&error) {
         // The advice for clients, another token or fingerprint, does not help a node.
         Some(UntrustedServerError::Cluster { expected, found }) => Status::failed_precondition(format!(
