@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Heartbeats without an answer that are remembered. More only means that the oldest can no longer prolong anything.
-const OUTSTANDING_MAX: usize = 64;
+const UNACKED_HEARTBEATS_MAX: usize = 64;
 
 /// What a worker may still do. The times are those of a lease of 10 s.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,7 +25,7 @@ pub enum Phase {
 }
 
 /// The tenths of the lease after which each phase begins.
-const STEPS: [(u32, Phase); 4] = [
+const PHASE_THRESHOLDS: [(u32, Phase); 4] = [
     (4, Phase::NoStarts),
     (6, Phase::Late),
     (8, Phase::VeryLate),
@@ -33,11 +33,11 @@ const STEPS: [(u32, Phase); 4] = [
 ];
 
 /// Longest time between the request to end and the kill, and between the kill and the end of the lease.
-const MARGIN_MAX: Duration = Duration::from_secs(10);
+const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the times without contact after which an attempt with this lease is asked to end, and is killed.
 pub fn stop_times(lease: Duration) -> (Duration, Duration) {
-    let margin = (lease / 5).min(MARGIN_MAX);
+    let margin = (lease / 5).min(STOP_MARGIN_MAX);
     (lease - 2 * margin, lease - margin)
 }
 
@@ -81,10 +81,10 @@ impl Contact {
     }
 
     /// Returns the number for a heartbeat sent now.
-    pub fn send(&mut self, now: Duration) -> u64 {
+    pub fn on_heartbeat_sent(&mut self, now: Duration) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
-        if self.outstanding.len() == OUTSTANDING_MAX {
+        if self.outstanding.len() == UNACKED_HEARTBEATS_MAX {
             self.outstanding.pop_front();
         }
         self.outstanding.push_back((seq, now));
@@ -92,7 +92,7 @@ impl Contact {
     }
 
     /// A heartbeat, and with it every earlier one, was acknowledged. Numbers that were never sent prolong nothing.
-    pub fn acknowledged(&mut self, seq: u64) {
+    pub fn on_heartbeat_ack(&mut self, seq: u64) {
         if seq >= self.next_seq {
             return;
         }
@@ -105,7 +105,7 @@ impl Contact {
     }
 
     /// The session is no longer this worker's.
-    pub fn give_up(&mut self) {
+    pub fn abandon_session(&mut self) {
         self.has_session = false;
     }
 
@@ -120,21 +120,24 @@ impl Contact {
             return Phase::GivenUp;
         };
         let age = now.saturating_sub(last);
-        let passed = STEPS.iter().rev().find(|(tenths, _)| age >= self.after(*tenths));
+        let passed = PHASE_THRESHOLDS
+            .iter()
+            .rev()
+            .find(|(tenths, _)| age >= self.lease_tenths(*tenths));
         passed.map_or(Phase::Good, |(_, phase)| *phase)
     }
 
     /// Returns how long until the phase changes by itself; nothing when it does not.
-    pub fn until_change(&self, now: Duration) -> Option<Duration> {
+    pub fn time_to_next_phase(&self, now: Duration) -> Option<Duration> {
         let age = now.saturating_sub(self.last.filter(|_| self.has_session)?);
-        STEPS
+        PHASE_THRESHOLDS
             .iter()
-            .map(|(tenths, _)| self.after(*tenths))
+            .map(|(tenths, _)| self.lease_tenths(*tenths))
             .find(|at| *at > age)
             .map(|at| at - age)
     }
 
-    fn after(&self, tenths: u32) -> Duration {
+    fn lease_tenths(&self, tenths: u32) -> Duration {
         self.lease * tenths / 10
     }
 }
@@ -143,16 +146,16 @@ impl Contact {
 mod tests {
     use super::*;
 
-    fn s(seconds: u64) -> Duration {
+    fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     #[test]
     fn phases_follow_the_age_of_the_last_contact() {
         let mut contact = Contact::new();
-        assert_eq!(contact.phase(s(100)), Phase::GivenUp);
-        assert_eq!(contact.until_change(s(100)), None);
-        contact.on_welcome(s(100), s(10));
+        assert_eq!(contact.phase(secs(100)), Phase::GivenUp);
+        assert_eq!(contact.time_to_next_phase(secs(100)), None);
+        contact.on_welcome(secs(100), secs(10));
         let table = [
             (0, Phase::Good, Some(4)),
             (3, Phase::Good, Some(1)),
@@ -165,53 +168,60 @@ mod tests {
         ];
         for (age, phase, change) in table {
             assert_eq!(
-                (contact.phase(s(100 + age)), contact.until_change(s(100 + age))),
-                (phase, change.map(s))
+                (
+                    contact.phase(secs(100 + age)),
+                    contact.time_to_next_phase(secs(100 + age))
+                ),
+                (phase, change.map(secs))
             );
         }
     }
 
     #[test]
-    fn an_acknowledgement_counts_from_the_sending_not_from_its_arrival() {
+    fn ack_renews_lease_from_heartbeat_send_time() {
         let mut contact = Contact::new();
-        contact.on_welcome(s(100), s(10));
-        let first = contact.send(s(102));
-        let second = contact.send(s(104));
-        contact.acknowledged(first);
-        assert_eq!(contact.phase(s(106)), Phase::NoStarts, "102 + 4");
-        contact.acknowledged(second);
-        assert_eq!(contact.phase(s(107)), Phase::Good);
-        contact.acknowledged(first);
+        contact.on_welcome(secs(100), secs(10));
+        let first = contact.on_heartbeat_sent(secs(102));
+        let second = contact.on_heartbeat_sent(secs(104));
+        contact.on_heartbeat_ack(first);
+        assert_eq!(contact.phase(secs(106)), Phase::NoStarts, "102 + 4");
+        contact.on_heartbeat_ack(second);
+        assert_eq!(contact.phase(secs(107)), Phase::Good);
+        contact.on_heartbeat_ack(first);
         assert_eq!(
-            contact.phase(s(108)),
+            contact.phase(secs(108)),
             Phase::NoStarts,
             "a repeat takes nothing back and adds nothing"
         );
     }
 
     #[test]
-    fn numbers_never_sent_and_numbers_of_an_earlier_stream_prolong_nothing() {
+    fn ack_of_unsent_or_stale_heartbeat_does_not_renew_lease() {
         let mut contact = Contact::new();
-        contact.on_welcome(s(100), s(10));
-        contact.send(s(109));
-        contact.acknowledged(99);
-        assert_eq!(contact.phase(s(109)), Phase::VeryLate);
-        contact.on_welcome(s(103), s(10));
-        contact.acknowledged(1);
-        assert_eq!(contact.phase(s(109)), Phase::Late);
-        contact.on_welcome(s(101), s(10));
-        assert_eq!(contact.phase(s(109)), Phase::Late, "an older Hello takes nothing back");
+        contact.on_welcome(secs(100), secs(10));
+        contact.on_heartbeat_sent(secs(109));
+        contact.on_heartbeat_ack(99);
+        assert_eq!(contact.phase(secs(109)), Phase::VeryLate);
+        contact.on_welcome(secs(103), secs(10));
+        contact.on_heartbeat_ack(1);
+        assert_eq!(contact.phase(secs(109)), Phase::Late);
+        contact.on_welcome(secs(101), secs(10));
+        assert_eq!(
+            contact.phase(secs(109)),
+            Phase::Late,
+            "an older Hello takes nothing back"
+        );
     }
 
     #[test]
-    fn without_any_answer_memory_stays_bounded() {
+    fn unacknowledged_heartbeats_are_bounded() {
         let mut contact = Contact::new();
-        contact.on_welcome(s(0), s(10));
+        contact.on_welcome(secs(0), secs(10));
         for i in 0..1000 {
-            contact.send(s(i));
+            contact.on_heartbeat_sent(secs(i));
         }
-        assert_eq!(contact.outstanding.len(), OUTSTANDING_MAX);
-        contact.acknowledged(1000);
-        assert_eq!(contact.phase(s(1000)), Phase::Good);
+        assert_eq!(contact.outstanding.len(), UNACKED_HEARTBEATS_MAX);
+        contact.on_heartbeat_ack(1000);
+        assert_eq!(contact.phase(secs(1000)), Phase::Good);
     }
 }

@@ -11,7 +11,7 @@
 
 use crate::contact::stop_times;
 use crate::record::{Record, RecoveredState, SyncMark};
-use crate::settled::Settled;
+use crate::settled::CompletedTokens;
 use crate::stop::{StopCause, Urgency};
 use crate::{Order, outbox};
 use sched_core::lease::needs_grant;
@@ -28,7 +28,7 @@ use std::time::Duration;
 /// are ignored; the leader repeats them after the next Welcome.
 const ENTRIES_MAX: usize = 10 * HELD_TOKENS_MAX;
 
-const NO_CONTACT: &str = "contact was lost before the start";
+const NO_CONTACT_REASON: &str = "contact was lost before the start";
 
 #[derive(Debug)]
 struct Entry {
@@ -41,7 +41,7 @@ struct Entry {
 #[derive(Debug)]
 enum State {
     /// Not started.
-    Coming { run: Box<pb::Run>, step: Step },
+    Coming { run: Box<pb::Run>, step: StartStep },
     /// Started. With a `lease`, it is stopped before that ends; `stopped` says how far this has come.
     Running { lease: Option<Duration>, stopped: Urgency },
     /// Started, and left to the next start of the worker.
@@ -52,7 +52,7 @@ enum State {
 
 /// What an attempt that has not started waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Step {
+enum StartStep {
     /// A slot and good contact.
     Waiting,
     /// Its record on disk. From here on it has a slot.
@@ -70,11 +70,11 @@ enum Report {
 
 /// See the [module](self).
 #[derive(Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct HeldAttempts {
     entries: BTreeMap<AttemptToken, Entry>,
     /// Attempts that wait for a slot, in the order in which they came.
     waiting: VecDeque<AttemptToken>,
-    settled: Settled,
+    settled: CompletedTokens,
     slots: usize,
     prefetch: usize,
     /// Attempts that have a slot.
@@ -94,14 +94,14 @@ pub(crate) struct Held {
     pub(crate) orders: Vec<Order>,
 }
 
-impl Held {
+impl HeldAttempts {
     /// Returns the table of a worker that starts. It reports what had ended or was refused. Attempts that had started are lost, because
     /// nothing remains that could tell how they ended, unless the worker follows them again.
     pub(crate) fn recover(slots: u32, prefetch: u32, recovered: RecoveredState) -> Self {
         let mut held = Self {
             slots: slots as usize,
             prefetch: prefetch as usize,
-            settled: Settled::recover(recovered.settled, recovered.forgotten),
+            settled: CompletedTokens::recover(recovered.settled, recovered.forgotten),
             ..Self::default()
         };
         for record in recovered.open {
@@ -115,7 +115,7 @@ impl Held {
                 Record::Started { run, token } => {
                     let reason = "its worker was restarted while it ran".to_owned();
                     let result = RunResult::new(Verdict::Lost { reason }, recovered.at, recovered.at);
-                    held.close(run, token, Report::Ended(Arc::new(result)));
+                    held.queue_report(run, token, Report::Ended(Arc::new(result)));
                     continue;
                 }
                 Record::Ended { run, token, result } => (run, token, Report::Ended(result)),
@@ -132,7 +132,7 @@ impl Held {
     }
 
     /// Whether the leader has recorded all attempts but the detached ones.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn is_all_recorded(&self) -> bool {
         self.entries.len() == self.detached
     }
 
@@ -140,15 +140,15 @@ impl Held {
         self.next_stop
     }
 
-    pub(crate) fn running(&self) -> usize {
+    pub(crate) fn running_count(&self) -> usize {
         self.running
     }
 
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn waiting_count(&self) -> usize {
         self.waiting.len()
     }
 
-    pub(crate) fn unrecorded(&self) -> usize {
+    pub(crate) fn unrecorded_count(&self) -> usize {
         self.entries.len() - self.busy - self.waiting.len()
     }
 
@@ -161,7 +161,7 @@ impl Held {
     }
 
     /// Whether the token, if it is held, belongs to this run.
-    pub(crate) fn fits(&self, id: RunId, token: AttemptToken) -> bool {
+    pub(crate) fn token_matches_run(&self, id: RunId, token: AttemptToken) -> bool {
         let other = self
             .entries
             .get(&token)
@@ -179,7 +179,7 @@ impl Held {
     }
 
     /// Takes a `Run`. A token is started once in the worker's life, however often it comes.
-    pub(crate) fn offer(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
+    pub(crate) fn on_run(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
         if self.entries.contains_key(&token) {
             // The answer may have been lost.
             self.untold.insert(token);
@@ -199,7 +199,7 @@ impl Held {
         } else if is_full {
             "no slot is free"
         } else {
-            let step = Step::Waiting;
+            let step = StartStep::Waiting;
             self.waiting.push_back(token);
             return self.insert(id, token, State::Coming { run, step });
         };
@@ -211,11 +211,11 @@ impl Held {
         if self.entries.len() >= ENTRIES_MAX {
             return tracing::warn!(run = %id, attempt = %token, "message ignored: too many attempts are not recorded");
         }
-        self.close(id, token, Report::Refused(reason.to_owned()));
+        self.queue_report(id, token, Report::Refused(reason.to_owned()));
     }
 
     /// Notes the end or the refusal of an attempt. It is reported once it is on disk, or at once if the journal cannot be written.
-    fn close(&mut self, run: RunId, token: AttemptToken, report: Report) {
+    fn queue_report(&mut self, run: RunId, token: AttemptToken, report: Report) {
         if self.journal_failed {
             self.untold.insert(token);
         } else {
@@ -229,14 +229,14 @@ impl Held {
     }
 
     /// Gives slots to attempts that wait, and writes that they start. Only with good contact.
-    pub(crate) fn begin_waiting(&mut self) {
+    pub(crate) fn assign_free_slots(&mut self) {
         while self.busy < self.slots
             && let Some(token) = self.waiting.pop_front()
         {
             if let Some(Entry { id, state, .. }) = self.entries.get_mut(&token)
                 && let State::Coming { step, .. } = state
             {
-                *step = Step::Starting;
+                *step = StartStep::Starting;
                 self.busy += 1;
                 self.orders.push(Order::Write(Record::Started { run: *id, token }));
             }
@@ -246,17 +246,17 @@ impl Held {
     /// Takes the next step of an attempt whose record is on disk.
     ///
     /// Without good contact nothing starts. The attempt is refused instead, and the refusal is written after the start.
-    pub(crate) fn written(&mut self, mark: SyncMark, has_good_contact: bool) {
+    pub(crate) fn on_written(&mut self, mark: SyncMark, has_good_contact: bool) {
         let (SyncMark::Started(token) | SyncMark::Over(token)) = mark;
         let Some(entry) = self.entries.get_mut(&token) else {
             return;
         };
         match (&mut entry.state, mark) {
-            (State::Coming { run, step }, SyncMark::Started(_)) if *step == Step::Starting => {
+            (State::Coming { run, step }, SyncMark::Started(_)) if *step == StartStep::Starting => {
                 if !has_good_contact {
-                    self.refuse(token, NO_CONTACT);
+                    self.refuse(token, NO_CONTACT_REASON);
                 } else if needs_grant(run.delivery() == pb::Delivery::AtMostOnce, run.lease_ms) {
-                    *step = Step::Asking;
+                    *step = StartStep::Asking;
                     self.untold.insert(token);
                 } else {
                     self.start(token);
@@ -273,10 +273,16 @@ impl Held {
     /// The leader permits the start of an attempt.
     ///
     /// Without good contact the permission may be old, but it is still a committed fact: the attempt is refused, not started.
-    pub(crate) fn granted(&mut self, token: AttemptToken, has_good_contact: bool) {
+    pub(crate) fn on_granted(&mut self, token: AttemptToken, has_good_contact: bool) {
         match self.entries.get(&token).map(|entry| &entry.state) {
-            Some(State::Coming { step: Step::Asking, .. }) if has_good_contact => self.start(token),
-            Some(State::Coming { step: Step::Asking, .. }) => self.refuse(token, NO_CONTACT),
+            Some(State::Coming {
+                step: StartStep::Asking,
+                ..
+            }) if has_good_contact => self.start(token),
+            Some(State::Coming {
+                step: StartStep::Asking,
+                ..
+            }) => self.refuse(token, NO_CONTACT_REASON),
             // It was refused or has ended, and the leader has not heard of it.
             _ => drop(self.untold.insert(token)),
         }
@@ -318,16 +324,16 @@ impl Held {
     }
 
     /// An attempt has ended.
-    pub(crate) fn ended(&mut self, token: AttemptToken, result: RunResult) {
+    pub(crate) fn on_ended(&mut self, token: AttemptToken, result: RunResult) {
         let Some(entry) = self.entries.get(&token) else { return };
         let State::Running { .. } = entry.state else { return };
         let id = entry.id;
         self.busy -= 1;
         self.running -= 1;
         if self.disowned {
-            self.settle(token);
+            self.mark_completed(token);
         } else {
-            self.close(id, token, Report::Ended(Arc::new(result)));
+            self.queue_report(id, token, Report::Ended(Arc::new(result)));
         }
     }
 
@@ -339,23 +345,23 @@ impl Held {
         };
         let id = entry.id;
         match step {
-            Step::Waiting => self.waiting.retain(|waiting| *waiting != token),
-            Step::Starting | Step::Asking => self.busy -= 1,
+            StartStep::Waiting => self.waiting.retain(|waiting| *waiting != token),
+            StartStep::Starting | StartStep::Asking => self.busy -= 1,
         }
-        self.close(id, token, Report::Refused(reason.to_owned()));
+        self.queue_report(id, token, Report::Refused(reason.to_owned()));
     }
 
     /// Ends an attempt for good. One that has not arrived will not start if it comes later.
     pub(crate) fn kill(&mut self, id: RunId, token: AttemptToken) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Over { .. }) => drop(self.untold.insert(token)),
-            Some(_) => self.end(token),
+            Some(_) => self.stop_or_refuse(token),
             None if self.settled.contains(token) => {}
             None => self.refuse_unknown(id, token, "killed before it arrived"),
         }
     }
 
-    fn end(&mut self, token: AttemptToken) {
+    fn stop_or_refuse(&mut self, token: AttemptToken) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Running { .. }) => {
                 let order = Order::Stop(token, Urgency::Terminate, StopCause::Cancelled);
@@ -366,21 +372,21 @@ impl Held {
     }
 
     /// The end of an attempt is committed. The attempt is forgotten, but its token is remembered.
-    pub(crate) fn recorded(&mut self, token: AttemptToken) {
+    pub(crate) fn on_recorded(&mut self, token: AttemptToken) {
         match self.entries.get(&token).map(|entry| &entry.state) {
             Some(State::Over { .. }) => {
-                self.settle(token);
+                self.mark_completed(token);
                 if !self.journal_failed {
                     self.orders.push(Order::Write(Record::Recorded { token }));
                 }
             }
             // Recorded while it is not over here: it no longer belongs to this worker.
-            Some(_) => self.end(token),
+            Some(_) => self.stop_or_refuse(token),
             None => {}
         }
     }
 
-    fn settle(&mut self, token: AttemptToken) {
+    fn mark_completed(&mut self, token: AttemptToken) {
         self.entries.remove(&token);
         self.settled.insert(token);
     }
@@ -415,8 +421,8 @@ impl Held {
     }
 
     /// The session is given up: what has not started is refused.
-    pub(crate) fn gave_up(&mut self) {
-        self.refuse_waiting(NO_CONTACT);
+    pub(crate) fn on_session_lost(&mut self) {
+        self.refuse_waiting(NO_CONTACT_REASON);
     }
 
     /// Tells all attempts to end because the worker leaves.
@@ -451,7 +457,7 @@ impl Held {
     /// The journal cannot be written any more: nothing starts, and what is over is reported without it.
     ///
     /// Such a report is harmless. If the worker restarts before it is recorded, it reports less.
-    pub(crate) fn journal_failed(&mut self) {
+    pub(crate) fn on_journal_failed(&mut self) {
         self.journal_failed = true;
         for (token, entry) in &mut self.entries {
             if let State::Over { written, .. } = &mut entry.state {
@@ -469,19 +475,19 @@ impl Held {
         let is_over =
             |(token, entry): (&AttemptToken, &Entry)| (!matches!(entry.state, State::Running { .. })).then_some(*token);
         let over: Vec<AttemptToken> = self.entries.iter().filter_map(is_over).collect();
-        over.into_iter().for_each(|token| self.settle(token));
+        over.into_iter().for_each(|token| self.mark_completed(token));
         self.waiting.clear();
         self.busy = self.running;
         self.detached = 0;
     }
 
     /// A new journal has begun after [`disown`](Self::disown).
-    pub(crate) fn own_again(&mut self) {
+    pub(crate) fn on_journal_renewed(&mut self) {
         self.disowned = false;
     }
 
     /// Returns the attempts for Hello. If there are too many, refused ones are left out: the leader sends their `Run` again.
-    pub(crate) fn hello(&self) -> Vec<pb::Attempt> {
+    pub(crate) fn attempts_for_hello(&self) -> Vec<pb::Attempt> {
         let is_refused = |entry: &Entry| {
             let State::Over { report, .. } = &entry.state else {
                 return false;
@@ -494,10 +500,10 @@ impl Held {
     }
 
     /// Queues everything that the leader has not answered and was not told since `before`.
-    pub(crate) fn tell_again(&mut self, before: Duration) {
+    pub(crate) fn requeue_unanswered(&mut self, before: Duration) {
         for (token, entry) in &self.entries {
             let waits = match &entry.state {
-                State::Coming { step, .. } => *step == Step::Asking,
+                State::Coming { step, .. } => *step == StartStep::Asking,
                 State::Running { .. } | State::Detached => false,
                 State::Over { written, .. } => *written,
             };
@@ -508,13 +514,16 @@ impl Held {
     }
 
     /// Adds what the leader is to be told about an attempt. Returns its approximate size in bytes.
-    pub(crate) fn tell(&mut self, token: AttemptToken, now: Duration, batch: &mut pb::FromWorker) -> usize {
+    pub(crate) fn add_to_batch(&mut self, token: AttemptToken, now: Duration, batch: &mut pb::FromWorker) -> usize {
         let Some(entry) = self.entries.get_mut(&token) else {
             return 0;
         };
         let attempt = attempt_to_wire(entry.id, token);
         let bytes = match &entry.state {
-            State::Coming { step: Step::Asking, .. } => {
+            State::Coming {
+                step: StartStep::Asking,
+                ..
+            } => {
                 batch.grant_requests.push(attempt);
                 0
             }

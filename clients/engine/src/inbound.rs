@@ -1,21 +1,21 @@
 //! The leader's messages.
 
-use crate::{Engine, Order, Phase, Renewing, Stream};
+use crate::{Engine, Order, Phase, RenewalStage, Stream};
 use sched_core::{AttemptToken, RunId, SessionId};
 use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, journal_to_wire, position_to_wire};
 use sched_proto::worker as pb;
 use std::time::Duration;
 
 /// Accepted leases. Outside of this range something is wrong, and the nearest bound is used.
-const LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
+const LEASE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
 /// Shortest interval between heartbeats. The longest is a fifth of the lease.
-const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Pause after a refusal that says that trying again is useless, and the longest pause of others.
-const REFUSED_PAUSE: Duration = Duration::from_secs(60);
+const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 impl Engine {
     /// Introduces the worker on a new connection. Contact counts from here, if the leader answers.
-    pub(crate) fn say_hello(&mut self) {
+    pub(crate) fn send_hello(&mut self) {
         let Stream::Dialing { address } = &self.stream else {
             return;
         };
@@ -32,13 +32,13 @@ impl Engine {
             slots: self.identity.slots,
             prefetch: self.identity.prefetch,
             labels: self.identity.labels.clone().into_iter().collect(),
-            held: self.held.hello(),
+            held: self.held.attempts_for_hello(),
             draining: self.held.is_draining() || self.held.has_journal_failed(),
             queues: self.identity.queues.iter().cloned().collect(),
             openings: self.journal.openings.clone(),
             cluster: String::new(),
         };
-        self.order(Order::Hello(Box::new(hello)));
+        self.push_order(Order::Hello(Box::new(hello)));
     }
 
     pub(crate) fn on_message(&mut self, message: pb::ToWorker) {
@@ -52,33 +52,33 @@ impl Engine {
             return self.on_refused(&refused);
         }
         if !self.is_stream_open() {
-            return self.hang_up("the leader's first message is no welcome", None);
+            return self.disconnect("the leader's first message is no welcome", None);
         }
         if let Some(ack) = message.heartbeat_ack {
-            self.contact.acknowledged(ack.seq);
+            self.contact.on_heartbeat_ack(ack.seq);
         }
-        for (_, token) in self.known(&message.recorded) {
-            self.held.recorded(token);
+        for (_, token) in self.valid_attempts(&message.recorded) {
+            self.held.on_recorded(token);
         }
         for run in message.runs {
             match attempt_from_wire(run.attempt.as_ref()) {
-                Ok((id, token)) => self.held.offer(id, token, Box::new(run)),
+                Ok((id, token)) => self.held.on_run(id, token, Box::new(run)),
                 Err(e) => tracing::warn!(worker = self.identity.name, error = %e, "invalid run from the leader"),
             }
         }
         let has_good_contact = self.has_good_contact();
-        for (_, token) in self.known(&message.granted) {
-            self.held.granted(token, has_good_contact);
+        for (_, token) in self.valid_attempts(&message.granted) {
+            self.held.on_granted(token, has_good_contact);
         }
-        for (id, token) in self.known(&message.kills) {
+        for (id, token) in self.valid_attempts(&message.kills) {
             self.held.kill(id, token);
         }
     }
 
     /// Returns the valid attempts of a message.
-    fn known(&self, attempts: &[pb::Attempt]) -> Vec<(RunId, AttemptToken)> {
+    fn valid_attempts(&self, attempts: &[pb::Attempt]) -> Vec<(RunId, AttemptToken)> {
         let read = |attempt| match attempt_from_wire(Some(attempt)) {
-            Ok((id, token)) => self.held.fits(id, token).then_some((id, token)),
+            Ok((id, token)) => self.held.token_matches_run(id, token).then_some((id, token)),
             Err(e) => {
                 tracing::warn!(worker = self.identity.name, error = %e, "invalid attempt from the leader");
                 None
@@ -92,13 +92,13 @@ impl Engine {
             return tracing::warn!(worker = self.identity.name, "unexpected Welcome ignored");
         };
         let (address, sent) = (address.clone(), *sent);
-        let lease = Duration::from_millis(welcome.lease_ms.into()).clamp(LEASE.0, LEASE.1);
-        let heartbeat = Duration::from_millis(welcome.heartbeat_ms.into()).clamp(HEARTBEAT_MIN, lease / 5);
+        let lease = Duration::from_millis(welcome.lease_ms.into()).clamp(LEASE_RANGE.0, LEASE_RANGE.1);
+        let heartbeat = Duration::from_millis(welcome.heartbeat_ms.into()).clamp(HEARTBEAT_INTERVAL_MIN, lease / 5);
         self.contact.on_welcome(sent, lease);
         self.timers.on_welcome(heartbeat, self.now);
         let pb::Token { index, position } = welcome.session.unwrap_or_default();
         let session = SessionId(AttemptToken { index, position });
-        let (term, running) = (welcome.term, self.held.running());
+        let (term, running) = (welcome.term, self.held.running_count());
         tracing::info!(worker = self.identity.name, leader = address, term, %session, running, "session open");
         self.session = Some(session);
         if !welcome.cluster.is_empty() {
@@ -106,15 +106,15 @@ impl Engine {
         }
         self.nodes.hint = Some(address.clone());
         self.stream = Stream::Open { address };
-        self.order(Order::Opened);
-        self.held.tell_again(Duration::MAX);
+        self.push_order(Order::Opened);
+        self.held.requeue_unanswered(Duration::MAX);
         self.goodbye = self.held.is_draining();
     }
 
     fn on_redirect(&mut self, leader: String) {
         let is_elsewhere = !leader.is_empty() && self.stream.address() != Some(leader.as_str());
-        let pause = is_elsewhere.then(|| self.timers.short_pause());
-        self.hang_up("the node does not lead", pause);
+        let pause = is_elsewhere.then(|| self.timers.redirect_backoff());
+        self.disconnect("the node does not lead", pause);
         self.nodes.hint = is_elsewhere.then_some(leader);
     }
 
@@ -127,17 +127,17 @@ impl Engine {
                 "journal refused: runs are killed, and this worker joins as a new one"
             );
             self.held.disown();
-            self.contact.give_up();
+            self.contact.abandon_session();
             self.phase = Phase::GivenUp;
             self.session = None;
-            self.renewing.get_or_insert(Renewing::Ending);
-            return self.hang_up(reason, Some(Duration::ZERO));
+            self.renewing.get_or_insert(RenewalStage::Ending);
+            return self.disconnect(reason, Some(Duration::ZERO));
         }
         tracing::warn!(worker, reason, "refused by the leader");
         let pause = match refused.retry_after_ms {
-            0 => REFUSED_PAUSE,
-            ms => Duration::from_millis(ms.into()).min(REFUSED_PAUSE),
+            0 => REFUSAL_BACKOFF_MAX,
+            ms => Duration::from_millis(ms.into()).min(REFUSAL_BACKOFF_MAX),
         };
-        self.hang_up(reason, Some(pause));
+        self.disconnect(reason, Some(pause));
     }
 }

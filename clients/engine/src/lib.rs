@@ -1,6 +1,6 @@
 //! The worker's side of the protocol as a state machine: no clock, no network, no disk, no processes.
 //!
-//! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::orders`] returns what is to be done about it, in order, and
+//! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::take_orders`] returns what is to be done about it, in order, and
 //! [`Engine::next_message`] what is to be told to the leader. `docs/protocol.md` says what a worker promises; `testscripts/` shows how the
 //! engine keeps it.
 //!
@@ -30,7 +30,7 @@ pub use contact::{Contact, Phase, stop_times};
 pub use record::{Record, RecoveredState, SyncMark};
 pub use stop::{StopCause, Urgency};
 
-use held::Held;
+use held::HeldAttempts;
 use sched_core::run::RunResult;
 use sched_core::session::JournalPosition;
 use sched_core::{AttemptToken, NodeId, SessionId};
@@ -170,7 +170,7 @@ impl Stream {
 
 /// The journal belongs to another worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Renewing {
+enum RenewalStage {
     /// Attempts of the old journal still run.
     Ending,
     /// The new journal was ordered.
@@ -190,8 +190,8 @@ pub struct Engine {
     session: Option<SessionId>,
     cluster: Option<String>,
     journal: Journal,
-    renewing: Option<Renewing>,
-    held: Held,
+    renewing: Option<RenewalStage>,
+    held: HeldAttempts,
     contact: Contact,
     /// The phase that was acted upon.
     phase: Phase,
@@ -231,7 +231,7 @@ impl Engine {
     /// Returns the engine of a worker that starts at `now`, with what its journal says.
     pub fn new(identity: Identity, journal: Journal, recovered: RecoveredState, now: Duration) -> Self {
         Self {
-            held: Held::recover(identity.slots, identity.prefetch, recovered),
+            held: HeldAttempts::recover(identity.slots, identity.prefetch, recovered),
             identity,
             now,
             started: now,
@@ -255,26 +255,26 @@ impl Engine {
         match event {
             Event::Tick => {}
             Event::Nodes(nodes) => self.on_nodes(nodes),
-            Event::Connected => self.say_hello(),
+            Event::Connected => self.send_hello(),
             Event::Message(message) => self.on_message(*message),
-            Event::Disconnected(reason) => self.hang_up(&reason, None),
+            Event::Disconnected(reason) => self.disconnect(&reason, None),
             Event::Written(marks, journal) => {
                 self.journal = journal;
                 let is_good = self.has_good_contact();
-                marks.into_iter().for_each(|mark| self.held.written(mark, is_good));
+                marks.into_iter().for_each(|mark| self.held.on_written(mark, is_good));
             }
-            Event::JournalFailed(_) => self.held.journal_failed(),
+            Event::JournalFailed(_) => self.held.on_journal_failed(),
             Event::Renewed(journal) => {
                 tracing::warn!(worker = self.identity.name, "joins as a new worker");
                 self.journal = journal;
                 self.renewing = None;
-                self.held.own_again();
+                self.held.on_journal_renewed();
             }
-            Event::Ended(token, result) => self.held.ended(token, result),
+            Event::Ended(token, result) => self.held.on_ended(token, result),
             Event::Detached(token) => self.held.detach(token),
             Event::Leave(patience) => self.on_leave(patience),
         }
-        self.on_time();
+        self.run_timers();
     }
 
     /// Returns what is to be done, and forgets it.
@@ -302,14 +302,14 @@ impl Engine {
                 .map(str::to_owned),
             session: self.session,
             cluster: self.cluster.clone(),
-            running: self.held.running(),
-            waiting: self.held.waiting(),
-            unrecorded: self.held.unrecorded(),
+            running: self.held.running_count(),
+            waiting: self.held.waiting_count(),
+            unrecorded: self.held.unrecorded_count(),
             draining: self.held.is_draining(),
         }
     }
 
-    fn order(&mut self, order: Order) {
+    fn push_order(&mut self, order: Order) {
         self.held.orders.push(order);
     }
 

@@ -23,7 +23,7 @@ impl Engine {
         while bytes < BATCH_BYTES
             && let Some(token) = self.held.untold.pop_first()
         {
-            bytes += self.held.tell(token, now, &mut batch);
+            bytes += self.held.add_to_batch(token, now, &mut batch);
         }
         // After all reports.
         if self.held.untold.is_empty() && std::mem::take(&mut self.goodbye) {
@@ -33,7 +33,7 @@ impl Engine {
             });
         }
         if std::mem::take(&mut self.heartbeat) {
-            let seq = self.contact.send(now);
+            let seq = self.contact.on_heartbeat_sent(now);
             batch.heartbeat = Some(pb::Heartbeat { seq });
         }
         if batch == pb::FromWorker::default() {
@@ -49,9 +49,9 @@ impl Engine {
         let goodbye = pb::Goodbye {
             empty: true,
             reason: String::new(),
-            kept: self.held.hello(),
+            kept: self.held.attempts_for_hello(),
         };
-        (self.is_stream_open() && self.held.is_settled()).then(|| pb::FromWorker {
+        (self.is_stream_open() && self.held.is_all_recorded()).then(|| pb::FromWorker {
             goodbye: Some(goodbye),
             ..pb::FromWorker::default()
         })

@@ -4,18 +4,18 @@ use sched_core::AttemptToken;
 use std::collections::BTreeSet;
 
 /// At some thousand runs a second, this is half a minute: far longer than any message is under way.
-const REMEMBERED_MAX: usize = 100_000;
+const COMPLETED_TOKENS_MAX: usize = 100_000;
 
 /// Tokens that must never be started (again). When there are too many, the lowest go, and what is not above them can no longer be
 /// told from new.
 #[derive(Debug, Default)]
-pub(crate) struct Settled {
+pub(crate) struct CompletedTokens {
     tokens: BTreeSet<AttemptToken>,
     /// The highest that was forgotten.
     forgotten: Option<AttemptToken>,
 }
 
-impl Settled {
+impl CompletedTokens {
     /// Returns what a journal remembers.
     pub(crate) fn recover(tokens: BTreeSet<AttemptToken>, forgotten: Option<AttemptToken>) -> Self {
         Self { tokens, forgotten }
@@ -24,7 +24,7 @@ impl Settled {
     /// Remembers a token.
     pub(crate) fn insert(&mut self, token: AttemptToken) {
         self.tokens.insert(token);
-        if self.tokens.len() > REMEMBERED_MAX {
+        if self.tokens.len() > COMPLETED_TOKENS_MAX {
             self.forgotten = self.forgotten.max(self.tokens.pop_first());
         }
     }
@@ -45,11 +45,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_forgotten_is_never_taken_for_new() {
-        let mut settled = Settled::default();
+    fn evicted_token_is_never_treated_as_new() {
+        let mut settled = CompletedTokens::default();
         let token = |index| AttemptToken { index, position: 0 };
         assert!(!settled.may_have_forgotten(token(0)));
-        for index in 0..REMEMBERED_MAX as u64 + 10 {
+        for index in 0..COMPLETED_TOKENS_MAX as u64 + 10 {
             settled.insert(token(index * 2));
         }
         assert!(settled.contains(token(20)) && !settled.contains(token(18)));

@@ -1,17 +1,17 @@
 //! What the passing of time causes: contact, dialling, heartbeats, repeats, leaving.
 
 use crate::contact::Phase;
-use crate::{Engine, Order, Renewing, Stream};
+use crate::{Engine, Order, RenewalStage, Stream};
 use std::time::Duration;
 
 /// Time for the leader to answer Hello: the session must be committed, also on a busy cluster.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(6);
 /// Shortest and longest pause before dialling again.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// Longest pause while the lease lasts: there is a new leader within seconds, and attempts are at stake.
-const BACKOFF_IN_CONTACT: Duration = Duration::from_millis(400);
+const BACKOFF_DURING_LEASE_MAX: Duration = Duration::from_millis(400);
 /// Time after which an unanswered request or report is repeated: the leader may have been unable to propose it.
-const REPEAT_AFTER: Duration = Duration::from_secs(5);
+const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for the last results to be recorded when the worker leaves.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -21,11 +21,11 @@ pub(crate) struct Timers {
     heartbeat_at: Duration,
     repeat_at: Duration,
     backoff: Duration,
-    leaving: Option<Leaving>,
+    leaving: Option<DrainState>,
 }
 
 #[derive(Debug)]
-struct Leaving {
+struct DrainState {
     /// What still runs is told to end.
     stop_at: Duration,
     stopped: bool,
@@ -39,7 +39,7 @@ impl Timers {
             heartbeat_every: Duration::from_secs(2),
             heartbeat_at: now,
             repeat_at: now,
-            backoff: BACKOFF.0,
+            backoff: BACKOFF_RANGE.0,
             leaving: None,
         }
     }
@@ -47,20 +47,20 @@ impl Timers {
     pub(crate) fn on_welcome(&mut self, heartbeat_every: Duration, now: Duration) {
         self.heartbeat_every = heartbeat_every;
         self.heartbeat_at = now;
-        self.repeat_at = now + REPEAT_AFTER;
-        self.backoff = BACKOFF.0;
+        self.repeat_at = now + RESEND_INTERVAL;
+        self.backoff = BACKOFF_RANGE.0;
     }
 
     /// Returns the next pause before dialling. Each is longer than the one before, up to a limit.
-    fn pause(&mut self, longest: Duration) -> Duration {
+    fn next_backoff(&mut self, longest: Duration) -> Duration {
         let pause = self.backoff.min(longest);
         self.backoff = (pause * 2).min(longest);
         pause
     }
 
     /// Returns the pause before following a redirect. It is not zero, because two nodes may name each other.
-    pub(crate) fn short_pause(&mut self) -> Duration {
-        self.pause(BACKOFF.1).min(BACKOFF.0)
+    pub(crate) fn redirect_backoff(&mut self) -> Duration {
+        self.next_backoff(BACKOFF_RANGE.1).min(BACKOFF_RANGE.0)
     }
 }
 
@@ -79,7 +79,7 @@ impl Engine {
         };
         let others = [
             self.held.next_stop().map(|silence| self.last_contact() + silence),
-            self.contact.until_change(self.now).map(|left| self.now + left),
+            self.contact.time_to_next_phase(self.now).map(|left| self.now + left),
             leaving
                 .filter(|leaving| !leaving.stopped)
                 .map(|leaving| leaving.stop_at),
@@ -90,14 +90,14 @@ impl Engine {
     }
 
     /// Does what is due.
-    pub(crate) fn on_time(&mut self) {
+    pub(crate) fn run_timers(&mut self) {
         let now = self.now;
-        self.on_contact();
+        self.update_contact_phase();
         self.held.stop_expiring(now.saturating_sub(self.last_contact()));
         match &self.stream {
             Stream::Idle(at) if *at <= now && self.renewing.is_none() => self.dial(),
             Stream::Opening { sent, .. } if *sent + WELCOME_TIMEOUT <= now => {
-                self.hang_up("Hello was not answered in time", None);
+                self.disconnect("Hello was not answered in time", None);
             }
             Stream::Open { .. } => {
                 if self.timers.heartbeat_at <= now {
@@ -105,24 +105,24 @@ impl Engine {
                     self.timers.heartbeat_at = now + self.timers.heartbeat_every;
                 }
                 if self.timers.repeat_at <= now {
-                    self.timers.repeat_at = now + REPEAT_AFTER;
-                    self.held.tell_again(now.saturating_sub(REPEAT_AFTER));
+                    self.timers.repeat_at = now + RESEND_INTERVAL;
+                    self.held.requeue_unanswered(now.saturating_sub(RESEND_INTERVAL));
                 }
             }
             _ => {}
         }
-        self.on_leaving();
+        self.advance_drain();
         if self.has_good_contact() {
-            self.held.begin_waiting();
+            self.held.assign_free_slots();
         }
-        if self.renewing == Some(Renewing::Ending) && self.held.running() == 0 {
-            self.renewing = Some(Renewing::Ordered);
-            self.order(Order::Renew);
+        if self.renewing == Some(RenewalStage::Ending) && self.held.running_count() == 0 {
+            self.renewing = Some(RenewalStage::Ordered);
+            self.push_order(Order::Renew);
         }
     }
 
     /// Acts on a change of contact.
-    fn on_contact(&mut self) {
+    fn update_contact_phase(&mut self) {
         let phase = self.contact.phase(self.now);
         let before = std::mem::replace(&mut self.phase, phase);
         if phase == before {
@@ -136,19 +136,19 @@ impl Engine {
         if phase > before && is_useless && self.is_stream_open() {
             self.nodes.silent = silent;
             self.nodes.hint = None;
-            self.hang_up("no heartbeat was acknowledged", Some(Duration::ZERO));
+            self.disconnect("no heartbeat was acknowledged", Some(Duration::ZERO));
         }
         if phase == Phase::GivenUp {
-            self.contact.give_up();
+            self.contact.abandon_session();
             self.session = None;
-            self.held.gave_up();
+            self.held.on_session_lost();
         }
     }
 
     fn dial(&mut self) {
         self.stream = match self.nodes.pick() {
             Some(address) => {
-                self.order(Order::Dial(address.clone()));
+                self.push_order(Order::Dial(address.clone()));
                 Stream::Dialing { address }
             }
             // Until a node is known.
@@ -157,7 +157,7 @@ impl Engine {
     }
 
     /// Ends the stream, and dials again after a pause. Without one, the pause grows with each failure.
-    pub(crate) fn hang_up(&mut self, reason: &str, pause: Option<Duration>) {
+    pub(crate) fn disconnect(&mut self, reason: &str, pause: Option<Duration>) {
         let Some(address) = self.stream.address() else { return };
         let (worker, was_open) = (&self.identity.name, self.is_stream_open());
         if was_open {
@@ -166,17 +166,17 @@ impl Engine {
             tracing::debug!(worker, address, reason, "no session");
         }
         let longest = if self.phase < Phase::GivenUp {
-            BACKOFF_IN_CONTACT
+            BACKOFF_DURING_LEASE_MAX
         } else {
-            BACKOFF.1
+            BACKOFF_RANGE.1
         };
-        let pause = pause.unwrap_or_else(|| self.timers.pause(longest).mul_f64(self.identity.pause_factor));
+        let pause = pause.unwrap_or_else(|| self.timers.next_backoff(longest).mul_f64(self.identity.pause_factor));
         self.stream = Stream::Idle(self.now + pause);
         // Everything that is unanswered is told again after the next Welcome.
         self.held.untold.clear();
         self.heartbeat = false;
         self.goodbye = false;
-        self.order(Order::HangUp);
+        self.push_order(Order::HangUp);
     }
 
     /// Other nodes are known, for example because another one leads.
@@ -188,10 +188,10 @@ impl Engine {
         self.nodes.all = nodes;
         self.nodes.hint = None;
         // A new leader refuses workers until it may act. Earlier failures say nothing about it.
-        self.timers.backoff = BACKOFF.0;
+        self.timers.backoff = BACKOFF_RANGE.0;
         match self.stream.address() {
             Some(address) if self.nodes.all.iter().any(|node| node == address) => {}
-            Some(_) => self.hang_up("another leader is known", Some(Duration::ZERO)),
+            Some(_) => self.disconnect("another leader is known", Some(Duration::ZERO)),
             None => self.stream = Stream::Idle(self.now),
         }
     }
@@ -203,9 +203,9 @@ impl Engine {
             leaving.stop_at = leaving.stop_at.min(stop_at);
             return;
         }
-        let running = self.held.running();
+        let running = self.held.running_count();
         tracing::info!(worker = self.identity.name, running, "worker leaves");
-        self.timers.leaving = Some(Leaving {
+        self.timers.leaving = Some(DrainState {
             stop_at,
             stopped: false,
             gone_by: None,
@@ -214,7 +214,7 @@ impl Engine {
         self.goodbye = self.is_stream_open();
     }
 
-    fn on_leaving(&mut self) {
+    fn advance_drain(&mut self) {
         let Some(leaving) = &mut self.timers.leaving else {
             return;
         };
@@ -222,7 +222,7 @@ impl Engine {
             leaving.stopped = true;
             self.held.stop_all();
         }
-        if self.held.running() == 0 {
+        if self.held.running_count() == 0 {
             leaving.gone_by.get_or_insert(self.now + RECORD_TIMEOUT);
         }
     }
@@ -233,6 +233,6 @@ impl Engine {
             return false;
         };
         let is_late = leaving.gone_by.is_some_and(|by| by <= self.now);
-        self.held.running() == 0 && (self.held.is_settled() || is_late)
+        self.held.running_count() == 0 && (self.held.is_all_recorded() || is_late)
     }
 }

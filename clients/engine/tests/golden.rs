@@ -79,8 +79,8 @@ fn run(commands: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
         let worker = worker.get_or_insert_with(|| Worker::new(&words));
         let done = match words[0] {
-            "worker" => worker.settle(),
-            _ => worker.command(&words),
+            "worker" => worker.execute_orders(),
+            _ => worker.execute_command(&words),
         };
         let _ = writeln!(out, "[{}]", done.join(", "));
     }
@@ -108,7 +108,7 @@ fn token(number: &str) -> AttemptToken {
     AttemptToken { index, position: 0 }
 }
 
-fn id(token: AttemptToken) -> RunId {
+fn run_id(token: AttemptToken) -> RunId {
     let (task, number) = (TaskId(7), token.index);
     RunId::new(task, number)
 }
@@ -151,14 +151,17 @@ impl Worker {
             pause_factor: 1.0,
         };
         let named = |name: &str| option(words, name).into_iter().map(token);
-        let started = named("started").map(|token| Record::Started { run: id(token), token });
+        let started = named("started").map(|token| Record::Started {
+            run: run_id(token),
+            token,
+        });
         let ended = named("ended").map(|token| Record::Ended {
-            run: id(token),
+            run: run_id(token),
             token,
             result: Arc::new(result(Verdict::Success)),
         });
         let refused = named("refused").map(|token| Record::Refused {
-            run: id(token),
+            run: run_id(token),
             token,
             reason: "written earlier".to_owned(),
         });
@@ -191,13 +194,17 @@ impl Worker {
         }
     }
 
-    fn command(&mut self, words: &[&str]) -> Vec<String> {
+    fn execute_command(&mut self, words: &[&str]) -> Vec<String> {
         let argument = |at: usize| {
             *words
                 .get(at)
                 .unwrap_or_else(|| panic!("{words:?} needs more arguments"))
         };
-        let attempts = || tokens(words).into_iter().map(|token| attempt_to_wire(id(token), token));
+        let attempts = || {
+            tokens(words)
+                .into_iter()
+                .map(|token| attempt_to_wire(run_id(token), token))
+        };
         let message = |message| Event::Message(Box::new(message));
         let event = match words[0] {
             "nodes" => Event::Nodes(words[1..].iter().map(|word| (*word).to_owned()).collect()),
@@ -211,8 +218,12 @@ impl Worker {
                         heartbeat_ms: 2_000,
                         ..Default::default()
                     }),
-                    recorded: option(words, "recorded").into_iter().map(token).map(wire).collect(),
-                    kills: option(words, "kill").into_iter().map(token).map(wire).collect(),
+                    recorded: option(words, "recorded")
+                        .into_iter()
+                        .map(token)
+                        .map(wire_attempt)
+                        .collect(),
+                    kills: option(words, "kill").into_iter().map(token).map(wire_attempt).collect(),
                     ..Default::default()
                 })
             }
@@ -248,11 +259,11 @@ impl Worker {
                 ..Default::default()
             }),
             "kill" => {
-                let of = option(words, "of").first().map(|run| id(token(run)));
+                let of = option(words, "of").first().map(|run| run_id(token(run)));
                 let kills = tokens(words).into_iter();
                 message(pb::ToWorker {
                     kills: kills
-                        .map(|token| attempt_to_wire(of.unwrap_or(id(token)), token))
+                        .map(|token| attempt_to_wire(of.unwrap_or(run_id(token)), token))
                         .collect(),
                     ..Default::default()
                 })
@@ -281,7 +292,7 @@ impl Worker {
             "detached" => Event::Detached(token(argument(1))),
             "farewell" => {
                 let goodbye = self.engine.final_goodbye().and_then(|message| message.goodbye);
-                let kept = goodbye.map(|goodbye| goodbye.kept.iter().map(number).collect::<Vec<_>>());
+                let kept = goodbye.map(|goodbye| goodbye.kept.iter().map(attempt_label).collect::<Vec<_>>());
                 return kept
                     .iter()
                     .map(|kept| format!("farewell [{}]", kept.join(" ")))
@@ -304,7 +315,7 @@ impl Worker {
             other => panic!("unknown command {other}"),
         };
         self.engine.handle(event, self.now);
-        self.settle()
+        self.execute_orders()
     }
 
     /// Lets time pass, from one deadline of the engine to the next.
@@ -315,7 +326,7 @@ impl Worker {
             self.now = self.engine.wake_at().max(self.now);
             self.engine.handle(Event::Tick, self.now);
             let after = (self.now - begin).as_secs_f64();
-            let all = self.settle().into_iter();
+            let all = self.execute_orders().into_iter();
             done.extend(all.map(|what| format!("{after} s: {what}")));
         }
         self.now = end;
@@ -323,7 +334,7 @@ impl Worker {
     }
 
     /// Carries out the engine's orders as far as the script does not, and returns everything it wants.
-    fn settle(&mut self) -> Vec<String> {
+    fn execute_orders(&mut self) -> Vec<String> {
         let mut done = Vec::new();
         loop {
             let orders = self.engine.take_orders();
@@ -335,11 +346,11 @@ impl Worker {
                             position.length += 1;
                         }
                         self.pending.extend(record.mark());
-                        done.push(show_record(record));
+                        done.push(format_record(record));
                     }
                     Order::Write(record) => written.extend(record.mark()),
                     Order::Opened if !self.has_journal => {}
-                    order => done.push(show_order(order)),
+                    order => done.push(format_order(order)),
                 }
             }
             if !written.is_empty() {
@@ -350,7 +361,7 @@ impl Worker {
             }
         }
         while let Some(message) = self.engine.next_message(self.now) {
-            done.extend(show_message(&message));
+            done.extend(format_message(&message));
             if let Some(heartbeat) = message.heartbeat.filter(|_| self.acknowledges) {
                 let heartbeat_ack = Some(pb::HeartbeatAck { seq: heartbeat.seq });
                 let message = pb::ToWorker {
@@ -364,8 +375,8 @@ impl Worker {
     }
 }
 
-fn wire(token: AttemptToken) -> pb::Attempt {
-    attempt_to_wire(id(token), token)
+fn wire_attempt(token: AttemptToken) -> pb::Attempt {
+    attempt_to_wire(run_id(token), token)
 }
 
 fn lease(words: &[&str]) -> Duration {
@@ -386,7 +397,7 @@ fn run_message(attempt: pb::Attempt, words: &[&str]) -> pb::Run {
     }
 }
 
-fn show_record(record: &Record) -> String {
+fn format_record(record: &Record) -> String {
     match record {
         Record::Started { token, .. } => format!("write S{}", token.index),
         Record::Ended { token, result, .. } => match &result.verdict {
@@ -399,11 +410,11 @@ fn show_record(record: &Record) -> String {
     }
 }
 
-fn show_order(order: &Order) -> String {
+fn format_order(order: &Order) -> String {
     match order {
         Order::Dial(address) => format!("dial {address}"),
         Order::Hello(hello) => {
-            let held: Vec<String> = hello.held.iter().map(number).collect();
+            let held: Vec<String> = hello.held.iter().map(attempt_label).collect();
             let draining = if hello.draining { " draining" } else { "" };
             let held = if held.len() > 10 {
                 format!("{} attempts", held.len())
@@ -429,19 +440,19 @@ fn show_order(order: &Order) -> String {
     }
 }
 
-fn number(attempt: &pb::Attempt) -> String {
+fn attempt_label(attempt: &pb::Attempt) -> String {
     attempt.token.map_or_else(String::new, |token| token.index.to_string())
 }
 
 /// Shows what the leader is told, without heartbeats.
-fn show_message(message: &pb::FromWorker) -> Vec<String> {
+fn format_message(message: &pb::FromWorker) -> Vec<String> {
     let mut all: Vec<String> = message
         .grant_requests
         .iter()
-        .map(|attempt| format!("ask for {}", number(attempt)))
+        .map(|attempt| format!("ask for {}", attempt_label(attempt)))
         .collect();
     for completed in &message.completed {
-        let number = completed.attempt.as_ref().map(number).unwrap_or_default();
+        let number = completed.attempt.as_ref().map(attempt_label).unwrap_or_default();
         let verdict = completed
             .result
             .as_ref()
@@ -454,7 +465,7 @@ fn show_message(message: &pb::FromWorker) -> Vec<String> {
     // A script can fill the whole table.
     let many = message.nacks.len() > 10;
     for nack in message.nacks.iter().filter(|_| !many) {
-        let number = nack.attempt.as_ref().map(number).unwrap_or_default();
+        let number = nack.attempt.as_ref().map(attempt_label).unwrap_or_default();
         all.push(format!("refuse {number}: {}", nack.reason));
     }
     if many {

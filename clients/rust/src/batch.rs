@@ -74,7 +74,7 @@ impl Client {
                 *last.lock() = Some(reply.get_ref().clone());
                 // An item that a node could not decide is not refused: the batch goes to the next node, like a failed call. Under the same
                 // request keys, accepted items get the same answer as before.
-                match reply.get_ref().results.iter().find_map(undecided) {
+                match reply.get_ref().results.iter().find_map(retryable_failure) {
                     Some(failure) => Err(convert::status_from_failure(failure)),
                     None => Ok(reply),
                 }
@@ -87,7 +87,7 @@ impl Client {
                 let reply = last
                     .filter(|last| last.results.len() == batch.len())
                     .ok_or(error.clone())?;
-                let outcome = |result: v1::SubmitResult| match (undecided(&result).is_none(), result.result) {
+                let outcome = |result: v1::SubmitResult| match (retryable_failure(&result).is_none(), result.result) {
                     (true, Some(v1::submit_result::Result::Accepted(accepted))) => Ok(accepted),
                     (true, Some(v1::submit_result::Result::Refused(failure))) => Err(ClientError::Refused(failure)),
                     _ => Err(error.clone()),
@@ -132,19 +132,19 @@ impl Client {
 fn batch_len(items: &[v1::SubmitRequest]) -> usize {
     let mut bytes = 0;
     let fits = items.iter().take(SUBMIT_MANY_ITEMS_MAX).take_while(|item| {
-        bytes += prost_len(item);
+        bytes += encoded_len(item);
         bytes <= BATCH_BYTES_TARGET
     });
     fits.count().max(1)
 }
 
-fn prost_len(item: &v1::SubmitRequest) -> usize {
+fn encoded_len(item: &v1::SubmitRequest) -> usize {
     use prost::Message as _;
     item.encoded_len()
 }
 
 /// Returns why an item of a batch is neither accepted nor refused for good.
-fn undecided(result: &v1::SubmitResult) -> Option<&v1::Failure> {
+fn retryable_failure(result: &v1::SubmitResult) -> Option<&v1::Failure> {
     match &result.result {
         Some(v1::submit_result::Result::Refused(failure)) if is_retryable(failure.kind()) => Some(failure),
         _ => None,

@@ -50,8 +50,8 @@ impl ClientBuilder {
     ///
     /// When there are no credentials, no address, too many, or an invalid one.
     pub fn build(self) -> Result<Client, ClientError> {
-        let credentials = found(self.credentials)?;
-        let addresses = endpoint::addresses(self.endpoints.as_deref(), &credentials)?;
+        let credentials = resolve_credentials(self.credentials)?;
+        let addresses = endpoint::resolve_addresses(self.endpoints.as_deref(), &credentials)?;
         let targets = Targets::new(addresses, credentials);
         let options = self.options;
         Ok(Client {
@@ -61,7 +61,7 @@ impl ClientBuilder {
 }
 
 /// Returns the given credentials, or finds some.
-pub(crate) fn found(given: Option<Credentials>) -> Result<Credentials, ClientError> {
+pub(crate) fn resolve_credentials(given: Option<Credentials>) -> Result<Credentials, ClientError> {
     match given {
         Some(credentials) => Ok(credentials),
         None => Ok(Credentials::find(&|name| std::env::var_os(name), None)?),

@@ -1,7 +1,7 @@
 //! One call: sent to one node after the other until one answers or the deadline passes.
 
 use crate::endpoint::Connection;
-use crate::error::{ClientError, Said};
+use crate::error::{ClientError, NodeError};
 use crate::targets::{Target, Targets};
 use rand::Rng as _;
 use sched_proto::convert::{failure_from_status, is_retryable};
@@ -50,7 +50,7 @@ pub(crate) struct Caller {
 }
 
 /// Outcome of one attempt.
-enum Attempt<T> {
+enum AttemptOutcome<T> {
     Answered(T),
     /// An answer that no other node would give differently.
     Refused(Failure),
@@ -66,9 +66,9 @@ enum Attempt<T> {
 }
 
 /// Outcomes of a call's attempts so far.
-struct Record {
+struct AttemptHistory {
     started: Instant,
-    said: Vec<Said>,
+    said: Vec<NodeError>,
     /// An attempt may have been carried out although its answer is missing.
     maybe_done: bool,
     /// The last refusal that was worth another try.
@@ -82,7 +82,7 @@ impl Caller {
         S: Fn(&Connection) -> F,
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut record = Record {
+        let mut record = AttemptHistory {
             started: Instant::now(),
             said: Vec::new(),
             maybe_done: false,
@@ -92,7 +92,7 @@ impl Caller {
         // An attempt that the deadline cuts short gets no answer, and would turn "not sent" into "outcome unknown".
         let attempt_min = call.attempt_timeout.min(call.deadline / 10);
         for round in 0_u32.. {
-            let mut queue: VecDeque<Arc<Target>> = self.targets.in_order().into();
+            let mut queue: VecDeque<Arc<Target>> = self.targets.by_preference().into();
             let mut asked: Vec<Arc<Target>> = Vec::with_capacity(queue.len());
             let mut foreign = 0;
             let mut untrusted = Vec::new();
@@ -103,7 +103,7 @@ impl Caller {
                 }
                 asked.push(target.clone());
                 if Instant::now() + attempt_min >= deadline {
-                    return Err(record.give_up(call));
+                    return Err(record.into_error(call));
                 }
                 let began = Instant::now();
                 let limit = (deadline + call.poll).min(began + call.attempt_timeout + call.poll);
@@ -111,16 +111,16 @@ impl Caller {
                 // Time that a node spends in a requested wait does not count towards the deadline.
                 deadline += began.elapsed().min(call.poll);
                 match attempt {
-                    Attempt::Answered(reply) => return Ok(reply),
-                    Attempt::Refused(failure) => return Err(ClientError::Refused(failure)),
-                    Attempt::Again { hint, pause: asked_for } => {
+                    AttemptOutcome::Answered(reply) => return Ok(reply),
+                    AttemptOutcome::Refused(failure) => return Err(ClientError::Refused(failure)),
+                    AttemptOutcome::Again { hint, pause: asked_for } => {
                         pause = pause.max(asked_for);
                         if let Some(leader) = hint {
                             queue.push_front(leader);
                         }
                     }
-                    Attempt::Foreign => foreign += 1,
-                    Attempt::Untrusted(reason) => untrusted.push((target.address.to_string(), reason)),
+                    AttemptOutcome::Foreign => foreign += 1,
+                    AttemptOutcome::Untrusted(reason) => untrusted.push((target.address.to_string(), reason)),
                 }
             }
             if untrusted.len() == asked.len()
@@ -132,11 +132,11 @@ impl Caller {
             let wake = Instant::now() + pause.max(self.backoff(round));
             // Retrying is useless for servers that are not nodes.
             if foreign + untrusted.len() == asked.len() || wake + attempt_min >= deadline {
-                return Err(record.give_up(call));
+                return Err(record.into_error(call));
             }
             tokio::time::sleep_until(wake).await;
         }
-        Err(record.give_up(call))
+        Err(record.into_error(call))
     }
 
     async fn attempt<T, F, S>(
@@ -144,8 +144,8 @@ impl Caller {
         target: &Arc<Target>,
         limit: Instant,
         send: &S,
-        record: &mut Record,
-    ) -> Result<Attempt<T>, ClientError>
+        record: &mut AttemptHistory,
+    ) -> Result<AttemptOutcome<T>, ClientError>
     where
         S: Fn(&Connection) -> F,
         F: Future<Output = Result<Response<T>, Status>>,
@@ -154,72 +154,77 @@ impl Caller {
         let connection = target.connection()?;
         let Ok(answer) = tokio::time::timeout_at(limit, send(&connection)).await else {
             let waited = began.elapsed().as_secs_f64();
-            record.note(target, format!("no answer within {waited:.1} s"));
+            record.record_error(target, format!("no answer within {waited:.1} s"));
             record.maybe_done = true;
-            self.targets.failed(target);
-            return Ok(Attempt::Again {
+            self.targets.record_unreachable(target);
+            return Ok(AttemptOutcome::Again {
                 hint: None,
                 pause: Duration::ZERO,
             });
         };
         match answer {
             Ok(response) => {
-                self.targets.answered(target);
+                self.targets.record_success(target);
                 if let Some(leader) = metadata::leader(response.metadata()) {
                     self.targets.learn_leader(leader);
                 }
-                Ok(Attempt::Answered(response.into_inner()))
+                Ok(AttemptOutcome::Answered(response.into_inner()))
             }
-            Err(status) => Ok(self.judge(target, &connection, &status, record)),
+            Err(status) => Ok(self.classify_error(target, &connection, &status, record)),
         }
     }
 
     /// Classifies an error: an answer, a reason to try again, or a server that is not a node.
-    fn judge<T>(
+    fn classify_error<T>(
         &self,
         target: &Arc<Target>,
         connection: &Arc<Connection>,
         status: &Status,
-        record: &mut Record,
-    ) -> Attempt<T> {
-        if is_about_credentials(status) && target.renew(connection) {
-            record.note(target, what_happened(status));
-            return Attempt::Again {
+        record: &mut AttemptHistory,
+    ) -> AttemptOutcome<T> {
+        if is_credentials_error(status) && target.reload_token(connection) {
+            record.record_error(target, describe_status(status));
+            return AttemptOutcome::Again {
                 hint: None,
                 pause: Duration::ZERO,
             };
         }
         let Some(failure) = failure_from_status(status) else {
-            return self.judge_foreign(target, status, record);
+            return self.classify_transport_error(target, status, record);
         };
-        self.targets.answered(target);
+        self.targets.record_success(target);
         let leader = metadata::leader(status.metadata())
             .or(Some(failure.leader.as_str()).filter(|leader| metadata::is_address(leader)));
         let hint = leader.and_then(|leader| self.targets.learn_leader(leader));
         if !is_retryable(failure.kind()) {
-            return Attempt::Refused(failure);
+            return AttemptOutcome::Refused(failure);
         }
-        record.note(target, failure.message.clone());
+        record.record_error(target, failure.message.clone());
         record.maybe_done |= failure.kind() == FailureKind::OutcomeUnknown;
         let pause = Duration::from_millis(failure.retry_after_ms);
         record.last_refusal = Some(failure);
-        Attempt::Again { hint, pause }
+        AttemptOutcome::Again { hint, pause }
     }
 
     /// Classifies an error that does not come from a node, but from the transport, a proxy or another service.
-    fn judge_foreign<T>(&self, target: &Arc<Target>, status: &Status, record: &mut Record) -> Attempt<T> {
-        record.note(target, what_happened(status));
+    fn classify_transport_error<T>(
+        &self,
+        target: &Arc<Target>,
+        status: &Status,
+        record: &mut AttemptHistory,
+    ) -> AttemptOutcome<T> {
+        record.record_error(target, describe_status(status));
         if let Some(reason) = UntrustedServerError::find_in_error_chain(status) {
-            self.targets.failed(target);
-            return Attempt::Untrusted(reason.clone());
+            self.targets.record_unreachable(target);
+            return AttemptOutcome::Untrusted(reason.clone());
         }
         match status.code() {
-            Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated => Attempt::Foreign,
+            Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated => AttemptOutcome::Foreign,
             _ => {
-                let unreachable = never_sent(status);
+                let unreachable = was_never_sent(status);
                 record.maybe_done |= !unreachable;
-                self.targets.broke(target, unreachable);
-                Attempt::Again {
+                self.targets.record_disconnect(target, unreachable);
+                AttemptOutcome::Again {
                     hint: None,
                     pause: Duration::ZERO,
                 }
@@ -259,17 +264,17 @@ impl CallLimits {
     }
 }
 
-impl Record {
-    fn note(&mut self, target: &Target, what: String) {
+impl AttemptHistory {
+    fn record_error(&mut self, target: &Target, what: String) {
         let endpoint = target.address.to_string();
         match self.said.iter_mut().find(|said| said.endpoint == endpoint) {
             Some(said) => said.what = what,
-            None => self.said.push(Said { endpoint, what }),
+            None => self.said.push(NodeError { endpoint, what }),
         }
     }
 
     /// Returns the error of a call whose deadline has passed. A refusal with a retry delay counts as an answer: the cluster is reachable.
-    fn give_up(self, call: CallLimits) -> ClientError {
+    fn into_error(self, call: CallLimits) -> ClientError {
         match self.last_refusal {
             Some(failure)
                 if matches!(failure.kind(), FailureKind::Overloaded | FailureKind::WorkerUnreachable)
@@ -287,7 +292,7 @@ impl Record {
 }
 
 /// Whether the request was never sent, because there was no connection.
-pub(crate) fn never_sent(status: &Status) -> bool {
+pub(crate) fn was_never_sent(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
         if error.is::<tonic::ConnectError>() {
@@ -299,12 +304,12 @@ pub(crate) fn never_sent(status: &Status) -> bool {
 }
 
 /// Whether another token could change the answer.
-pub(crate) fn is_about_credentials(status: &Status) -> bool {
+pub(crate) fn is_credentials_error(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || UntrustedServerError::find_in_error_chain(status).is_some()
 }
 
 /// Returns the root of a transport error ("connection refused"), which tonic wraps several times; otherwise the peer's message.
-pub(crate) fn what_happened(status: &Status) -> String {
+pub(crate) fn describe_status(status: &Status) -> String {
     if let Some(reason) = UntrustedServerError::find_in_error_chain(status) {
         return reason.to_string();
     }

@@ -6,7 +6,7 @@ use crate::endpoint::Connection;
 use crate::error::ClientError;
 use crate::logs::{LogStream, LogsQuery};
 use crate::pipeline::Pipeline;
-use crate::request::{Page, Subject, Submission, WaitOutcome, caller_key, fresh_key};
+use crate::request::{Page, Submission, WaitOutcome, WaitSubject, caller_key, generate_request_key};
 use sched_core::call::{Call, Length};
 use sched_core::ids::{RunId, TaskRef};
 use sched_core::{Timestamp, validate};
@@ -104,7 +104,7 @@ impl Client {
     }
 
     async fn call_within<R: UnaryRpc>(&self, limits: CallLimits, request: R) -> Result<R::Reply, ClientError> {
-        let request = request.with_key(|| to_wire::request_key(&fresh_key()));
+        let request = request.with_key(|| to_wire::request_key(&generate_request_key()));
         let send = |node: &Connection| node.stub().unary(tonic::Request::new(request.clone()));
         self.caller.call(limits, send).await
     }
@@ -157,7 +157,7 @@ impl Client {
         let endpoint = self
             .caller
             .targets
-            .in_order()
+            .by_preference()
             .first()
             .map(|target| target.address.to_string());
         ClientError::Protocol {
@@ -200,7 +200,7 @@ impl Client {
         validate::params(params)?;
         let key = match key {
             Some(key) => caller_key("default", key)?,
-            None => fresh_key(),
+            None => generate_request_key(),
         };
         let request = v1::TriggerRequest {
             request: Some(to_wire::request_key(&key)),
@@ -280,16 +280,16 @@ impl Client {
 
     /// Waits until a task has ended, or until `timeout` has passed.
     pub async fn wait_task(&self, task: &TaskRef, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
-        self.wait(Subject::Task(task.clone()), timeout).await
+        self.wait(WaitSubject::Task(task.clone()), timeout).await
     }
 
     /// Waits until a run has ended, or until `timeout` has passed.
     pub async fn wait_run(&self, run: RunId, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
-        self.wait(Subject::Run(run), timeout).await
+        self.wait(WaitSubject::Run(run), timeout).await
     }
 
     /// Polls repeatedly. The node limits each poll, and the call's deadline counts from the end of the poll.
-    async fn wait(&self, subject: Subject, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
+    async fn wait(&self, subject: WaitSubject, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             let left = until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));

@@ -15,7 +15,7 @@ pub struct WorkerClock {
 impl WorkerClock {
     /// Returns the clocks of this machine.
     pub fn system() -> Self {
-        Self::new(boot, wall)
+        Self::new(boot, wall_time)
     }
 
     /// Returns clocks that read the time since boot, suspension included, and the wall clock from these functions.
@@ -47,7 +47,7 @@ impl fmt::Debug for WorkerClock {
 }
 
 /// Returns this machine's time: good enough for an expiry of minutes and for people.
-pub(crate) fn wall() -> Timestamp {
+pub(crate) fn wall_time() -> Timestamp {
     let since_epoch = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();

@@ -16,7 +16,7 @@ use tonic::{Request, Status};
 /// The port of a node when an address names none.
 const PORT_DEFAULT: u16 = 7400;
 /// The variable with the addresses of nodes, separated by commas.
-const VARIABLE: &str = "SCHED_ENDPOINT";
+const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
 /// The node on this machine.
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7400";
 /// Maximum number of addresses: a cluster has three to seven nodes.
@@ -73,8 +73,11 @@ impl fmt::Display for Address {
 
 /// Returns the addresses of the nodes. Unless the caller gives them, they come from the variable, or from the user's context, or it is the
 /// node on this machine.
-pub(crate) fn addresses(given: Option<&[String]>, credentials: &Credentials) -> Result<Vec<Address>, ClientError> {
-    let variable = std::env::var(VARIABLE).unwrap_or_default();
+pub(crate) fn resolve_addresses(
+    given: Option<&[String]>,
+    credentials: &Credentials,
+) -> Result<Vec<Address>, ClientError> {
+    let variable = std::env::var(ENDPOINT_VARIABLE).unwrap_or_default();
     let texts: Vec<&str> = match given {
         Some(given) => given.iter().map(String::as_str).collect(),
         None if !variable.is_empty() => variable.split(',').collect(),
@@ -94,11 +97,11 @@ pub(crate) fn addresses(given: Option<&[String]>, credentials: &Credentials) -> 
 #[derive(Debug)]
 pub(crate) struct Connection {
     service: Service,
-    bearer: Bearer,
+    bearer: BearerInterceptor,
 }
 
 /// Calls over a connection.
-pub(crate) type Service = InterceptedService<Channel, Bearer>;
+pub(crate) type Service = InterceptedService<Channel, BearerInterceptor>;
 
 impl Connection {
     pub(crate) fn new(address: &Address, credentials: &Credentials) -> Result<Self, ClientError> {
@@ -115,7 +118,7 @@ impl Connection {
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .connect_lazy();
-        let bearer = Bearer::new(&token);
+        let bearer = BearerInterceptor::new(&token);
         Ok(Self {
             service: InterceptedService::new(channel, bearer.clone()),
             bearer,
@@ -140,25 +143,25 @@ impl Connection {
     }
 
     /// Whether both send the same token.
-    pub(crate) fn has_token_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_token(&self, other: &Self) -> bool {
         self.bearer.0 == other.bearer.0
     }
 }
 
 /// Adds a token to each call, and the trace that it belongs to. The connection has verified the server before anything is sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Bearer(MetadataValue<Ascii>);
+pub(crate) struct BearerInterceptor(MetadataValue<Ascii>);
 
-impl Bearer {
+impl BearerInterceptor {
     pub(crate) fn new(token: &Token) -> Self {
         Self(token.to_authorization())
     }
 }
 
-impl Interceptor for Bearer {
+impl Interceptor for BearerInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.metadata_mut().insert("authorization", self.0.clone());
-        crate::trace::add_to(request.metadata_mut());
+        crate::trace::inject_traceparent(request.metadata_mut());
         Ok(request)
     }
 }
@@ -168,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_hosts_and_ports() {
+    fn address_parses_to_host_and_port() {
         for (text, expected) in [
             ("127.0.0.1:7401", "127.0.0.1:7401"),
             (" https://node-1:7400/ ", "node-1:7400"),
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_with_an_example() {
+    fn invalid_address_is_refused_with_an_example() {
         for text in ["", "https://", "ftp://x:1", "a:b", "a/b", "a b", "a:0", "a:70000"] {
             let error = Address::parse(text).expect_err(text).to_string();
             assert!(error.contains("127.0.0.1:7400"), "{text}: {error}");

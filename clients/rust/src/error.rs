@@ -32,15 +32,15 @@ pub enum ClientError {
         reason: UntrustedServerError,
     },
     /// The cluster answered: no.
-    #[error("{}", Refusal(.0))]
+    #[error("{}", RefusalMessage(.0))]
     Refused(Failure),
     /// No node gave an answer in time.
-    #[error("{}", Unanswered(self))]
+    #[error("{}", UnreachableMessage(self))]
     Unreachable {
         /// Time spent trying.
         waited: Duration,
         /// The last answer of each node.
-        said: Vec<Said>,
+        said: Vec<NodeError>,
         /// The call changes something and may have been carried out.
         outcome_unknown: bool,
     },
@@ -90,9 +90,9 @@ impl From<TrustError> for ClientError {
 }
 
 /// Writes a refusal. Refusals for missing rights say what is missing, but few say what to do.
-struct Refusal<'a>(&'a Failure);
+struct RefusalMessage<'a>(&'a Failure);
 
-impl fmt::Display for Refusal<'_> {
+impl fmt::Display for RefusalMessage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let message = &self.0.message;
         f.write_str(message)?;
@@ -108,7 +108,7 @@ impl fmt::Display for Refusal<'_> {
 
 /// The last answer of one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Said {
+pub struct NodeError {
     /// Its address.
     pub endpoint: String,
     /// Its answer, or the error of the attempt.
@@ -116,9 +116,9 @@ pub struct Said {
 }
 
 /// Writes an [`ClientError::Unreachable`]: one line per node.
-struct Unanswered<'a>(&'a ClientError);
+struct UnreachableMessage<'a>(&'a ClientError);
 
-impl fmt::Display for Unanswered<'_> {
+impl fmt::Display for UnreachableMessage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ClientError::Unreachable {
             waited,
@@ -129,7 +129,7 @@ impl fmt::Display for Unanswered<'_> {
             return Ok(());
         };
         write!(f, "no answer from the cluster within {:.1} s", waited.as_secs_f64())?;
-        for Said { endpoint, what } in said {
+        for NodeError { endpoint, what } in said {
             write!(f, "\n  {endpoint}: {what}")?;
         }
         if *outcome_unknown {
@@ -145,7 +145,7 @@ mod tests {
     use sched_proto::convert::failure;
 
     #[test]
-    fn refusals_say_what_to_do() {
+    fn refusal_messages_include_advice() {
         for (kind, message, expected) in [
             (
                 FailureKind::Denied,

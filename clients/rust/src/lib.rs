@@ -46,7 +46,7 @@ pub mod zones;
 pub use builder::ClientBuilder;
 pub use call::Options;
 pub use client::Client;
-pub use error::{ClientError, Said};
+pub use error::{ClientError, NodeError};
 pub use logs::{LogStream, LogsQuery};
 pub use pipeline::Pipeline;
 pub use request::{Page, Submission, Update, WaitOutcome, task};

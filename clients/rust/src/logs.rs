@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use tonic::Streaming;
 
 /// Breaks in a row, without a byte between them, after which a stream gives up.
-const BREAKS_MAX: u32 = 5;
+const RECONNECTS_MAX: u32 = 5;
 
 /// Selects the output to read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -150,32 +150,34 @@ impl Reader {
                 Ok(Some(chunk))
             }
             // `end` marks the end of the output; without it, the node has gone away.
-            Ok(None) if self.request.follow => self.broken("the stream ended before the output did".to_owned()),
+            Ok(None) if self.request.follow => {
+                self.handle_disconnect("the stream ended before the output did".to_owned())
+            }
             Ok(None) => {
                 self.done = true;
                 Ok(None)
             }
             Err(status) => match failure_from_status(&status) {
                 Some(failure) if !is_retryable(failure.kind()) => Err(ClientError::Refused(failure)),
-                _ => self.broken(crate::call::what_happened(&status)),
+                _ => self.handle_disconnect(crate::call::describe_status(&status)),
             },
         }
     }
 
-    fn broken(&mut self, what: String) -> Result<Option<v1::LogsChunk>, ClientError> {
+    fn handle_disconnect(&mut self, what: String) -> Result<Option<v1::LogsChunk>, ClientError> {
         self.breaks += 1;
-        if self.breaks <= BREAKS_MAX {
+        if self.breaks <= RECONNECTS_MAX {
             return Ok(None);
         }
         let endpoint = self
             .caller
             .targets
-            .in_order()
+            .by_preference()
             .first()
             .map(|target| target.address.to_string());
         Err(ClientError::Protocol {
             endpoint: endpoint.unwrap_or_default(),
-            problem: format!("the output broke off {BREAKS_MAX} times in a row: {what}"),
+            problem: format!("the output broke off {RECONNECTS_MAX} times in a row: {what}"),
         })
     }
 }

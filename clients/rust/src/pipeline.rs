@@ -3,9 +3,9 @@
 //! A task owns the stream and all unanswered submissions. When the stream breaks, or a node reports another leader, it opens the next
 //! stream and sends them again under their keys. The cluster repeats its answer for those that it has already carried out.
 
-use crate::call::{Caller, is_about_credentials, never_sent, what_happened};
+use crate::call::{Caller, describe_status, is_credentials_error, was_never_sent};
 use crate::endpoint::Connection;
-use crate::error::{ClientError, Said};
+use crate::error::{ClientError, NodeError};
 use crate::request::Submission;
 use crate::targets::Target;
 use sched_proto::convert::{failure_from_status, is_retryable};
@@ -19,9 +19,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 /// Maximum number of tasks in flight. Further submitters wait: the window is the back-pressure.
-const WINDOW: usize = 1024;
+const IN_FLIGHT_MAX: usize = 1024;
 
-type Answer = Result<v1::SubmitReply, ClientError>;
+type SubmitOutcome = Result<v1::SubmitReply, ClientError>;
 
 /// Submits tasks for many concurrent callers over one stream. Cheap to clone; ends when the last clone is dropped and everything is
 /// answered.
@@ -35,18 +35,18 @@ pub struct Pipeline {
 struct Job {
     item: v1::SubmitRequest,
     deadline: Instant,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<SubmitOutcome>,
 }
 
 /// A job that was sent, or is to be sent again.
 #[derive(Debug)]
-struct Pending {
+struct PendingJob {
     job: Job,
     sent: bool,
 }
 
 /// Why a stream was left.
-enum Left {
+enum StreamEnd {
     /// All senders are gone, and nothing is unanswered.
     Done,
     /// Open another.
@@ -76,7 +76,7 @@ impl Pipeline {
     /// # Errors
     ///
     /// When it is not acceptable (found here or by the cluster), or no node responds.
-    pub async fn submit(&self, submission: &Submission) -> Answer {
+    pub async fn submit(&self, submission: &Submission) -> SubmitOutcome {
         let item = submission.to_wire()?;
         let (answer, answered) = oneshot::channel();
         let deadline = Instant::now() + self.deadline;
@@ -107,49 +107,49 @@ struct Driver {
     /// No more jobs will come.
     closed: bool,
     /// By sequence number, and so by deadline.
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingJob>,
     /// To be sent again at an instant, because the cluster gave a retry delay.
     delayed: BTreeSet<(Instant, u64)>,
     next_seq: u64,
     /// The last answer of each node, for callers that get no reply.
-    said: Vec<Said>,
+    said: Vec<NodeError>,
 }
 
-type Outgoing = mpsc::Sender<v1::SubmitStreamRequest>;
+type RequestSender = mpsc::Sender<v1::SubmitStreamRequest>;
 
 impl Driver {
     async fn run(mut self) {
         let mut round = 0;
-        while self.has_work().await {
+        while self.wait_for_work().await {
             let mut reached = false;
-            for target in self.caller.targets.in_order() {
+            for target in self.caller.targets.by_preference() {
                 let Some((outgoing, replies)) = self.open(&target).await else {
                     continue;
                 };
                 reached = true;
                 match self.serve(&target, outgoing, replies).await {
-                    Left::Done => return,
+                    StreamEnd::Done => return,
                     // A node that is better known to lead comes before the rest of the round.
-                    Left::Broken if !self.is_first(&target) => break,
-                    Left::Broken => {}
+                    StreamEnd::Broken if !self.is_preferred_target(&target) => break,
+                    StreamEnd::Broken => {}
                 }
             }
             round = if reached { 0 } else { round + 1 };
             tokio::time::sleep(self.caller.backoff(round)).await;
-            self.expire();
+            self.fail_expired_jobs();
         }
     }
 
-    fn is_first(&self, target: &Arc<Target>) -> bool {
+    fn is_preferred_target(&self, target: &Arc<Target>) -> bool {
         self.caller
             .targets
-            .in_order()
+            .by_preference()
             .first()
             .is_some_and(|first| Arc::ptr_eq(first, target))
     }
 
     /// Waits for the first job when there is nothing to do. False when there never will be.
-    async fn has_work(&mut self) -> bool {
+    async fn wait_for_work(&mut self) -> bool {
         if !self.pending.is_empty() {
             return true;
         }
@@ -165,13 +165,13 @@ impl Driver {
     fn accept(&mut self, job: Job) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
-        self.pending.insert(seq, Pending { job, sent: false });
+        self.pending.insert(seq, PendingJob { job, sent: false });
         seq
     }
 
     /// Opens a stream with everything unanswered already in it: a node may not answer before it has something to read.
-    async fn open(&mut self, target: &Arc<Target>) -> Option<(Outgoing, Streaming<v1::SubmitStreamReply>)> {
-        let (outgoing, requests) = mpsc::channel(WINDOW + 1);
+    async fn open(&mut self, target: &Arc<Target>) -> Option<(RequestSender, Streaming<v1::SubmitStreamReply>)> {
+        let (outgoing, requests) = mpsc::channel(IN_FLIGHT_MAX + 1);
         self.delayed.clear();
         let unanswered: Vec<u64> = self.pending.keys().copied().collect();
         for seq in unanswered {
@@ -180,7 +180,7 @@ impl Driver {
         let connection = match target.connection() {
             Ok(connection) => connection,
             Err(error) => {
-                self.note(target, error.to_string());
+                self.record_error(target, error.to_string());
                 return None;
             }
         };
@@ -191,23 +191,23 @@ impl Driver {
                 if let Some(leader) = metadata::leader(response.metadata()) {
                     self.caller.targets.learn_leader(leader);
                 }
-                self.caller.targets.answered(target);
+                self.caller.targets.record_success(target);
                 Some((outgoing, response.into_inner()))
             }
             Ok(Err(status)) => {
-                self.not_opened(target, &connection, &status);
+                self.handle_open_error(target, &connection, &status);
                 None
             }
             Err(_) => {
-                self.note(target, "no answer".to_owned());
-                self.caller.targets.failed(target);
+                self.record_error(target, "no answer".to_owned());
+                self.caller.targets.record_unreachable(target);
                 None
             }
         }
     }
 
     /// Puts a job into the stream. The channel holds the whole window, so it is never full; a closed one shows in the replies.
-    fn send(&mut self, outgoing: &Outgoing, seq: u64) {
+    fn send(&mut self, outgoing: &RequestSender, seq: u64) {
         if let Some(pending) = self.pending.get_mut(&seq) {
             pending.sent = true;
             let item = Some(pending.job.item.clone());
@@ -218,18 +218,18 @@ impl Driver {
     async fn serve(
         &mut self,
         target: &Arc<Target>,
-        outgoing: Outgoing,
+        outgoing: RequestSender,
         mut replies: Streaming<v1::SubmitStreamReply>,
-    ) -> Left {
+    ) -> StreamEnd {
         let patience = self.caller.options.attempt_timeout;
         let mut progress = Instant::now();
         loop {
             if self.closed && self.pending.is_empty() {
-                return Left::Done;
+                return StreamEnd::Done;
             }
-            let alarm = self.next_alarm(progress + patience);
+            let alarm = self.next_wake_time(progress + patience);
             tokio::select! {
-                job = self.queue.recv(), if !self.closed && self.pending.len() < WINDOW => match job {
+                job = self.queue.recv(), if !self.closed && self.pending.len() < IN_FLIGHT_MAX => match job {
                     Some(job) => {
                         if self.pending.len() == self.delayed.len() {
                             progress = Instant::now();
@@ -242,26 +242,26 @@ impl Driver {
                 reply = replies.message() => {
                     progress = Instant::now();
                     match reply {
-                        Ok(Some(reply)) => if !self.settle(target, reply) {
-                            return Left::Broken;
+                        Ok(Some(reply)) => if !self.handle_reply(target, reply) {
+                            return StreamEnd::Broken;
                         },
                         Ok(None) => {
-                            self.note(target, "ended the stream".to_owned());
-                            return Left::Broken;
+                            self.record_error(target, "ended the stream".to_owned());
+                            return StreamEnd::Broken;
                         }
                         Err(status) => {
-                            self.left(target, &status);
-                            return Left::Broken;
+                            self.handle_stream_error(target, &status);
+                            return StreamEnd::Broken;
                         }
                     }
                 }
                 () = tokio::time::sleep_until(alarm) => {
-                    self.expire();
+                    self.fail_expired_jobs();
                     self.send_delayed(&outgoing);
                     if self.pending.len() > self.delayed.len() && progress + patience <= Instant::now() {
-                        self.note(target, format!("no answer within {:.1} s", patience.as_secs_f64()));
-                        self.caller.targets.failed(target);
-                        return Left::Broken;
+                        self.record_error(target, format!("no answer within {:.1} s", patience.as_secs_f64()));
+                        self.caller.targets.record_unreachable(target);
+                        return StreamEnd::Broken;
                     }
                 }
             }
@@ -269,7 +269,7 @@ impl Driver {
     }
 
     /// Returns the next wake-up time: the first deadline, the first delayed job, or the timeout of a silent node.
-    fn next_alarm(&self, patience_ends: Instant) -> Instant {
+    fn next_wake_time(&self, patience_ends: Instant) -> Instant {
         let far = Instant::now() + Duration::from_secs(3600);
         let deadline = self.pending.values().next().map_or(far, |pending| pending.job.deadline);
         let delayed = self.delayed.first().map_or(far, |(at, _)| *at);
@@ -282,18 +282,18 @@ impl Driver {
     }
 
     /// Handles an answer. False when the stream leads to the wrong node.
-    fn settle(&mut self, target: &Arc<Target>, reply: v1::SubmitStreamReply) -> bool {
+    fn handle_reply(&mut self, target: &Arc<Target>, reply: v1::SubmitStreamReply) -> bool {
         let answer = match reply.result.and_then(|result| result.result) {
             Some(v1::submit_result::Result::Accepted(accepted)) => Ok(accepted),
             Some(v1::submit_result::Result::Refused(failure)) => Err(failure),
             None => {
-                self.note(target, "answered with an empty result".to_owned());
+                self.record_error(target, "answered with an empty result".to_owned());
                 return false;
             }
         };
         match answer {
             Err(failure) if is_retryable(failure.kind()) => {
-                self.note(target, failure.message.clone());
+                self.record_error(target, failure.message.clone());
                 if failure.kind() != v1::FailureKind::Overloaded {
                     if metadata::is_address(&failure.leader) {
                         self.caller.targets.learn_leader(&failure.leader);
@@ -316,7 +316,7 @@ impl Driver {
         true
     }
 
-    fn send_delayed(&mut self, outgoing: &Outgoing) {
+    fn send_delayed(&mut self, outgoing: &RequestSender) {
         let now = Instant::now();
         while let Some((at, seq)) = self.delayed.first().copied().filter(|(at, _)| *at <= now) {
             self.delayed.remove(&(at, seq));
@@ -325,7 +325,7 @@ impl Driver {
     }
 
     /// Answers the jobs whose time is up.
-    fn expire(&mut self) {
+    fn fail_expired_jobs(&mut self) {
         let now = Instant::now();
         while let Some(first) = self
             .pending
@@ -343,10 +343,10 @@ impl Driver {
     }
 
     /// Notes a stream that could not be opened. If another stream would be refused too, this is the answer to all submitters.
-    fn not_opened(&mut self, target: &Arc<Target>, connection: &Arc<Connection>, status: &tonic::Status) {
-        let has_new_token = is_about_credentials(status) && target.renew(connection);
+    fn handle_open_error(&mut self, target: &Arc<Target>, connection: &Arc<Connection>, status: &tonic::Status) {
+        let has_new_token = is_credentials_error(status) && target.reload_token(connection);
         let refusal = failure_from_status(status).filter(|failure| !has_new_token && !is_retryable(failure.kind()));
-        self.left(target, status);
+        self.handle_stream_error(target, status);
         if let Some(failure) = refusal {
             self.delayed.clear();
             for (_, pending) in std::mem::take(&mut self.pending) {
@@ -356,27 +356,27 @@ impl Driver {
     }
 
     /// Notes a stream that could not be opened or broke.
-    fn left(&mut self, target: &Arc<Target>, status: &tonic::Status) {
+    fn handle_stream_error(&mut self, target: &Arc<Target>, status: &tonic::Status) {
         match failure_from_status(status) {
             Some(failure) => {
                 if metadata::is_address(&failure.leader) {
                     self.caller.targets.learn_leader(&failure.leader);
                 }
-                self.note(target, failure.message);
+                self.record_error(target, failure.message);
             }
             None => {
-                self.note(target, what_happened(status));
-                self.caller.targets.broke(target, never_sent(status));
+                self.record_error(target, describe_status(status));
+                self.caller.targets.record_disconnect(target, was_never_sent(status));
             }
         }
     }
 
-    fn note(&mut self, target: &Target, what: String) {
+    fn record_error(&mut self, target: &Target, what: String) {
         tracing::debug!(endpoint = %target.address, what, "stream left");
         let endpoint = target.address.to_string();
         match self.said.iter_mut().find(|said| said.endpoint == endpoint) {
             Some(said) => said.what = what,
-            None => self.said.push(Said { endpoint, what }),
+            None => self.said.push(NodeError { endpoint, what }),
         }
     }
 }

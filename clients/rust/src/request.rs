@@ -51,7 +51,7 @@ impl Submission {
         validate::task_spec(&self.spec, &Policy::default())?;
         let request = match &self.key {
             Some(key) => caller_key(&self.spec.namespace, key)?,
-            None => fresh_key(),
+            None => generate_request_key(),
         };
         Ok(v1::SubmitRequest {
             request: Some(to_wire::request_key(&request)),
@@ -123,24 +123,24 @@ pub struct WaitOutcome {
 
 /// The task or run to wait for.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Subject {
+pub(crate) enum WaitSubject {
     Task(TaskRef),
     Run(RunId),
 }
 
-impl Subject {
+impl WaitSubject {
     pub(crate) fn to_wire(&self) -> v1::wait_request::Subject {
         match self {
-            Subject::Task(task) => v1::wait_request::Subject::Task(to_wire::task_ref(task)),
-            Subject::Run(run) => v1::wait_request::Subject::Run(to_wire::run_id(*run)),
+            WaitSubject::Task(task) => v1::wait_request::Subject::Task(to_wire::task_ref(task)),
+            WaitSubject::Run(run) => v1::wait_request::Subject::Run(to_wire::run_id(*run)),
         }
     }
 }
 
 /// Returns a key for one call and its retries. The lifetime also covers a client's clock that is minutes off.
-pub(crate) fn fresh_key() -> RequestKey {
+pub(crate) fn generate_request_key() -> RequestKey {
     RequestKey::Client {
-        expires_at: clock::wall().plus_millis(REQUEST_TTL_MS),
+        expires_at: clock::wall_time().plus_millis(REQUEST_TTL_MS),
         nonce: rand::rng().random(),
     }
 }

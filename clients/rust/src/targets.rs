@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 /// A node that could not be reached is asked last for this long. A leader's address that only the cluster can reach (a container's
 /// name, say) is left alone for as long, although every answer repeats it.
-const SUSPECT_FOR: Duration = Duration::from_secs(10);
+const SUSPECT_DURATION: Duration = Duration::from_secs(10);
 /// Leaders' addresses remembered beside those that were given; a cluster has few nodes.
-const LEARNED_MAX: usize = 16;
+const LEARNED_LEADERS_MAX: usize = 16;
 
 /// One node.
 #[derive(Debug)]
@@ -45,14 +45,14 @@ impl Target {
     }
 
     /// Reads the token again after a connection was refused for it: its file may have changed. Returns whether there is another one to try.
-    pub(crate) fn renew(&self, refused: &Arc<Connection>) -> bool {
+    pub(crate) fn reload_token(&self, refused: &Arc<Connection>) -> bool {
         let mut current = self.connection.lock();
         if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, refused)) {
             // Another call was faster.
             return true;
         }
         match Connection::new(&self.address, &self.credentials) {
-            Ok(new) if !new.has_token_of(refused) => {
+            Ok(new) if !new.has_same_token(refused) => {
                 *current = Some(Arc::new(new));
                 true
             }
@@ -61,11 +61,11 @@ impl Target {
     }
 
     /// Notes that it could not be reached.
-    pub(crate) fn suspect(&self) {
-        *self.suspect_until.lock() = Some(Instant::now() + SUSPECT_FOR);
+    pub(crate) fn mark_suspect(&self) {
+        *self.suspect_until.lock() = Some(Instant::now() + SUSPECT_DURATION);
     }
 
-    fn trust(&self) {
+    fn clear_suspect(&self) {
         *self.suspect_until.lock() = None;
     }
 
@@ -79,11 +79,11 @@ impl Target {
 pub(crate) struct Targets {
     credentials: Arc<Credentials>,
     given: Vec<Arc<Target>>,
-    known: Mutex<Known>,
+    known: Mutex<RoutingState>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct RoutingState {
     /// Leaders' addresses that were not given.
     learned: Vec<Arc<Target>>,
     leader: Option<Arc<Target>>,
@@ -113,7 +113,7 @@ impl Targets {
     }
 
     /// Returns the nodes in the order in which to ask them.
-    pub(crate) fn in_order(&self) -> Vec<Arc<Target>> {
+    pub(crate) fn by_preference(&self) -> Vec<Arc<Target>> {
         let known = self.known.lock();
         let mut order: Vec<Arc<Target>> = Vec::with_capacity(self.given.len() + 1);
         order.extend(known.leader.iter().filter(|leader| !leader.is_suspect()).cloned());
@@ -139,7 +139,7 @@ impl Targets {
                     authority: authority.to_owned(),
                 };
                 let target = Arc::new(Target::new(address, self.credentials.clone()));
-                if known.learned.len() >= LEARNED_MAX {
+                if known.learned.len() >= LEARNED_LEADERS_MAX {
                     known.learned.remove(0);
                 }
                 known.learned.push(target.clone());
@@ -151,22 +151,22 @@ impl Targets {
     }
 
     /// Notes that a node answered.
-    pub(crate) fn answered(&self, target: &Target) {
-        target.trust();
+    pub(crate) fn record_success(&self, target: &Target) {
+        target.clear_suspect();
         if let Some(at) = self.given.iter().position(|given| given.address == target.address) {
             self.known.lock().first = at;
         }
     }
 
     /// Notes that a node could not be reached or did not answer.
-    pub(crate) fn failed(&self, target: &Target) {
-        self.broke(target, true);
+    pub(crate) fn record_unreachable(&self, target: &Target) {
+        self.record_disconnect(target, true);
     }
 
     /// Notes that a connection broke. Only a node that cannot be reached is suspect: one that was restarted is back at once.
-    pub(crate) fn broke(&self, target: &Target, unreachable: bool) {
+    pub(crate) fn record_disconnect(&self, target: &Target, unreachable: bool) {
         if unreachable {
-            target.suspect();
+            target.mark_suspect();
         }
         let mut known = self.known.lock();
         if known
@@ -191,21 +191,21 @@ mod tests {
 
     fn order(targets: &Targets) -> Vec<String> {
         targets
-            .in_order()
+            .by_preference()
             .iter()
             .map(|target| target.address.authority.clone())
             .collect()
     }
 
     #[test]
-    fn the_leader_comes_first_then_who_answered_then_the_suspects() {
+    fn order_is_leader_then_last_responder_then_suspects() {
         let all = targets(&["a:1", "b:1", "c:1", "a:1"]);
         assert_eq!(order(&all), ["a:1", "b:1", "c:1"]);
-        all.answered(&all.given[1]);
+        all.record_success(&all.given[1]);
         assert_eq!(order(&all), ["b:1", "c:1", "a:1"]);
         assert!(all.learn_leader("a:1").is_some());
         assert_eq!(order(&all), ["a:1", "b:1", "c:1"]);
-        all.failed(&all.given[0]);
+        all.record_unreachable(&all.given[0]);
         assert_eq!(order(&all), ["b:1", "c:1", "a:1"]);
         assert!(all.learn_leader("a:1").is_none(), "a suspect leader is not gone to");
         // As if the time had passed.
@@ -214,18 +214,18 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_was_not_given_is_asked_unless_it_cannot_be_reached() {
+    fn learned_leader_is_tried_first_unless_unreachable() {
         let all = targets(&["a:1"]);
         let leader = all.learn_leader("inside:7400").expect("new");
         assert_eq!(order(&all), ["inside:7400", "a:1"]);
-        all.failed(&leader);
+        all.record_unreachable(&leader);
         assert_eq!(order(&all), ["a:1"]);
         assert!(all.learn_leader("inside:7400").is_none());
         assert_eq!(order(&all), ["a:1"]);
         for n in 1..100 {
             all.learn_leader(&format!("n{n}:1"));
         }
-        assert!(all.known.lock().learned.len() <= LEARNED_MAX);
+        assert!(all.known.lock().learned.len() <= LEARNED_LEADERS_MAX);
     }
 
     #[tokio::test]
@@ -242,12 +242,12 @@ mod tests {
         let address = Address::parse("a:1").expect("address");
         let target = Target::new(address, Arc::new(credentials));
         let first = target.connection().expect("a token");
-        assert!(!target.renew(&first), "the same token");
+        assert!(!target.reload_token(&first), "the same token");
         write(2);
-        assert!(target.renew(&first));
+        assert!(target.reload_token(&first));
         let second = target.connection().expect("a token");
         assert!(!Arc::ptr_eq(&first, &second));
-        assert!(target.renew(&first), "another call was faster");
+        assert!(target.reload_token(&first), "another call was faster");
         assert!(Arc::ptr_eq(&second, &target.connection().expect("a token")));
     }
 }

@@ -6,19 +6,19 @@ use std::future::Future;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 tokio::task_local! {
-    static CURRENT: TraceContext;
+    static CURRENT_TRACE: TraceContext;
 }
 
 /// Makes the calls of a future within a trace. The tasks and runs that they create belong to it, and so do the calls of those runs.
 ///
 /// Calls of a [`Pipeline`](crate::Pipeline) and of tasks that the future spawns are not included.
 pub fn with_trace<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {
-    CURRENT.scope(trace, calls)
+    CURRENT_TRACE.scope(trace, calls)
 }
 
 /// Adds the current trace to a call, if there is one.
-pub(crate) fn add_to(metadata: &mut MetadataMap) {
-    let current = CURRENT.try_with(ToString::to_string);
+pub(crate) fn inject_traceparent(metadata: &mut MetadataMap) {
+    let current = CURRENT_TRACE.try_with(ToString::to_string);
     if let Some(value) = current
         .ok()
         .and_then(|text| MetadataValue::<Ascii>::try_from(text).ok())
@@ -32,12 +32,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_calls_within_a_trace_name_it() {
+    async fn traceparent_is_sent_only_within_a_trace() {
         let trace = TraceContext::new(b"caller", true);
         let mut metadata = MetadataMap::new();
-        add_to(&mut metadata);
+        inject_traceparent(&mut metadata);
         assert!(metadata.is_empty());
-        with_trace(trace, async { add_to(&mut metadata) }).await;
+        with_trace(trace, async { inject_traceparent(&mut metadata) }).await;
         assert_eq!(metadata.get(TRACEPARENT).expect("a trace"), trace.to_string().as_str());
     }
 }

@@ -74,7 +74,7 @@ use crate::error::ClientError;
 use crate::{builder, endpoint};
 use attempt::Handler;
 use futures::FutureExt as _;
-use host::Handlers;
+use host::HandlerHost;
 use link::GrpcDialer;
 use sched_core::limits::{LABELS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
 use sched_core::{Reject, validate};
@@ -88,7 +88,7 @@ use std::time::Duration;
 /// Default time between asking a handler to stop and dropping it.
 const GRACE_DEFAULT: Duration = Duration::from_secs(5);
 /// Default time for handlers to finish when the worker leaves.
-const PATIENCE_DEFAULT: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 
 /// A remote worker to be. See the [module](self).
 #[derive(Clone, Debug)]
@@ -116,7 +116,7 @@ impl Worker {
             prefetch: 0,
             labels: BTreeMap::new(),
             grace: GRACE_DEFAULT,
-            patience: PATIENCE_DEFAULT,
+            patience: SHUTDOWN_TIMEOUT_DEFAULT,
         }
     }
 
@@ -185,7 +185,7 @@ impl Worker {
 
     /// Sets the time for handlers to finish by themselves when the worker leaves ([`run_until`](Self::run_until)). The default is 20 s.
     #[must_use]
-    pub fn patience(mut self, patience: Duration) -> Self {
+    pub fn shutdown_timeout(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
     }
@@ -228,12 +228,12 @@ impl Worker {
     {
         let (given, credentials) = (self.endpoints.clone(), self.credentials.clone());
         let times = (self.grace, self.patience);
-        let identity = self.identity()?;
-        let credentials = builder::found(credentials)?;
-        let addresses = endpoint::addresses(given.as_deref(), &credentials)?;
+        let identity = self.into_identity()?;
+        let credentials = builder::resolve_credentials(credentials)?;
+        let addresses = endpoint::resolve_addresses(given.as_deref(), &credentials)?;
         let endpoints = addresses.into_iter().map(|address| address.authority).collect();
         let handler: Handler = Arc::new(move |job| handler(job).map(IntoAnswer::into_answer).boxed());
-        let mut handlers = Handlers::new(handler, identity.queues.clone(), times, leave.boxed());
+        let mut handlers = HandlerHost::new(handler, identity.queues.clone(), times, leave.boxed());
         let clock = WorkerClock::system();
         let mut engine = Engine::new(identity, handlers.journal(), RecoveredState::empty(), clock.boot());
         engine.handle(Event::Nodes(endpoints), clock.boot());
@@ -241,7 +241,7 @@ impl Worker {
         Ok(())
     }
 
-    fn identity(self) -> Result<Identity, ClientError> {
+    fn into_identity(self) -> Result<Identity, ClientError> {
         let invalid = |field: &str, problem: String| Reject::Invalid {
             field: field.to_owned(),
             problem,

@@ -66,7 +66,7 @@ async fn a_token_file_is_read_again_when_its_token_was_refused() {
 }
 
 #[tokio::test]
-async fn missing_rights_are_told_with_advice() {
+async fn permission_error_includes_advice() {
     let cluster = FakeCluster::start(1);
     let refusal = failure(
         v1::FailureKind::Denied,

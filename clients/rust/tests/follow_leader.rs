@@ -57,57 +57,57 @@ fn accepted_count(cluster: &FakeCluster) -> usize {
     cluster.executed::<v1::SubmitRequest>().len()
 }
 
-fn sample() -> Submission {
+fn sample_submission() -> Submission {
     let action = Action::Sample(SampleAction::default());
     Submission::new(task(Schedule::Manual, action).expect("valid"))
 }
 
-fn named(name: &str) -> Submission {
-    let mut submission = sample();
+fn named_submission(name: &str) -> Submission {
+    let mut submission = sample_submission();
     submission.spec.name = Some(name.to_owned());
     submission
 }
 
 #[tokio::test]
-async fn the_leader_is_found_and_gone_to_directly() {
+async fn client_learns_the_leader_and_calls_it_directly() {
     let cluster = accepting_cluster(3);
     cluster.elect(Some(2));
     let client = client(&cluster);
-    client.submit(sample()).await.expect("accepted");
+    client.submit(sample_submission()).await.expect("accepted");
     // The first node named the third: two calls, not three.
     assert_eq!(cluster.received().len(), 2);
-    client.submit(sample()).await.expect("accepted");
+    client.submit(sample_submission()).await.expect("accepted");
     assert_eq!(cluster.received().len(), 3);
     cluster.elect(Some(1));
-    client.submit(sample()).await.expect("accepted");
+    client.submit(sample_submission()).await.expect("accepted");
     assert_eq!(accepted_count(&cluster), 3);
 }
 
 #[tokio::test]
-async fn a_leader_that_was_not_given_is_learned() {
+async fn leader_outside_the_endpoint_list_is_learned() {
     let cluster = accepting_cluster(3);
     cluster.elect(Some(1));
     let client = client_at(&cluster.endpoints()[..1]);
-    client.submit(sample()).await.expect("accepted");
+    client.submit(sample_submission()).await.expect("accepted");
 }
 
 #[tokio::test]
-async fn a_leader_only_the_cluster_can_reach_does_not_stand_in_the_way() {
+async fn unreachable_leader_hint_does_not_fail_the_call() {
     let cluster = accepting_cluster(1);
     let unreachable = v1::Failure {
         leader: "127.0.0.1:1".to_owned(),
         ..failure(v1::FailureKind::NotLeader, "not me")
     };
     cluster.fault(0, [Fault::Refuse(unreachable.clone()), Fault::Refuse(unreachable)]);
-    client(&cluster).submit(sample()).await.expect("accepted");
+    client(&cluster).submit(sample_submission()).await.expect("accepted");
 }
 
 #[tokio::test]
-async fn an_answer_that_is_lost_does_not_make_a_second_task() {
+async fn lost_reply_does_not_create_a_second_task() {
     for fault in [Fault::AnswerLost, Fault::AnswerBroken] {
         let cluster = accepting_cluster(3);
         cluster.fault(0, [fault.clone(), fault]);
-        let reply = client(&cluster).submit(sample()).await.expect("accepted");
+        let reply = client(&cluster).submit(sample_submission()).await.expect("accepted");
         assert_eq!(reply.id, 1);
         assert_eq!(accepted_count(&cluster), 1);
         assert!(cluster.received().len() >= 2);
@@ -116,13 +116,13 @@ async fn an_answer_that_is_lost_does_not_make_a_second_task() {
 
 /// A batch whose answer was lost meets a node that leads no more, which says so of each item: none of them is refused.
 #[tokio::test]
-async fn an_item_that_a_node_cannot_decide_about_is_not_refused() {
+async fn batch_item_with_retryable_failure_is_retried_not_refused() {
     let cluster = accepting_cluster(3);
     cluster.fault(0, [Fault::AnswerBroken]);
     let deposed = Fault::RefuseItems(failure(v1::FailureKind::NotLeader, "not me"));
     cluster.fault(0, [deposed.clone()]);
     let results = client(&cluster)
-        .submit_many(&[named("a"), named("b")])
+        .submit_many(&[named_submission("a"), named_submission("b")])
         .await
         .expect("answered");
     let ids: Vec<u64> = results.into_iter().map(|result| result.expect("accepted").id).collect();
@@ -134,7 +134,7 @@ async fn an_item_that_a_node_cannot_decide_about_is_not_refused() {
     cluster.fault(0, [Fault::AnswerBroken]);
     cluster.fault(0, vec![deposed; 1000]);
     let error = client(&cluster)
-        .submit_many(&[named("a")])
+        .submit_many(&[named_submission("a")])
         .await
         .expect("answered")
         .remove(0)
@@ -152,14 +152,14 @@ async fn an_item_that_a_node_cannot_decide_about_is_not_refused() {
 }
 
 #[tokio::test]
-async fn calls_without_answer_are_not_confused_with_each_other() {
+async fn identical_calls_are_deduplicated_only_with_a_caller_key() {
     let cluster = accepting_cluster(1);
     let client = client(&cluster);
     for _ in 0..2 {
-        client.submit(sample()).await.expect("accepted");
+        client.submit(sample_submission()).await.expect("accepted");
     }
     assert_eq!(accepted_count(&cluster), 2, "each call has a key of its own");
-    let mut keyed = sample();
+    let mut keyed = sample_submission();
     keyed.key = Some("order-7".into());
     let first = client.submit(keyed.clone()).await.expect("accepted");
     let again = client.submit(keyed).await.expect("accepted");
@@ -167,11 +167,11 @@ async fn calls_without_answer_are_not_confused_with_each_other() {
 }
 
 #[tokio::test]
-async fn an_election_is_waited_for() {
+async fn call_during_an_election_waits_for_the_new_leader() {
     let cluster = accepting_cluster(3);
     cluster.elect(None);
     let client = client(&cluster);
-    let submitting = tokio::spawn(async move { client.submit(sample()).await });
+    let submitting = tokio::spawn(async move { client.submit(sample_submission()).await });
     while cluster.received().len() < 3 {
         tokio::task::yield_now().await;
     }
@@ -181,21 +181,21 @@ async fn an_election_is_waited_for() {
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_is_passed_over() {
+async fn hanging_node_is_skipped() {
     let cluster = accepting_cluster(3);
     let client = client(&cluster);
-    client.submit(sample()).await.expect("accepted");
+    client.submit(sample_submission()).await.expect("accepted");
     cluster.fault(0, [Fault::Hang]);
     cluster.elect(Some(1));
-    client.submit(sample()).await.expect("accepted");
+    client.submit(sample_submission()).await.expect("accepted");
 }
 
 #[tokio::test]
 async fn a_refusal_is_final_and_keeps_its_kind() {
     let cluster = accepting_cluster(3);
     let client = client(&cluster);
-    client.submit(named("backup")).await.expect("accepted");
-    let error = client.submit(named("backup")).await.expect_err("taken");
+    client.submit(named_submission("backup")).await.expect("accepted");
+    let error = client.submit(named_submission("backup")).await.expect_err("taken");
     assert_eq!(error.refusal(), Some(v1::FailureKind::NameTaken));
     assert!(matches!(&error, ClientError::Refused(failure) if failure.existing_task == Some(1)));
     cluster.fault(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no task"))]);
@@ -204,9 +204,9 @@ async fn a_refusal_is_final_and_keeps_its_kind() {
 }
 
 #[tokio::test]
-async fn nonsense_is_found_before_anything_is_sent() {
+async fn invalid_submission_is_rejected_before_sending() {
     let cluster = accepting_cluster(1);
-    let mut submission = sample();
+    let mut submission = sample_submission();
     submission.spec.name = Some("x".repeat(257));
     let error = client(&cluster).submit(submission).await.expect_err("too long");
     assert!(error.to_string().starts_with("name: "), "{error}");
@@ -214,13 +214,16 @@ async fn nonsense_is_found_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn when_nobody_answers_the_error_says_what_each_node_said() {
+async fn unreachable_error_lists_the_error_of_each_node() {
     let mut cluster = accepting_cluster(3);
     cluster.elect(None);
     cluster.fault(1, vec![Fault::Hang; 50]);
     cluster.stop(2).await;
     let began = std::time::Instant::now();
-    let error = client(&cluster).submit(sample()).await.expect_err("nobody leads");
+    let error = client(&cluster)
+        .submit(sample_submission())
+        .await
+        .expect_err("nobody leads");
     assert!(
         began.elapsed() < options().deadline + Duration::from_millis(500),
         "{:?}",
@@ -243,11 +246,14 @@ async fn when_nobody_answers_the_error_says_what_each_node_said() {
 }
 
 #[tokio::test]
-async fn when_nothing_left_the_error_does_not_say_that_the_outcome_is_unknown() {
+async fn unsent_call_does_not_report_an_unknown_outcome() {
     let mut cluster = accepting_cluster(2);
     cluster.stop(0).await;
     cluster.stop(1).await;
-    let error = client(&cluster).submit(sample()).await.expect_err("nobody is there");
+    let error = client(&cluster)
+        .submit(sample_submission())
+        .await
+        .expect_err("nobody is there");
     assert!(
         matches!(
             error,
@@ -273,12 +279,15 @@ async fn no_attempt_starts_just_before_the_deadline() {
         .endpoints(cluster.endpoints())
         .credentials(credentials());
     let client = builder.options(options).build().expect("addresses");
-    client.submit(sample()).await.expect_err("no time for the second node");
+    client
+        .submit(sample_submission())
+        .await
+        .expect_err("no time for the second node");
     assert_eq!(accepted_count(&cluster), 0);
 }
 
 #[tokio::test]
-async fn a_server_of_another_kind_is_named_at_once() {
+async fn server_that_is_not_a_node_fails_the_call_at_once() {
     let cluster = accepting_cluster(1);
     cluster.fault(0, [Fault::Foreign(tonic::Code::Unimplemented)]);
     let began = std::time::Instant::now();
@@ -288,7 +297,7 @@ async fn a_server_of_another_kind_is_named_at_once() {
 }
 
 #[tokio::test]
-async fn garbage_instead_of_a_server_ends_in_an_error() {
+async fn non_tls_server_gives_an_unreachable_error() {
     use tokio::io::AsyncWriteExt as _;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
@@ -305,7 +314,7 @@ async fn garbage_instead_of_a_server_ends_in_an_error() {
 }
 
 #[tokio::test]
-async fn a_full_cluster_is_given_time_and_then_believed() {
+async fn overloaded_call_is_retried_unless_the_delay_exceeds_the_deadline() {
     let cluster = accepting_cluster(1);
     let full = v1::Failure {
         retry_after_ms: 20,
@@ -313,7 +322,7 @@ async fn a_full_cluster_is_given_time_and_then_believed() {
     };
     cluster.fault(0, [Fault::Refuse(full.clone()), Fault::Refuse(full.clone())]);
     client(&cluster)
-        .submit(sample())
+        .submit(sample_submission())
         .await
         .expect("accepted at the third try");
     let patience = v1::Failure {
@@ -322,7 +331,7 @@ async fn a_full_cluster_is_given_time_and_then_believed() {
     };
     cluster.fault(0, [Fault::Refuse(patience)]);
     let error = client(&cluster)
-        .submit(sample())
+        .submit(sample_submission())
         .await
         .expect_err("a minute is too long");
     assert_eq!(error.refusal(), Some(v1::FailureKind::Overloaded));
@@ -333,8 +342,8 @@ async fn a_batch_has_a_result_for_each_task_in_order() {
     let cluster = accepting_cluster(2);
     cluster.fault(0, [Fault::AnswerLost]);
     let client = client(&cluster);
-    let bad = named("");
-    let batch = [named("a"), bad, named("a"), named("b")];
+    let bad = named_submission("");
+    let batch = [named_submission("a"), bad, named_submission("a"), named_submission("b")];
     let results = client.submit_many(&batch).await.expect("answered");
     let ids: Vec<_> = results
         .iter()
@@ -349,7 +358,7 @@ async fn a_batch_has_a_result_for_each_task_in_order() {
 async fn a_long_stream_of_tasks_is_submitted_in_order() {
     let cluster = accepting_cluster(2);
     cluster.elect(Some(1));
-    let many = futures::stream::iter((0..2500).map(|n| named(&format!("task-{n}"))));
+    let many = futures::stream::iter((0..2500).map(|n| named_submission(&format!("task-{n}"))));
     // With the normal limits, because a batch takes a while.
     let patient = Client::builder()
         .endpoints(cluster.endpoints())
@@ -363,7 +372,7 @@ async fn a_long_stream_of_tasks_is_submitted_in_order() {
 }
 
 #[tokio::test]
-async fn a_pipeline_answers_everybody_through_trouble() {
+async fn pipeline_answers_every_submitter_despite_faults() {
     let cluster = accepting_cluster(3);
     cluster.elect(Some(1));
     let full = v1::Failure {
@@ -376,7 +385,7 @@ async fn a_pipeline_answers_everybody_through_trouble() {
         let pipeline = pipeline.clone();
         async move {
             pipeline
-                .submit(&named(&format!("task-{n}")))
+                .submit(&named_submission(&format!("task-{n}")))
                 .await
                 .map(|reply| reply.name)
         }
@@ -385,17 +394,17 @@ async fn a_pipeline_answers_everybody_through_trouble() {
         assert_eq!(name.expect("accepted"), Some(format!("task-{n}")));
     }
     assert_eq!(accepted_count(&cluster), 200);
-    let taken = pipeline.submit(&named("task-7")).await.expect_err("taken");
+    let taken = pipeline.submit(&named_submission("task-7")).await.expect_err("taken");
     assert_eq!(taken.refusal(), Some(v1::FailureKind::NameTaken));
 }
 
 #[tokio::test]
-async fn a_pipeline_gives_up_in_time() {
+async fn pipeline_without_a_leader_fails_at_the_deadline() {
     let cluster = accepting_cluster(2);
     cluster.elect(None);
     let pipeline = client(&cluster).pipeline();
     let began = std::time::Instant::now();
-    let error = pipeline.submit(&sample()).await.expect_err("nobody leads");
+    let error = pipeline.submit(&sample_submission()).await.expect_err("nobody leads");
     assert!(error.is_unreachable());
     assert!(error.to_string().contains("knows no leader"), "{error}");
     assert!(began.elapsed() < options().deadline * 2);
@@ -419,7 +428,7 @@ const RUN: RunId = RunId {
 };
 
 #[tokio::test]
-async fn output_goes_on_where_it_broke() {
+async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
     let cluster = accepting_cluster(2);
     let text = b"0123456789abcdef";
     cluster.on_stream(|v1::LogsRequest { offset, .. }| {
@@ -467,7 +476,7 @@ async fn output_of_an_unknown_run_is_refused_once() {
 }
 
 #[tokio::test]
-async fn a_wait_ends_with_the_run() {
+async fn wait_returns_when_the_run_ends() {
     let cluster = accepting_cluster(1);
     cluster.reply::<v1::WaitRequest>(wait_reply(v1::RunState::Running));
     let client = client(&cluster);
@@ -484,7 +493,7 @@ async fn a_wait_ends_with_the_run() {
 }
 
 #[tokio::test]
-async fn a_wait_ends_soon_after_the_cluster_is_gone() {
+async fn wait_fails_soon_when_the_cluster_is_unreachable() {
     let mut cluster = accepting_cluster(1);
     cluster.reply::<v1::WaitRequest>(wait_reply(v1::RunState::Running));
     let client = client(&cluster);
@@ -497,7 +506,7 @@ async fn a_wait_ends_soon_after_the_cluster_is_gone() {
 }
 
 #[test]
-fn a_client_needs_addresses() {
+fn client_without_valid_addresses_fails_to_build() {
     for endpoints in [vec![], vec!["http://node:7400"], vec!["node:7400", "not an address"]] {
         let builder = Client::builder().endpoints(endpoints).credentials(credentials());
         let error = builder.build().expect_err("no addresses");

@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 /// The lease when it does not matter, and the shortest that a worker takes.
-const LONG: Duration = Duration::from_secs(60);
-const SHORT: Duration = Duration::from_secs(1);
+const LONG_LEASE: Duration = Duration::from_secs(60);
+const SHORT_LEASE: Duration = Duration::from_secs(1);
 
-fn id(number: u64) -> RunId {
+fn run_id(number: u64) -> RunId {
     RunId {
         task: TaskId(7),
         number,
@@ -39,7 +39,7 @@ fn trace() -> TraceContext {
 /// A run of queue `q` whose token is its number.
 fn job(number: u64, payload: &str) -> wire::Job {
     wire::Job {
-        run: id(number),
+        run: run_id(number),
         token: token(number),
         namespace: "default".into(),
         task_name: Some("t".into()),
@@ -63,7 +63,7 @@ fn job(number: u64, payload: &str) -> wire::Job {
     }
 }
 
-fn run(number: u64) -> pb::Run {
+fn wire_run(number: u64) -> pb::Run {
     job_to_wire(&job(number, ""))
 }
 
@@ -80,7 +80,7 @@ fn verdict(completed: &pb::Completed) -> Verdict {
     completed.result.as_ref().expect("a result").verdict()
 }
 
-fn said(completed: pb::Completed) -> (Verdict, String, Vec<u8>) {
+fn unpack_result(completed: pb::Completed) -> (Verdict, String, Vec<u8>) {
     let result = completed.result.expect("a result");
     (result.verdict(), result.reason, result.result.to_vec())
 }
@@ -99,7 +99,7 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
                 job.token(),
                 job.scheduled_at().as_millis(),
             );
-            assert_eq!(facts, ("q", id(1), 2, token(1), 5));
+            assert_eq!(facts, ("q", run_id(1), 2, token(1), 5));
             assert_eq!(
                 (job.params()[0].0.as_str(), job.task_name(), job.deadline()),
                 ("k", Some("t"), None)
@@ -108,7 +108,7 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
             Answer::json(&numbers.iter().sum::<u32>())
         });
     let worker = tokio::spawn(worker);
-    let mut stream = leader.welcome(LONG).await;
+    let mut stream = leader.welcome(LONG_LEASE).await;
     let hello = &stream.hello;
     assert_eq!(
         (hello.worker.as_str(), hello.slots, &hello.queues[..]),
@@ -117,14 +117,14 @@ async fn a_handler_gets_its_job_and_its_answer_is_reported() {
     assert_eq!(hello.labels["zone"], "a");
     stream.run(vec![job_to_wire(&job(1, "[1, 2, 39]"))]).await;
     assert_eq!(
-        said(stream.completed().await),
+        unpack_result(stream.completed().await),
         (Verdict::Success, String::new(), b"42".to_vec())
     );
     worker.abort();
 }
 
 #[tokio::test]
-async fn errors_panics_and_delays_are_answers() {
+async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
     let mut leader = FakeLeader::start().await;
     let worker = tokio::spawn(worker(&leader).run(|job: Job| async move {
         match job.payload() {
@@ -135,7 +135,7 @@ async fn errors_panics_and_delays_are_answers() {
             _ => Ok(Answer::done()),
         }
     }));
-    let mut stream = leader.welcome(LONG).await;
+    let mut stream = leader.welcome(LONG_LEASE).await;
     // payload -> verdict, reason
     let table = [
         ("fail", Verdict::Failure, "no disk"),
@@ -149,10 +149,10 @@ async fn errors_panics_and_delays_are_answers() {
         let completed = stream.completed().await;
         let delay_ms = completed.result.as_ref().expect("a result").delay_ms;
         assert_eq!(delay_ms, if payload == "later" { 90_000 } else { 0 });
-        let (verdict, reason, _) = said(completed);
+        let (verdict, reason, _) = unpack_result(completed);
         assert_eq!(verdict, expected, "{payload}");
         assert!(reason.contains(why), "{payload}: {reason}");
-        stream.record(id(number), token(number)).await;
+        stream.record(run_id(number), token(number)).await;
     }
     // Of another queue, or no work for a remote worker: it fails visibly.
     let mut other = job(8, "");
@@ -173,14 +173,14 @@ async fn errors_panics_and_delays_are_answers() {
         ),
     ] {
         stream.run(vec![job_to_wire(&wrong)]).await;
-        let (verdict, reason, _) = said(stream.completed().await);
+        let (verdict, reason, _) = unpack_result(stream.completed().await);
         assert!(verdict == Verdict::Failure && reason.contains(why), "{reason}");
     }
     worker.abort();
 }
 
 #[tokio::test]
-async fn a_token_is_begun_once_and_its_end_told_until_it_is_recorded() {
+async fn attempt_starts_once_and_its_result_is_resent_until_recorded() {
     let mut leader = FakeLeader::start().await;
     let begun = Arc::new(AtomicUsize::new(0));
     let count = begun.clone();
@@ -188,29 +188,32 @@ async fn a_token_is_begun_once_and_its_end_told_until_it_is_recorded() {
         count.fetch_add(1, Ordering::SeqCst);
         async {}
     }));
-    let mut first = leader.welcome(LONG).await;
+    let mut first = leader.welcome(LONG_LEASE).await;
     let journal = (first.hello.journal_high, first.hello.journal_low);
-    first.run(vec![run(1)]).await;
+    first.run(vec![wire_run(1)]).await;
     assert_eq!(verdict(&first.completed().await), Verdict::Success);
     // Not recorded: the stream breaks, and it is told again, by the same worker.
     drop(first);
-    let mut second = leader.welcome(LONG).await;
+    let mut second = leader.welcome(LONG_LEASE).await;
     assert_eq!((second.hello.journal_high, second.hello.journal_low), journal);
     assert_eq!(second.hello.held.len(), 1);
-    second.run(vec![run(1), run(1)]).await;
+    second.run(vec![wire_run(1), wire_run(1)]).await;
     assert_eq!(verdict(&second.completed().await), Verdict::Success);
-    second.record(id(1), token(1)).await;
+    second.record(run_id(1), token(1)).await;
     drop(second);
-    let mut third = leader.welcome(LONG).await;
+    let mut third = leader.welcome(LONG_LEASE).await;
     assert!(third.hello.held.is_empty(), "recorded and forgotten");
-    third.run(vec![run(1), run(2)]).await;
-    assert_eq!(third.completed().await.attempt, Some(attempt_to_wire(id(2), token(2))));
+    third.run(vec![wire_run(1), wire_run(2)]).await;
+    assert_eq!(
+        third.completed().await.attempt,
+        Some(attempt_to_wire(run_id(2), token(2)))
+    );
     assert_eq!(begun.load(Ordering::SeqCst), 2, "the first once, the second once");
     worker.abort();
 }
 
 #[tokio::test]
-async fn a_job_goes_on_while_the_leader_changes() {
+async fn job_keeps_running_across_a_leader_change() {
     let (mut old, mut new) = (FakeLeader::start().await, FakeLeader::start().await);
     let (go_on, gone_on) = oneshot::channel::<()>();
     let gone_on = Arc::new(tokio::sync::Mutex::new(Some(gone_on)));
@@ -225,9 +228,9 @@ async fn a_job_goes_on_while_the_leader_changes() {
             }
         }
     }));
-    let mut stream = old.welcome(LONG).await;
-    stream.run(vec![run(1)]).await;
-    let progress = progress(&mut stream).await;
+    let mut stream = old.welcome(LONG_LEASE).await;
+    stream.run(vec![wire_run(1)]).await;
+    let progress = next_progress(&mut stream).await;
     assert_eq!((progress.percent, progress.message.as_str()), (Some(40), "half"));
     stream
         .send(ToWorker {
@@ -235,10 +238,10 @@ async fn a_job_goes_on_while_the_leader_changes() {
             ..ToWorker::default()
         })
         .await;
-    let mut stream = new.welcome(LONG).await;
+    let mut stream = new.welcome(LONG_LEASE).await;
     assert_eq!(stream.hello.held.len(), 1);
     assert_eq!(
-        self::progress(&mut stream).await.message,
+        self::next_progress(&mut stream).await.message,
         "half",
         "the new leader hears it, too"
     );
@@ -247,7 +250,7 @@ async fn a_job_goes_on_while_the_leader_changes() {
     worker.abort();
 }
 
-async fn progress(stream: &mut WorkerStream) -> pb::Progress {
+async fn next_progress(stream: &mut WorkerStream) -> pb::Progress {
     loop {
         let mut batch = stream.next().await.expect("the stream goes on");
         if let Some(progress) = batch.progress.pop() {
@@ -269,8 +272,8 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
             }
         }
     }));
-    let mut stream = leader.welcome(LONG).await;
-    stream.run(vec![run(1)]).await;
+    let mut stream = leader.welcome(LONG_LEASE).await;
+    stream.run(vec![wire_run(1)]).await;
     let ask = |request, offset| ToWorker {
         output_requests: vec![pb::OutputRequest {
             request,
@@ -308,7 +311,7 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
 }
 
 #[tokio::test]
-async fn a_cancelled_handler_is_told_and_then_dropped() {
+async fn cancelled_handler_is_signalled_and_then_dropped() {
     let mut leader = FakeLeader::start().await;
     let (tx, mut dropped) = mpsc::channel::<()>(1);
     let worker = tokio::spawn(worker(&leader).run(move |job: Job| {
@@ -323,17 +326,17 @@ async fn a_cancelled_handler_is_told_and_then_dropped() {
             Ok(())
         }
     }));
-    let mut stream = leader.welcome(LONG).await;
+    let mut stream = leader.welcome(LONG_LEASE).await;
     for (number, payload, expected) in [(1, "obeys", Verdict::Failure), (2, "", Verdict::Cancelled)] {
         stream.run(vec![job_to_wire(&job(number, payload))]).await;
-        progress(&mut stream).await;
-        stream.kill(id(number), token(number)).await;
+        next_progress(&mut stream).await;
+        stream.kill(run_id(number), token(number)).await;
         assert_eq!(verdict(&stream.completed().await), expected);
-        stream.record(id(number), token(number)).await;
+        stream.record(run_id(number), token(number)).await;
     }
     // Killed before it came: it does not begin.
-    stream.kill(id(3), token(3)).await;
-    stream.run(vec![run(3)]).await;
+    stream.kill(run_id(3), token(3)).await;
+    stream.run(vec![wire_run(3)]).await;
     let nack = loop {
         if let Some(nack) = stream.next().await.expect("the stream goes on").nacks.pop() {
             break nack;
@@ -346,19 +349,19 @@ async fn a_cancelled_handler_is_told_and_then_dropped() {
 }
 
 #[tokio::test]
-async fn a_time_limit_is_a_failure() {
+async fn exceeded_time_limit_fails_the_attempt() {
     let mut leader = FakeLeader::start().await;
     let worker = tokio::spawn(worker(&leader).run(|job: Job| async move {
         assert!(job.deadline().is_some());
         std::future::pending::<()>().await
     }));
-    let mut stream = leader.welcome(LONG).await;
+    let mut stream = leader.welcome(LONG_LEASE).await;
     let limited = wire::Job {
         time_limit: Some(Duration::from_millis(50)),
         ..job(1, "")
     };
     stream.run(vec![job_to_wire(&limited)]).await;
-    let (verdict, reason, _) = said(stream.completed().await);
+    let (verdict, reason, _) = unpack_result(stream.completed().await);
     assert!(
         verdict == Verdict::Failure && reason.contains("time limit of 50ms"),
         "{reason}"
@@ -367,7 +370,7 @@ async fn a_time_limit_is_a_failure() {
 }
 
 /// A run of queue `q` whose handler has promised progress.
-fn promising(number: u64, payload: &str, progress_timeout_ms: u64) -> pb::Run {
+fn run_with_progress_timeout(number: u64, payload: &str, progress_timeout_ms: u64) -> pb::Run {
     job_to_wire(&wire::Job {
         action: Action::Worker(WorkerAction {
             queue: "q".into(),
@@ -379,17 +382,17 @@ fn promising(number: u64, payload: &str, progress_timeout_ms: u64) -> pb::Run {
 }
 
 #[tokio::test]
-async fn one_that_promised_progress_and_tells_none_has_failed() {
+async fn handler_without_progress_fails_at_the_progress_timeout() {
     let mut leader = FakeLeader::start().await;
     let (tx, mut told) = mpsc::unbounded_channel();
     let worker = tokio::spawn(worker(&leader).run(move |job: Job| {
         let tx = tx.clone();
         async move {
             if job.payload() == b"diligent" {
-                assert_eq!(job.progress_timeout(), Some(SHORT));
+                assert_eq!(job.progress_timeout(), Some(SHORT_LEASE));
                 // Together longer than the timeout.
                 for step in 0..4 {
-                    tokio::time::sleep(SHORT * 4 / 10).await;
+                    tokio::time::sleep(SHORT_LEASE * 4 / 10).await;
                     job.progress(step * 25, "on it");
                 }
                 return;
@@ -408,13 +411,13 @@ async fn one_that_promised_progress_and_tells_none_has_failed() {
             }
         }
     }));
-    let mut stream = leader.welcome(LONG).await;
-    stream.run(vec![promising(1, "diligent", 1000)]).await;
-    let (verdict, reason, _) = said(stream.completed().await);
+    let mut stream = leader.welcome(LONG_LEASE).await;
+    stream.run(vec![run_with_progress_timeout(1, "diligent", 1000)]).await;
+    let (verdict, reason, _) = unpack_result(stream.completed().await);
     assert!(verdict == Verdict::Success, "{reason}");
-    stream.record(id(1), token(1)).await;
-    stream.run(vec![promising(2, "lazy", 50)]).await;
-    let (verdict, reason, _) = said(stream.completed().await);
+    stream.record(run_id(1), token(1)).await;
+    stream.run(vec![run_with_progress_timeout(2, "lazy", 50)]).await;
+    let (verdict, reason, _) = unpack_result(stream.completed().await);
     assert_eq!(
         told.recv().await,
         Some(StopCause::NoProgress(Duration::from_millis(50)))
@@ -427,7 +430,7 @@ async fn one_that_promised_progress_and_tells_none_has_failed() {
 }
 
 #[test]
-fn one_that_blocks_its_thread_is_left_behind() {
+fn handler_that_blocks_its_thread_is_abandoned() {
     // Otherwise a blocked thread can keep the I/O driver, and everything else in the runtime waits for it.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(4)
@@ -435,10 +438,10 @@ fn one_that_blocks_its_thread_is_left_behind() {
         .enable_eager_driver_handoff()
         .build()
         .expect("a runtime");
-    runtime.block_on(leaves_a_blocked_handler_behind());
+    runtime.block_on(check_blocked_handler_is_abandoned());
 }
 
-async fn leaves_a_blocked_handler_behind() {
+async fn check_blocked_handler_is_abandoned() {
     let mut leader = FakeLeader::start().await;
     let (tx, rx) = std::sync::mpsc::channel::<()>();
     let rx = Arc::new(parking_lot::Mutex::new(rx));
@@ -451,29 +454,29 @@ async fn leaves_a_blocked_handler_behind() {
             }
         }
     }));
-    let mut stream = leader.welcome(LONG).await;
-    stream.run(vec![promising(1, "stuck", 50)]).await;
-    let (verdict, reason, _) = said(stream.completed().await);
+    let mut stream = leader.welcome(LONG_LEASE).await;
+    stream.run(vec![run_with_progress_timeout(1, "stuck", 50)]).await;
+    let (verdict, reason, _) = unpack_result(stream.completed().await);
     assert!(
         verdict == Verdict::Failure && reason.contains("no progress for 50ms") && reason.contains("left behind"),
         "{reason}"
     );
-    stream.record(id(1), token(1)).await;
-    stream.run(vec![promising(2, "", 1000)]).await;
-    assert_eq!(verdict_of_next(&mut stream).await, Verdict::Success, "its slot is free");
+    stream.record(run_id(1), token(1)).await;
+    stream.run(vec![run_with_progress_timeout(2, "", 1000)]).await;
+    assert_eq!(next_verdict(&mut stream).await, Verdict::Success, "its slot is free");
     drop(tx);
     worker.abort();
 }
 
-async fn verdict_of_next(stream: &mut WorkerStream) -> Verdict {
+async fn next_verdict(stream: &mut WorkerStream) -> Verdict {
     verdict(&stream.completed().await)
 }
 
 #[tokio::test]
-async fn without_contact_nothing_begins_and_what_runs_is_given_up_in_time() {
+async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
     let mut leader = FakeLeader::start().await;
     let (tx, mut told) = mpsc::channel(1);
-    let worker = tokio::spawn(worker(&leader).grace(LONG).run(move |job: Job| {
+    let worker = tokio::spawn(worker(&leader).grace(LONG_LEASE).run(move |job: Job| {
         let tx = tx.clone();
         async move {
             let why = job.stopped().await;
@@ -484,33 +487,36 @@ async fn without_contact_nothing_begins_and_what_runs_is_given_up_in_time() {
         }
     }));
     let began = Instant::now();
-    let mut stream = leader.welcome(SHORT).await;
+    let mut stream = leader.welcome(SHORT_LEASE).await;
     stream.acknowledges = false;
     let leased = wire::Job {
-        lease: SHORT,
+        lease: SHORT_LEASE,
         ..job(1, "")
     };
     stream.run(vec![job_to_wire(&leased)]).await;
     let (why, at, dropped) = told.recv().await.expect("the handler is told");
     assert_eq!(why, StopCause::ContactLost);
     let after = at.duration_since(began);
-    assert!(after >= SHORT * 5 / 10, "told after {after:?} of a lease of {SHORT:?}");
+    assert!(
+        after >= SHORT_LEASE * 5 / 10,
+        "told after {after:?} of a lease of {SHORT_LEASE:?}"
+    );
     assert!(dropped.await.is_err());
     let after = began.elapsed();
     assert!(
-        (SHORT * 7 / 10..2 * SHORT).contains(&after),
-        "dropped after {after:?} of a lease of {SHORT:?}"
+        (SHORT_LEASE * 7 / 10..2 * SHORT_LEASE).contains(&after),
+        "dropped after {after:?} of a lease of {SHORT_LEASE:?}"
     );
     // It looks for another leader from the fourth tenth on, and has found this one again.
-    let mut stream = leader.welcome(LONG).await;
-    let (verdict, reason, _) = said(stream.completed().await);
+    let mut stream = leader.welcome(LONG_LEASE).await;
+    let (verdict, reason, _) = unpack_result(stream.completed().await);
     assert_eq!(verdict, Verdict::Abandoned);
     assert!(reason.contains("lost contact"), "{reason}");
     worker.abort();
 }
 
 #[tokio::test]
-async fn a_leaving_worker_takes_nothing_new_and_reports_before_it_goes() {
+async fn leaving_worker_refuses_new_runs_and_reports_results_before_exit() {
     let mut leader = FakeLeader::start().await;
     let (leave, left) = oneshot::channel::<()>();
     let (go_on, gone_on) = oneshot::channel::<()>();
@@ -524,9 +530,9 @@ async fn a_leaving_worker_takes_nothing_new_and_reports_before_it_goes() {
             drop(wait.await);
         }
     }));
-    let mut stream = leader.welcome(LONG).await;
-    stream.run(vec![run(1)]).await;
-    progress(&mut stream).await;
+    let mut stream = leader.welcome(LONG_LEASE).await;
+    stream.run(vec![wire_run(1)]).await;
+    next_progress(&mut stream).await;
     leave.send(()).expect("the worker listens");
     let goodbye = stream
         .next()
@@ -535,7 +541,7 @@ async fn a_leaving_worker_takes_nothing_new_and_reports_before_it_goes() {
         .goodbye
         .expect("it says that it leaves");
     assert!(!goodbye.empty);
-    stream.run(vec![run(2)]).await;
+    stream.run(vec![wire_run(2)]).await;
     let nack = stream
         .next()
         .await
@@ -544,11 +550,11 @@ async fn a_leaving_worker_takes_nothing_new_and_reports_before_it_goes() {
         .pop()
         .expect("a refusal");
     assert_eq!(nack.reason, "the worker is leaving");
-    stream.record(id(2), token(2)).await;
+    stream.record(run_id(2), token(2)).await;
     go_on.send(()).expect("the handler waits");
     assert_eq!(verdict(&stream.completed().await), Verdict::Success);
     assert!(!worker.is_finished(), "not before it is recorded");
-    stream.record(id(1), token(1)).await;
+    stream.record(run_id(1), token(1)).await;
     let goodbye = stream
         .next()
         .await
@@ -561,7 +567,7 @@ async fn a_leaving_worker_takes_nothing_new_and_reports_before_it_goes() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_refused_at_once() {
+async fn invalid_worker_settings_are_refused_at_once() {
     let refused = |worker: Worker| async move { worker.run(|_| async {}).await.expect_err("refused") };
     let at = |worker: Worker| worker.endpoints(["127.0.0.1:1"]).credentials(credentials());
     for (worker, field) in [

@@ -23,7 +23,7 @@ impl Client {
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
         let request = v1::CreateTokenRequest {
             request: None,
-            secret_sha256: hash_of(&secret),
+            secret_sha256: hash_secret(&secret),
             ..token
         };
         let reply = self.call(request).await?;
@@ -39,7 +39,7 @@ impl Client {
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
         let request = v1::LoginRequest {
             request: None,
-            secret_sha256: hash_of(&secret),
+            secret_sha256: hash_secret(&secret),
             lifetime_ms: None,
         };
         let reply: v1::LoginReply = self.call(request).await?;
@@ -111,6 +111,6 @@ impl Client {
 }
 
 /// Returns the hash of a secret, which the cluster stores.
-fn hash_of(secret: &Secret) -> Bytes {
+fn hash_secret(secret: &Secret) -> Bytes {
     Bytes::copy_from_slice(&secret.hash().0)
 }

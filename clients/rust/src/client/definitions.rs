@@ -2,7 +2,7 @@
 
 use super::Client;
 use crate::error::ClientError;
-use crate::request::{Update, caller_key, fresh_key};
+use crate::request::{Update, caller_key, generate_request_key};
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 
@@ -16,7 +16,7 @@ impl Client {
     pub async fn update(&self, update: Update, key: Option<&str>) -> Result<v1::TaskReply, ClientError> {
         let key = match key {
             Some(key) => caller_key(&update.spec.namespace, key)?,
-            None => fresh_key(),
+            None => generate_request_key(),
         };
         let request = v1::UpdateRequest {
             request: Some(to_wire::request_key(&key)),

@@ -59,14 +59,14 @@ impl Client {
         let body = body.map(|body| Bytes::from(body.to_string()));
         let key = HeaderValue::from(rand::random::<u64>());
         let send = |node: &Connection| {
-            let request = request(&uri, body.clone(), &key);
-            exchange(node.service(), request)
+            let request = build_request(&uri, body.clone(), &key);
+            send_request(node.service(), request)
         };
         self.caller.call(limits, send).await
     }
 }
 
-fn request(uri: &Uri, body: Option<Bytes>, key: &HeaderValue) -> Request<Body> {
+fn build_request(uri: &Uri, body: Option<Bytes>, key: &HeaderValue) -> Request<Body> {
     let mut request = Request::default();
     *request.uri_mut() = uri.clone();
     *request.version_mut() = Version::HTTP_2;
@@ -81,7 +81,7 @@ fn request(uri: &Uri, body: Option<Bytes>, key: &HeaderValue) -> Request<Body> {
 }
 
 /// Makes one attempt. Its errors are those of a gRPC call.
-async fn exchange(mut service: Service, request: Request<Body>) -> Result<Response<Bytes>, Status> {
+async fn send_request(mut service: Service, request: Request<Body>) -> Result<Response<Bytes>, Status> {
     let lost = |error: tonic::transport::Error| Status::from_error(error.into());
     poll_fn(|context| <Service as GrpcService<Body>>::poll_ready(&mut service, context))
         .await
@@ -102,11 +102,12 @@ async fn exchange(mut service: Service, request: Request<Body>) -> Result<Respon
     if parts.status.is_success() {
         return Ok(Response::new(body));
     }
-    Err(refusal(&body).unwrap_or_else(|| Status::unimplemented(format!("no HTTP API here: {}", parts.status))))
+    Err(parse_problem_document(&body)
+        .unwrap_or_else(|| Status::unimplemented(format!("no HTTP API here: {}", parts.status))))
 }
 
 /// Returns the refusal in a problem document; `None` if no node of this release has written it.
-fn refusal(body: &[u8]) -> Option<Status> {
+fn parse_problem_document(body: &[u8]) -> Option<Status> {
     let problem: Problem = serde_json::from_slice(body).ok()?;
     let kind = FailureKind::from_str_name(&format!("FAILURE_KIND_{}", problem.code.to_uppercase()))?;
     Some(status_from_failure(&Failure {
@@ -123,14 +124,14 @@ mod tests {
     use sched_proto::convert::failure_from_status;
 
     #[test]
-    fn problem_documents_are_the_failures_of_calls() {
+    fn problem_document_converts_to_call_failure() {
         let text = br#"{"status":429,"title":"Too Many Requests","code":"overloaded","detail":"too many","retry_after_ms":70}"#;
         let expected = Failure {
             retry_after_ms: 70,
             ..failure(FailureKind::Overloaded, "too many")
         };
         assert_eq!(
-            refusal(text).and_then(|status| failure_from_status(&status)),
+            parse_problem_document(text).and_then(|status| failure_from_status(&status)),
             Some(expected)
         );
         for foreign in [
@@ -138,7 +139,7 @@ mod tests {
             b"{}",
             br#"{"code":"teapot","detail":"short and stout"}"#,
         ] {
-            assert!(refusal(foreign).is_none());
+            assert!(parse_problem_document(foreign).is_none());
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Backups and upgrades.
 
 use super::Client;
-use crate::call::what_happened;
+use crate::call::describe_status;
 use crate::endpoint::Connection;
-use crate::error::{ClientError, Said};
+use crate::error::{ClientError, NodeError};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use sched_core::call::Call;
 use sched_proto::convert::failure_from_status;
@@ -25,18 +25,18 @@ impl Client {
         let send = |node: &Connection| node.stub().stream(tonic::Request::new(request.clone()));
         let pieces = self.caller.call(self.limits(Call::Backup).patient(), send).await?;
         let (client, began) = (self.clone(), Instant::now());
-        let pieces = pieces.map_err(move |status| client.broke_off(&status, began));
+        let pieces = pieces.map_err(move |status| client.broken_stream_error(&status, began));
         Ok(pieces.boxed())
     }
 
-    fn broke_off(&self, status: &Status, began: Instant) -> ClientError {
+    fn broken_stream_error(&self, status: &Status, began: Instant) -> ClientError {
         if let Some(failure) = failure_from_status(status) {
             return ClientError::Refused(failure);
         }
-        let asked = self.caller.targets.in_order();
-        let said = asked.first().map(|target| Said {
+        let asked = self.caller.targets.by_preference();
+        let said = asked.first().map(|target| NodeError {
             endpoint: target.address.to_string(),
-            what: what_happened(status),
+            what: describe_status(status),
         });
         ClientError::Unreachable {
             waited: began.elapsed(),

@@ -1,7 +1,7 @@
 //! Requests of browsers, which a proxy on this machine forwards.
 
 use super::Client;
-use crate::error::{ClientError, Said};
+use crate::error::{ClientError, NodeError};
 use bytes::Bytes;
 use http::{Method, Request, Response, Uri, Version};
 use http_body_util::Full;
@@ -32,19 +32,19 @@ impl Client {
         };
         let mut said = Vec::new();
         loop {
-            for target in self.caller.targets.in_order() {
+            for target in self.caller.targets.by_preference() {
                 let service = target.connection()?.service();
-                let sent = service.oneshot(copy(request));
+                let sent = service.oneshot(to_node_request(request));
                 let what = match timeout(patience, sent).await {
                     Ok(Ok(response)) => return Ok(response.map(Body::new)),
                     // The error itself only says that the connection failed.
                     Ok(Err(error)) => error.source().map_or_else(|| error.to_string(), ToString::to_string),
                     Err(_) => "no answer".to_owned(),
                 };
-                target.suspect();
+                target.mark_suspect();
                 let endpoint = target.address.to_string();
-                said.retain(|other: &Said| other.endpoint != endpoint);
-                said.push(Said { endpoint, what });
+                said.retain(|other: &NodeError| other.endpoint != endpoint);
+                said.push(NodeError { endpoint, what });
             }
             let waited = begun.elapsed();
             if waited >= options.deadline {
@@ -61,7 +61,7 @@ impl Client {
 }
 
 /// Returns the request as it is sent to one node.
-fn copy(request: &Request<Bytes>) -> Request<Body> {
+fn to_node_request(request: &Request<Bytes>) -> Request<Body> {
     let mut copy = Request::new(Body::new(Full::new(request.body().clone())));
     *copy.version_mut() = Version::HTTP_2;
     *copy.method_mut() = request.method().clone();
@@ -81,10 +81,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_names_no_node() {
+    fn forwarded_request_keeps_only_path_and_query() {
         let mut request = Request::new(Bytes::from_static(b"a=b"));
         *request.uri_mut() = "http://127.0.0.1:5000/ui/tasks?q=x".parse().expect("an address");
-        let copy = copy(&request);
+        let copy = to_node_request(&request);
         assert_eq!(copy.uri().to_string(), "/ui/tasks?q=x");
     }
 }

@@ -1,6 +1,6 @@
 //! Runs one attempt: calls the handler, enforces its limits, and returns its result.
 
-use super::job::{Answer, Job, Said};
+use super::job::{Answer, AttemptOutput, Job};
 use super::stop::{StopCause, Stopper, Urgency};
 use crate::clock;
 use futures::future::BoxFuture;
@@ -14,7 +14,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Time to wait for a dropped handler to end. One that blocks its thread is abandoned.
-const GONE_WITHIN: Duration = Duration::from_secs(1);
+const HANDLER_ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that executes a run.
 pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, Answer> + Send + Sync>;
@@ -32,7 +32,7 @@ pub(super) struct Limits {
 
 /// Runs an attempt to its end. Dropping the future drops the handler's.
 pub(super) async fn run(handler: Handler, job: Job, stopper: Stopper, limits: Limits) -> RunResult {
-    let started_at = clock::wall();
+    let started_at = clock::wall_time();
     let said = job.said.clone();
     let (run, token) = (job.run(), job.token());
     // A task of its own: one that blocks its thread does not hide that its time is over.
@@ -42,12 +42,12 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: Stopper, limits: Li
         // First: one that is done is not dropped.
         biased;
         ended = work.join_next() => ended,
-        () = overdue(&stopper, &said, limits) => None,
+        () = wait_until_overdue(&stopper, &said, limits) => None,
     };
     let mut left_behind = false;
     if ended.is_none() {
         work.abort_all();
-        match timeout(GONE_WITHIN, work.join_next()).await {
+        match timeout(HANDLER_ABORT_TIMEOUT, work.join_next()).await {
             // It may have ended while it was dropped.
             Ok(late) => ended = late,
             Err(_) => {
@@ -57,46 +57,49 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: Stopper, limits: Li
             }
         }
     }
-    let answer = ended.and_then(|ended| answer_of(ended, run, token));
-    let (verdict, result) = judge(answer, stopper.cause(), left_behind);
-    let output_tail = said.end();
+    let answer = ended.and_then(|ended| join_result_to_answer(ended, run, token));
+    let (verdict, result) = decide_verdict(answer, stopper.cause(), left_behind);
+    let output_tail = said.finish();
     RunResult {
         output_tail,
         result,
-        ..RunResult::new(verdict, started_at, clock::wall())
+        ..RunResult::new(verdict, started_at, clock::wall_time())
     }
 }
 
 /// Returns the result of a handler's task; `None` if it was dropped.
-fn answer_of(ended: Result<Answer, JoinError>, run: RunId, token: AttemptToken) -> Option<Answer> {
+fn join_result_to_answer(ended: Result<Answer, JoinError>, run: RunId, token: AttemptToken) -> Option<Answer> {
     match ended {
         Ok(answer) => Some(answer),
         Err(error) if error.is_cancelled() => None,
         Err(error) => {
             tracing::error!(%run, attempt = %token, "a handler panicked");
             let panic = error.into_panic();
-            Some(Answer::Failed(format!("the handler panicked: {}", message_of(&*panic))))
+            Some(Answer::Failed(format!(
+                "the handler panicked: {}",
+                panic_message(&*panic)
+            )))
         }
     }
 }
 
 /// Completes when the handler's time is over: it was asked to stop, by a user or because of a limit, and the grace period has passed too.
-async fn overdue(stopper: &Stopper, said: &Said, limits: Limits) {
+async fn wait_until_overdue(stopper: &Stopper, said: &AttemptOutput, limits: Limits) {
     let mut signal = stopper.signal();
     tokio::select! {
         () = signal.wait_for_urgency(Urgency::Terminate) => {}
-        cause = exceeded(said, limits) => stopper.escalate(Urgency::Terminate, cause),
+        cause = wait_for_limit(said, limits) => stopper.escalate(Urgency::Terminate, cause),
     }
     // Whichever comes first.
     let _ = timeout(limits.grace, signal.wait_for_urgency(Urgency::Kill)).await;
 }
 
 /// Waits until a limit is reached. A limit beyond the clock's range is never reached.
-async fn exceeded(said: &Said, limits: Limits) -> StopCause {
+async fn wait_for_limit(said: &AttemptOutput, limits: Limits) -> StopCause {
     let after = |start: Instant, limit: Option<Duration>| limit.and_then(|limit| start.checked_add(limit));
     let over_at = after(Instant::now(), limits.time);
     loop {
-        let silent_at = after(said.progressed_at(), limits.progress);
+        let silent_at = after(said.last_progress_at(), limits.progress);
         let Some(next) = over_at.into_iter().chain(silent_at).min() else {
             return std::future::pending().await;
         };
@@ -104,7 +107,7 @@ async fn exceeded(said: &Said, limits: Limits) -> StopCause {
         match (limits.time, limits.progress) {
             (Some(limit), _) if over_at == Some(next) => return StopCause::TimeLimit(limit),
             // A progress report in the meantime moves the deadline.
-            (_, Some(limit)) if after(said.progressed_at(), limits.progress) <= Some(next) => {
+            (_, Some(limit)) if after(said.last_progress_at(), limits.progress) <= Some(next) => {
                 return StopCause::NoProgress(limit);
             }
             _ => {}
@@ -113,7 +116,7 @@ async fn exceeded(said: &Said, limits: Limits) -> StopCause {
 }
 
 /// Combines the handler's answer with the cause of the stop request.
-fn judge(answer: Option<Answer>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
+fn decide_verdict(answer: Option<Answer>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let failure = |reason: String| (Verdict::Failure { reason }, Vec::new());
     match answer {
         Some(Answer::Done(result)) if result.len() > RESULT_BYTES_MAX => failure(format!(
@@ -138,7 +141,7 @@ fn judge(answer: Option<Answer>, cause: Option<StopCause>, left_behind: bool) ->
     }
 }
 
-fn message_of(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
         .unwrap_or("without a message")
@@ -149,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_judged() {
+    fn verdict_follows_from_answer_and_stop_cause() {
         let failure = |reason: &str| Verdict::Failure { reason: reason.into() };
         let limit = StopCause::TimeLimit(Duration::from_millis(5));
         // answer, cause -> verdict
@@ -164,9 +167,9 @@ mod tests {
         ];
         for (answer, cause, verdict) in rows {
             let shown = format!("{answer:?} {cause:?}");
-            assert_eq!(judge(answer, cause, false).0, verdict, "{shown}");
+            assert_eq!(decide_verdict(answer, cause, false).0, verdict, "{shown}");
         }
-        let (verdict, result) = judge(Some(Answer::Done(vec![0; RESULT_BYTES_MAX + 1])), None, false);
+        let (verdict, result) = decide_verdict(Some(Answer::Done(vec![0; RESULT_BYTES_MAX + 1])), None, false);
         assert!(matches!(verdict, Verdict::Failure { reason } if reason.contains("16385")) && result.is_empty());
     }
 }

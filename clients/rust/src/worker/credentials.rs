@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// Returns the admin token and the certificate of a node.
-type OfNode = Arc<dyn Fn() -> (Token, Arc<NodeCertificate>) + Send + Sync>;
+type NodeCredentialsProvider = Arc<dyn Fn() -> (Token, Arc<NodeCertificate>) + Send + Sync>;
 
 /// The credentials of a worker. They are read for each connection, because tokens and keys change.
 #[derive(Clone)]
@@ -13,7 +13,7 @@ pub enum WorkerCredentials {
     /// Credentials of a worker outside of a node: a token.
     Alone(Credentials),
     /// Credentials of a node's own worker.
-    Node(OfNode),
+    Node(NodeCredentialsProvider),
 }
 
 impl WorkerCredentials {

@@ -14,15 +14,15 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// Events of the host that are handled before the next message is sent.
-const GATHER_MAX: usize = 1024;
+const BATCHED_EVENTS_MAX: usize = 1024;
 /// Longest sleep. Timers stand still while the machine is suspended; the engine's clock does not.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// Time for the leader to end the stream after a worker's last message.
-const FAREWELL: Duration = Duration::from_secs(1);
+const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Concurrent requests for output.
-const READS_MAX: usize = 64;
+const OUTPUT_READS_MAX: usize = 64;
 /// Approximate size of the output in one message.
-const OUTPUT_BYTES: usize = 1024 * 1024;
+const OUTPUT_BYTES_PER_MESSAGE: usize = 1024 * 1024;
 
 /// The worker's own machine: its journal, and its runs.
 pub trait Host: Send {
@@ -52,7 +52,7 @@ pub trait Host: Send {
 /// Runs a worker until it has left. Dropping the future ends it like a crash.
 pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, host: &mut impl Host) {
     let mut stream = Stream::Idle;
-    let mut output = Output::default();
+    let mut output = PendingOutput::default();
     let mut event = Event::Tick;
     loop {
         let requests = match &mut event {
@@ -60,21 +60,21 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, h
             _ => Vec::new(),
         };
         engine.handle(event, clock.boot());
-        carry_out(&mut engine, dial, host, &mut stream, &mut output);
+        execute_orders(&mut engine, dial, host, &mut stream, &mut output);
         // Events that follow at once belong together, and reports share a message.
         let mut gathered = 0;
-        while gathered < GATHER_MAX
+        while gathered < BATCHED_EVENTS_MAX
             && let Some(event) = host.next_event().now_or_never()
         {
             engine.handle(event, clock.boot());
-            carry_out(&mut engine, dial, host, &mut stream, &mut output);
+            execute_orders(&mut engine, dial, host, &mut stream, &mut output);
             gathered += 1;
         }
         // Unless the stream has ended meanwhile.
         for request in requests.into_iter().filter(|_| stream.tx().is_some()) {
             output.read(host, request);
         }
-        let is_blocked = send(&stream, &mut engine, clock, host, &mut output);
+        let is_blocked = send_pending_messages(&stream, &mut engine, clock, host, &mut output);
         let blocked = stream.tx().filter(|_| is_blocked).cloned();
         host.observe_engine(&engine);
         if engine.has_left() {
@@ -88,17 +88,23 @@ pub async fn drive(mut engine: Engine, clock: &WorkerClock, dial: &dyn Dialer, h
                 output.chunks.extend(chunk.ok());
                 Event::Tick
             }
-            () = room(blocked) => Event::Tick,
+            () = wait_for_queue_space(blocked) => Event::Tick,
             () = sleep(wake_in) => Event::Tick,
         };
     }
     if let (Some(farewell), Stream::Open(link)) = (engine.final_goodbye(), stream) {
         // The lease ends the session otherwise.
-        let _ = timeout(FAREWELL, say_farewell(farewell, link)).await;
+        let _ = timeout(STREAM_CLOSE_TIMEOUT, send_final_message(farewell, link)).await;
     }
 }
 
-fn carry_out(engine: &mut Engine, dial: &dyn Dialer, host: &mut impl Host, stream: &mut Stream, output: &mut Output) {
+fn execute_orders(
+    engine: &mut Engine,
+    dial: &dyn Dialer,
+    host: &mut impl Host,
+    stream: &mut Stream,
+    output: &mut PendingOutput,
+) {
     for order in engine.take_orders() {
         match order {
             Order::Dial(address) => *stream = Stream::Dialing(dial.dial(&address)),
@@ -109,7 +115,7 @@ fn carry_out(engine: &mut Engine, dial: &dyn Dialer, host: &mut impl Host, strea
             Order::HangUp => {
                 *stream = Stream::Idle;
                 // Request ids are unique only within a stream.
-                *output = Output::default();
+                *output = PendingOutput::default();
             }
             order => host.execute_order(order),
         }
@@ -117,7 +123,13 @@ fn carry_out(engine: &mut Engine, dial: &dyn Dialer, host: &mut impl Host, strea
 }
 
 /// Sends all pending messages, as far as they fit into the queue. Returns whether it is full.
-fn send(stream: &Stream, engine: &mut Engine, clock: &WorkerClock, host: &mut impl Host, output: &mut Output) -> bool {
+fn send_pending_messages(
+    stream: &Stream,
+    engine: &mut Engine,
+    clock: &WorkerClock,
+    host: &mut impl Host,
+    output: &mut PendingOutput,
+) -> bool {
     let Some(tx) = stream.tx() else { return false };
     while engine.is_stream_open() {
         let permit = match tx.try_reserve() {
@@ -137,7 +149,7 @@ fn send(stream: &Stream, engine: &mut Engine, clock: &WorkerClock, host: &mut im
 }
 
 /// Sends the last message and lets the leader end the stream. A stream that is dropped may lose its last message.
-async fn say_farewell(farewell: pb::FromWorker, link: Link) {
+async fn send_final_message(farewell: pb::FromWorker, link: Link) {
     let Link { tx, mut rx } = link;
     if tx.send(farewell).await.is_ok() {
         drop(tx);
@@ -147,18 +159,18 @@ async fn say_farewell(farewell: pb::FromWorker, link: Link) {
 
 /// The output that the leader has asked for.
 #[derive(Default)]
-struct Output {
+struct PendingOutput {
     reads: JoinSet<pb::OutputChunk>,
     chunks: VecDeque<pb::OutputChunk>,
 }
 
-impl Output {
+impl PendingOutput {
     fn read(&mut self, host: &impl Host, request: pb::OutputRequest) {
-        if self.reads.len() < READS_MAX {
+        if self.reads.len() < OUTPUT_READS_MAX {
             self.reads.spawn(host.read_output(request));
             return;
         }
-        let reason = format!("{READS_MAX} requests for output are waiting");
+        let reason = format!("{OUTPUT_READS_MAX} requests for output are waiting");
         self.chunks
             .push_back(output_error_chunk(&request, pb::OutputStatus::Busy, reason));
     }
@@ -166,7 +178,7 @@ impl Output {
     /// Returns the pieces for the next message.
     fn take(&mut self) -> Vec<pb::OutputChunk> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
-        while bytes < OUTPUT_BYTES
+        while bytes < OUTPUT_BYTES_PER_MESSAGE
             && let Some(chunk) = self.chunks.pop_front()
         {
             bytes += chunk.data.len();
@@ -246,7 +258,7 @@ impl Stream {
 }
 
 /// Waits for space in a full queue.
-async fn room(tx: Option<mpsc::Sender<pb::FromWorker>>) {
+async fn wait_for_queue_space(tx: Option<mpsc::Sender<pb::FromWorker>>) {
     match tx {
         Some(tx) => drop(tx.reserve().await),
         None => pending().await,

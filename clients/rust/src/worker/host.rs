@@ -2,7 +2,7 @@
 
 use super::attempt::{self, Handler, Limits};
 use super::driver::{Host, output_error_chunk};
-use super::job::{Facts, Heard, Job, Said};
+use super::job::{AttemptOutput, Job, JobInfo, PendingProgress};
 use super::memory::MemoryJournal;
 use super::stop::Stopper;
 use crate::clock;
@@ -20,20 +20,20 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Minimum interval between reports of progress.
-const PROGRESS_EVERY: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Outputs of ended attempts that are kept for readers.
 const OUTPUTS_KEPT_MAX: usize = 64;
 
 /// A handler that runs.
-struct Running {
+struct RunningAttempt {
     run: RunId,
     attempt: u32,
     stopper: Stopper,
-    said: Arc<Said>,
+    said: Arc<AttemptOutput>,
 }
 
 /// See the module.
-pub(super) struct Handlers {
+pub(super) struct HandlerHost {
     handler: Handler,
     queues: BTreeSet<String>,
     grace: Duration,
@@ -43,14 +43,14 @@ pub(super) struct Handlers {
     is_leaving: bool,
     journal: MemoryJournal,
     tasks: JoinSet<(AttemptToken, RunResult)>,
-    running: BTreeMap<AttemptToken, Running>,
-    ended: VecDeque<(RunId, u32, Arc<Said>)>,
-    heard: Arc<Heard>,
+    running: BTreeMap<AttemptToken, RunningAttempt>,
+    ended: VecDeque<(RunId, u32, Arc<AttemptOutput>)>,
+    heard: Arc<PendingProgress>,
     progress_at: Instant,
     progress_due: bool,
 }
 
-impl Handlers {
+impl HandlerHost {
     pub(super) fn new(
         handler: Handler,
         queues: BTreeSet<String>,
@@ -90,20 +90,20 @@ impl Handlers {
             other => Err(format!("a remote worker cannot run an action of kind {}", other.name())),
         });
         match job {
-            Ok(job) => self.begin(job),
+            Ok(job) => self.spawn_handler(job),
             Err(reason) => {
-                let now = clock::wall();
+                let now = clock::wall_time();
                 let result = RunResult::new(Verdict::Failure { reason }, now, now);
                 self.tasks.spawn(ready((token, result)));
             }
         }
     }
 
-    fn begin(&mut self, job: wire::Job) {
+    fn spawn_handler(&mut self, job: wire::Job) {
         let Action::Worker(action) = job.action else { return };
         let stopper = Stopper::new();
-        let said = Arc::new(Said::new(job.token, self.heard.clone()));
-        let running = Running {
+        let said = Arc::new(AttemptOutput::new(job.token, self.heard.clone()));
+        let running = RunningAttempt {
             run: job.run,
             attempt: job.attempt_number,
             stopper: stopper.clone(),
@@ -115,7 +115,7 @@ impl Handlers {
             progress: action.progress_timeout_ms.map(Duration::from_millis),
             grace: self.grace,
         };
-        let facts = Facts {
+        let facts = JobInfo {
             queue: action.queue,
             payload: action.payload,
             run: job.run,
@@ -138,8 +138,8 @@ impl Handlers {
         self.tasks.spawn(done.map(move |result| (job.token, result)));
     }
 
-    fn ended(&mut self, token: AttemptToken, result: RunResult) -> Event {
-        if let Some(Running { run, attempt, said, .. }) = self.running.remove(&token) {
+    fn finish_attempt(&mut self, token: AttemptToken, result: RunResult) -> Event {
+        if let Some(RunningAttempt { run, attempt, said, .. }) = self.running.remove(&token) {
             self.ended.push_back((run, attempt, said));
             if self.ended.len() > OUTPUTS_KEPT_MAX {
                 self.ended.pop_front();
@@ -149,7 +149,7 @@ impl Handlers {
     }
 
     /// Returns the output of an attempt of a run, 0 for the newest, and the attempt's number.
-    fn output(&self, run: RunId, attempt: u32) -> Option<(Arc<Said>, u32)> {
+    fn output(&self, run: RunId, attempt: u32) -> Option<(Arc<AttemptOutput>, u32)> {
         let running = self.running.values().map(|live| (live.run, live.attempt, &live.said));
         let ended = self.ended.iter().map(|(run, attempt, said)| (*run, *attempt, said));
         let fits = |of: RunId, number: u32| of == run && (attempt == 0 || number == attempt);
@@ -159,7 +159,7 @@ impl Handlers {
     }
 }
 
-impl Host for Handlers {
+impl Host for HandlerHost {
     fn execute_order(&mut self, order: Order) {
         match order {
             Order::Write(record) => self.journal.write(&record),
@@ -171,7 +171,7 @@ impl Host for Handlers {
                 }
             }
             // The next leader has not heard of any progress.
-            Order::Opened => self.running.keys().for_each(|token| self.heard.note(*token)),
+            Order::Opened => self.running.keys().for_each(|token| self.heard.insert(*token)),
             Order::Dial(_) | Order::Hello(_) | Order::HangUp => {}
         }
     }
@@ -182,9 +182,9 @@ impl Host for Handlers {
         }
         tokio::select! {
             // A task is aborted only when the worker itself ends.
-            Some(Ok((token, result))) = self.tasks.join_next() => self.ended(token, result),
+            Some(Ok((token, result))) = self.tasks.join_next() => self.finish_attempt(token, result),
             () = self.heard.wait(self.progress_at) => {
-                self.progress_at = Instant::now() + PROGRESS_EVERY;
+                self.progress_at = Instant::now() + PROGRESS_INTERVAL;
                 self.progress_due = true;
                 Event::Tick
             }
@@ -213,7 +213,7 @@ impl Host for Handlers {
         let heard = self.heard.take().into_iter();
         let newest = heard.filter_map(|token| {
             let running = self.running.get(&token)?;
-            let (percent, message) = running.said.newest()?;
+            let (percent, message) = running.said.latest_progress()?;
             Some(pb::Progress {
                 attempt: Some(attempt_to_wire(running.run, token)),
                 percent,

@@ -1,6 +1,6 @@
 //! Input and result of a handler.
 
-use super::output::Output;
+use super::output::OutputBuffer;
 use super::stop::{StopCause, StopSignal, Urgency};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -26,14 +26,14 @@ const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// One attempt of a run, as its handler sees it. Clones are the same attempt.
 #[derive(Clone, Debug)]
 pub struct Job {
-    pub(super) facts: Arc<Facts>,
+    pub(super) facts: Arc<JobInfo>,
     pub(super) stop: StopSignal,
-    pub(super) said: Arc<Said>,
+    pub(super) said: Arc<AttemptOutput>,
 }
 
 /// Data that does not change while it runs.
 #[derive(Debug)]
-pub(super) struct Facts {
+pub(super) struct JobInfo {
     pub(super) queue: String,
     pub(super) payload: Bytes,
     pub(super) run: RunId,
@@ -127,7 +127,7 @@ impl Job {
     ///
     /// It is cheap: if reports come faster than they can be sent, only the newest is sent. `percent` is cut to 100, the message to 4 KiB.
     pub fn progress(&self, percent: impl Into<Option<u32>>, message: impl Into<String>) {
-        self.said.progress(percent.into(), message.into());
+        self.said.report_progress(percent.into(), message.into());
     }
 
     /// Writes a line of output, for `schedcli logs`. The last 64 KiB are kept while it runs, the last 16 KiB with the run.
@@ -220,18 +220,18 @@ impl<T: IntoAnswer, E: fmt::Display> IntoAnswer for Result<T, E> {
 
 /// The attempts whose newest progress the leader has not heard.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
+pub(super) struct PendingProgress {
     tokens: Mutex<BTreeSet<AttemptToken>>,
     any: Notify,
 }
 
-impl Heard {
+impl PendingProgress {
     fn tokens(&self) -> MutexGuard<'_, BTreeSet<AttemptToken>> {
         self.tokens.lock()
     }
 
     /// Adds an attempt.
-    pub(super) fn note(&self, token: AttemptToken) {
+    pub(super) fn insert(&self, token: AttemptToken) {
         self.tokens().insert(token);
         self.any.notify_one();
     }
@@ -252,9 +252,9 @@ impl Heard {
 
 /// The newest progress and the output of an attempt.
 #[derive(Debug)]
-pub(super) struct Said {
+pub(super) struct AttemptOutput {
     token: AttemptToken,
-    heard: Arc<Heard>,
+    heard: Arc<PendingProgress>,
     inner: Mutex<Inner>,
     /// The output has grown or ended.
     written: Notify,
@@ -265,18 +265,18 @@ struct Inner {
     progress: Option<(Option<u32>, String)>,
     /// Time of the last progress report; before the first one, the start of the attempt.
     progressed_at: Instant,
-    output: Output,
+    output: OutputBuffer,
 }
 
-impl Said {
-    pub(super) fn new(token: AttemptToken, heard: Arc<Heard>) -> Self {
+impl AttemptOutput {
+    pub(super) fn new(token: AttemptToken, heard: Arc<PendingProgress>) -> Self {
         Self {
             token,
             heard,
             inner: Mutex::new(Inner {
                 progress: None,
                 progressed_at: Instant::now(),
-                output: Output::default(),
+                output: OutputBuffer::default(),
             }),
             written: Notify::new(),
         }
@@ -287,7 +287,7 @@ impl Said {
         self.inner.lock()
     }
 
-    fn progress(&self, percent: Option<u32>, message: String) {
+    fn report_progress(&self, percent: Option<u32>, message: String) {
         let percent = percent.map(|percent| percent.min(100));
         {
             let mut inner = self.inner();
@@ -296,31 +296,31 @@ impl Said {
                 (Some(percent), "") => format!("{percent} %"),
                 (Some(percent), message) => format!("{percent} % {message}"),
             };
-            inner.output.line(&line);
+            inner.output.push_line(&line);
             inner.progress = Some((percent, message));
             inner.progressed_at = Instant::now();
         }
         self.written.notify_waiters();
-        self.heard.note(self.token);
+        self.heard.insert(self.token);
     }
 
     fn log(&self, line: &str) {
-        self.inner().output.line(line);
+        self.inner().output.push_line(line);
         self.written.notify_waiters();
     }
 
     /// Returns the newest progress.
-    pub(super) fn newest(&self) -> Option<(Option<u32>, String)> {
+    pub(super) fn latest_progress(&self) -> Option<(Option<u32>, String)> {
         self.inner().progress.clone()
     }
 
     /// Returns the time of the last progress report; before the first one, the start of the attempt.
-    pub(super) fn progressed_at(&self) -> Instant {
+    pub(super) fn last_progress_at(&self) -> Instant {
         self.inner().progressed_at
     }
 
     /// Ends the output, and returns the part that is kept with the run.
-    pub(super) fn end(&self) -> Vec<u8> {
+    pub(super) fn finish(&self) -> Vec<u8> {
         let tail = {
             let output = &mut self.inner().output;
             output.end();
@@ -364,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_handlers_return_is_an_answer() {
+    fn handler_return_values_convert_to_answers() {
         let fine: Result<(), std::io::Error> = Ok(());
         assert_eq!(fine.into_answer(), Answer::Done(Vec::new()));
         let bad: Result<Answer, &str> = Err("no disk");
@@ -378,17 +378,17 @@ mod tests {
     }
 
     #[test]
-    fn many_words_of_one_attempt_are_heard_once() {
-        let heard = Arc::new(Heard::default());
+    fn progress_reports_of_one_attempt_are_coalesced() {
+        let heard = Arc::new(PendingProgress::default());
         let token = AttemptToken { index: 3, position: 1 };
-        let said = Said::new(token, heard.clone());
+        let said = AttemptOutput::new(token, heard.clone());
         for percent in 0..200 {
-            said.progress(Some(percent), "x".into());
+            said.report_progress(Some(percent), "x".into());
         }
         assert_eq!(heard.take(), BTreeSet::from([token]));
         assert_eq!(heard.take(), BTreeSet::new());
         assert_eq!(
-            said.newest(),
+            said.latest_progress(),
             Some((Some(100), "x".into())),
             "there is nothing beyond 100"
         );

@@ -4,7 +4,7 @@
 //! asks it to pass the stream on. The engine does not notice.
 
 use super::credentials::WorkerCredentials;
-use crate::endpoint::{Bearer, Service};
+use crate::endpoint::{BearerInterceptor, Service};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
@@ -27,9 +27,9 @@ use tonic::{Code, Request};
 /// Timeout for connecting, name resolution included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for a leader that a node has named. It is short, because there is another way.
-const HINT_TIMEOUT: Duration = Duration::from_millis(500);
+const LEADER_HINT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for which a named leader that did not answer is not dialled again.
-const SILENT_FOR: Duration = Duration::from_secs(300);
+const UNREACHABLE_LEADER_BACKOFF: Duration = Duration::from_secs(300);
 /// Addresses that are remembered; a cluster has few nodes.
 const ADDRESSES_MAX: usize = 64;
 /// Timeout for the leader to accept the stream.
@@ -41,7 +41,7 @@ const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// HTTP/2 windows: a burst of runs must not wait for round trips.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Batches that wait for the connection. Few, so that further messages are gathered into larger batches.
-const QUEUE: usize = 2;
+const SEND_QUEUE_CAPACITY: usize = 2;
 
 /// An open stream.
 pub struct Link {
@@ -67,12 +67,12 @@ pub trait Dialer: Send + Sync + 'static {
 #[derive(Clone, Debug)]
 pub struct GrpcDialer {
     credentials: WorkerCredentials,
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<DialState>>,
 }
 
 /// What earlier streams have shown.
 #[derive(Default, Debug)]
-struct Known {
+struct DialState {
     /// The leader that the last redirect named, and the address from which it came. It stays until that address fails, because a worker
     /// whose stream breaks dials the same leader first.
     hint: Option<(String, String)>,
@@ -91,13 +91,13 @@ impl GrpcDialer {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn state(&self) -> MutexGuard<'_, DialState> {
         self.known.lock()
     }
 
     /// Logs a failure, and returns its reason. The worker keeps dialling, so a repetition is not logged.
-    fn failed(&self, address: &str, what: &str, reason: String) -> String {
-        let mut known = self.known();
+    fn record_failure(&self, address: &str, what: &str, reason: String) -> String {
+        let mut known = self.state();
         known.hint.take_if(|(_, via)| via == address);
         let failures = &mut known.failures;
         if failures.len() >= ADDRESSES_MAX {
@@ -110,9 +110,9 @@ impl GrpcDialer {
     }
 
     /// Connects to an address or, if it is a named leader that cannot be reached, to the node that named it.
-    async fn reach(self, address: String) -> Result<Connected, String> {
+    async fn connect_or_relay(self, address: String) -> Result<GrpcConnection, String> {
         let (via, is_silent) = {
-            let mut known = self.known();
+            let mut known = self.state();
             known.silent.retain(|_, until| Instant::now() < *until);
             let hint = known
                 .hint
@@ -125,26 +125,26 @@ impl GrpcDialer {
         };
         if !is_silent {
             let began = Instant::now();
-            if let Ok(connected) = self.connect(address.clone(), HINT_TIMEOUT).await {
+            if let Ok(connected) = self.connect(address.clone(), LEADER_HINT_CONNECT_TIMEOUT).await {
                 return Ok(connected);
             }
             // An address that fails at once costs nothing, and may be that of a leader that has just died.
-            let silent = &mut self.known().silent;
-            if began.elapsed() >= HINT_TIMEOUT && silent.len() < ADDRESSES_MAX {
-                silent.insert(address.clone(), began + SILENT_FOR);
+            let silent = &mut self.state().silent;
+            if began.elapsed() >= LEADER_HINT_CONNECT_TIMEOUT && silent.len() < ADDRESSES_MAX {
+                silent.insert(address.clone(), began + UNREACHABLE_LEADER_BACKOFF);
             }
         }
         tracing::debug!(leader = address, via, "asking a node to pass the stream on");
         let connected = self.connect(via, CONNECT_TIMEOUT).await?;
-        Ok(Connected {
+        Ok(GrpcConnection {
             is_relayed: true,
             ..connected
         })
     }
 
-    async fn connect(&self, address: String, limit: Duration) -> Result<Connected, String> {
-        let refused = |reason| self.failed(&address, NO_ACCESS, reason);
-        let unreachable = |reason| self.failed(&address, NO_CONNECTION, reason);
+    async fn connect(&self, address: String, limit: Duration) -> Result<GrpcConnection, String> {
+        let refused = |reason| self.record_failure(&address, NO_ACCESS_MESSAGE, reason);
+        let unreachable = |reason| self.record_failure(&address, NO_CONNECTION_MESSAGE, reason);
         let (token, certificate) = self.credentials.read().map_err(|e| refused(e.to_string()))?;
         let trusted = TrustAnchor::Cluster(token.cluster);
         let endpoint = sched_trust::endpoint(&address, trusted, certificate.as_deref(), CONNECT_TIMEOUT);
@@ -156,8 +156,8 @@ impl GrpcDialer {
             .initial_connection_window_size(WINDOW_BYTES)
             .initial_stream_window_size(WINDOW_BYTES);
         match timeout(limit, endpoint.connect()).await {
-            Ok(Ok(channel)) => Ok(Connected {
-                service: InterceptedService::new(channel, Bearer::new(&token)),
+            Ok(Ok(channel)) => Ok(GrpcConnection {
+                service: InterceptedService::new(channel, BearerInterceptor::new(&token)),
                 dialler: self.clone(),
                 address,
                 is_relayed: false,
@@ -171,27 +171,27 @@ impl GrpcDialer {
     }
 
     /// Notes a message that came from an address.
-    fn received(&self, address: &str, message: &pb::ToWorker) {
+    fn observe_message(&self, address: &str, message: &pb::ToWorker) {
         if message.welcome.is_some() {
-            self.known().failures.clear();
+            self.state().failures.clear();
         }
         if let Some(redirect) = &message.redirect {
-            self.known().hint = Some((redirect.leader.clone(), address.to_owned()));
+            self.state().hint = Some((redirect.leader.clone(), address.to_owned()));
         }
     }
 }
 
 impl Dialer for GrpcDialer {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
-        let connected = self.clone().reach(address.to_owned());
+        let connected = self.clone().connect_or_relay(address.to_owned());
         async move { Ok(Box::new(connected.await?) as Box<dyn Connection>) }.boxed()
     }
 }
 
-const NO_ACCESS: &str = "no access to the cluster";
-const NO_CONNECTION: &str = "node not reached";
+const NO_ACCESS_MESSAGE: &str = "no access to the cluster";
+const NO_CONNECTION_MESSAGE: &str = "node not reached";
 
-struct Connected {
+struct GrpcConnection {
     service: Service,
     dialler: GrpcDialer,
     address: String,
@@ -199,16 +199,16 @@ struct Connected {
     is_relayed: bool,
 }
 
-impl Connection for Connected {
+impl Connection for GrpcConnection {
     fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
-        let Connected {
+        let GrpcConnection {
             service,
             dialler,
             address,
             is_relayed,
         } = *self;
         async move {
-            let (tx, rx) = mpsc::channel(QUEUE);
+            let (tx, rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
             // Cannot be full or closed: it is new. Before the call, as the leader may want it before it answers.
             tx.try_send(hello).map_err(|e| e.to_string())?;
             let mut request = Request::new(ReceiverStream::new(rx));
@@ -219,31 +219,31 @@ impl Connection for Connected {
             let (what, reason) = match timeout(OPEN_TIMEOUT, client.connect(request)).await {
                 Ok(Ok(response)) => {
                     let rx = response.into_inner().map(move |item| {
-                        let message = item.map_err(|status| describe(&status))?;
-                        dialler.received(&address, &message);
+                        let message = item.map_err(|status| describe_status(&status))?;
+                        dialler.observe_message(&address, &message);
                         Ok(message)
                     });
                     return Ok(Link { tx, rx: rx.boxed() });
                 }
                 Ok(Err(status)) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
-                    (NO_ACCESS, status.message().to_owned())
+                    (NO_ACCESS_MESSAGE, status.message().to_owned())
                 }
-                Ok(Err(status)) => (NO_CONNECTION, describe(&status)),
+                Ok(Err(status)) => (NO_CONNECTION_MESSAGE, describe_status(&status)),
                 Err(_) => (
-                    NO_CONNECTION,
+                    NO_CONNECTION_MESSAGE,
                     format!("the stream was not accepted within {OPEN_TIMEOUT:?}"),
                 ),
             };
             // The node may pass on too many streams already, so the leader gets another try.
             if is_relayed {
-                dialler.known().silent.clear();
+                dialler.state().silent.clear();
             }
-            Err(dialler.failed(&address, what, reason))
+            Err(dialler.record_failure(&address, what, reason))
         }
         .boxed()
     }
 }
 
-fn describe(status: &tonic::Status) -> String {
+fn describe_status(status: &tonic::Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }

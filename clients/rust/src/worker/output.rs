@@ -9,7 +9,7 @@ const LINE_BYTES_MAX: usize = 4 * 1024;
 
 /// The newest output of one attempt.
 #[derive(Debug, Default)]
-pub(super) struct Output {
+pub(super) struct OutputBuffer {
     /// How many bytes were written and are no longer kept.
     dropped: u64,
     kept: Vec<u8>,
@@ -18,7 +18,7 @@ pub(super) struct Output {
 
 /// A piece of output.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Piece {
+pub(super) struct OutputSlice {
     pub(super) offset: u64,
     pub(super) data: Bytes,
     pub(super) next_offset: u64,
@@ -26,9 +26,9 @@ pub(super) struct Piece {
     pub(super) end: bool,
 }
 
-impl Output {
+impl OutputBuffer {
     /// Adds a line, and its end.
-    pub(super) fn line(&mut self, line: &str) {
+    pub(super) fn push_line(&mut self, line: &str) {
         let end = (0..=line.len().min(LINE_BYTES_MAX))
             .rev()
             .find(|end| line.is_char_boundary(*end));
@@ -54,13 +54,13 @@ impl Output {
     }
 
     /// Returns the output from an offset on, or from the first kept byte after it.
-    pub(super) fn read(&self, offset: u64, limit: usize) -> Piece {
+    pub(super) fn read(&self, offset: u64, limit: usize) -> OutputSlice {
         let written = self.dropped + self.kept.len() as u64;
         let offset = offset.clamp(self.dropped, written);
         // Within the kept bytes, so it fits.
         let from = (offset - self.dropped) as usize;
         let to = self.kept.len().min(from.saturating_add(limit));
-        Piece {
+        OutputSlice {
             offset,
             data: Bytes::copy_from_slice(&self.kept[from..to]),
             next_offset: self.dropped + to as u64,
@@ -74,10 +74,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_is_read_where_it_stands() {
-        let mut output = Output::default();
-        output.line("one");
-        output.line("two\n");
+    fn buffered_output_is_read_by_offset() {
+        let mut output = OutputBuffer::default();
+        output.push_line("one");
+        output.push_line("two\n");
         let all = output.read(0, 100);
         assert_eq!(
             (&all.data[..], all.next_offset, all.end),
@@ -94,11 +94,11 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_the_gap_is_shown() {
-        let mut output = Output::default();
+    fn full_buffer_drops_old_output_and_advances_offset() {
+        let mut output = OutputBuffer::default();
         let line = "x".repeat(2 * LINE_BYTES_MAX);
         for _ in 0..100 {
-            output.line(&line);
+            output.push_line(&line);
         }
         assert!(output.kept.len() <= KEPT_BYTES_MAX);
         let piece = output.read(0, usize::MAX);

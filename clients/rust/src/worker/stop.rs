@@ -6,14 +6,14 @@ use std::future::pending;
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Default, Debug)]
-struct Order {
+struct StopRequest {
     urgency: Urgency,
     cause: Option<StopCause>,
 }
 
 /// The end that gives the order. Clones give it to the same attempt.
 #[derive(Clone, Debug)]
-pub struct Stopper(watch::Sender<Order>);
+pub struct Stopper(watch::Sender<StopRequest>);
 
 impl Default for Stopper {
     fn default() -> Self {
@@ -24,7 +24,7 @@ impl Default for Stopper {
 impl Stopper {
     /// Returns a stopper whose attempt continues.
     pub fn new() -> Self {
-        Self(watch::Sender::new(Order::default()))
+        Self(watch::Sender::new(StopRequest::default()))
     }
 
     /// Returns the end that obeys.
@@ -52,7 +52,7 @@ impl Stopper {
 
 /// The end that obeys.
 #[derive(Clone, Debug)]
-pub struct StopSignal(watch::Receiver<Order>);
+pub struct StopSignal(watch::Receiver<StopRequest>);
 
 impl StopSignal {
     /// Returns how urgent it is now.
