@@ -27,8 +27,8 @@ pub fn apply_changes(
         return Err(Reject::invalid("update", problem));
     }
     let mut merged = Document::from_spec(stored);
-    make_way(&mut merged, given);
-    merged.make_way_for(given);
+    remove_incompatible_fields(&mut merged, given);
+    merged.remove_overridden_values(given);
     merged.merge(given);
     for name in unset {
         merged.unset(name)?;
@@ -37,7 +37,7 @@ pub fn apply_changes(
         let is_of_part = |name: &String| name.strip_prefix(part).is_some_and(|rest| rest.starts_with('.'));
         given.has_part(part) || unset.iter().any(is_of_part)
     };
-    read_anew(stored, &merged, changes, context)
+    rebuild_task(stored, &merged, changes, context)
 }
 
 /// Returns the stored task after a merge patch of its document (RFC 7396): `null` removes a field, objects are merged, everything else is
@@ -46,20 +46,20 @@ pub fn apply_changes(
 /// # Errors
 /// Names the field and what would be accepted.
 pub fn apply_merge_patch(stored: &TaskSpec, patch: &Value, context: &Context<'_>) -> Result<Task, Reject> {
-    let given = read(&given_by(patch, "")?)?;
+    let given = document_from_json(&strip_removals(patch, "")?)?;
     let before = Document::from_spec(stored);
     let mut merged = before.clone();
-    make_way(&mut merged, &given);
-    merged.make_way_for(&given);
+    remove_incompatible_fields(&mut merged, &given);
+    merged.remove_overridden_values(&given);
     let mut json = serde_json::to_value(&merged).map_err(|error| Reject::invalid("task", error.to_string()))?;
-    merge(&mut json, patch);
-    let mut merged = read(&json)?;
+    merge_json(&mut json, patch);
+    let mut merged = document_from_json(&json)?;
     merged.restore_bytes(&before);
-    read_anew(stored, &merged, |part| patch.get(part).is_some(), context)
+    rebuild_task(stored, &merged, |part| patch.get(part).is_some(), context)
 }
 
 /// Reads a document from its JSON form.
-fn read(json: &Value) -> Result<Document, Reject> {
+fn document_from_json(json: &Value) -> Result<Document, Reject> {
     serde_path_to_error::deserialize(json).map_err(|error| {
         let field = Some(error.path().to_string()).filter(|path| path != ".");
         Reject::invalid(field.unwrap_or_else(|| "task".to_owned()), error.inner().to_string())
@@ -67,7 +67,7 @@ fn read(json: &Value) -> Result<Document, Reject> {
 }
 
 /// Returns a patch without its removals, which must name places that a document can have.
-fn given_by(patch: &Value, place: &str) -> Result<Value, Reject> {
+fn strip_removals(patch: &Value, place: &str) -> Result<Value, Reject> {
     let Value::Object(entries) = patch else {
         return Ok(patch.clone());
     };
@@ -79,38 +79,38 @@ fn given_by(patch: &Value, place: &str) -> Result<Value, Reject> {
             format!("{place}.{key}")
         };
         if value.is_null() {
-            check_place(&place)?;
+            check_field_path(&place)?;
         } else if field(&place).is_some_and(|field| field.form == ValueKind::Json) {
             // Within it, nothing is a field.
             given.insert(key.clone(), value.clone());
         } else {
-            given.insert(key.clone(), given_by(value, &place)?);
+            given.insert(key.clone(), strip_removals(value, &place)?);
         }
     }
     Ok(Value::Object(given))
 }
 
 /// Refuses to remove a field that no document has: it is a typing error.
-fn check_place(place: &str) -> Result<(), Reject> {
+fn check_field_path(place: &str) -> Result<(), Reject> {
     // Mappings whose values can be secrets, and another name for a list.
-    const MORE: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
+    const ALIAS_PATHS: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
     let is_within = |outer: &str| place.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'));
     let is_known = |field: &Field| {
         let is_part = field.name.strip_prefix(place).is_some_and(|rest| rest.starts_with('.'));
         field.name == place || is_part || (field.form == ValueKind::Map && is_within(&field.name))
     };
-    if MORE.contains(&place) || is_within(MORE[0]) || fields().iter().any(is_known) {
+    if ALIAS_PATHS.contains(&place) || is_within(ALIAS_PATHS[0]) || fields().iter().any(is_known) {
         return Ok(());
     }
     let (prefix, key) = match place.rsplit_once('.') {
         Some((part, key)) => (format!("{part}."), key),
         None => (String::new(), place),
     };
-    Err(Reject::invalid(place, document::unknown(&prefix, key)))
+    Err(Reject::invalid(place, document::unknown_field_message(&prefix, key)))
 }
 
 /// Applies a merge patch.
-fn merge(target: &mut Value, patch: &Value) {
+fn merge_json(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         target.clone_from(patch);
         return;
@@ -123,13 +123,13 @@ fn merge(target: &mut Value, patch: &Value) {
         if value.is_null() {
             target.remove(key);
         } else {
-            merge(target.entry(key.clone()).or_insert(Value::Null), value);
+            merge_json(target.entry(key.clone()).or_insert(Value::Null), value);
         }
     }
 }
 
 /// Reads a changed document. The schedule and the action are taken from the stored task where nothing of them changes.
-fn read_anew(
+fn rebuild_task(
     stored: &TaskSpec,
     merged: &Document,
     changes: impl Fn(&str) -> bool,
@@ -150,7 +150,7 @@ fn read_anew(
 }
 
 /// Removes the fields that do not fit a new form of the schedule, and all fields of an action of another kind.
-fn make_way(merged: &mut Document, given: &Document) {
+fn remove_incompatible_fields(merged: &mut Document, given: &Document) {
     if let Some(form) = SCHEDULE_FIELDS.into_iter().find(|form| given.has(form)) {
         merged.retain(|field| !field.name.starts_with("schedule.") || field.name == form || field.with.contains(&form));
     }

@@ -6,7 +6,7 @@ use sched_core::schedule::{Bounds, Schedule};
 use sched_core::task::TaskSpec;
 
 /// How far the leader's clock may have moved between computing a relative start and accepting the task.
-const RESOLVED_WITHIN_MS: i64 = 60_000;
+const RELATIVE_START_TOLERANCE_MS: i64 = 60_000;
 
 /// Returns the parts in which a stored task differs from the requested one. `starts_when_accepted` is as in [`crate::Task`].
 pub fn differences(
@@ -50,7 +50,7 @@ fn is_same_bounds(wanted: &Bounds, stored: &Bounds) -> bool {
 fn is_same_schedule(wanted: &TaskSpec, starts_when_accepted: bool, stored: &Schedule, accepted_at: Timestamp) -> bool {
     match (&wanted.schedule, stored) {
         (Schedule::In { .. }, Schedule::At(at)) => match wanted.schedule.clone().resolve_delay(accepted_at) {
-            Schedule::At(expected) => at.millis_since(expected).abs() <= RESOLVED_WITHIN_MS,
+            Schedule::At(expected) => at.millis_since(expected).abs() <= RELATIVE_START_TOLERANCE_MS,
             _ => false,
         },
         (Schedule::Rrule { .. }, Schedule::Rrule { dtstart, .. }) if starts_when_accepted => {

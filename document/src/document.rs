@@ -1,7 +1,7 @@
 //! A task document in memory, and its place in JSON and YAML.
 
 use crate::field::{Field, ValueKind, field, fields, name};
-use crate::secret::{self, Given};
+use crate::secret::{self, SecretOrText};
 use sched_core::Reject;
 use sched_core::text::closest_match;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
@@ -110,7 +110,7 @@ impl Document {
     }
 
     /// Removes the values that another document gives in another way: as a secret instead of a text, or the other way round.
-    pub(crate) fn make_way_for(&mut self, over: &Document) {
+    pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
         let key = |name: &str, item: &String| match name.ends_with("env") {
             true => item.split('=').next().unwrap_or_default().to_owned(),
             // The names of headers have no case.
@@ -195,7 +195,7 @@ impl Document {
 }
 
 /// A part of a document: the fields whose names begin with a prefix.
-struct Part<'a> {
+struct Section<'a> {
     document: &'a Document,
     prefix: &'a str,
 }
@@ -203,11 +203,11 @@ struct Part<'a> {
 impl Serialize for Document {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (document, prefix) = (self, "");
-        Part { document, prefix }.serialize(serializer)
+        Section { document, prefix }.serialize(serializer)
     }
 }
 
-impl Serialize for Part<'_> {
+impl Serialize for Section<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let document = self.document;
         let mut map = serializer.serialize_map(None)?;
@@ -226,7 +226,7 @@ impl Serialize for Part<'_> {
                         "secret_input" => "input",
                         rest => rest,
                     };
-                    map.serialize_entry(key, &Written { document, field })?;
+                    map.serialize_entry(key, &FieldValue { document, field })?;
                 }
                 Some((part, _)) if part != last => {
                     last = part;
@@ -234,7 +234,7 @@ impl Serialize for Part<'_> {
                     // The main parts are always there.
                     if self.prefix.is_empty() || document.has_part(&prefix) {
                         let prefix = &format!("{prefix}.");
-                        map.serialize_entry(part, &Part { document, prefix })?;
+                        map.serialize_entry(part, &Section { document, prefix })?;
                     }
                 }
                 _ => {}
@@ -245,23 +245,23 @@ impl Serialize for Part<'_> {
 }
 
 /// The value of a field.
-struct Written<'a> {
+struct FieldValue<'a> {
     document: &'a Document,
     field: &'a Field,
 }
 
-impl Serialize for Written<'_> {
+impl Serialize for FieldValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let name = &self.field.name;
         let (items, text) = (self.document.list(name), self.document.text(name).unwrap_or_default());
         match name.as_str() {
             name::ACTION_SECRET_INPUT => return secret::to_value(text).serialize(serializer),
-            name::ACTION_SECRET_HEADER => return serializer.collect_map(secrets(items)),
+            name::ACTION_SECRET_HEADER => return serializer.collect_map(secret_entries(items)),
             name::ACTION_SECRET_ENV => {
                 let texts = self.document.list(name::ACTION_ENV).iter();
                 let texts = texts.filter_map(|item| item.split_once('='));
                 let texts = texts.map(|(key, text)| (key, serde_json::Value::from(text)));
-                return serializer.collect_map(texts.chain(secrets(items)));
+                return serializer.collect_map(texts.chain(secret_entries(items)));
             }
             _ => {}
         }
@@ -288,13 +288,13 @@ impl Serialize for Written<'_> {
 }
 
 /// Returns references to secrets as a document has them.
-fn secrets(items: &[String]) -> impl Iterator<Item = (&str, serde_json::Value)> {
+fn secret_entries(items: &[String]) -> impl Iterator<Item = (&str, serde_json::Value)> {
     let pairs = items.iter().filter_map(|item| item.split_once('='));
     pairs.map(|(key, text)| (key, secret::to_value(text)))
 }
 
 /// Names that other tools have for our fields.
-const ELSEWHERE: [(&str, &str); 8] = [
+const FOREIGN_FIELD_NAMES: [(&str, &str); 8] = [
     ("retries", "tries"),
     ("timeout", "time_limit"),
     ("timezone", "tz"),
@@ -306,10 +306,10 @@ const ELSEWHERE: [(&str, &str); 8] = [
 ];
 
 /// A list of tasks, which stands alone at the top of a file.
-pub(crate) const TASKS: &str = "tasks";
+pub(crate) const TASKS_KEY: &str = "tasks";
 
 /// Reads a part of a document into it.
-pub(crate) struct Reading<'a> {
+pub(crate) struct SectionVisitor<'a> {
     pub(crate) document: &'a mut Document,
     pub(crate) prefix: &'a str,
     /// Where a list of tasks goes, at the top of a file.
@@ -319,7 +319,7 @@ pub(crate) struct Reading<'a> {
 impl<'de> Deserialize<'de> for Document {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut document = Document::default();
-        let reading = Reading {
+        let reading = SectionVisitor {
             document: &mut document,
             prefix: "",
             tasks: None,
@@ -329,7 +329,7 @@ impl<'de> Deserialize<'de> for Document {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Reading<'_> {
+impl<'de> DeserializeSeed<'de> for SectionVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -337,7 +337,7 @@ impl<'de> DeserializeSeed<'de> for Reading<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Reading<'_> {
+impl<'de> Visitor<'de> for SectionVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -370,22 +370,22 @@ impl<'de> Visitor<'de> for Reading<'_> {
                     return Err(de::Error::custom(format!("`{key}` is given twice, in two ways")));
                 }
                 let (form, in_list) = (&field.form, false);
-                let items = map.next_value_seed(Value { form, in_list })?;
+                let items = map.next_value_seed(FieldValueVisitor { form, in_list })?;
                 self.document.extend(field, items);
             } else if fields().iter().any(|field| field.name.starts_with(&prefix)) {
-                map.next_value_seed(Reading {
+                map.next_value_seed(SectionVisitor {
                     document: self.document,
                     prefix: &prefix,
                     tasks: None,
                 })?;
-            } else if let Some(tasks) = self.tasks.as_mut().filter(|_| key == TASKS) {
+            } else if let Some(tasks) = self.tasks.as_mut().filter(|_| key == TASKS_KEY) {
                 **tasks = Some(map.next_value()?);
             } else if follows_cron(&seen) && is_part_of_cron(&key) {
                 return Err(de::Error::custom(format!(
                     "`{key}` is cut off from the expression before it; quote the expression: cron: \"0 3 * * 1,2\""
                 )));
             } else {
-                return Err(de::Error::custom(unknown(self.prefix, &key)));
+                return Err(de::Error::custom(unknown_field_message(self.prefix, &key)));
             }
             seen.push(key);
         }
@@ -393,14 +393,14 @@ impl<'de> Visitor<'de> for Reading<'_> {
     }
 }
 
-impl Reading<'_> {
+impl SectionVisitor<'_> {
     /// Reads a part of an action whose values can be secrets. Returns `false` for other keys.
     fn visit_secrets<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error> {
         let (texts, separator, secrets) = match name {
             name::ACTION_ENV => (name::ACTION_ENV, "=", name::ACTION_SECRET_ENV),
             "action.headers" => (name::ACTION_HEADER, ": ", name::ACTION_SECRET_HEADER),
             "action.input" => {
-                let secret: secret::InDocument = map.next_value()?;
+                let secret: secret::SecretObject = map.next_value()?;
                 if self.document.has(name::ACTION_SECRET_INPUT) {
                     return Err(de::Error::custom("`input` is given twice, in two ways"));
                 }
@@ -409,10 +409,10 @@ impl Reading<'_> {
             }
             _ => return Ok(false),
         };
-        for (key, value) in map.next_value_seed(Values)? {
+        for (key, value) in map.next_value_seed(SecretMapVisitor)? {
             match value {
-                Given::Text(text) => self.push(texts, format!("{key}{separator}{text}")),
-                Given::Secret(secret) => self.push(secrets, format!("{key}={secret}")),
+                SecretOrText::Text(text) => self.push(texts, format!("{key}{separator}{text}")),
+                SecretOrText::Secret(secret) => self.push(secrets, format!("{key}={secret}")),
             }
         }
         Ok(true)
@@ -426,11 +426,11 @@ impl Reading<'_> {
 }
 
 /// Reads a mapping whose values can be secrets. A key that comes twice is an error, not a surprise.
-struct Values;
+struct SecretMapVisitor;
 
-type Entries = BTreeMap<String, Given>;
+type Entries = BTreeMap<String, SecretOrText>;
 
-impl<'de> DeserializeSeed<'de> for Values {
+impl<'de> DeserializeSeed<'de> for SecretMapVisitor {
     type Value = Entries;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Entries, D::Error> {
@@ -438,7 +438,7 @@ impl<'de> DeserializeSeed<'de> for Values {
     }
 }
 
-impl<'de> Visitor<'de> for Values {
+impl<'de> Visitor<'de> for SecretMapVisitor {
     type Value = Entries;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -447,7 +447,7 @@ impl<'de> Visitor<'de> for Values {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Entries, A::Error> {
         let mut values = Entries::new();
-        while let Some((key, value)) = map.next_entry::<String, Given>()? {
+        while let Some((key, value)) = map.next_entry::<String, SecretOrText>()? {
             if values.contains_key(&key) {
                 return Err(de::Error::custom(format!("{key:?} is given twice")));
             }
@@ -474,7 +474,7 @@ fn is_part_of_cron(key: &str) -> bool {
 }
 
 /// Returns the error for an unknown field, with the field that was probably meant.
-pub(crate) fn unknown(prefix: &str, key: &str) -> String {
+pub(crate) fn unknown_field_message(prefix: &str, key: &str) -> String {
     let mut known: Vec<&str> = Vec::new();
     for rest in fields().iter().filter_map(|field| field.name.strip_prefix(prefix)) {
         let first = rest.split('.').next().unwrap_or(rest);
@@ -482,7 +482,7 @@ pub(crate) fn unknown(prefix: &str, key: &str) -> String {
             known.push(first);
         }
     }
-    let elsewhere = ELSEWHERE
+    let elsewhere = FOREIGN_FIELD_NAMES
         .iter()
         .find(|(theirs, ours)| *theirs == key && known.contains(ours));
     match elsewhere.map(|(_, ours)| *ours).or_else(|| closest_match(key, &known)) {
@@ -492,13 +492,13 @@ pub(crate) fn unknown(prefix: &str, key: &str) -> String {
 }
 
 /// Reads the value of a field with this form.
-struct Value<'a> {
+struct FieldValueVisitor<'a> {
     form: &'a ValueKind,
     /// Whether the value is an item of a list. An item can be neither a list nor null.
     in_list: bool,
 }
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
+impl<'de> DeserializeSeed<'de> for FieldValueVisitor<'_> {
     type Value = Vec<String>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<String>, D::Error> {
@@ -511,7 +511,7 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Value<'_> {
+impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
     type Value = Vec<String>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -586,13 +586,13 @@ impl<'de> Visitor<'de> for Value<'_> {
         let mut items = Vec::new();
         match self.form {
             ValueKind::Command => {
-                while let Some(word) = list.next_element_seed(Word)? {
+                while let Some(word) = list.next_element_seed(StringVisitor)? {
                     items.push(word);
                 }
             }
             ValueKind::Texts | ValueKind::Numbers if !self.in_list => {
                 let (form, in_list) = (self.form, true);
-                while let Some(item) = list.next_element_seed(Value { form, in_list })? {
+                while let Some(item) = list.next_element_seed(FieldValueVisitor { form, in_list })? {
                     items.extend(item);
                 }
             }
@@ -607,7 +607,7 @@ impl<'de> Visitor<'de> for Value<'_> {
             return Err(de::Error::invalid_type(de::Unexpected::Map, &self));
         }
         let mut pairs: BTreeMap<String, String> = BTreeMap::new();
-        while let Some((key, value)) = map.next_entry_seed(PhantomData::<String>, Word)? {
+        while let Some((key, value)) = map.next_entry_seed(PhantomData::<String>, StringVisitor)? {
             if pairs.contains_key(&key) {
                 return Err(de::Error::custom(format!("{key:?} is given twice")));
             }
@@ -618,9 +618,9 @@ impl<'de> Visitor<'de> for Value<'_> {
 }
 
 /// Reads a text that stands in a list or a mapping.
-struct Word;
+struct StringVisitor;
 
-impl<'de> DeserializeSeed<'de> for Word {
+impl<'de> DeserializeSeed<'de> for StringVisitor {
     type Value = String;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<String, D::Error> {
@@ -628,7 +628,7 @@ impl<'de> DeserializeSeed<'de> for Word {
     }
 }
 
-impl<'de> Visitor<'de> for Word {
+impl<'de> Visitor<'de> for StringVisitor {
     type Value = String;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -75,7 +75,7 @@ impl ValueKind {
 }
 
 /// Stands for a task without a schedule, which runs at once.
-pub(crate) const NOW: &str = "now";
+pub(crate) const NO_SCHEDULE: &str = "now";
 
 /// Fields that select the form of a schedule.
 pub const SCHEDULE_FIELDS: [&str; 8] = [
@@ -122,7 +122,7 @@ macro_rules! rows {
             $(#[doc = concat!("`", $name, "`.")] pub const $constant: &str = $name;)*
         }
 
-        fn rows() -> Vec<Field> {
+        fn field_rows() -> Vec<Field> {
             vec![$(Field {
                 name: $name.to_owned(),
                 value: $value,
@@ -139,7 +139,7 @@ macro_rules! rows {
 }
 
 /// Returns the help text of a policy for clock changes.
-fn meaning(dst: DstPolicy) -> &'static str {
+fn dst_policy_help(dst: DstPolicy) -> &'static str {
     match dst {
         DstPolicy::Shift => "Like shift-first, but hourly and finer schedules count absolute time (default)",
         DstPolicy::Skip => "Like skip-first, but hourly and finer schedules count absolute time",
@@ -205,7 +205,7 @@ rows! {
         "How the tasks of `schedule.after`, or the runs of `schedule.after_each`, must have ended [default: success]";
     SCHEDULE_NOT_BEFORE "schedule.not_before" "T" Text of RECURRING, "No occurrence before this instant";
     SCHEDULE_UNTIL "schedule.until" "T" Text of RECURRING, "No occurrence after this instant";
-    SCHEDULE_EXPIRES "schedule.expires" "T" Text of &[name::SCHEDULE_AT, name::SCHEDULE_IN, name::SCHEDULE_AFTER, NOW],
+    SCHEDULE_EXPIRES "schedule.expires" "T" Text of &[name::SCHEDULE_AT, name::SCHEDULE_IN, name::SCHEDULE_AFTER, NO_SCHEDULE],
         "Latest start of a task that occurs once; after it, the task fails";
     SCHEDULE_COUNT "schedule.count" "N" Number of RECURRING, "Maximum number of occurrences, whether they run or not";
     SCHEDULE_JITTER "schedule.jitter" "D" Text of RECURRING,
@@ -217,7 +217,7 @@ rows! {
     SCHEDULE_MANUAL "schedule.manual" "" Flag, "Only when triggered by `schedcli run`";
     SCHEDULE_TZ "schedule.tz" "Z" Text of &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_AT, name::SCHEDULE_EVERY],
         "Zone of cron, rules and local times, by its IANA name [default: UTC; a local time needs one]";
-    SCHEDULE_DST "schedule.dst" "POLICY" Word(DstPolicy::ALL.map(|(dst, word)| (word, meaning(dst)))) of WALL_CLOCK,
+    SCHEDULE_DST "schedule.dst" "POLICY" Word(DstPolicy::ALL.map(|(dst, word)| (word, dst_policy_help(dst)))) of WALL_CLOCK,
         "What happens to local times that a clock change skips or repeats; see docs/schedules.md [default: shift]";
     SCHEDULE_BEFORE "schedule.before" "D" Text of &[name::SCHEDULE_AT],
         "Run this long before `schedule.at`: a reminder of an event, which `schedcli move` moves with the event";
@@ -314,7 +314,7 @@ static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
             None => policy.help.to_owned(),
         },
     });
-    rows().into_iter().chain(policies).collect()
+    field_rows().into_iter().chain(policies).collect()
 });
 
 /// Returns all fields, in the order of help texts and documents.

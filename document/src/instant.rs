@@ -16,12 +16,12 @@ pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, S
     let at = match trimmed.parse::<jiff::Timestamp>() {
         Ok(at) => at.as_millisecond(),
         Err(_) => {
-            let local: DateTime = trimmed.parse().map_err(|_| not_an_instant(text))?;
-            let zone = zone.ok_or_else(|| no_zone(trimmed))?;
+            let local: DateTime = trimmed.parse().map_err(|_| invalid_instant_message(text))?;
+            let zone = zone.ok_or_else(|| missing_zone_message(trimmed))?;
             let zoned = zone
                 .to_ambiguous_zoned(local)
                 .compatible()
-                .map_err(|_| not_an_instant(text))?;
+                .map_err(|_| invalid_instant_message(text))?;
             zoned.timestamp().as_millisecond()
         }
     };
@@ -33,7 +33,7 @@ pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, S
     }
 }
 
-fn not_an_instant(text: &str) -> String {
+fn invalid_instant_message(text: &str) -> String {
     format!(
         "invalid time {:?}; expected RFC 3339 such as 2027-03-01T09:00:00Z, or a local 2027-03-01T09:00 with a zone",
         truncate_for_message(text)
@@ -41,7 +41,7 @@ fn not_an_instant(text: &str) -> String {
 }
 
 /// A wrong guess would start the task hours off, without a message.
-fn no_zone(text: &str) -> String {
+fn missing_zone_message(text: &str) -> String {
     let own = TimeZone::system();
     let example = own
         .iana_name()
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_instant_is_refused_with_an_example() {
+    fn invalid_instant_is_refused_with_an_example() {
         for text in [
             "",
             "tomorrow",

@@ -30,7 +30,7 @@ pub use document::Document;
 pub use field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, name};
 pub use instant::parse_instant;
 pub use next::{ClockChange, Explained, next_occurrences};
-pub use read::{Unreadable, parse, parse_field, read, read_remote};
+pub use read::{ParseError, parse, parse_field, read, read_remote};
 pub use schema::file_schema;
 pub use slot::parse_size;
 pub use task::{Context, Task};

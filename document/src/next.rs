@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 /// How far ahead changes of the local clock are listed.
-const CHANGES_MS: i64 = 2 * 366 * 86_400_000;
+const CLOCK_CHANGES_HORIZON_MS: i64 = 2 * 366 * 86_400_000;
 
 /// A schedule in words, with its next occurrences.
 #[derive(Serialize, JsonSchema, Debug)]
@@ -48,7 +48,7 @@ impl Explained {
             Schedule::Cron { zone, .. } | Schedule::Rrule { zone, .. } => zone.as_str(),
             _ => "UTC",
         };
-        let until = after.plus_millis(CHANGES_MS);
+        let until = after.plus_millis(CLOCK_CHANGES_HORIZON_MS);
         let changes = recurrence.clock_changes(after, until, zone).into_iter();
         Self {
             meaning,

@@ -5,7 +5,7 @@
 //!
 //! A document that arrives over the network is JSON. Its errors name the field apart from the text.
 
-use crate::document::{Document, Reading, TASKS};
+use crate::document::{Document, SectionVisitor, TASKS_KEY};
 use crate::field::{ValueKind, field};
 use crate::yaml::{self, Aliases};
 use sched_core::Reject;
@@ -53,24 +53,30 @@ fn read_with(name: &str, text: &str, aliases: Aliases) -> Result<Vec<Document>, 
     for document in yaml::documents::<Tasks>(text, aliases) {
         tasks.extend(
             document
-                .map_err(|error| at(name, tasks.len(), &error) + hint(text, &error))?
+                .map_err(|error| {
+                    format_error_with_location(name, tasks.len(), &error) + cron_quoting_hint(text, &error)
+                })?
                 .0,
         );
     }
-    some(name, tasks)
+    require_tasks(name, tasks)
 }
 
 fn read_json(name: &str, text: &str) -> Result<Vec<Document>, String> {
     let mut tasks = Vec::new();
     for document in serde_json::Deserializer::from_str(text).into_iter::<Tasks>() {
-        tasks.extend(document.map_err(|error| at(name, tasks.len(), &error))?.0);
+        tasks.extend(
+            document
+                .map_err(|error| format_error_with_location(name, tasks.len(), &error))?
+                .0,
+        );
     }
-    some(name, tasks)
+    require_tasks(name, tasks)
 }
 
 /// Why JSON from the network is not a task document.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Unreadable {
+pub struct ParseError {
     /// Place of the mistake, for example `[3].policy.tries`. Empty for the whole text.
     pub field: String,
     /// What is wrong, and what would be accepted.
@@ -79,7 +85,7 @@ pub struct Unreadable {
     pub is_malformed: bool,
 }
 
-impl Unreadable {
+impl ParseError {
     fn new(field: String, error: &serde_json::Error) -> Self {
         Self {
             // The library's words for the whole text, and for a place that it does not know.
@@ -88,7 +94,7 @@ impl Unreadable {
             } else {
                 field
             },
-            problem: in_words(error),
+            problem: reword_parser_error(error),
             is_malformed: !error.is_data(),
         }
     }
@@ -98,10 +104,10 @@ impl Unreadable {
 ///
 /// # Errors
 /// Names the invalid part and its position.
-pub fn parse(json: &[u8]) -> Result<Vec<Document>, Unreadable> {
+pub fn parse(json: &[u8]) -> Result<Vec<Document>, ParseError> {
     let tasks: Tasks = from_json(json)?;
     if tasks.0.is_empty() {
-        return Err(Unreadable {
+        return Err(ParseError {
             field: String::new(),
             problem: "holds no task; expected a task document, or a list of them".to_owned(),
             is_malformed: false,
@@ -130,11 +136,11 @@ pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Re
     })
 }
 
-fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, Unreadable> {
+fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ParseError> {
     let mut text = serde_json::Deserializer::from_slice(json);
     let value = serde_path_to_error::deserialize(&mut text);
-    let value = value.map_err(|error| Unreadable::new(error.path().to_string(), error.inner()))?;
-    text.end().map_err(|error| Unreadable::new(String::new(), &error))?;
+    let value = value.map_err(|error| ParseError::new(error.path().to_string(), error.inner()))?;
+    text.end().map_err(|error| ParseError::new(String::new(), &error))?;
     Ok(value)
 }
 
@@ -161,14 +167,14 @@ impl Document {
 }
 
 /// Returns an error of a parser in the words of JSON and YAML.
-fn in_words(error: &dyn fmt::Display) -> String {
+fn reword_parser_error(error: &dyn fmt::Display) -> String {
     error
         .to_string()
         .replace("invalid type: map,", "found a mapping,")
         .replace("invalid type: sequence,", "found a list,")
 }
 
-fn some(name: &str, tasks: Vec<Document>) -> Result<Vec<Document>, String> {
+fn require_tasks(name: &str, tasks: Vec<Document>) -> Result<Vec<Document>, String> {
     if tasks.is_empty() {
         return Err(format!(
             "{name}: holds no task; expected a mapping with schedule and action, or a list of them"
@@ -178,8 +184,8 @@ fn some(name: &str, tasks: Vec<Document>) -> Result<Vec<Document>, String> {
 }
 
 /// Adds the location to an error: the parsers add the line and, for YAML, the field.
-fn at(name: &str, read: usize, error: &dyn fmt::Display) -> String {
-    let error = in_words(error);
+fn format_error_with_location(name: &str, read: usize, error: &dyn fmt::Display) -> String {
+    let error = reword_parser_error(error);
     if read == 0 {
         format!("{name}: {error}")
     } else {
@@ -188,7 +194,7 @@ fn at(name: &str, read: usize, error: &dyn fmt::Display) -> String {
 }
 
 /// A star or an at sign that begins a value stands for something else in YAML.
-fn hint(text: &str, problem: &str) -> &'static str {
+fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
     let is_bare = |line: &str| {
         line.split_once("cron:")
             .is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']))
@@ -220,7 +226,7 @@ impl<'de> Visitor<'de> for OneOrMany {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Tasks, A::Error> {
         let (mut task, mut tasks) = (Document::default(), None);
-        let reading = Reading {
+        let reading = SectionVisitor {
             document: &mut task,
             prefix: "",
             tasks: Some(&mut tasks),
@@ -230,7 +236,7 @@ impl<'de> Visitor<'de> for OneOrMany {
             None => Ok(Tasks(vec![task])),
             Some(tasks) if task.is_empty() => Ok(Tasks(tasks)),
             Some(_) => Err(de::Error::custom(format!(
-                "`{TASKS}` stands alone; put the other fields into the tasks"
+                "`{TASKS_KEY}` stands alone; put the other fields into the tasks"
             ))),
         }
     }

@@ -1,6 +1,6 @@
 //! The JSON schema of a task document, from the table of fields.
 
-use crate::document::{Document, TASKS};
+use crate::document::{Document, TASKS_KEY};
 use crate::field::{Field, ValueKind, fields};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
@@ -12,7 +12,7 @@ impl JsonSchema for Document {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        let mut schema = part("");
+        let mut schema = section_schema("");
         let text = "A task, as in the files of `schedcli enqueue -f`. docs/tasks.md explains the fields.";
         schema.insert("description".to_owned(), text.into());
         schema.insert("required".to_owned(), json!(["action"]));
@@ -33,15 +33,15 @@ pub fn file_schema() -> Value {
         "items": task,
         "if": { "type": "object" },
         "then": {
-            "if": { "required": [TASKS] },
-            "then": { "properties": { TASKS: list }, "additionalProperties": false },
+            "if": { "required": [TASKS_KEY] },
+            "then": { "properties": { TASKS_KEY: list }, "additionalProperties": false },
             "else": task,
         },
     })
 }
 
 /// Returns the schema of the fields whose names begin with a prefix.
-fn part(prefix: &str) -> Map<String, Value> {
+fn section_schema(prefix: &str) -> Map<String, Value> {
     let mut properties = Map::new();
     for field in fields() {
         let Some(rest) = field.name.strip_prefix(prefix) else {
@@ -49,19 +49,19 @@ fn part(prefix: &str) -> Map<String, Value> {
         };
         match rest.split_once('.') {
             None => {
-                let mut schema = value(&field.form);
+                let mut schema = value_schema(&field.form);
                 schema["description"] = description(field).into();
                 properties.insert(rest.to_owned(), schema);
             }
             Some((name, _)) if !properties.contains_key(name) => {
-                let schema = part(&format!("{prefix}{name}."));
+                let schema = section_schema(&format!("{prefix}{name}."));
                 properties.insert(name.to_owned(), schema.into());
             }
             Some(_) => {}
         }
     }
     if prefix == "action." {
-        with_secrets(&mut properties);
+        add_secret_properties(&mut properties);
     }
     if let Some(calendars) = properties.get("calendars").cloned() {
         properties.insert("calendar".to_owned(), calendars);
@@ -74,7 +74,7 @@ fn part(prefix: &str) -> Map<String, Value> {
 }
 
 /// Returns the schema of a field's value. `null` stands for an absent field.
-fn value(form: &ValueKind) -> Value {
+fn value_schema(form: &ValueKind) -> Value {
     match form {
         ValueKind::Text | ValueKind::Content => json!({ "type": ["string", "null"] }),
         ValueKind::Json => json!({}),
@@ -96,7 +96,7 @@ fn value(form: &ValueKind) -> Value {
 }
 
 /// Adds the places in which a secret can stand instead of a text.
-fn with_secrets(properties: &mut Map<String, Value>) {
+fn add_secret_properties(properties: &mut Map<String, Value>) {
     let secret = json!({
         "type": "object",
         "properties": {
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn each_field_has_a_place_in_the_schema() {
-        let schema = Value::from(part(""));
+        let schema = Value::from(section_schema(""));
         for field in fields() {
             let pointer: String = field
                 .name

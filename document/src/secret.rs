@@ -47,13 +47,13 @@ pub(crate) fn to_value(text: &str) -> serde_json::Value {
     deny_unknown_fields,
     expecting = "a secret, for example {secret: api}, or {secret: api, prefix: \"Bearer \"}"
 )]
-pub(crate) struct InDocument {
+pub(crate) struct SecretObject {
     secret: String,
     #[serde(default)]
     prefix: String,
 }
 
-impl InDocument {
+impl SecretObject {
     pub(crate) fn into_text(self) -> String {
         write(&SecretRef {
             name: self.secret,
@@ -63,35 +63,35 @@ impl InDocument {
 }
 
 /// A value that can be a secret.
-pub(crate) enum Given {
+pub(crate) enum SecretOrText {
     /// The value itself.
     Text(String),
     /// A reference, as [`write`] writes it.
     Secret(String),
 }
 
-impl<'de> Deserialize<'de> for Given {
+impl<'de> Deserialize<'de> for SecretOrText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(TextOrSecret)
+        deserializer.deserialize_any(SecretOrTextVisitor)
     }
 }
 
-struct TextOrSecret;
+struct SecretOrTextVisitor;
 
-impl<'de> Visitor<'de> for TextOrSecret {
-    type Value = Given;
+impl<'de> Visitor<'de> for SecretOrTextVisitor {
+    type Value = SecretOrText;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Before it is known to be a text, YAML has made 1.10 to 1.1.
         f.write_str("a text, in quotes if it looks like something else, or a secret, for example {secret: db-password}")
     }
 
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<Given, E> {
-        Ok(Given::Text(text.to_owned()))
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<SecretOrText, E> {
+        Ok(SecretOrText::Text(text.to_owned()))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Given, A::Error> {
-        let secret = InDocument::deserialize(MapAccessDeserializer::new(map))?;
-        Ok(Given::Secret(secret.into_text()))
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<SecretOrText, A::Error> {
+        let secret = SecretObject::deserialize(MapAccessDeserializer::new(map))?;
+        Ok(SecretOrText::Secret(secret.into_text()))
     }
 }

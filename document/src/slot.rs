@@ -51,9 +51,9 @@ impl Slot<'_> {
             Slot::Codes(value) => *value = document.numbers(name)?,
             Slot::Statuses(value) => *value = document.numbers(name)?,
             Slot::Duration(value) => *value = document.duration(name)?,
-            Slot::Seconds(value) => *value = document.read(name, whole_seconds)?,
+            Slot::Seconds(value) => *value = document.read(name, parse_whole_seconds)?,
             Slot::Size(value) => *value = document.read(name, parse_size)?,
-            Slot::Cpus(value) => *value = document.read(name, millicpus)?,
+            Slot::Cpus(value) => *value = document.read(name, parse_millicpus)?,
             Slot::Secret(value) => *value = text.map(|text| secret::read(name, text)).transpose()?,
             Slot::Secrets(value) => {
                 for (key, text) in document.map(name)? {
@@ -67,7 +67,7 @@ impl Slot<'_> {
             }
             Slot::Volumes(value) => {
                 for text in items {
-                    value.push(volume(text).map_err(invalid)?);
+                    value.push(parse_volume(text).map_err(invalid)?);
                 }
             }
             Slot::Pull(value) => {
@@ -93,7 +93,7 @@ impl Slot<'_> {
             Slot::Statuses(value) => document.write(name, value),
             Slot::Duration(value) => document.write_duration(name, *value),
             Slot::Seconds(value) => document.write_duration(name, value.map(|seconds| seconds.saturating_mul(1000))),
-            Slot::Cpus(value) => document.write(name, value.map(processors)),
+            Slot::Cpus(value) => document.write(name, value.map(format_millicpus)),
             Slot::Secret(value) => document.write(name, value.as_ref().map(secret::write)),
             Slot::Secrets(value) => {
                 let pairs = value
@@ -135,7 +135,7 @@ fn header(field: &str, text: &str) -> Result<Header, String> {
 }
 
 /// The system counts whole seconds.
-fn whole_seconds(text: &str) -> Result<u64, String> {
+fn parse_whole_seconds(text: &str) -> Result<u64, String> {
     match parse_duration(text).map_err(|error| error.to_string())? {
         ms if ms > 0 && ms % 1000 == 0 => Ok(ms / 1000),
         _ => Err(format!(
@@ -163,7 +163,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 /// Reads a number of processors, to the thousandth.
-fn millicpus(text: &str) -> Result<u32, String> {
+fn parse_millicpus(text: &str) -> Result<u32, String> {
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |digits: &str| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     let thousandths = || {
@@ -174,7 +174,7 @@ fn millicpus(text: &str) -> Result<u32, String> {
     read.ok_or_else(|| format!("{text:?} is not a number of processors; expected for example 0.5 or 2"))
 }
 
-fn volume(text: &str) -> Result<Volume, String> {
+fn parse_volume(text: &str) -> Result<Volume, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, read_only) = match parts[..] {
         [source, target] | [source, target, "rw"] => (source, target, false),
@@ -194,7 +194,7 @@ fn volume(text: &str) -> Result<Volume, String> {
 }
 
 /// Writes a number of processors: 500 thousandths are 0.5.
-fn processors(thousandths: u32) -> String {
+fn format_millicpus(thousandths: u32) -> String {
     let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

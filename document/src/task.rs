@@ -1,7 +1,7 @@
 //! From a document to a task: every field read, every contradiction named by its field.
 
 use crate::document::Document;
-use crate::field::{ACTION_FIELDS, Field, NOW, SCHEDULE_FIELDS, fields, name};
+use crate::field::{ACTION_FIELDS, Field, NO_SCHEDULE, SCHEDULE_FIELDS, fields, name};
 use crate::instant::parse_instant;
 use crate::yaml::{self, Aliases};
 use jiff::tz::TimeZone;
@@ -138,7 +138,7 @@ impl Document {
             }
         }
         let has = |name: &&&str| match **name {
-            NOW => !SCHEDULE_FIELDS.iter().any(|form| self.has(form)),
+            NO_SCHEDULE => !SCHEDULE_FIELDS.iter().any(|form| self.has(form)),
             // It belongs to the container.
             name::ACTION_COMMAND => self.has(name::ACTION_COMMAND) && !self.has(name::ACTION_IMAGE),
             name => self.has(name),
@@ -153,7 +153,7 @@ impl Document {
         match fields().iter().find(stray) {
             None => Ok(()),
             Some(field) => {
-                let with = field.with.iter().filter(|name| **name != NOW);
+                let with = field.with.iter().filter(|name| **name != NO_SCHEDULE);
                 let names: Vec<String> = with.map(|name| format!("`{name}`")).collect();
                 let problem = format!("means something only together with {}", names.join(" or "));
                 Err(Reject::invalid(&field.name, problem))
@@ -336,7 +336,9 @@ impl Document {
                 payload: self.payload()?.into(),
                 ..Default::default()
             }),
-            Some(name::ACTION_SAMPLE) => Action::Sample(self.read(name::ACTION_SAMPLE, sample)?.unwrap_or_default()),
+            Some(name::ACTION_SAMPLE) => {
+                Action::Sample(self.read(name::ACTION_SAMPLE, parse_sample_action)?.unwrap_or_default())
+            }
             _ if self.has_part("action.mail") => Action::Mail(MailAction {
                 subject: self.text(name::ACTION_MAIL_SUBJECT).map(str::to_owned).ok_or_else(|| {
                     let problem = "is missing; a mail has one, for example \"Backup is due\"";
@@ -357,7 +359,7 @@ impl Document {
             }
         }
         if let Action::Command(command) = &mut action {
-            command.dir = self.read(name::ACTION_DIR, |dir| absolute(context.folder, dir))?;
+            command.dir = self.read(name::ACTION_DIR, |dir| to_absolute_dir(context.folder, dir))?;
         }
         Ok(action)
     }
@@ -410,7 +412,7 @@ impl Document {
 
 /// Returns a folder as the worker needs it. A relative one is the caller's: it has a meaning only where the worker sees the same files, so it is
 /// used only when it is asked for (`--dir .`).
-fn absolute(folder: &Path, dir: &str) -> Result<String, String> {
+fn to_absolute_dir(folder: &Path, dir: &str) -> Result<String, String> {
     // Not resolved further: `..` behind a symbolic link is the worker's to follow.
     let parts = folder.join(dir);
     let path: PathBuf = parts.components().filter(|part| *part != Component::CurDir).collect();
@@ -419,7 +421,7 @@ fn absolute(folder: &Path, dir: &str) -> Result<String, String> {
         .map_err(|_| "is not UTF-8".to_owned())
 }
 
-fn sample(text: &str) -> Result<SampleAction, String> {
+fn parse_sample_action(text: &str) -> Result<SampleAction, String> {
     let (word, duration) = text.split_once(',').unwrap_or((text, "0"));
     let succeed = match word.trim() {
         "ok" => Some(true),

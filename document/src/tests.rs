@@ -8,9 +8,9 @@ use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::redact;
 use std::path::Path;
 
-struct Bundled;
+struct BundledZones;
 
-impl Zones for Bundled {
+impl Zones for BundledZones {
     fn zone(&self, name: &str) -> Option<TimeZone> {
         TimeZone::get(name).ok()
     }
@@ -18,14 +18,14 @@ impl Zones for Bundled {
 
 fn context() -> Context<'static> {
     Context {
-        zones: &Bundled,
+        zones: &BundledZones,
         now: Timestamp::from_millis(1_700_000_000_000),
         namespace: "default",
         folder: Path::new("/srv/tasks"),
     }
 }
 
-fn one(text: &str) -> Task {
+fn parse_single_task(text: &str) -> Task {
     let documents = read("x.yaml", text).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(documents.len(), 1);
     documents[0]
@@ -33,7 +33,7 @@ fn one(text: &str) -> Task {
         .unwrap_or_else(|reject| panic!("{text}: {reject}"))
 }
 
-const FULL: &str = r#"
+const FULL_DOCUMENT: &str = r#"
 name: report
 namespace: billing
 labels: {team: a, tier: "1"}
@@ -81,7 +81,7 @@ request_id: r-1
 
 #[test]
 fn every_field_of_a_document_reaches_the_task() {
-    let task = one(FULL);
+    let task = parse_single_task(FULL_DOCUMENT);
     let spec = &task.spec;
     assert!(task.late_ok && !task.starts_when_accepted);
     assert_eq!(task.request_id.as_deref(), Some("r-1"));
@@ -132,7 +132,7 @@ fn every_field_of_a_document_reaches_the_task() {
 
 /// A policy needs no test of its own for its way through documents.
 #[test]
-fn each_policy_is_read_from_a_document_and_written_as_it_was() {
+fn each_policy_round_trips_through_a_document() {
     for policy in POLICIES {
         let field = field(&format!("policy.{}", policy.name)).expect("a field");
         let mut document = Document::default();
@@ -153,7 +153,7 @@ fn each_policy_is_read_from_a_document_and_written_as_it_was() {
 #[test]
 fn a_task_written_as_a_document_is_read_as_the_same_task() {
     for text in [
-        FULL,
+        FULL_DOCUMENT,
         "action: {sample: 'fail,20'}",
         "schedule: {at: 2027-03-01T00:00:00Z}\naction: {sample: ok}",
         "schedule: {in: 90s}\naction: {http: 'post http://localhost/x', header: 'A: b', body: x, http_status: [200, 404], http_timeout: 5s, expect: 'ok|done', expect_header: ['A: ^b$', 'C-D: e']}",
@@ -179,9 +179,9 @@ fn a_task_written_as_a_document_is_read_as_the_same_task() {
         "action: {sample: ok}\npolicy: {group: 'reports:2', require: {gpu: 'yes'}, prefer: {zone: x, disk: ssd}}",
     ] {
         let text = text.replace("{command: ls}", "{command: [ls]}");
-        let spec = one(&text).spec;
+        let spec = parse_single_task(&text).spec;
         let written = yaml::to_string(&Document::from_spec(&spec)).expect("writes");
-        assert_eq!(one(&written).spec, spec, "{written}");
+        assert_eq!(parse_single_task(&written).spec, spec, "{written}");
         let written = serde_json::to_string(&Document::from_spec(&spec)).expect("writes");
         let read = read("x.json", &written).expect("reads");
         assert_eq!(read[0].to_task(&context()).expect("a task").spec, spec, "{written}");
@@ -189,7 +189,7 @@ fn a_task_written_as_a_document_is_read_as_the_same_task() {
 }
 
 #[test]
-fn a_copy_that_a_viewer_has_read_is_refused() {
+fn document_with_redacted_values_is_refused() {
     for (text, field) in [
         ("action: {command: [ls], env: {A: b}}", "action.env"),
         ("action: {command: [ls], stdin: x}", "action.stdin"),
@@ -211,7 +211,7 @@ fn a_copy_that_a_viewer_has_read_is_refused() {
             "policy.heartbeat_url",
         ),
     ] {
-        let mut shown = to_wire::task_spec(&one(text).spec);
+        let mut shown = to_wire::task_spec(&parse_single_task(text).spec);
         redact(&mut shown);
         let shown = from_wire::task_spec(shown, context().now).expect("a viewer can read it");
         let written = yaml::to_string(&Document::from_spec(&shown)).expect("writes");
@@ -256,12 +256,12 @@ fn files_hold_one_task_or_many() {
 
 #[test]
 fn a_rule_without_dtstart_begins_when_it_is_accepted() {
-    let task = one("schedule: {rrule: FREQ=DAILY}\naction: {sample: ok}");
+    let task = parse_single_task("schedule: {rrule: FREQ=DAILY}\naction: {sample: ok}");
     assert!(task.starts_when_accepted);
 }
 
 #[test]
-fn what_a_file_says_wrong_is_named_by_place_and_field() {
+fn file_errors_name_the_location_and_field() {
     for (text, parts) in [
         ("", &["x.yaml", "holds no task"][..]),
         ("[]", &["holds no task"]),
@@ -296,7 +296,7 @@ fn what_a_file_says_wrong_is_named_by_place_and_field() {
 }
 
 #[test]
-fn what_a_task_says_wrong_is_named_by_its_field() {
+fn task_errors_name_the_field() {
     let long = format!("action: {{sample: ok}}\nname: {}", "x".repeat(257));
     let big = format!("action: {{command: [cat], stdin: {}}}", "x".repeat(65_537));
     for (text, field, part) in [
@@ -508,7 +508,7 @@ fn damaged_files_are_refused_or_read_but_never_panic() {
         ",",
     ];
     for _ in 0..3_000 {
-        let mut text = FULL.to_owned();
+        let mut text = FULL_DOCUMENT.to_owned();
         for _ in 0..=below(3) {
             let mut at = below(text.len());
             while !text.is_char_boundary(at) {
@@ -529,7 +529,7 @@ fn damaged_files_are_refused_or_read_but_never_panic() {
 }
 
 #[test]
-fn a_file_that_unfolds_into_a_giant_is_refused() {
+fn yaml_alias_bomb_is_refused() {
     let mut text = "a: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
     for level in 1..9 {
         let previous = format!("*a{}, ", level - 1).repeat(10);
@@ -539,7 +539,7 @@ fn a_file_that_unfolds_into_a_giant_is_refused() {
 }
 
 #[test]
-fn a_text_that_repeats_parts_of_itself_is_recognized() {
+fn yaml_aliases_are_detected() {
     for (text, expected) in [
         ("- &a {action: {sample: ok}}\n- *a", true),
         ("- &a-1 {action: {sample: ok}}\n- [*a-1, *a-1]", true),
@@ -599,7 +599,7 @@ fn fuzz_document() {
         "\t",
         "\u{feff}",
     ];
-    sched_fuzz::run("document", &[FULL.as_bytes().to_vec()], &words, |input| {
+    sched_fuzz::run("document", &[FULL_DOCUMENT.as_bytes().to_vec()], &words, |input| {
         let text = String::from_utf8_lossy(input);
         let outcome = |name: &str| match read(name, &text) {
             Ok(documents) => {
@@ -638,7 +638,7 @@ fn missing_quotes_get_advice() {
 }
 
 #[test]
-fn items_of_a_list_are_no_lists_and_not_nothing() {
+fn nested_lists_and_null_items_are_refused() {
     for (text, problem) in [
         ("schedule: {after: [null]}", "nothing, expected a text"),
         ("schedule: {after: [[a]]}", "found a list, expected a text"),
@@ -653,12 +653,12 @@ fn items_of_a_list_are_no_lists_and_not_nothing() {
 }
 
 #[test]
-fn secrets_stand_where_their_values_would() {
+fn secret_references_can_replace_plain_values() {
     let written = [
         "action: {command: [psql], env: {PGPASSWORD: {secret: db}, PGUSER: ann}, input: {secret: sql}}",
         "action: {command: [psql], env: {PGUSER: ann}, secret_env: {PGPASSWORD: db}, secret_input: sql}",
     ];
-    let [nested, flat] = written.map(|text| one(text).spec);
+    let [nested, flat] = written.map(|text| parse_single_task(text).spec);
     assert_eq!(nested, flat);
     let Ok(Action::Command(command)) = Action::decode(&nested.action.bytes) else {
         panic!("{:?}", nested.action);
@@ -698,7 +698,7 @@ fn a_container_can_get_a_command_and_a_command_can_become_a_container() {
             field(name).expect("a field"),
             items.iter().map(ToString::to_string).collect(),
         );
-        let task = apply_changes(&one(text).spec, &given, &[], &context()).expect("a task");
+        let task = apply_changes(&parse_single_task(text).spec, &given, &[], &context()).expect("a task");
         Action::decode(&task.spec.action.bytes).expect("an action")
     };
     let Action::Container(container) = change("action: {image: alpine, env: {A: b}}", "action.command", &["ls"]) else {
@@ -710,17 +710,17 @@ fn a_container_can_get_a_command_and_a_command_can_become_a_container() {
 }
 
 #[test]
-fn the_manifest_of_a_job_is_its_template() {
+fn kubernetes_job_manifest_is_accepted_as_a_template() {
     let text = b"apiVersion: batch/v1\nkind: Job\nspec: {template: {spec: {containers: [{name: a, image: alpine}]}}}\n";
     let mut document = Document::default();
     document.set_bytes(field("action.kubernetes").expect("a field"), text.to_vec());
     let spec = document.to_task(&context()).expect("a task").spec;
     let nested = "action: {kubernetes: {spec: {template: {spec: {containers: [{image: alpine, name: a}]}}}}}";
-    assert_eq!(spec.action, one(nested).spec.action);
+    assert_eq!(spec.action, parse_single_task(nested).spec.action);
 }
 
 #[test]
-fn mistakes_about_secrets_are_named() {
+fn invalid_secret_references_get_specific_errors() {
     for (text, part) in [
         ("action: {command: [ls], env: {A: 1.10}}", "in quotes"),
         ("action: {command: [ls], env: {A: {secrets: x}}}", "`secret`"),
@@ -740,7 +740,7 @@ fn mistakes_about_secrets_are_named() {
 }
 
 #[test]
-fn documents_from_the_network_are_json_and_name_the_field() {
+fn network_documents_must_be_json_and_errors_name_the_field() {
     let documents = parse(br#"[{"action":{"sample":"ok"}},{"action":{"sample":"ok"}}]"#).expect("reads");
     assert_eq!(documents.len(), 2);
     for (json, field, part, is_malformed) in [
@@ -782,7 +782,7 @@ fn documents_from_the_network_are_json_and_name_the_field() {
 }
 
 #[test]
-fn without_a_folder_a_relative_one_is_refused_and_no_file_is_read() {
+fn without_base_folder_relative_dir_is_refused_and_no_file_is_read() {
     let context = Context {
         folder: Path::new(""),
         ..context()
@@ -798,7 +798,7 @@ fn without_a_folder_a_relative_one_is_refused_and_no_file_is_read() {
 }
 
 #[test]
-fn a_merge_patch_changes_what_it_names() {
+fn merge_patch_changes_only_the_named_fields() {
     let stored = "name: a
 labels: {team: ops, tier: gold}
 schedule: {every: 5m, count: 9}
@@ -834,9 +834,9 @@ policy: {tries: 3, time_limit: 1m}
         ),
     ] {
         let patch: serde_json::Value = serde_json::from_str(patch).expect("JSON");
-        let task = apply_merge_patch(&one(stored).spec, &patch, &context())
+        let task = apply_merge_patch(&parse_single_task(stored).spec, &patch, &context())
             .unwrap_or_else(|reject| panic!("{patch}: {reject}"));
-        assert_eq!(task.spec, one(&expected).spec, "{patch}");
+        assert_eq!(task.spec, parse_single_task(&expected).spec, "{patch}");
     }
     for (patch, field) in [
         (r#"{"polcy":null}"#, "polcy"),
@@ -846,7 +846,7 @@ policy: {tries: 3, time_limit: 1m}
         ("7", "task"),
     ] {
         let json: serde_json::Value = serde_json::from_str(patch).expect("JSON");
-        let reject = apply_merge_patch(&one(stored).spec, &json, &context()).expect_err(patch);
+        let reject = apply_merge_patch(&parse_single_task(stored).spec, &json, &context()).expect_err(patch);
         assert!(
             matches!(&reject, Reject::Invalid { field: named, .. } if named == field),
             "{patch}: {reject}"
@@ -856,7 +856,7 @@ policy: {tries: 3, time_limit: 1m}
 
 /// JSON cannot hold such an input, and a patch of its neighbour leaves it alone.
 #[test]
-fn a_merge_patch_keeps_bytes_that_are_no_text() {
+fn merge_patch_keeps_binary_content() {
     let mut document = Document::default();
     document.set(field("action.command").expect("a field"), vec!["cat".to_owned()]);
     document.set_bytes(field("action.stdin").expect("a field"), vec![0xff, 0, 7]);

@@ -17,7 +17,9 @@ mod upcoming;
 mod workers;
 
 pub use access::{AuditLineView, ClusterKeyView, NamespaceView, SecretView, TokenView, TrustView};
-pub use calendar::{CalendarHandle, CalendarSummary, CalendarView, IntervalView, SourceView, date_of, parse_epoch_day};
+pub use calendar::{
+    CalendarHandle, CalendarSummary, CalendarView, IntervalView, SourceView, format_epoch_day, parse_epoch_day,
+};
 pub use change::{Applied, Cleared, ClockView, Deleted, NewToken, SchedulerState, SecretHandle, Switched};
 pub use cluster::{CheckView, FindingView, LatenessView, NodeView, SettingView, SpoolView, StatusView};
 pub use event::{EventView, GoneView, MissedView};
@@ -55,12 +57,12 @@ pub fn format_instant(unix_ms: i64) -> Instant {
     Instant(Timestamp::from_millis(unix_ms))
 }
 
-fn instant_or_none(unix_ms: Option<i64>) -> Option<Instant> {
+fn format_optional_instant(unix_ms: Option<i64>) -> Option<Instant> {
     unix_ms.map(format_instant)
 }
 
 /// Returns the word of an enumeration value: `TASK_STATE_QUEUED` is `QUEUED`.
-fn word(name: &str, prefix: &str) -> String {
+fn strip_enum_prefix(name: &str, prefix: &str) -> String {
     name.strip_prefix(prefix).unwrap_or(name).to_owned()
 }
 
@@ -72,7 +74,7 @@ macro_rules! states {
     ($($states:ident $prefix:literal,)*) => {$(
         impl fmt::Display for State<v1::$states> {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(&word(self.0.as_str_name(), $prefix))
+                f.pad(&strip_enum_prefix(self.0.as_str_name(), $prefix))
             }
         }
 
@@ -103,7 +105,7 @@ states! {
 }
 
 /// Returns the next run time, if there is one.
-fn next_run(next: Option<v1::NextRun>) -> Option<Instant> {
+fn format_next_run(next: Option<v1::NextRun>) -> Option<Instant> {
     match next.and_then(|next| next.next) {
         Some(v1::next_run::Next::AtUnixMs(at)) => Some(format_instant(at)),
         _ => None,

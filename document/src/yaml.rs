@@ -83,51 +83,51 @@ pub fn to_string<T: Serialize>(value: &T) -> Result<String, serde_json::Error> {
     match serde_json::from_str(&serde_json::to_string(value)?)? {
         Value::Mapping(map) if map.is_empty() => text.push_str("{}\n"),
         Value::Sequence(list) if list.is_empty() => text.push_str("[]\n"),
-        value => block(&mut text, &value, 0),
+        value => write_block(&mut text, &value, 0),
     }
     Ok(text)
 }
 
 /// Writes a value that begins on a line of its own.
-fn block(text: &mut String, value: &Value, depth: usize) {
+fn write_block(text: &mut String, value: &Value, depth: usize) {
     match value {
         Value::Mapping(map) => {
             for (key, value) in map {
                 indent(text, depth);
                 let is_plain = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c));
-                text.push_str(&if is_plain { key.clone() } else { quoted(key) });
+                text.push_str(&if is_plain { key.clone() } else { quote_string(key) });
                 text.push(':');
-                after_key(text, value, depth + 1);
+                write_nested_value(text, value, depth + 1);
             }
         }
         Value::Sequence(list) => {
             for value in list {
                 indent(text, depth);
                 text.push('-');
-                after_key(text, value, depth + 1);
+                write_nested_value(text, value, depth + 1);
             }
         }
-        Value::Text(value) => text.push_str(&format!("{}\n", quoted(value))),
+        Value::Text(value) => text.push_str(&format!("{}\n", quote_string(value))),
         Value::Other(value) => text.push_str(&format!("{value}\n")),
     }
 }
 
 /// Writes a value behind a key or a dash: scalars on the same line, the rest below.
-fn after_key(text: &mut String, value: &Value, depth: usize) {
+fn write_nested_value(text: &mut String, value: &Value, depth: usize) {
     match value {
         Value::Mapping(map) if !map.is_empty() => {
             text.push('\n');
-            block(text, value, depth);
+            write_block(text, value, depth);
         }
         Value::Sequence(list) if !list.is_empty() => {
             text.push('\n');
-            block(text, value, depth);
+            write_block(text, value, depth);
         }
         Value::Mapping(_) => text.push_str(" {}\n"),
         Value::Sequence(_) => text.push_str(" []\n"),
         scalar => {
             text.push(' ');
-            block(text, scalar, depth);
+            write_block(text, scalar, depth);
         }
     }
 }
@@ -139,7 +139,7 @@ fn indent(text: &mut String, depth: usize) {
 }
 
 /// Quotes a text so that it stays on one line, with the escapes that JSON and YAML share.
-fn quoted(text: &str) -> String {
+fn quote_string(text: &str) -> String {
     let mut shown = String::with_capacity(text.len() + 2);
     shown.push('"');
     for c in text.chars() {
@@ -165,7 +165,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn written_yaml_parses_to_the_same_value() {
         for value in [
             json!({"run": "1:2", "no": "NO", "at": "2027-01-15T08:00:00.000Z", "n": -3, "f": 1.5, "b": true, "z": null}),
             json!([{"a": [], "b": {}, "c": [1, [2, {"d": "x"}]]}, "x", []]),

@@ -1,13 +1,13 @@
 //! Tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
-use super::{Instant, format_instant, instant_or_none, word};
+use super::{Instant, format_instant, format_optional_instant, strip_enum_prefix};
 use sched_core::text::hex;
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// Returns the names that a list allows; nothing when it allows all.
-fn names(list: Option<v1::AllowList>) -> Option<Vec<String>> {
+fn allowed_names(list: Option<v1::AllowList>) -> Option<Vec<String>> {
     list.map(|list| list.names)
 }
 
@@ -39,15 +39,15 @@ impl From<v1::AccessToken> for TokenView {
             id: token.id,
             name: token.name,
             role: token.role,
-            namespaces: names(token.namespaces),
-            workers: names(token.workers),
-            queues: names(token.queues),
-            labels: names(token.labels),
+            namespaces: allowed_names(token.namespaces),
+            workers: allowed_names(token.workers),
+            queues: allowed_names(token.queues),
+            labels: allowed_names(token.labels),
             uses_left: token.uses_left,
-            expires_at: instant_or_none(token.expires_at_unix_ms),
+            expires_at: format_optional_instant(token.expires_at_unix_ms),
             created_at: format_instant(token.created_at_unix_ms),
             by: token.by,
-            last_used_at: instant_or_none(token.last_used_unix_ms),
+            last_used_at: format_optional_instant(token.last_used_unix_ms),
             calls_per_second_max: token.calls_per_second_max,
         }
     }
@@ -74,13 +74,13 @@ impl From<v1::Namespace> for NamespaceView {
         let rules = namespace.rules.unwrap_or_default();
         Self {
             name: namespace.name,
-            actions: names(rules.actions),
-            users: names(rules.users),
-            programs: names(rules.programs),
+            actions: allowed_names(rules.actions),
+            users: allowed_names(rules.users),
+            programs: allowed_names(rules.programs),
             http: rules.http,
-            mail_domains: names(rules.mail_domains),
+            mail_domains: allowed_names(rules.mail_domains),
             tasks_max: rules.tasks_max,
-            images: names(rules.images),
+            images: allowed_names(rules.images),
             generation: namespace.generation,
         }
     }
@@ -106,7 +106,7 @@ impl From<v1::SecretInfo> for SecretView {
             namespace: secret.namespace,
             name: secret.name,
             version: secret.version,
-            hosts: names(secret.hosts),
+            hosts: allowed_names(secret.hosts),
             changed_at: format_instant(secret.changed_at_unix_ms),
             by: secret.by,
             locked: secret.locked,
@@ -171,7 +171,7 @@ pub struct AuditLineView {
 impl From<v1::AuditLine> for AuditLineView {
     fn from(line: v1::AuditLine) -> Self {
         Self {
-            part: word(line.part().as_str_name(), "AUDIT_PART_"),
+            part: strip_enum_prefix(line.part().as_str_name(), "AUDIT_PART_"),
             number: line.number,
             at: format_instant(line.at_unix_ms),
             log_index: line.log_index,

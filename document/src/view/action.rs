@@ -4,14 +4,14 @@ use sched_core::text::{mask_passwords, shortened_to};
 use sched_proto::action::Action;
 
 /// Longest text within a line.
-const SHOWN_CHARS: usize = 60;
+const PREVIEW_CHARS_MAX: usize = 60;
 
 /// Writes an action in one line, without the passwords of its addresses.
-pub(super) fn action_line(action: &Action) -> String {
+pub(super) fn format_action(action: &Action) -> String {
     match action {
-        Action::Command(command) => words(&command.argv),
+        Action::Command(command) => format_command(&command.argv),
         Action::Container(container) => {
-            let command = words(&container.command);
+            let command = format_command(&container.command);
             format!("container {} {command}", container.image).trim_end().to_owned()
         }
         Action::Kubernetes(kubernetes) => {
@@ -37,19 +37,19 @@ pub(super) fn action_line(action: &Action) -> String {
         Action::Worker(worker) if worker.payload.is_empty() => format!("queue {}", worker.queue),
         Action::Worker(worker) => {
             let payload = String::from_utf8_lossy(&worker.payload);
-            format!("queue {}: {}", worker.queue, shortened_to(&payload, SHOWN_CHARS))
+            format!("queue {}: {}", worker.queue, shortened_to(&payload, PREVIEW_CHARS_MAX))
         }
     }
 }
 
 /// Writes a program and its arguments.
-fn words(words: &[String]) -> String {
-    let words = words.iter().map(|word| quoted(&mask_passwords(word)));
+fn format_command(words: &[String]) -> String {
+    let words = words.iter().map(|word| shell_quote(&mask_passwords(word)));
     words.collect::<Vec<_>>().join(" ")
 }
 
 /// Quotes an argument as a shell would need it.
-fn quoted(arg: &str) -> String {
+fn shell_quote(arg: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:=@%+,".contains(c);
     if !arg.is_empty() && arg.chars().all(plain) {
         arg.to_owned()

@@ -99,7 +99,7 @@ impl CalendarView {
             description: calendar.description,
             tz: calendar.zone,
             changed_at: format_instant(reply.changed_at_unix_ms),
-            days: calendar.days.iter().map(|day| date_of(*day)).collect(),
+            days: calendar.days.iter().map(|day| format_epoch_day(*day)).collect(),
             intervals: calendar
                 .intervals
                 .iter()
@@ -152,7 +152,7 @@ pub fn parse_epoch_day(date: &str) -> Option<i32> {
 }
 
 /// Writes the day with this number.
-pub fn date_of(day: i32) -> String {
+pub fn format_epoch_day(day: i32) -> String {
     match EPOCH.checked_add(jiff::Span::new().try_days(day).unwrap_or_default()) {
         Ok(date) => date.to_string(),
         Err(_) => format!("{day} days after 1970-01-01"),

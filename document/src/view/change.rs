@@ -1,6 +1,6 @@
 //! Answers to changes.
 
-use super::{Handle, Instant, TaskView, word};
+use super::{Handle, Instant, TaskView, strip_enum_prefix};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -28,7 +28,7 @@ impl Applied {
 
     /// Shows the reply to `Apply`.
     pub fn from_reply(reply: v1::ApplyReply, is_dry_run: bool) -> Self {
-        let result = word(reply.result().as_str_name(), "APPLY_RESULT_").to_ascii_lowercase();
+        let result = strip_enum_prefix(reply.result().as_str_name(), "APPLY_RESULT_").to_ascii_lowercase();
         let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
         let mut task = Handle::from(TaskView::new(reply.task.unwrap_or_default()));
         if task.id == 0 {

@@ -1,6 +1,6 @@
 //! The cluster as a whole.
 
-use super::{Instant, State, format_instant, word};
+use super::{Instant, State, format_instant, strip_enum_prefix};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -155,7 +155,7 @@ impl StatusView {
         });
         Self {
             state: match confirmed {
-                true => word(state.as_str_name(), "SCHEDULER_STATE_"),
+                true => strip_enum_prefix(state.as_str_name(), "SCHEDULER_STATE_"),
                 false => "NO QUORUM".to_owned(),
             },
             shutdown_message: Some(shutdown_message).filter(|message| !message.is_empty()),
@@ -247,16 +247,16 @@ impl CheckView {
             ok: reply.findings.iter().all(harmless),
             summary: reply.summary,
             complete: reply.complete,
-            findings: reply.findings.into_iter().map(finding).collect(),
+            findings: reply.findings.into_iter().map(finding_view).collect(),
         }
     }
 }
 
-fn finding(finding: v1::Finding) -> FindingView {
+fn finding_view(finding: v1::Finding) -> FindingView {
     FindingView {
         severity: match finding.severity() {
             v1::Severity::Unspecified => "error".to_owned(),
-            severity => word(severity.as_str_name(), "SEVERITY_").to_ascii_lowercase(),
+            severity => strip_enum_prefix(severity.as_str_name(), "SEVERITY_").to_ascii_lowercase(),
         },
         area: finding.area,
         text: finding.text,

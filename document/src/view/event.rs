@@ -1,6 +1,6 @@
 //! Changes as they happen.
 
-use super::ledger::{LedgerView, ledger_line};
+use super::ledger::{LedgerView, ledger_view};
 use super::{RunView, TaskView, format_run_id};
 use sched_proto::v1::{self, watch_event::Event};
 use schemars::JsonSchema;
@@ -47,7 +47,7 @@ impl EventView {
                     task: missed.task,
                     name: missed.name,
                     namespace: missed.namespace,
-                    line: ledger_line(missed.line.unwrap_or_default()),
+                    line: ledger_view(missed.line.unwrap_or_default()),
                 };
                 ("missed", Self::Missed(view))
             }

@@ -1,6 +1,6 @@
 //! A task's ledger: its lines, and the outcomes of all its occurrences.
 
-use super::{Instant, RunView, State, format_instant, format_run_id, instant_or_none};
+use super::{Instant, RunView, State, format_instant, format_optional_instant, format_run_id};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -19,7 +19,7 @@ pub struct LedgerView {
 }
 
 /// Shows a line.
-pub(super) fn ledger_line(line: v1::LedgerLine) -> LedgerView {
+pub(super) fn ledger_view(line: v1::LedgerLine) -> LedgerView {
     use v1::ledger_line::Fact;
     let (fact, first, last, count, reason) = match line.fact {
         Some(Fact::Missed(missed)) => (
@@ -63,8 +63,8 @@ pub(super) fn ledger_line(line: v1::LedgerLine) -> LedgerView {
     LedgerView {
         at: format_instant(line.at_unix_ms),
         fact,
-        first: instant_or_none(first),
-        last: instant_or_none(last),
+        first: format_optional_instant(first),
+        last: format_optional_instant(last),
         count,
         reason,
     }
@@ -89,19 +89,26 @@ pub struct OccurrenceView {
 
 /// Returns all occurrences, the newest first.
 pub fn occurrences(runs: Vec<v1::Run>, lines: Vec<v1::LedgerLine>) -> Vec<OccurrenceView> {
-    let mut list: Vec<_> = runs.into_iter().map(|run| of_run(RunView::new(run))).collect();
-    list.extend(lines.into_iter().map(|line| of_line(ledger_line(line))));
+    let mut list: Vec<_> = runs
+        .into_iter()
+        .map(|run| occurrence_from_run(RunView::new(run)))
+        .collect();
+    list.extend(
+        lines
+            .into_iter()
+            .map(|line| occurrence_from_ledger_line(ledger_view(line))),
+    );
     list.sort_by_key(|view| Reverse(view.last.unwrap_or(view.scheduled_at)));
     list
 }
 
-fn of_run(run: RunView) -> OccurrenceView {
+fn occurrence_from_run(run: RunView) -> OccurrenceView {
     let fact = match run.state.0 {
         v1::RunState::Pending => "waiting",
         v1::RunState::Assigned | v1::RunState::Running => "running",
         v1::RunState::Lost => "lost",
         _ if run.attempts > 0 => "ran",
-        _ => expired_or("not_run", &run.reason),
+        _ => fact_unless_expired("not_run", &run.reason),
     };
     OccurrenceView {
         scheduled_at: run.scheduled_at,
@@ -115,13 +122,13 @@ fn of_run(run: RunView) -> OccurrenceView {
     }
 }
 
-fn of_line(line: LedgerView) -> OccurrenceView {
+fn occurrence_from_ledger_line(line: LedgerView) -> OccurrenceView {
     OccurrenceView {
         scheduled_at: line.first.unwrap_or(line.at),
         last: line.last.filter(|_| line.count > 1),
         count: line.count,
         fact: match line.fact {
-            "missed" => expired_or("missed", &line.reason),
+            "missed" => fact_unless_expired("missed", &line.reason),
             fact => fact,
         },
         late_ms: None,
@@ -132,6 +139,6 @@ fn of_line(line: LedgerView) -> OccurrenceView {
 }
 
 /// An occurrence that did not start before its expiry has that in its reason.
-fn expired_or(fact: &'static str, reason: &str) -> &'static str {
+fn fact_unless_expired(fact: &'static str, reason: &str) -> &'static str {
     if reason.starts_with("expired") { "expired" } else { fact }
 }

@@ -1,6 +1,6 @@
 //! Runs.
 
-use super::{Instant, State, format_instant, format_run_id, instant_or_none, word};
+use super::{Instant, State, format_instant, format_optional_instant, format_run_id, strip_enum_prefix};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -142,22 +142,22 @@ impl RunView {
         };
         let pending = match pending {
             v1::Pending::Unspecified => None,
-            pending => Some(word(pending.as_str_name(), "PENDING_").to_ascii_lowercase()),
+            pending => Some(strip_enum_prefix(pending.as_str_name(), "PENDING_").to_ascii_lowercase()),
         };
         Self {
             run: format_run_id(id),
             task: id.task,
             state: State(state),
             pending,
-            delayed_until: instant_or_none(delayed_until_unix_ms),
+            delayed_until: format_optional_instant(delayed_until_unix_ms),
             manual,
             scheduled_at: format_instant(scheduled_at_unix_ms),
-            assigned_at: instant_or_none(assigned_at_unix_ms),
-            started_at: instant_or_none(started),
+            assigned_at: format_optional_instant(assigned_at_unix_ms),
+            started_at: format_optional_instant(started),
             time_zone: Some(zone)
                 .filter(|zone| !zone.is_empty())
                 .unwrap_or_else(|| "UTC".to_owned()),
-            ended_at: instant_or_none(ended_at_unix_ms),
+            ended_at: format_optional_instant(ended_at_unix_ms),
             ran_ms,
             late_ms,
             attempts: attempts_count,
@@ -214,19 +214,19 @@ impl RunDetails {
             assigned_at: format_instant(attempt.assigned_at_unix_ms),
             ended: match attempt.ended() {
                 v1::AttemptEnd::Unspecified => None,
-                ended => Some(word(ended.as_str_name(), "ATTEMPT_END_").to_ascii_lowercase()),
+                ended => Some(strip_enum_prefix(ended.as_str_name(), "ATTEMPT_END_").to_ascii_lowercase()),
             },
         };
         Self {
             attempt_list: run.attempts.iter().map(attempt).collect(),
             run: RunView::new(run),
             output_tail: String::from_utf8_lossy(&reply.output_tail).into_owned(),
-            result: result(&reply.result),
+            result: decode_result(&reply.result),
         }
     }
 }
 
-fn result(bytes: &[u8]) -> Option<serde_json::Value> {
+fn decode_result(bytes: &[u8]) -> Option<serde_json::Value> {
     let text = || serde_json::Value::from(String::from_utf8_lossy(bytes));
     (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(|_| text()))
 }

@@ -1,8 +1,8 @@
 //! Tasks.
 
-use super::action::action_line;
-use super::ledger::{LedgerView, ledger_line};
-use super::{Instant, State, format_instant, instant_or_none, next_run};
+use super::action::format_action;
+use super::ledger::{LedgerView, ledger_view};
+use super::{Instant, State, format_instant, format_next_run, format_optional_instant};
 use crate::Document;
 use sched_core::Timestamp;
 use sched_core::task::TaskSpec;
@@ -61,7 +61,7 @@ impl From<v1::SubmitReply> for Handle {
         Self {
             id: reply.id,
             state: Some(State(reply.state())),
-            next_run: next_run(reply.next_run),
+            next_run: format_next_run(reply.next_run),
             name: reply.name,
             ..Self::default()
         }
@@ -73,7 +73,7 @@ impl From<v1::TaskReply> for Handle {
         Self {
             id: reply.id,
             state: Some(State(reply.state())),
-            next_run: next_run(reply.next_run),
+            next_run: format_next_run(reply.next_run),
             name: reply.name,
             ..Self::default()
         }
@@ -181,9 +181,9 @@ impl TaskView {
             state: State(state),
             paused: pause.is_some(),
             waiting,
-            next_run: super::next_run(next_run),
+            next_run: super::format_next_run(next_run),
             closed_by: closed_by.clone(),
-            next_open_run: instant_or_none(next_open_unix_ms),
+            next_open_run: format_optional_instant(next_open_unix_ms),
             time_zone: known.as_ref().and_then(TaskSpec::time_zone).unwrap_or("UTC").to_owned(),
             searched_again_at: again,
             schedule: known.as_ref().map(|spec| spec.schedule.to_string()).unwrap_or_default(),
@@ -191,13 +191,13 @@ impl TaskView {
                 .action
                 .and_then(|action| action.kind)
                 .as_ref()
-                .map(action_line)
+                .map(format_action)
                 .unwrap_or_default(),
             generation,
             periodic,
             created_at: format_instant(created_at_unix_ms),
-            last_scheduled_at: instant_or_none(last_scheduled_at_unix_ms),
-            ended_at: instant_or_none(ended_at_unix_ms),
+            last_scheduled_at: format_optional_instant(last_scheduled_at_unix_ms),
+            ended_at: format_optional_instant(ended_at_unix_ms),
             runs_created,
             live: runs(&live),
             deferred: runs(&deferred),
@@ -205,7 +205,7 @@ impl TaskView {
             failed,
             pause: pause.map(|pause| PauseView {
                 note: pause.note,
-                until: instant_or_none(pause.until_unix_ms),
+                until: format_optional_instant(pause.until_unix_ms),
                 since: format_instant(pause.since_unix_ms),
             }),
             name: wire.name,
@@ -239,7 +239,7 @@ impl TaskDetails {
             document: decode_task_spec(&task).map(|spec| Document::from_spec(&spec)),
             policy_defaults: defaults.map(|param| (param.key.clone(), param.value.clone())).collect(),
             task: TaskView::new(task),
-            ledger: reply.ledger.into_iter().map(ledger_line).collect(),
+            ledger: reply.ledger.into_iter().map(ledger_view).collect(),
         }
     }
 }
