@@ -20,15 +20,15 @@ use event::{Event, File};
 use jiff::civil::{Date, Time};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span, Unit};
-use line::{Form, Line, Problem};
+use line::{Line, MomentKind, Problem};
 use sched_core::Timestamp;
 use sched_core::schedule::{Interval, Zones};
 use sched_core::text::truncate_for_message;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use times::{Failure, Series, TIMES_MAX, Work, instant, jiff_instant, too_many};
-use zone::ZoneNames;
+use times::{Failure, Series, StepBudget, TIMES_MAX, local_to_instant, to_jiff_timestamp, too_many_times_error};
+use zone::ZoneResolver;
 
 pub use closed::Effect;
 
@@ -43,7 +43,7 @@ pub const RETENTION_MS: i64 = 366 * DAY_MS;
 /// Steps charged for comparing an event with one that replaces a time of it.
 const INSTANCE_STEPS: u64 = 20;
 /// Assumed maximum length of an event that cannot be read: a year.
-const LONG_EVENT_MS: i64 = 366 * DAY_MS;
+const ASSUMED_EVENT_LENGTH_MAX_MS: i64 = 366 * DAY_MS;
 const DAY_MS: i64 = 86_400_000;
 
 /// Options for reading a file.
@@ -120,15 +120,15 @@ pub fn read(bytes: &[u8], options: &Options<'_>) -> Result<Events, String> {
 
 fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     let file = File::read(bytes, options)?;
-    let work = Work::new(options.steps);
-    let names = ZoneNames {
+    let work = StepBudget::new(options.steps);
+    let names = ZoneResolver {
         zones: options.zones,
         definitions: file.definitions,
         work: &work,
         until: options.until,
         known: RefCell::default(),
     };
-    let (zone, is_unknown) = zone_of(&names, options.zone, file.zone.as_deref())?;
+    let (zone, is_unknown) = resolve_calendar_zone(&names, options.zone, file.zone.as_deref())?;
     let clock = options.zones.zone(&zone);
     let mut reader = Reader {
         clock: clock.ok_or_else(|| Problem::new(1, format!("time zone {zone:?} is not known")))?,
@@ -168,7 +168,11 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
 
 /// Returns the zone of the calendar's days: the given one, that of the whole file, the only one that the file defines, or UTC. Also returns
 /// whether it is unknown.
-fn zone_of(names: &ZoneNames<'_>, given: Option<&str>, of_file: Option<&str>) -> Result<(String, bool), Problem> {
+fn resolve_calendar_zone(
+    names: &ZoneResolver<'_>,
+    given: Option<&str>,
+    of_file: Option<&str>,
+) -> Result<(String, bool), Problem> {
     if let Some(given) = given {
         return Ok((given.to_owned(), false));
     }
@@ -184,7 +188,7 @@ fn zone_of(names: &ZoneNames<'_>, given: Option<&str>, of_file: Option<&str>) ->
 }
 
 /// How long an event takes.
-enum Length {
+enum EventLength {
     /// Whole days.
     Days(i32),
     /// To this instant, and each later time as long by the local clock: a night from 22:00 to 06:00 always ends at 06:00.
@@ -193,18 +197,18 @@ enum Length {
     For(Span),
 }
 
-impl Length {
+impl EventLength {
     /// Returns the end of the time that begins at `at`.
-    fn end_of(&self, at: Timestamp, series: &Series) -> Timestamp {
+    fn end_time(&self, at: Timestamp, series: &Series) -> Timestamp {
         let end = match self {
-            Length::Days(days) => Some(at.plus_millis(i64::from(*days) * DAY_MS)),
-            Length::To(end, _) if at == series.first => Some(*end),
-            Length::To(_, length) => {
-                let local = series.clock.to_datetime(jiff_instant(at)).checked_add(*length);
-                local.ok().and_then(|local| instant(local, &series.clock))
+            EventLength::Days(days) => Some(at.plus_millis(i64::from(*days) * DAY_MS)),
+            EventLength::To(end, _) if at == series.first => Some(*end),
+            EventLength::To(_, length) => {
+                let local = series.clock.to_datetime(to_jiff_timestamp(at)).checked_add(*length);
+                local.ok().and_then(|local| local_to_instant(local, &series.clock))
             }
-            Length::For(span) => {
-                let end = jiff_instant(at).to_zoned(series.clock.clone()).checked_add(*span);
+            EventLength::For(span) => {
+                let end = to_jiff_timestamp(at).to_zoned(series.clock.clone()).checked_add(*span);
                 end.ok()
                     .map(|end| Timestamp::from_millis(end.timestamp().as_millisecond()))
             }
@@ -222,8 +226,8 @@ enum Exception {
 }
 
 struct Reader<'a> {
-    names: ZoneNames<'a>,
-    work: &'a Work,
+    names: ZoneResolver<'a>,
+    work: &'a StepBudget,
     /// Zone of days, and of times that name none.
     clock: TimeZone,
     /// Whether an event depends on that zone.
@@ -259,7 +263,7 @@ impl Reader<'_> {
                 Err(Failure::Event(_)) if self.is_over(event) => {}
                 Err(Failure::Event(problem)) => {
                     unread += 1;
-                    self.leave_out(event, problem);
+                    self.skip_event(event, problem);
                 }
                 Err(Failure::File(problem)) => return Err(problem),
             }
@@ -277,16 +281,17 @@ impl Reader<'_> {
         let Some(start) = &event.start else {
             return Err(Problem::new(event.line, "the event has no DTSTART").into());
         };
-        let series = self.series(start)?;
-        let length = self.length(event, start, &series)?;
-        let exceptions = self.exceptions(event, instances, &series)?;
+        let series = self.parse_series(start)?;
+        let length = self.parse_length(event, start, &series)?;
+        let exceptions = self.collect_exceptions(event, instances, &series)?;
         let repeats = event.instance.is_none() && !(event.rules.is_empty() && event.dates.is_empty());
         let times = if repeats {
             // A time that begins before `from` can end after it.
-            let reach = length.end_of(series.first, &series).millis_since(series.first) + DAY_MS;
+            let reach = length.end_time(series.first, &series).millis_since(series.first) + DAY_MS;
             let read = |line: &Line, text: &str| self.parse_instant(line, text, &series);
             let range = (self.events.from.plus_millis(-reach), self.events.until);
-            self.work.times(&series, (&event.rules, &event.dates), &read, range)?
+            self.work
+                .expand_series(&series, (&event.rules, &event.dates), &read, range)?
         } else {
             vec![series.first]
         };
@@ -294,27 +299,30 @@ impl Reader<'_> {
             if repeats && at > self.events.until || is_exception(&exceptions, at, &series) {
                 continue;
             }
-            self.close(at, length.end_of(at, &series), series.is_day);
+            self.add_event_time(at, length.end_time(at, &series), series.is_day);
             if self.events.days.len() + self.events.intervals.len() > TIMES_MAX {
-                return Err(too_many(start));
+                return Err(too_many_times_error(start));
             }
         }
         if let Some(line) = event.instance.as_ref().filter(|line| line.parameter("RANGE").is_some()) {
             let what = "has a RANGE, which is not supported; only this time of the series is moved, not those after it";
-            self.leave_out(event, line.problem(what));
+            self.skip_event(event, line.problem(what));
         }
         Ok(())
     }
 
     /// Whether an event is over, even if it cannot be read completely.
     fn is_over(&self, event: &Event) -> bool {
-        let start = event.start.as_ref().and_then(|line| line.moment(&line.value).ok());
-        let first = start.and_then(|moment| instant(moment.local, &TimeZone::UTC));
+        let start = event
+            .start
+            .as_ref()
+            .and_then(|line| line.parse_moment(&line.value).ok());
+        let first = start.and_then(|moment| local_to_instant(moment.local, &TimeZone::UTC));
         let repeats = !(event.rules.is_empty() && event.dates.is_empty());
-        !repeats && first.is_some_and(|first| first.plus_millis(LONG_EVENT_MS) < self.events.from)
+        !repeats && first.is_some_and(|first| first.plus_millis(ASSUMED_EVENT_LENGTH_MAX_MS) < self.events.from)
     }
 
-    fn leave_out(&mut self, event: &Event, problem: Problem) {
+    fn skip_event(&mut self, event: &Event, problem: Problem) {
         self.events.left_out.push(SkippedEntry {
             line: problem.line,
             summary: event.summary.clone(),
@@ -323,38 +331,38 @@ impl Reader<'_> {
     }
 
     /// Adds a time, unless it is over.
-    fn close(&mut self, from: Timestamp, to: Timestamp, is_day: bool) {
+    fn add_event_time(&mut self, from: Timestamp, to: Timestamp, is_day: bool) {
         // The end of a day depends on its zone, by less than a day.
         let over = to.plus_millis(if is_day { DAY_MS } else { 0 });
         if over <= self.events.from || to <= from {
             return;
         }
         if is_day {
-            self.events.days.push((day_of(from), day_of(to)));
+            self.events.days.push((epoch_day(from), epoch_day(to)));
         } else {
             self.events.intervals.push(Interval { from, to });
         }
     }
 
-    fn series(&mut self, start: &Line) -> Result<Series, Failure> {
-        let moment = start.moment(&start.value)?;
+    fn parse_series(&mut self, start: &Line) -> Result<Series, Failure> {
+        let moment = start.parse_moment(&start.value)?;
         let named = match moment.form {
-            Form::Local => self.clock_of(start)?,
-            Form::Day | Form::Utc => Some(TimeZone::UTC),
+            MomentKind::Local => self.resolve_line_zone(start)?,
+            MomentKind::Day | MomentKind::Utc => Some(TimeZone::UTC),
         };
-        self.uses_clock |= moment.form == Form::Day || named.is_none();
+        self.uses_clock |= moment.form == MomentKind::Day || named.is_none();
         let clock = named.unwrap_or_else(|| self.clock.clone());
         let mut series = Series {
             first: Timestamp::EPOCH,
             clock,
-            is_day: moment.form == Form::Day,
+            is_day: moment.form == MomentKind::Day,
         };
-        series.first = series.at(moment).ok_or_else(|| out_of_range(start))?;
+        series.first = series.to_instant(moment).ok_or_else(|| out_of_range_error(start))?;
         Ok(series)
     }
 
     /// Returns the zone that a line names.
-    fn clock_of(&self, line: &Line) -> Result<Option<TimeZone>, Failure> {
+    fn resolve_line_zone(&self, line: &Line) -> Result<Option<TimeZone>, Failure> {
         let Some(name) = line.parameter("TZID") else {
             return Ok(None);
         };
@@ -370,36 +378,39 @@ impl Reader<'_> {
 
     /// Reads a moment that belongs to a series. Times without a zone are by the clock of the series.
     fn parse_instant(&self, line: &Line, text: &str, series: &Series) -> Result<Timestamp, Failure> {
-        let moment = line.moment(text)?;
+        let moment = line.parse_moment(text)?;
         let clock = match moment.form {
-            Form::Local if !series.is_day => self.clock_of(line)?,
+            MomentKind::Local if !series.is_day => self.resolve_line_zone(line)?,
             _ => None,
         };
         let at = match clock {
-            Some(clock) => instant(moment.local, &clock),
-            None => series.at(moment),
+            Some(clock) => local_to_instant(moment.local, &clock),
+            None => series.to_instant(moment),
         };
-        at.ok_or_else(|| out_of_range(line).into())
+        at.ok_or_else(|| out_of_range_error(line).into())
     }
 
-    fn length(&self, event: &Event, start: &Line, series: &Series) -> Result<Length, Failure> {
+    fn parse_length(&self, event: &Event, start: &Line, series: &Series) -> Result<EventLength, Failure> {
         if series.is_day {
-            return days(event, start, series).map_err(Failure::Event);
+            return all_day_length(event, start, series).map_err(Failure::Event);
         }
         let (line, length) = match (&event.end, &event.duration) {
             (Some(line), _) => {
                 let end = self.parse_instant(line, &line.value, series)?;
-                let local = |at: Timestamp| series.clock.to_datetime(jiff_instant(at));
-                (line, Length::To(end, local(end).duration_since(local(series.first))))
+                let local = |at: Timestamp| series.clock.to_datetime(to_jiff_timestamp(at));
+                (
+                    line,
+                    EventLength::To(end, local(end).duration_since(local(series.first))),
+                )
             }
-            (None, Some(line)) => (line, Length::For(span(line)?)),
+            (None, Some(line)) => (line, EventLength::For(parse_duration(line)?)),
             (None, None) => {
                 return Err(start
                     .problem("has no DTEND or DURATION beside it, so it takes no time")
                     .into());
             }
         };
-        let end = length.end_of(series.first, series);
+        let end = length.end_time(series.first, series);
         if end <= series.first {
             let what = if end == series.first {
                 "ends the event when it begins, so it takes no time"
@@ -412,7 +423,7 @@ impl Reader<'_> {
     }
 
     /// Returns the times of a series that EXDATE removes, or that other events replace.
-    fn exceptions(
+    fn collect_exceptions(
         &mut self,
         event: &Event,
         instances: &[&Event],
@@ -421,14 +432,14 @@ impl Reader<'_> {
         let mut exceptions = BTreeSet::new();
         for line in &event.exceptions {
             for item in line.items() {
-                exceptions.insert(self.exception(line, item, series)?);
+                exceptions.insert(self.parse_exception(line, item, series)?);
             }
         }
         let mut moved = Vec::new();
         for instance in instances {
             let Some(line) = &instance.instance else { continue };
             self.work.spend(line, INSTANCE_STEPS)?;
-            match self.exception(line, &line.value, series) {
+            match self.parse_exception(line, &line.value, series) {
                 Ok(exception) => {
                     if exceptions.contains(&exception) {
                         self.replaced.insert(instance.line);
@@ -436,7 +447,7 @@ impl Reader<'_> {
                     moved.push(exception);
                 }
                 // The instance is added to the calendar, and the series keeps its time.
-                Err(Failure::Event(problem)) => self.leave_out(instance, problem),
+                Err(Failure::Event(problem)) => self.skip_event(instance, problem),
                 Err(refused) => return Err(refused),
             }
         }
@@ -444,9 +455,9 @@ impl Reader<'_> {
         Ok(exceptions)
     }
 
-    fn exception(&self, line: &Line, text: &str, series: &Series) -> Result<Exception, Failure> {
-        let moment = line.moment(text)?;
-        if moment.form == Form::Day && !series.is_day {
+    fn parse_exception(&self, line: &Line, text: &str, series: &Series) -> Result<Exception, Failure> {
+        let moment = line.parse_moment(text)?;
+        if moment.form == MomentKind::Day && !series.is_day {
             return Ok(Exception::Day(moment.local.date()));
         }
         self.parse_instant(line, text, series).map(Exception::At)
@@ -457,25 +468,25 @@ fn is_exception(exceptions: &BTreeSet<Exception>, at: Timestamp, series: &Series
     if exceptions.is_empty() {
         return false;
     }
-    let day = series.clock.to_datetime(jiff_instant(at)).date();
+    let day = series.clock.to_datetime(to_jiff_timestamp(at)).date();
     exceptions.contains(&Exception::At(at)) || exceptions.contains(&Exception::Day(day))
 }
 
-fn out_of_range(line: &Line) -> Problem {
+fn out_of_range_error(line: &Line) -> Problem {
     line.problem("is outside the years 1 to 9999")
 }
 
 /// Returns the number of days that an event of whole days takes.
-fn days(event: &Event, start: &Line, series: &Series) -> Result<Length, Problem> {
+fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventLength, Problem> {
     let (line, days) = match (&event.end, &event.duration) {
         (Some(line), _) => {
-            let end = line.moment(&line.value)?.local;
+            let end = line.parse_moment(&line.value)?.local;
             // An end within a day takes all of it.
             let rest = i32::from(end.time() != Time::midnight());
-            (line, days_since_epoch(end.date()) + rest - day_of(series.first))
+            (line, days_since_epoch(end.date()) + rest - epoch_day(series.first))
         }
         (None, Some(line)) => {
-            let span = span(line)?;
+            let span = parse_duration(line)?;
             let hours = span.get_hours();
             if hours % 24 != 0 || span.get_minutes() != 0 || span.get_seconds() != 0 {
                 let what = "is not a number of whole days, but DTSTART is a day; expected for example P1D";
@@ -487,14 +498,14 @@ fn days(event: &Event, start: &Line, series: &Series) -> Result<Length, Problem>
     };
     match days {
         // Some programs write the last day itself.
-        0 => Ok(Length::Days(1)),
-        1.. => Ok(Length::Days(days)),
+        0 => Ok(EventLength::Days(1)),
+        1.. => Ok(EventLength::Days(days)),
         _ => Err(line.problem("ends the event before it begins")),
     }
 }
 
 /// Reads a duration of weeks, days, hours, minutes and seconds.
-fn span(line: &Line) -> Result<Span, Problem> {
+fn parse_duration(line: &Line) -> Result<Span, Problem> {
     let text = line.value.trim_start_matches('+');
     // Other forms, which `Span` also reads, do not belong to this format.
     let span = text
@@ -510,7 +521,7 @@ fn span(line: &Line) -> Result<Span, Problem> {
 }
 
 /// Returns the day of a midnight in UTC, counted from 1970-01-01.
-fn day_of(at: Timestamp) -> i32 {
+fn epoch_day(at: Timestamp) -> i32 {
     // Instants are within the years 1 to 9999.
     i32::try_from(at.as_millis().div_euclid(DAY_MS)).unwrap_or(i32::MAX)
 }

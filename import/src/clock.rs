@@ -6,15 +6,15 @@ use sched_core::Timestamp;
 
 /// A clock change, as instants and offsets in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Change {
+pub(crate) struct OffsetChange {
     pub(crate) at: i64,
     pub(crate) before: i64,
     pub(crate) after: i64,
 }
 
-impl Change {
+impl OffsetChange {
     /// Returns the local seconds of the day that are skipped or repeated: the first one, and how many.
-    pub(crate) fn times(self) -> (i64, i64) {
+    pub(crate) fn affected_local_seconds(self) -> (i64, i64) {
         let first = self.at + self.before.min(self.after);
         (first.rem_euclid(86_400), (self.after - self.before).abs())
     }
@@ -23,36 +23,39 @@ impl Change {
 /// Changes to look at: the next few years.
 const CHANGES_MAX: usize = 12;
 
-pub(crate) fn second(at: Timestamp) -> i64 {
+pub(crate) fn to_unix_second(at: Timestamp) -> i64 {
     at.as_millis().div_euclid(1000)
 }
 
-pub(crate) fn timestamp(second: i64) -> Timestamp {
+pub(crate) fn from_unix_second(second: i64) -> Timestamp {
     Timestamp::from_millis(second.saturating_mul(1000))
 }
 
 /// Converts an instant; those outside of jiff's range become the epoch.
-pub(crate) fn instant(second: i64) -> jiff::Timestamp {
+pub(crate) fn to_jiff_timestamp(second: i64) -> jiff::Timestamp {
     jiff::Timestamp::from_second(second).unwrap_or(jiff::Timestamp::UNIX_EPOCH)
 }
 
-pub(crate) fn offset(zone: &TimeZone, second: i64) -> i64 {
-    i64::from(zone.to_offset(instant(second)).seconds())
+pub(crate) fn utc_offset_at(zone: &TimeZone, second: i64) -> i64 {
+    i64::from(zone.to_offset(to_jiff_timestamp(second)).seconds())
 }
 
 /// Returns the local time at an instant.
-pub(crate) fn local(zone: &TimeZone, at: Timestamp) -> DateTime {
-    zone.to_datetime(instant(second(at)))
+pub(crate) fn to_local_time(zone: &TimeZone, at: Timestamp) -> DateTime {
+    zone.to_datetime(to_jiff_timestamp(to_unix_second(at)))
 }
 
 /// Returns the next changes of the offset after an instant.
-pub(crate) fn changes(zone: &TimeZone, after: Timestamp) -> Vec<Change> {
-    let mut before = offset(zone, second(after));
+pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<OffsetChange> {
+    let mut before = utc_offset_at(zone, to_unix_second(after));
     let mut found = Vec::new();
-    for change in zone.following(instant(second(after))).take(CHANGES_MAX) {
+    for change in zone
+        .following(to_jiff_timestamp(to_unix_second(after)))
+        .take(CHANGES_MAX)
+    {
         let (at, after) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
         if after != before {
-            found.push(Change { at, before, after });
+            found.push(OffsetChange { at, before, after });
         }
         before = after;
     }
@@ -60,23 +63,23 @@ pub(crate) fn changes(zone: &TimeZone, after: Timestamp) -> Vec<Change> {
 }
 
 /// Returns the next time that the clock is set back, if it ever is.
-pub(crate) fn next_fold(zone: &TimeZone, after: Timestamp) -> Option<Change> {
+pub(crate) fn next_fold(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
     // A fold that is under way counts too.
     let from = after.plus_millis(-86_400_000);
-    changes(zone, from)
+    next_offset_changes(zone, from)
         .into_iter()
         .find(|change| change.after < change.before)
 }
 
 /// Returns the next time that the clock is set forward, if it ever is.
-pub(crate) fn next_gap(zone: &TimeZone, after: Timestamp) -> Option<Change> {
+pub(crate) fn next_gap(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
     let from = after.plus_millis(-86_400_000);
-    changes(zone, from)
+    next_offset_changes(zone, from)
         .into_iter()
         .find(|change| change.after > change.before)
 }
 
 /// Whether the clock has shown this time before.
-pub(crate) fn is_second_pass(zone: &TimeZone, at: Timestamp) -> bool {
-    next_fold(zone, at).is_some_and(|fold| (fold.at..fold.at + fold.before - fold.after).contains(&second(at)))
+pub(crate) fn is_repeated_local_time(zone: &TimeZone, at: Timestamp) -> bool {
+    next_fold(zone, at).is_some_and(|fold| (fold.at..fold.at + fold.before - fold.after).contains(&to_unix_second(at)))
 }

@@ -2,7 +2,7 @@
 
 use crate::Dialect;
 use crate::expression::Context;
-use crate::plan::{Draft, File, Job, mark, with_unique_names};
+use crate::plan::{File, Job, JobDraft, make_names_unique, short_hash};
 use sched_proto::action::{Action, CommandAction};
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ const NAME_WORD_CHARS_MAX: usize = 24;
 pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) -> Vec<Job> {
     let jobs = files
         .iter()
-        .flat_map(|file| Crontab::new(file, dialect, context).jobs());
-    with_unique_names(jobs.collect(), |job| &job.schedule, context)
+        .flat_map(|file| Crontab::new(file, dialect, context).into_jobs());
+    make_names_unique(jobs.collect(), |job| &job.schedule, context)
 }
 
 /// A crontab while it is read, with the settings of the lines above.
@@ -51,7 +51,7 @@ impl<'a> Crontab<'a> {
     }
 
     /// Why the cron does not read the file at all.
-    fn ignored(&self) -> Option<&'static str> {
+    fn ignore_reason(&self) -> Option<&'static str> {
         let name = self.file.name();
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
         match self.dialect {
@@ -65,7 +65,7 @@ impl<'a> Crontab<'a> {
         }
     }
 
-    fn jobs(mut self) -> Vec<Job> {
+    fn into_jobs(mut self) -> Vec<Job> {
         let (mut jobs, mut refused) = (Vec::new(), None);
         for (number, line) in self.file.text.lines().enumerate() {
             let line = line.trim_start();
@@ -73,11 +73,11 @@ impl<'a> Crontab<'a> {
                 self.comment.push(comment.trim());
             } else if line.is_empty() {
                 self.comment.clear();
-            } else if let Some((name, value)) = variable(line) {
+            } else if let Some((name, value)) = parse_variable(line) {
                 self.variables.insert(name.to_owned(), value.to_owned());
                 self.comment.clear();
             } else {
-                let job = self.job(number + 1, line);
+                let job = self.parse_job(number + 1, line);
                 if job.is_invalid {
                     refused.get_or_insert(number + 1);
                 }
@@ -85,7 +85,7 @@ impl<'a> Crontab<'a> {
                 self.comment.clear();
             }
         }
-        let ignored = self.ignored().map(str::to_owned);
+        let ignored = self.ignore_reason().map(str::to_owned);
         // Debian's cron takes all lines of a file or none.
         let broken = refused.filter(|_| self.dialect == Dialect::Debian);
         let broken =
@@ -101,11 +101,11 @@ impl<'a> Crontab<'a> {
     }
 
     /// Reads a job.
-    fn job(&self, number: usize, line: &str) -> Job {
-        let mut draft = Draft {
+    fn parse_job(&self, number: usize, line: &str) -> Job {
+        let mut draft = JobDraft {
             source: format!("{}:{number}", self.file.path),
             description: self.description(),
-            ..Draft::default()
+            ..JobDraft::default()
         };
         // In cronie, a `-` keeps the run out of the log.
         let line = match self.dialect {
@@ -128,31 +128,31 @@ impl<'a> Crontab<'a> {
         draft.name = format!(
             "{}-{}-{}",
             self.file_name(),
-            subject(&command),
-            mark(&identity.join(" "))
+            name_from_command(&command),
+            short_hash(&identity.join(" "))
         );
         if command.is_empty() {
-            return draft.invalid("has no command");
+            return draft.into_invalid_job("has no command");
         }
         if draft.schedule == "@reboot" {
-            return draft.without_task("starts when the machine does; a cluster does not start");
+            return draft.into_skipped_job("starts when the machine does; a cluster does not start");
         }
         // Runs start side by side, and those that the machine sleeps through are lost.
-        draft.policy("overlap", "allow");
-        draft.policy("missed", "skip");
-        draft.policy("delivery", "at-most-once");
+        draft.set_policy("overlap", "allow");
+        draft.set_policy("missed", "skip");
+        draft.set_policy("delivery", "at-most-once");
         let mail_to = self.variables.get("MAILTO").map(String::as_str).unwrap_or_default();
         for address in mail_to.split(',').map(str::trim).filter(|address| !address.is_empty()) {
-            draft.mail_failures(address);
+            draft.mail_on_failure(address);
         }
-        if let Some(minutes) = self.variable("RANDOM_DELAY", Dialect::Cronie)
+        if let Some(minutes) = self.dialect_variable("RANDOM_DELAY", Dialect::Cronie)
             && let Ok(minutes @ 1..) = minutes.parse::<u32>()
         {
             draft.jitter_ms = u64::from(minutes) * 60_000;
             let what = "the random delay is one for all jobs there, until the cron restarts; here each run has its own";
             draft.differences.push(what.to_owned());
         }
-        let text = match self.variable("CRON_TZ", Dialect::Cronie) {
+        let text = match self.dialect_variable("CRON_TZ", Dialect::Cronie) {
             Some(zone) => format!("CRON_TZ={zone} {}", draft.schedule),
             None => draft.schedule.clone(),
         };
@@ -166,7 +166,7 @@ impl<'a> Crontab<'a> {
     }
 
     /// Returns a variable that only one cron knows.
-    fn variable(&self, name: &str, dialect: Dialect) -> Option<&str> {
+    fn dialect_variable(&self, name: &str, dialect: Dialect) -> Option<&str> {
         let value = self.variables.get(name).filter(|_| self.dialect == dialect);
         value.map(String::as_str).filter(|value| !value.is_empty())
     }
@@ -220,15 +220,15 @@ impl<'a> Crontab<'a> {
 }
 
 /// Reads `NAME=value`, with or without quotes and blanks.
-fn variable(line: &str) -> Option<(&str, &str)> {
+fn parse_variable(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
-    let name = unquoted(name.trim());
+    let name = strip_quotes(name.trim());
     let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    is_name.then(|| (name, unquoted(value.trim())))
+    is_name.then(|| (name, strip_quotes(value.trim())))
 }
 
-fn unquoted(text: &str) -> &str {
+fn strip_quotes(text: &str) -> &str {
     let inner = ['"', '\'']
         .iter()
         .find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
@@ -264,7 +264,7 @@ fn split_input(text: &str) -> (String, String) {
 
 /// Returns the words that say what a shell command is about: its program and first arguments. Commands that only prepare do not count,
 /// nor do programs that start another one, options, numbers and redirections.
-fn subject(command: &str) -> String {
+fn name_from_command(command: &str) -> String {
     let is_break = |c: char| "&|;{}()".contains(c);
     let mut commands = command.split(is_break).map(|part| {
         let words = part.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_say_what_a_command_does() {
+    fn task_name_is_derived_from_program_and_arguments() {
         for (command, expected) in [
             ("php app send-invoices", "php-app-send-invoices"),
             (
@@ -335,7 +335,7 @@ mod tests {
             ("curl -u ann@example.org https://example.org/a,b", "curl-a-b"),
             ("> /tmp/x", "job"),
         ] {
-            assert_eq!(subject(command), expected, "{command}");
+            assert_eq!(name_from_command(command), expected, "{command}");
         }
     }
 }

@@ -9,10 +9,10 @@ mod ruby_and_php;
 pub(crate) mod systemd;
 mod unix;
 
-use crate::expression::{Context, Translated, TranslationError};
+use crate::expression::{Context, Translation, TranslationError};
 
 /// Expands the `@` words that a system knows.
-fn expanded(text: &str, words: &[&str]) -> String {
+fn expand_macro(text: &str, words: &[&str]) -> String {
     let fields = match text {
         "@yearly" | "@annually" => "0 0 1 1 *",
         "@monthly" => "0 0 1 * *",
@@ -31,7 +31,7 @@ fn expanded(text: &str, words: &[&str]) -> String {
 }
 
 /// The `@` words that most systems know.
-const WORDS: [&str; 7] = [
+const COMMON_MACROS: [&str; 7] = [
     "@yearly",
     "@annually",
     "@monthly",
@@ -42,7 +42,7 @@ const WORDS: [&str; 7] = [
 ];
 
 /// Returns the fields of an expression, if there are as many as the system wants.
-fn split<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {
+fn split_fields<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {
     let fields: Vec<&str> = text.split_ascii_whitespace().collect();
     let found = fields.len();
     fields.try_into().map_err(|_| {
@@ -122,24 +122,24 @@ impl Dialect {
     }
 
     /// Reads an expression as this system reads it.
-    pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
+    pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
         let text = text.trim();
         match self {
-            Dialect::Debian | Dialect::Cronie => unix::vixie(text, self == Dialect::Debian),
-            Dialect::Busybox => unix::busybox(text),
-            Dialect::Systemd => systemd::calendar(text, context),
-            Dialect::Kubernetes | Dialect::Dkron => robfig::read(text, self == Dialect::Dkron, context),
-            Dialect::Quartz => jvm::quartz(text),
-            Dialect::Spring => jvm::spring(text),
-            Dialect::Apscheduler => python::apscheduler(text),
-            Dialect::Celery => python::celery(text),
-            Dialect::Croniter => python::croniter(text),
-            Dialect::Php => ruby_and_php::php(text, context),
-            Dialect::Fugit => ruby_and_php::fugit(text, context),
-            Dialect::CronParser => javascript::cron_parser(text),
-            Dialect::NpmCron => javascript::npm_cron(text, context),
-            Dialect::Croner => javascript::croner(text),
-            Dialect::NodeCron => javascript::node_cron(text, context),
+            Dialect::Debian | Dialect::Cronie => unix::translate_vixie(text, self == Dialect::Debian),
+            Dialect::Busybox => unix::translate_busybox(text),
+            Dialect::Systemd => systemd::translate_on_calendar(text, context),
+            Dialect::Kubernetes | Dialect::Dkron => robfig::translate(text, self == Dialect::Dkron, context),
+            Dialect::Quartz => jvm::translate_quartz(text),
+            Dialect::Spring => jvm::translate_spring(text),
+            Dialect::Apscheduler => python::translate_apscheduler(text),
+            Dialect::Celery => python::translate_celery(text),
+            Dialect::Croniter => python::translate_croniter(text),
+            Dialect::Php => ruby_and_php::translate_php(text, context),
+            Dialect::Fugit => ruby_and_php::translate_fugit(text, context),
+            Dialect::CronParser => javascript::translate_cron_parser(text),
+            Dialect::NpmCron => javascript::translate_npm_cron(text, context),
+            Dialect::Croner => javascript::translate_croner(text),
+            Dialect::NodeCron => javascript::translate_node_cron(text, context),
         }
     }
 }

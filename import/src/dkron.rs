@@ -1,8 +1,8 @@
 //! Jobs of Dkron, as its API prints them: `GET /v1/jobs`.
 
 use crate::Dialect;
-use crate::expression::{Context, Expression, TranslationError, other};
-use crate::plan::{Draft, File, Job, with_unique_names};
+use crate::expression::{Context, Expression, TranslationError, non_cron_translation};
+use crate::plan::{File, Job, JobDraft, make_names_unique};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::{RequiredOutcome, Schedule};
 use sched_proto::action::{Action, CommandAction, Header, HttpAction};
@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum OneOrMany {
-    Many(Vec<Record>),
-    One(Box<Record>),
+    Many(Vec<DkronJob>),
+    One(Box<DkronJob>),
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct Record {
+struct DkronJob {
     name: String,
     displayname: Option<String>,
     schedule: String,
@@ -51,40 +51,40 @@ pub fn import_dkron(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, S
             OneOrMany::Many(records) => records,
             OneOrMany::One(record) => vec![*record],
         };
-        jobs.extend(records.iter().map(|record| job(file, record, context)));
+        jobs.extend(records.iter().map(|record| convert_job(file, record, context)));
     }
-    Ok(with_unique_names(jobs, |job| &job.source, context))
+    Ok(make_names_unique(jobs, |job| &job.source, context))
 }
 
-fn job(file: &File, record: &Record, context: &Context<'_>) -> Job {
-    let mut draft = Draft {
+fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
+    let mut draft = JobDraft {
         source: format!("{}: {}", file.path, record.name),
         name: record.name.clone(),
         description: record.displayname.clone().unwrap_or_default(),
         owner: record.owner.clone().unwrap_or_default(),
         schedule: record.schedule.clone(),
-        ..Draft::default()
+        ..JobDraft::default()
     };
     if record.disabled {
-        return draft.without_task("is disabled there");
+        return draft.into_skipped_job("is disabled there");
     }
     let overlap = if record.concurrency.as_deref() == Some("forbid") {
         "skip"
     } else {
         "allow"
     };
-    draft.policy("overlap", overlap);
-    draft.policy("missed", "skip");
+    draft.set_policy("overlap", overlap);
+    draft.set_policy("missed", "skip");
     if record.retries > 0 {
-        draft.policy("tries", &record.retries.saturating_add(1).to_string());
+        draft.set_policy("tries", &record.retries.saturating_add(1).to_string());
     }
     if let Some(address) = record.owner_email.as_deref().filter(|address| !address.is_empty()) {
-        draft.mail_failures(address);
+        draft.mail_on_failure(address);
     }
     // `web:2` means two of the nodes with this tag, `web` all of them.
     for (tag, value) in record.tags.iter().flatten() {
         let (value, count) = value.rsplit_once(':').unwrap_or((value, "all"));
-        draft.policy_item("require", &format!("{tag}={value}"));
+        draft.add_policy_item("require", &format!("{tag}={value}"));
         if count != "1" {
             draft.differences.push(format!(
                 "runs on {count} of the nodes with {tag}={value} there, here on one worker"
@@ -116,17 +116,17 @@ fn job(file: &File, record: &Record, context: &Context<'_>) -> Job {
         ..*context
     };
     let expression = match record.parent_job.as_deref().filter(|parent| !parent.is_empty()) {
-        Some(parent) => after(parent, &context_there),
+        Some(parent) => after_parent_expression(parent, &context_there),
         None => crate::translate_expression(Dialect::Dkron, &record.schedule, &context_there),
     };
-    match action(record, &mut draft) {
+    match convert_action(record, &mut draft) {
         Ok(action) => draft.finish("dkron", expression, action, context),
-        Err(why) => draft.without_task(why),
+        Err(why) => draft.into_skipped_job(why),
     }
 }
 
 /// Returns the schedule of a job that runs after each success of another one.
-fn after(parent: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
+fn after_parent_expression(parent: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
     let schedule = Schedule::After {
         parents: vec![TaskRef::Name {
             namespace: "default".to_owned(),
@@ -135,11 +135,11 @@ fn after(parent: &str, context: &Context<'_>) -> Result<Expression, TranslationE
         on: RequiredOutcome::Success,
         each: true,
     };
-    Expression::new(vec![other(schedule)], context)
+    Expression::new(vec![non_cron_translation(schedule)], context)
 }
 
 /// Splits a command as Dkron does without a shell: quotes and backslashes count, and nothing is replaced.
-fn words(command: &str) -> Result<Vec<String>, String> {
+fn split_command(command: &str) -> Result<Vec<String>, String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut chars = command.chars();
     while let Some(c) = chars.next() {
@@ -167,19 +167,19 @@ fn words(command: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-fn action(record: &Record, draft: &mut Draft) -> Result<Action, String> {
+fn convert_action(record: &DkronJob, draft: &mut JobDraft) -> Result<Action, String> {
     let empty = BTreeMap::new();
     let config = record.executor_config.as_ref().unwrap_or(&empty);
     let get = |name: &str| config.get(name).map(String::as_str).filter(|value| !value.is_empty());
     match record.executor.as_deref() {
         Some("shell") => {
             if let Some(limit) = get("timeout") {
-                draft.policy("time_limit", limit);
+                draft.set_policy("time_limit", limit);
             }
             let command = get("command").ok_or("has no command")?;
             let argv = match get("shell") {
                 Some("true") => vec!["/bin/sh".to_owned(), "-c".to_owned(), command.to_owned()],
-                _ => words(command)?,
+                _ => split_command(command)?,
             };
             let env = get("env")
                 .unwrap_or_default()

@@ -1,8 +1,8 @@
 //! One schedule of another system: its translation, and its runs in both systems.
 
-use crate::clock::{self, is_second_pass, local, second};
+use crate::clock::{self, is_repeated_local_time, to_local_time, to_unix_second};
 use crate::dialects::apscheduler::Trigger;
-use crate::fields::{Written, join};
+use crate::fields::{NativeCron, join_expressions};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::schedule::{Fold, Gap, Recurrence, Schedule, ScheduleError, Zones, explain};
@@ -32,25 +32,25 @@ pub struct Context<'a> {
 }
 
 /// A schedule as its dialect has read it.
-pub(crate) struct Translated {
-    pub(crate) form: Form,
+pub(crate) struct Translation {
+    pub(crate) form: ScheduleForm,
     /// The zone that it names itself.
     pub(crate) zone: Option<String>,
-    pub(crate) answers: Answers,
+    pub(crate) answers: SearchBehavior,
     /// The candidates of a search in the other system, by the local clock; empty if that is `form`.
-    pub(crate) pool: Vec<Written>,
+    pub(crate) pool: Vec<NativeCron>,
 }
 
-pub(crate) enum Form {
+pub(crate) enum ScheduleForm {
     /// By local time.
-    Cron(Vec<Written>, (Gap, Fold)),
+    Cron(Vec<NativeCron>, (Gap, Fold)),
     /// Anything else.
     Other(Schedule),
 }
 
 /// How the other system finds its next run, where that depends on when it is asked.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Answers {
+pub(crate) enum SearchBehavior {
     /// It does not.
     Fixed,
     /// In repeated time, it finds runs of the second pass only if it is asked in that pass.
@@ -58,7 +58,7 @@ pub(crate) enum Answers {
     /// It finds no run at a local time that is before the time of the question.
     LaterOnTheClock,
     /// It finds no run at the local time of the question. `weeks` also leaves out weeks.
-    OtherTimeOnTheClock { weeks: Option<Weeks> },
+    OtherTimeOnTheClock { weeks: Option<WeekFilter> },
     /// A run that the clock skips starts this many seconds after the change.
     SecondsAfterGap(i64),
     /// See [`Trigger`].
@@ -67,7 +67,7 @@ pub(crate) enum Answers {
 
 /// Every nth week, counted by fugit from Tuesday, 1 January 2019.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Weeks {
+pub(crate) struct WeekFilter {
     pub(crate) every: i64,
     pub(crate) plus: i64,
     /// Days of the month that count in every week.
@@ -75,46 +75,47 @@ pub(crate) struct Weeks {
 }
 
 /// A Tuesday: the week in which fugit counts 1 begins with it.
-pub(crate) const FIRST_WEEK: jiff::civil::Date = jiff::civil::date(2019, 1, 1);
+pub(crate) const FUGIT_FIRST_WEEK: jiff::civil::Date = jiff::civil::date(2019, 1, 1);
 
-impl Weeks {
+impl WeekFilter {
     /// Whether fugit's search accepts a time: it looks at the day's beginning first, then at the time itself. In summer, a Tuesday begins
     /// an hour before its week does.
     fn accept(self, zone: &TimeZone, at: Timestamp) -> bool {
         let instant = |date: jiff::civil::Date| Some(date.to_zoned(zone.clone()).ok()?.timestamp().as_second());
-        let Some(first) = instant(FIRST_WEEK) else {
+        let Some(first) = instant(FUGIT_FIRST_WEEK) else {
             return false;
         };
         let matches = |at: i64| ((at - first).div_euclid(7 * 86_400) + 1 + self.plus) % self.every == 0;
-        self.days >> local(zone, at).day() & 1 == 1
-            || matches(second(at)) && instant(local(zone, at).date()).is_some_and(matches)
+        self.days >> to_local_time(zone, at).day() & 1 == 1
+            || matches(to_unix_second(at)) && instant(to_local_time(zone, at).date()).is_some_and(matches)
     }
 }
 
 /// Runs that may be left out one after the other before a search gives up: those of an hour, one a second.
-const LEFT_OUT_MAX: usize = 2 * 3600;
+const SKIPPED_RUNS_MAX: usize = 2 * 3600;
 
 /// Runs there.
-struct There {
-    answers: Answers,
+struct SourceSchedule {
+    answers: SearchBehavior,
     zone: TimeZone,
     /// All candidates for the answers.
     runs: Recurrence,
 }
 
-impl There {
+impl SourceSchedule {
     fn next_after(&self, after: Timestamp) -> Option<Timestamp> {
-        if let Answers::Trigger(trigger) = &self.answers {
+        if let SearchBehavior::Trigger(trigger) = &self.answers {
             return trigger.next_after(&self.zone, after);
         }
         let delay = match self.answers {
-            Answers::SecondsAfterGap(seconds) => seconds,
+            SearchBehavior::SecondsAfterGap(seconds) => seconds,
             _ => 0,
         };
         let mut at = after.plus_millis(-delay * 1000);
-        for _ in 0..LEFT_OUT_MAX {
+        for _ in 0..SKIPPED_RUNS_MAX {
             at = self.runs.next_after(at).at()?;
-            let is_moved = delay != 0 && clock::next_gap(&self.zone, at).is_some_and(|gap| gap.at == second(at));
+            let is_moved =
+                delay != 0 && clock::next_gap(&self.zone, at).is_some_and(|gap| gap.at == to_unix_second(at));
             let starts = if is_moved { at.plus_millis(delay * 1000) } else { at };
             if starts > after && self.accepts(after, at) {
                 return Some(starts);
@@ -125,11 +126,13 @@ impl There {
 
     fn accepts(&self, after: Timestamp, at: Timestamp) -> bool {
         match &self.answers {
-            Answers::Fixed | Answers::SecondsAfterGap(_) | Answers::Trigger(_) => true,
-            Answers::PassOfQuestion => !is_second_pass(&self.zone, at) || is_second_pass(&self.zone, after),
-            Answers::LaterOnTheClock => local(&self.zone, at) > local(&self.zone, after),
-            Answers::OtherTimeOnTheClock { weeks } => {
-                local(&self.zone, at) != local(&self.zone, after)
+            SearchBehavior::Fixed | SearchBehavior::SecondsAfterGap(_) | SearchBehavior::Trigger(_) => true,
+            SearchBehavior::PassOfQuestion => {
+                !is_repeated_local_time(&self.zone, at) || is_repeated_local_time(&self.zone, after)
+            }
+            SearchBehavior::LaterOnTheClock => to_local_time(&self.zone, at) > to_local_time(&self.zone, after),
+            SearchBehavior::OtherTimeOnTheClock { weeks } => {
+                to_local_time(&self.zone, at) != to_local_time(&self.zone, after)
                     && weeks.is_none_or(|weeks| weeks.accept(&self.zone, at))
             }
         }
@@ -143,13 +146,13 @@ pub struct Expression {
     /// The schedule in words.
     pub words: String,
     here: Recurrence,
-    there: Vec<There>,
+    there: Vec<SourceSchedule>,
 }
 
 impl Expression {
     /// Compiles schedules that are read as one: a run of any of them counts.
-    pub(crate) fn new(parts: Vec<Translated>, context: &Context<'_>) -> Result<Self, TranslationError> {
-        let name = |part: &Translated| part.zone.clone().unwrap_or_else(|| context.zone.to_owned());
+    pub(crate) fn new(parts: Vec<Translation>, context: &Context<'_>) -> Result<Self, TranslationError> {
+        let name = |part: &Translation| part.zone.clone().unwrap_or_else(|| context.zone.to_owned());
         let zone = parts.first().map_or_else(|| context.zone.to_owned(), name);
         if parts.iter().any(|part| name(part) != zone) {
             return Err(TranslationError::Unsupported(
@@ -161,33 +164,33 @@ impl Expression {
         let mut other = None;
         for part in &parts {
             match &part.form {
-                Form::Cron(more, treats) => {
+                ScheduleForm::Cron(more, treats) => {
                     written.extend(more.iter().cloned());
                     clock = Some(*treats);
                 }
-                Form::Other(schedule) => other = Some(schedule.clone()),
+                ScheduleForm::Other(schedule) => other = Some(schedule.clone()),
             }
         }
         let schedule = match (other, clock) {
             (Some(schedule), None) if parts.len() == 1 => schedule,
-            (None, Some(clock)) => cron(&written, &zone, clock),
+            (None, Some(clock)) => cron_schedule(&written, &zone, clock),
             _ => {
                 let what = "its schedules are of different kinds, which a task cannot have together";
                 return Err(TranslationError::Unsupported(what.to_owned()));
             }
         };
-        let here = compiled(&schedule, context.zones)?;
+        let here = compile_schedule(&schedule, context.zones)?;
         let words =
             explain(&schedule, "", context.zones).map_err(|error| TranslationError::Unsupported(error.to_string()))?;
         let time_zone = context.zones.zone(&zone);
         let there = parts.into_iter().map(|part| {
             let runs = match &part.form {
-                _ if !part.pool.is_empty() => cron(&part.pool, &zone, (Gap::Skip, Fold::Both)),
-                Form::Cron(written, clock) => cron(written, &zone, *clock),
-                Form::Other(schedule) => schedule.clone(),
+                _ if !part.pool.is_empty() => cron_schedule(&part.pool, &zone, (Gap::Skip, Fold::Both)),
+                ScheduleForm::Cron(written, clock) => cron_schedule(written, &zone, *clock),
+                ScheduleForm::Other(schedule) => schedule.clone(),
             };
-            let runs = compiled(&runs, context.zones)?;
-            Ok(There {
+            let runs = compile_schedule(&runs, context.zones)?;
+            Ok(SourceSchedule {
                 answers: part.answers,
                 zone: time_zone.clone().unwrap_or(TimeZone::UTC),
                 runs,
@@ -203,39 +206,45 @@ impl Expression {
 
     /// Returns the first runs after an instant here.
     pub fn next_runs_after_import(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
-        runs(after, most, |after| self.here.next_after(after).at())
+        collect_runs(after, most, |after| self.here.next_after(after).at())
     }
 
     /// Returns the first runs after an instant there.
     pub fn next_runs_in_source(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
-        runs(after, most, |after| {
+        collect_runs(after, most, |after| {
             self.there.iter().filter_map(|there| there.next_after(after)).min()
         })
     }
 
     /// Compares the runs from an instant on, and after the next clock changes. Each line names runs that are only in one place.
     pub fn differences(&self, now: Timestamp) -> Vec<String> {
-        let Some(there) = self.there.iter().find(|there| there.answers != Answers::Fixed) else {
+        let Some(there) = self.there.iter().find(|there| there.answers != SearchBehavior::Fixed) else {
             return Vec::new();
         };
         let why = match there.answers {
-            Answers::Fixed => "",
-            Answers::PassOfQuestion => {
+            SearchBehavior::Fixed => "",
+            SearchBehavior::PassOfQuestion => {
                 "it is asked while the clock repeats its times, and finds those of the second pass"
             }
-            Answers::LaterOnTheClock => "it is asked while the clock repeats its times, and finds only later ones",
-            Answers::OtherTimeOnTheClock { weeks: None } => "it leaves out a run at the local time of the one before",
-            Answers::OtherTimeOnTheClock { .. } => "it mistakes the week of a Tuesday in summer time",
-            Answers::SecondsAfterGap(_) => "it keeps the second of a time that the clock skips",
-            Answers::Trigger(_) => "it loses runs when the clock is set forward",
+            SearchBehavior::LaterOnTheClock => {
+                "it is asked while the clock repeats its times, and finds only later ones"
+            }
+            SearchBehavior::OtherTimeOnTheClock { weeks: None } => {
+                "it leaves out a run at the local time of the one before"
+            }
+            SearchBehavior::OtherTimeOnTheClock { .. } => "it mistakes the week of a Tuesday in summer time",
+            SearchBehavior::SecondsAfterGap(_) => "it keeps the second of a time that the clock skips",
+            SearchBehavior::Trigger(_) => "it loses runs when the clock is set forward",
         };
-        let changes = clock::changes(&there.zone, now).into_iter().take(CHANGES_COMPARED);
-        let starts = changes.map(|change| clock::timestamp(change.at - 1));
+        let changes = clock::next_offset_changes(&there.zone, now)
+            .into_iter()
+            .take(COMPARED_CLOCK_CHANGES_MAX);
+        let starts = changes.map(|change| clock::from_unix_second(change.at - 1));
         let mut told: Vec<String> = Vec::new();
         for start in std::iter::once(now).chain(starts) {
             let (here, there) = (
-                self.next_runs_after_import(start, RUNS_COMPARED),
-                self.next_runs_in_source(start, RUNS_COMPARED),
+                self.next_runs_after_import(start, COMPARED_RUNS_MAX),
+                self.next_runs_in_source(start, COMPARED_RUNS_MAX),
             );
             // Beyond the last run of the shorter list, nothing is known.
             let end = match (here.last(), there.last()) {
@@ -252,7 +261,7 @@ impl Expression {
                     1 => String::new(),
                     many => format!(" and {} more", many - 1),
                 };
-                let line = format!("runs only {place} at {}{more}: {why}", shown(*first));
+                let line = format!("runs only {place} at {}{more}: {why}", format_instant(*first));
                 if !told.contains(&line) {
                     told.push(line);
                 }
@@ -263,21 +272,25 @@ impl Expression {
 }
 
 /// Clock changes after which runs are compared: those of about a year.
-const CHANGES_COMPARED: usize = 3;
+const COMPARED_CLOCK_CHANGES_MAX: usize = 3;
 /// Runs that are compared from each instant on: those of an hour, one a minute, and some more.
-const RUNS_COMPARED: usize = 100;
+const COMPARED_RUNS_MAX: usize = 100;
 
 /// Formats an instant without milliseconds.
-pub(crate) fn shown(at: Timestamp) -> String {
+pub(crate) fn format_instant(at: Timestamp) -> String {
     at.to_string().replace(".000Z", "Z")
 }
 
-pub(crate) fn runs(after: Timestamp, most: usize, next: impl Fn(Timestamp) -> Option<Timestamp>) -> Vec<Timestamp> {
+pub(crate) fn collect_runs(
+    after: Timestamp,
+    most: usize,
+    next: impl Fn(Timestamp) -> Option<Timestamp>,
+) -> Vec<Timestamp> {
     std::iter::successors(next(after), |at| next(*at)).take(most).collect()
 }
 
-fn cron(written: &[Written], zone: &str, clock: (Gap, Fold)) -> Schedule {
-    let (expr, dst) = join(written, zone, clock);
+fn cron_schedule(written: &[NativeCron], zone: &str, clock: (Gap, Fold)) -> Schedule {
+    let (expr, dst) = join_expressions(written, zone, clock);
     Schedule::Cron {
         expr,
         zone: zone.to_owned(),
@@ -285,7 +298,7 @@ fn cron(written: &[Written], zone: &str, clock: (Gap, Fold)) -> Schedule {
     }
 }
 
-fn compiled(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence, TranslationError> {
+fn compile_schedule(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence, TranslationError> {
     Recurrence::compile(schedule, "", zones).map_err(|error| match error {
         ScheduleError::Impossible { .. } => TranslationError::Never,
         error => TranslationError::Unsupported(error.to_string()),
@@ -293,21 +306,21 @@ fn compiled(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence, Transl
 }
 
 /// Returns a schedule of fixed instants apart from local time.
-pub(crate) fn other(schedule: Schedule) -> Translated {
-    Translated {
-        form: Form::Other(schedule),
+pub(crate) fn non_cron_translation(schedule: Schedule) -> Translation {
+    Translation {
+        form: ScheduleForm::Other(schedule),
         zone: None,
-        answers: Answers::Fixed,
+        answers: SearchBehavior::Fixed,
         pool: Vec::new(),
     }
 }
 
 /// Returns the schedule of an expression whose runs do not depend on questions.
-pub(crate) fn by_clock(written: Written, clock: (Gap, Fold)) -> Translated {
-    Translated {
-        form: Form::Cron(vec![written], clock),
+pub(crate) fn cron_translation(written: NativeCron, clock: (Gap, Fold)) -> Translation {
+    Translation {
+        form: ScheduleForm::Cron(vec![written], clock),
         zone: None,
-        answers: Answers::Fixed,
+        answers: SearchBehavior::Fixed,
         pool: Vec::new(),
     }
 }

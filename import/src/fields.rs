@@ -5,7 +5,7 @@ use sched_core::schedule::{DstPolicy, Fold, Gap};
 
 /// A field of an expression, with the numbers that it can contain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Unit {
+pub(crate) struct FieldSpec {
     pub(crate) name: &'static str,
     pub(crate) least: u8,
     pub(crate) most: u8,
@@ -15,31 +15,31 @@ pub(crate) struct Unit {
     pub(crate) names: &'static [&'static str],
 }
 
-pub(crate) const SECOND: Unit = Unit {
+pub(crate) const SECOND: FieldSpec = FieldSpec {
     name: "second",
     least: 0,
     most: 59,
     end: 59,
     names: &[],
 };
-pub(crate) const MINUTE: Unit = Unit {
+pub(crate) const MINUTE: FieldSpec = FieldSpec {
     name: "minute",
     ..SECOND
 };
-pub(crate) const HOUR: Unit = Unit {
+pub(crate) const HOUR: FieldSpec = FieldSpec {
     name: "hour",
     most: 23,
     end: 23,
     ..SECOND
 };
-pub(crate) const MONTH_DAY: Unit = Unit {
+pub(crate) const MONTH_DAY: FieldSpec = FieldSpec {
     name: "day",
     least: 1,
     most: 31,
     end: 31,
     names: &[],
 };
-pub(crate) const MONTH: Unit = Unit {
+pub(crate) const MONTH: FieldSpec = FieldSpec {
     name: "month",
     least: 1,
     most: 12,
@@ -49,7 +49,7 @@ pub(crate) const MONTH: Unit = Unit {
     ],
 };
 /// Sunday is 0.
-pub(crate) const WEEKDAY: Unit = Unit {
+pub(crate) const WEEKDAY: FieldSpec = FieldSpec {
     name: "weekday",
     least: 0,
     most: 6,
@@ -57,24 +57,24 @@ pub(crate) const WEEKDAY: Unit = Unit {
     names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"],
 };
 /// Sunday is 0 and 7. Wildcards end with Saturday.
-pub(crate) const WEEKDAY_7: Unit = Unit { most: 7, ..WEEKDAY };
+pub(crate) const WEEKDAY_7: FieldSpec = FieldSpec { most: 7, ..WEEKDAY };
 /// The same, but wildcards and steps without an end include 7.
-pub(crate) const WEEKDAY_TO_7: Unit = Unit { end: 7, ..WEEKDAY_7 };
+pub(crate) const WEEKDAY_TO_7: FieldSpec = FieldSpec { end: 7, ..WEEKDAY_7 };
 
 /// A system's handling of the forms on which systems disagree.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Forms {
+pub(crate) struct SyntaxRules {
     /// Characters that stand for every number.
     pub(crate) open: &'static str,
     /// `5/15`: a start with a step, but no end.
-    pub(crate) start: Start,
+    pub(crate) start: OpenStep,
     /// `22-2`: a range whose end is before its start.
-    pub(crate) reversed: Reversed,
+    pub(crate) reversed: ReversedRange,
 }
 
-/// See [`Forms::start`].
+/// See [`SyntaxRules::start`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Start {
+pub(crate) enum OpenStep {
     Refused,
     /// The step is ignored.
     Alone,
@@ -82,9 +82,9 @@ pub(crate) enum Start {
     ToEnd,
 }
 
-/// See [`Forms::reversed`].
+/// See [`SyntaxRules::reversed`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Reversed {
+pub(crate) enum ReversedRange {
     Refused,
     /// It is accepted and contains nothing.
     Empty,
@@ -93,19 +93,19 @@ pub(crate) enum Reversed {
 }
 
 /// The forms of this system.
-const HERE: Forms = Forms {
+const NATIVE_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*?",
-    start: Start::ToEnd,
-    reversed: Reversed::Refused,
+    start: OpenStep::ToEnd,
+    reversed: ReversedRange::Refused,
 };
 
-impl Unit {
-    pub(crate) fn refused(&self, text: &str) -> TranslationError {
+impl FieldSpec {
+    pub(crate) fn invalid_value_error(&self, text: &str) -> TranslationError {
         TranslationError::Refused(format!("{} {text:?} is not valid there", self.name))
     }
 
     /// Reads a number or a name.
-    pub(crate) fn number(&self, text: &str) -> Result<u8, TranslationError> {
+    pub(crate) fn parse_number(&self, text: &str) -> Result<u8, TranslationError> {
         let lower = text.to_ascii_lowercase();
         if let Some(at) = self.names.iter().position(|name| *name == lower) {
             // At most twelve names.
@@ -116,18 +116,18 @@ impl Unit {
             .parse()
             .ok()
             .filter(|number| (self.least..=self.most).contains(number));
-        number.filter(|_| digits).ok_or_else(|| self.refused(text))
+        number.filter(|_| digits).ok_or_else(|| self.invalid_value_error(text))
     }
 
     /// Returns a set of all numbers.
-    pub(crate) fn all(&self) -> u64 {
-        stepped(self.least, self.end, 1)
+    pub(crate) fn wildcard_bits(&self) -> u64 {
+        range_bits(self.least, self.end, 1)
     }
 
     /// Reads one item of a list: a wildcard, a number or a range, each with or without a step.
-    pub(crate) fn item(&self, text: &str, forms: Forms) -> Result<u64, TranslationError> {
+    pub(crate) fn parse_item(&self, text: &str, forms: SyntaxRules) -> Result<u64, TranslationError> {
         let (range, step) = match text.split_once('/') {
-            Some((range, step)) => (range, Some(self.step(step, text)?)),
+            Some((range, step)) => (range, Some(self.parse_step(step, text)?)),
             None => (text, None),
         };
         let by = step.unwrap_or(1);
@@ -135,20 +135,20 @@ impl Unit {
         let (first, last) = if is_open {
             (self.least, self.end)
         } else if let Some((first, last)) = range.split_once('-') {
-            (self.number(first)?, self.number(last)?)
+            (self.parse_number(first)?, self.parse_number(last)?)
         } else {
-            let first = self.number(range)?;
+            let first = self.parse_number(range)?;
             match (step, forms.start) {
-                (None, _) | (_, Start::Alone) => (first, first),
-                (Some(_), Start::ToEnd) => (first, self.end.max(first)),
-                (Some(_), Start::Refused) => return Err(self.refused(text)),
+                (None, _) | (_, OpenStep::Alone) => (first, first),
+                (Some(_), OpenStep::ToEnd) => (first, self.end.max(first)),
+                (Some(_), OpenStep::Refused) => return Err(self.invalid_value_error(text)),
             }
         };
         match forms.reversed {
-            _ if first <= last => Ok(stepped(first, last, by)),
-            Reversed::Refused => Err(self.refused(text)),
-            Reversed::Empty => Ok(0),
-            Reversed::Round => {
+            _ if first <= last => Ok(range_bits(first, last, by)),
+            ReversedRange::Refused => Err(self.invalid_value_error(text)),
+            ReversedRange::Empty => Ok(0),
+            ReversedRange::Round => {
                 let size = usize::from(self.end - self.least) + 1;
                 let steps = (usize::from(first)..=usize::from(last) + size).step_by(usize::from(by));
                 let least = usize::from(self.least);
@@ -158,27 +158,27 @@ impl Unit {
     }
 
     /// Reads a step; a large one leaves only the first number.
-    pub(crate) fn step(&self, step: &str, item: &str) -> Result<u8, TranslationError> {
+    pub(crate) fn parse_step(&self, step: &str, item: &str) -> Result<u8, TranslationError> {
         let number = step.parse::<u32>().ok().filter(|step| *step > 0);
-        let number = number.ok_or_else(|| self.refused(item))?;
+        let number = number.ok_or_else(|| self.invalid_value_error(item))?;
         Ok(u8::try_from(number).unwrap_or(u8::MAX))
     }
 
     /// Reads a list.
-    pub(crate) fn list(&self, text: &str, forms: Forms) -> Result<u64, TranslationError> {
+    pub(crate) fn parse_list(&self, text: &str, forms: SyntaxRules) -> Result<u64, TranslationError> {
         text.split(',')
-            .try_fold(0, |bits, item| Ok(bits | self.item(item, forms)?))
+            .try_fold(0, |bits, item| Ok(bits | self.parse_item(item, forms)?))
     }
 
     /// Returns a field that contains the numbers of a list.
-    pub(crate) fn field(&self, text: &str, forms: Forms) -> Result<Field, TranslationError> {
-        Ok(self.of(text, self.list(text, forms)?))
+    pub(crate) fn parse_field(&self, text: &str, forms: SyntaxRules) -> Result<Field, TranslationError> {
+        Ok(self.field_from_bits(text, self.parse_list(text, forms)?))
     }
 
     /// Returns a field with these numbers; `text` is their text in the other system.
-    pub(crate) fn of(&self, text: &str, numbers: u64) -> Field {
+    pub(crate) fn field_from_bits(&self, text: &str, numbers: u64) -> Field {
         Field {
-            numbers: without_seven(self, numbers),
+            numbers: normalize_sunday(self, numbers),
             special: Vec::new(),
             text: text.to_owned(),
         }
@@ -187,7 +187,7 @@ impl Unit {
     /// Writes a set of numbers as this system reads them: in its original form if it means the same here.
     fn write(&self, text: &str, numbers: u64) -> String {
         let here = if self.most == 6 { &WEEKDAY_7 } else { self };
-        if numbers == self.all() {
+        if numbers == self.wildcard_bits() {
             return "*".to_owned();
         }
         // Numbers have at most two digits here.
@@ -196,12 +196,12 @@ impl Unit {
             .all(|number| number.len() <= 2);
         if is_short
             && here
-                .list(text, HERE)
-                .is_ok_and(|same| without_seven(here, same) == numbers)
+                .parse_list(text, NATIVE_SYNTAX)
+                .is_ok_and(|same| normalize_sunday(here, same) == numbers)
         {
             return text.to_owned();
         }
-        let in_steps = (2..=self.end / 2).find(|step| stepped(self.least, self.end, *step) == numbers);
+        let in_steps = (2..=self.end / 2).find(|step| range_bits(self.least, self.end, *step) == numbers);
         if let Some(step) = in_steps {
             return format!("*/{step}");
         }
@@ -222,15 +222,15 @@ impl Unit {
 }
 
 /// Counts Sunday once, as 0.
-fn without_seven(unit: &Unit, numbers: u64) -> u64 {
+fn normalize_sunday(unit: &FieldSpec, numbers: u64) -> u64 {
     match unit.name {
-        "weekday" => (numbers | numbers >> 7) & WEEKDAY.all(),
+        "weekday" => (numbers | numbers >> 7) & WEEKDAY.wildcard_bits(),
         _ => numbers,
     }
 }
 
 /// Returns the set of every nth number of a range.
-pub(crate) fn stepped(first: u8, last: u8, step: u8) -> u64 {
+pub(crate) fn range_bits(first: u8, last: u8, step: u8) -> u64 {
     (first..=last)
         .step_by(usize::from(step))
         .fold(0, |bits, number| bits | 1 << number)
@@ -268,7 +268,7 @@ impl Field {
         self.numbers == 0 && self.special.is_empty()
     }
 
-    fn write(&self, unit: &Unit) -> String {
+    fn write(&self, unit: &FieldSpec) -> String {
         let numbers = (self.numbers != 0).then(|| unit.write(&self.text, self.numbers));
         let items: Vec<&str> = numbers.iter().chain(&self.special).map(String::as_str).collect();
         items.join(",")
@@ -292,7 +292,7 @@ pub(crate) struct Fields {
 
 /// An expression of this system.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Written {
+pub(crate) struct NativeCron {
     text: String,
     /// Whether it has fixed hours: without an exact policy, only such expressions follow the wall clock.
     fixed_hours: bool,
@@ -300,9 +300,9 @@ pub(crate) struct Written {
 
 impl Fields {
     /// Returns the fields of an expression without seconds and years.
-    pub(crate) fn of_minutes(minutes: Field, hours: Field, days: Field, months: Field, weekdays: Field) -> Self {
+    pub(crate) fn from_five_fields(minutes: Field, hours: Field, days: Field, months: Field, weekdays: Field) -> Self {
         Self {
-            seconds: SECOND.of("0", 1),
+            seconds: SECOND.field_from_bits("0", 1),
             minutes,
             hours,
             days,
@@ -318,7 +318,7 @@ impl Fields {
     /// # Errors
     ///
     /// When a field contains nothing, so that the expression never matches.
-    pub(crate) fn write(&self) -> Result<Written, TranslationError> {
+    pub(crate) fn to_native_cron(&self) -> Result<NativeCron, TranslationError> {
         let (day, weekday) = self.day_fields();
         let never = [&self.seconds, &self.minutes, &self.hours, &self.months]
             .into_iter()
@@ -338,7 +338,7 @@ impl Fields {
             fields.insert(0, self.seconds.write(&SECOND));
         }
         fields.extend(self.years.clone());
-        Ok(Written {
+        Ok(NativeCron {
             text: fields.join(" "),
             fixed_hours: !hour.contains('*'),
         })
@@ -369,7 +369,7 @@ impl Fields {
 }
 
 /// Joins expressions and finds the simplest policy that treats clock changes in this way.
-pub(crate) fn join(written: &[Written], zone: &str, (gap, fold): (Gap, Fold)) -> (String, DstPolicy) {
+pub(crate) fn join_expressions(written: &[NativeCron], zone: &str, (gap, fold): (Gap, Fold)) -> (String, DstPolicy) {
     let texts: Vec<&str> = written.iter().map(|one| one.text.as_str()).collect();
     let exact = DstPolicy::Exactly(gap, fold);
     let fixed = |wanted| written.iter().all(|one| one.fixed_hours == wanted);

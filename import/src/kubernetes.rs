@@ -4,7 +4,7 @@ mod container;
 
 use crate::Dialect;
 use crate::expression::Context;
-use crate::plan::{Draft, File, Job, with_unique_names};
+use crate::plan::{File, Job, JobDraft, make_names_unique};
 use sched_core::schedule::parse_duration;
 use sched_proto::action::{Action, KubernetesAction};
 use serde::{Deserialize, Deserializer};
@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The longest grace of a task: without a deadline, a missed run starts however old it is.
-const GRACE: &str = "3650d";
+const GRACE_MAX: &str = "3650d";
 /// `backoffLimit` of Jobs that state none.
-const RETRIES: u64 = 6;
+const BACKOFF_LIMIT_DEFAULT: u64 = 6;
 /// Pauses between the tries of a Job. The factor is that of tasks.
 const RETRY_DELAY: (&str, &str) = ("10s", "6m");
 
@@ -92,29 +92,29 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
             let object = object.map_err(|error| format!("{}: {error}", file.path))?;
             let Object { items, .. } = &object;
             for object in items.iter().chain([&object]).filter(|object| object.kind == "CronJob") {
-                jobs.push(job(file, object, carrier, context));
+                jobs.push(convert_cron_job(file, object, carrier, context));
             }
         }
     }
-    Ok(with_unique_names(jobs, |job| &job.source, context))
+    Ok(make_names_unique(jobs, |job| &job.source, context))
 }
 
-fn job(file: &File, object: &Object, carrier: CronJobAction, context: &Context<'_>) -> Job {
+fn convert_cron_job(file: &File, object: &Object, carrier: CronJobAction, context: &Context<'_>) -> Job {
     let (metadata, default) = (&object.metadata, Spec::default());
     let spec = object.spec.as_ref().unwrap_or(&default);
     let namespace = metadata.namespace.clone().unwrap_or_else(|| "default".to_owned());
-    let mut draft = Draft {
+    let mut draft = JobDraft {
         source: format!("{}: {namespace}/{}", file.path, metadata.name),
         name: metadata.name.clone(),
         namespace: Some(namespace),
         schedule: spec.schedule.clone(),
-        ..Draft::default()
+        ..JobDraft::default()
     };
     if let Some(text) = metadata.annotations.as_ref().and_then(|notes| notes.get("description")) {
         draft.description = text.clone();
     }
     if spec.suspend {
-        return draft.without_task("is suspended there");
+        return draft.into_skipped_job("is suspended there");
     }
     let overlap = match spec.concurrency_policy.as_deref() {
         // The Job that was held back starts when the one before it ends.
@@ -122,18 +122,18 @@ fn job(file: &File, object: &Object, carrier: CronJobAction, context: &Context<'
         Some("Replace") => "replace",
         _ => "allow",
     };
-    draft.policy("overlap", overlap);
+    draft.set_policy("overlap", overlap);
     // After a pause, the latest missed run starts, if it is not older than the deadline.
-    draft.policy("missed", "latest");
+    draft.set_policy("missed", "latest");
     match spec.starting_deadline_seconds {
-        Some(seconds) => draft.policy("grace", &format!("{seconds}s")),
-        None => draft.policy("grace", GRACE),
+        Some(seconds) => draft.set_policy("grace", &format!("{seconds}s")),
+        None => draft.set_policy("grace", GRACE_MAX),
     }
     if let Some(most) = spec.successful_jobs_history_limit {
-        draft.policy("keep_finished", &most.to_string());
+        draft.set_policy("keep_finished", &most.to_string());
     }
     if let Some(most) = spec.failed_jobs_history_limit {
-        draft.policy("keep_failed", &most.to_string());
+        draft.set_policy("keep_failed", &most.to_string());
     }
     let status = object.status.as_ref();
     let last = status.and_then(|status| status.last_schedule_time.as_ref());
@@ -148,10 +148,10 @@ fn job(file: &File, object: &Object, carrier: CronJobAction, context: &Context<'
     };
     let expression = crate::translate_expression(
         Dialect::Kubernetes,
-        schedule(&spec.schedule, &mut draft),
+        effective_schedule(&spec.schedule, &mut draft),
         &context_there,
     );
-    tries(&spec.job_template["spec"], &mut draft);
+    convert_retry_policy(&spec.job_template["spec"], &mut draft);
     let what = match carrier {
         CronJobAction::Job => "needs a worker that runs Jobs (--kubernetes)",
         CronJobAction::Container => "needs a worker that runs containers (--containers)",
@@ -168,17 +168,17 @@ fn job(file: &File, object: &Object, carrier: CronJobAction, context: &Context<'
         draft.differences.push(what.to_owned());
     }
     let action = match carrier {
-        CronJobAction::Job => Ok(of_template(&spec.job_template, metadata.namespace.as_deref())),
-        CronJobAction::Container => container::action(&spec.job_template, &mut draft),
+        CronJobAction::Job => Ok(action_from_template(&spec.job_template, metadata.namespace.as_deref())),
+        CronJobAction::Container => container::container_action(&spec.job_template, &mut draft),
     };
     match action {
         Ok(action) => draft.finish("kubernetes", expression, action, context),
-        Err(why) => draft.without_task(why),
+        Err(why) => draft.into_skipped_job(why),
     }
 }
 
 /// Returns the schedule that a CronJob really has. The name of a Job has whole minutes, so there is at most one in each.
-fn schedule<'a>(given: &'a str, draft: &mut Draft) -> &'a str {
+fn effective_schedule<'a>(given: &'a str, draft: &mut JobDraft) -> &'a str {
     let every_ms = given
         .strip_prefix("@every ")
         .and_then(|every| parse_duration(every).ok());
@@ -191,14 +191,14 @@ fn schedule<'a>(given: &'a str, draft: &mut Draft) -> &'a str {
 }
 
 /// Carries over how often and how long a Job tries.
-fn tries(job: &Value, draft: &mut Draft) {
+fn convert_retry_policy(job: &Value, draft: &mut JobDraft) {
     let pod = &job["template"]["spec"];
-    let retries = job["backoffLimit"].as_u64().unwrap_or(RETRIES);
+    let retries = job["backoffLimit"].as_u64().unwrap_or(BACKOFF_LIMIT_DEFAULT);
     if retries > 0 {
         let (delay, longest) = RETRY_DELAY;
-        draft.policy("tries", &retries.saturating_add(1).to_string());
-        draft.policy("retry_delay", delay);
-        draft.policy("retry_delay_max", longest);
+        draft.set_policy("tries", &retries.saturating_add(1).to_string());
+        draft.set_policy("retry_delay", delay);
+        draft.set_policy("retry_delay_max", longest);
         if pod["restartPolicy"] == "OnFailure" {
             let what = "each try has a new pod here; there, the container starts again in the same one";
             draft.differences.push(what.to_owned());
@@ -210,7 +210,7 @@ fn tries(job: &Value, draft: &mut Draft) {
     }
     let limits = [job, pod].map(|of| of["activeDeadlineSeconds"].as_u64());
     if let Some(limit) = limits.into_iter().flatten().min() {
-        draft.policy("time_limit", &format!("{limit}s"));
+        draft.set_policy("time_limit", &format!("{limit}s"));
         if retries > 0 {
             draft.differences.push(format!(
                 "each try has {limit}s here; there, all tries have them together"
@@ -220,7 +220,7 @@ fn tries(job: &Value, draft: &mut Draft) {
 }
 
 /// Returns the action that creates the Job in its namespace.
-fn of_template(template: &Value, namespace: Option<&str>) -> Action {
+fn action_from_template(template: &Value, namespace: Option<&str>) -> Action {
     let given = &template["metadata"];
     let parts = [
         ("namespace", json!(namespace)),
@@ -246,8 +246,8 @@ mod tests {
             ("@every 90s", "@every 90s"),
             ("* * * * *", "* * * * *"),
         ] {
-            let mut draft = Draft::default();
-            assert_eq!(schedule(given, &mut draft), expected);
+            let mut draft = JobDraft::default();
+            assert_eq!(effective_schedule(given, &mut draft), expected);
             assert_eq!(draft.differences.is_empty(), given == expected);
         }
     }

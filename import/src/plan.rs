@@ -1,6 +1,6 @@
 //! The jobs of an import: their tasks, and the differences.
 
-use crate::expression::{Context, Expression, TranslationError, runs};
+use crate::expression::{Context, Expression, TranslationError, collect_runs};
 use sched_core::Timestamp;
 use sched_core::schedule::{Bounds, Jitter, Recurrence, Schedule, explain};
 use sched_core::task::{PolicySpec, TaskSpec};
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The label of imported tasks. Its value is the system that they come from.
 pub const IMPORT_LABEL: &str = "imported";
 /// Next runs that a plan shows.
-const RUNS_SHOWN: usize = 3;
+const PREVIEW_RUNS: usize = 3;
 
 /// A file of the other system.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -64,7 +64,7 @@ pub struct Job {
 
 /// A job while it is read.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Draft {
+pub(crate) struct JobDraft {
     pub(crate) source: String,
     pub(crate) name: String,
     pub(crate) namespace: Option<String>,
@@ -78,23 +78,23 @@ pub(crate) struct Draft {
     pub(crate) left_out: Vec<String>,
 }
 
-impl Draft {
+impl JobDraft {
     /// States a policy, in the text of a task document. Values that have no counterpart are left out.
-    pub(crate) fn policy(&mut self, name: &str, text: &str) {
+    pub(crate) fn set_policy(&mut self, name: &str, text: &str) {
         if self.policy.set(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
         }
     }
 
     /// The same for one more item of a policy that is a list.
-    pub(crate) fn policy_item(&mut self, name: &str, text: &str) {
+    pub(crate) fn add_policy_item(&mut self, name: &str, text: &str) {
         if self.policy.add(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
         }
     }
 
     /// Sends a mail to an address when a run fails.
-    pub(crate) fn mail_failures(&mut self, to: &str) {
+    pub(crate) fn mail_on_failure(&mut self, to: &str) {
         if self.policy.add("notify", &format!("failure=mailto:{to}")).is_err() {
             self.left_out.push(format!("mail to {to:?}"));
         }
@@ -105,15 +105,15 @@ impl Draft {
     }
 
     /// Returns a job that the other system refuses.
-    pub(crate) fn invalid(self, why: impl Into<String>) -> Job {
+    pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> Job {
         Job {
             is_invalid: true,
-            ..self.without_task(why)
+            ..self.into_skipped_job(why)
         }
     }
 
     /// Returns a job that has no task.
-    pub(crate) fn without_task(self, why: impl Into<String>) -> Job {
+    pub(crate) fn into_skipped_job(self, why: impl Into<String>) -> Job {
         Job {
             namespace: self.namespace(),
             is_invalid: false,
@@ -146,20 +146,20 @@ impl Draft {
         }
         let expression = match expression {
             Ok(expression) => expression,
-            Err(problem @ TranslationError::Refused(_)) => return self.invalid(problem.to_string()),
-            Err(problem) => return self.without_task(problem.to_string()),
+            Err(problem @ TranslationError::Refused(_)) => return self.into_invalid_job(problem.to_string()),
+            Err(problem) => return self.into_skipped_job(problem.to_string()),
         };
         let action = match action.check_and_encode() {
             Ok(action) => action,
-            Err(problem) => return self.without_task(problem.to_string()),
+            Err(problem) => return self.into_skipped_job(problem.to_string()),
         };
         let (there, here) = (
-            expression.next_runs_in_source(context.now, RUNS_SHOWN),
-            expression.next_runs_after_import(context.now, RUNS_SHOWN),
+            expression.next_runs_in_source(context.now, PREVIEW_RUNS),
+            expression.next_runs_after_import(context.now, PREVIEW_RUNS),
         );
         let has_times = !matches!(expression.schedule, Schedule::Manual | Schedule::After { .. });
         if here.is_empty() && has_times {
-            return self.without_task("never runs again");
+            return self.into_skipped_job("never runs again");
         }
         self.differences.splice(0..0, expression.differences(context.now));
         if self.jitter_ms > 0 {
@@ -197,14 +197,14 @@ impl Draft {
 }
 
 /// Returns a short hash of a text, for the end of a name.
-pub(crate) fn mark(text: &str) -> String {
+pub(crate) fn short_hash(text: &str) -> String {
     let hash = sched_core::hash::stable_hash(text.as_bytes());
     format!("{:06x}", (hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff)
 }
 
 /// Tells jobs with the same name apart by a hash of what `differs` between them. None keeps the plain name, and their order does not count:
 /// a job must never take over the task of another one, with its pause and history. Only jobs that are equal in that, too, get numbers.
-pub(crate) fn with_unique_names(mut jobs: Vec<Job>, differs: fn(&Job) -> &str, context: &Context<'_>) -> Vec<Job> {
+pub(crate) fn make_names_unique(mut jobs: Vec<Job>, differs: fn(&Job) -> &str, context: &Context<'_>) -> Vec<Job> {
     let key = |job: &Job| (job.namespace.clone(), job.name.clone());
     let mut counts = BTreeMap::new();
     for job in &jobs {
@@ -213,7 +213,7 @@ pub(crate) fn with_unique_names(mut jobs: Vec<Job>, differs: fn(&Job) -> &str, c
     let mut taken = BTreeSet::new();
     for job in &mut jobs {
         if counts.get(&key(job)) > Some(&1) {
-            job.name = format!("{}-{}", job.name, mark(differs(job)));
+            job.name = format!("{}-{}", job.name, short_hash(differs(job)));
         }
         let name = job.name.clone();
         let mut number = 1;
@@ -230,7 +230,7 @@ pub(crate) fn with_unique_names(mut jobs: Vec<Job>, differs: fn(&Job) -> &str, c
         {
             job.words = words;
             job.there.clear();
-            job.here = runs(context.now, RUNS_SHOWN, |after| recurrence.next_after(after).at());
+            job.here = collect_runs(context.now, PREVIEW_RUNS, |after| recurrence.next_after(after).at());
         }
     }
     jobs

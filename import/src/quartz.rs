@@ -1,15 +1,15 @@
 //! Jobs and triggers of Quartz, in the files that its `XMLSchedulingDataProcessorPlugin` reads.
 
 use crate::Dialect;
-use crate::expression::{Context, Expression, Translated, TranslationError, other};
-use crate::plan::{Draft, File, Job, with_unique_names};
+use crate::expression::{Context, Expression, Translation, TranslationError, non_cron_translation};
+use crate::plan::{File, Job, JobDraft, make_names_unique};
 use roxmltree::Node;
 use sched_core::Timestamp;
 use sched_core::schedule::Schedule;
 use sched_proto::action::{Action, WorkerAction};
 
 /// The longest grace of a task: a run that was missed starts however old it is.
-const GRACE: &str = "3650d";
+const GRACE_MAX: &str = "3650d";
 
 /// Reads the jobs of files in XML.
 ///
@@ -28,74 +28,77 @@ pub fn import_quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, 
         let triggers: Vec<Node<'_, '_>> = of("trigger")
             .filter_map(|trigger| trigger.first_element_child())
             .collect();
-        jobs.extend(of("job").map(|node| job(file, node, &triggers, context)));
+        jobs.extend(of("job").map(|node| convert_job(file, node, &triggers, context)));
     }
-    Ok(with_unique_names(jobs, |job| &job.source, context))
+    Ok(make_names_unique(jobs, |job| &job.source, context))
 }
 
 /// Returns the text of a child, without blanks around it.
-fn text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+fn child_text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     let child = node.children().find(|child| child.tag_name().name() == name)?;
     child.text().map(str::trim).filter(|text| !text.is_empty())
 }
 
-fn job(file: &File, node: Node<'_, '_>, triggers: &[Node<'_, '_>], context: &Context<'_>) -> Job {
+fn convert_job(file: &File, node: Node<'_, '_>, triggers: &[Node<'_, '_>], context: &Context<'_>) -> Job {
     let (name, group) = (
-        text(node, "name").unwrap_or_default(),
-        text(node, "group").unwrap_or("DEFAULT"),
+        child_text(node, "name").unwrap_or_default(),
+        child_text(node, "group").unwrap_or("DEFAULT"),
     );
     let own: Vec<Node<'_, '_>> = triggers
         .iter()
         .copied()
         .filter(|trigger| {
-            text(*trigger, "job-name") == Some(name) && text(*trigger, "job-group").unwrap_or("DEFAULT") == group
+            child_text(*trigger, "job-name") == Some(name)
+                && child_text(*trigger, "job-group").unwrap_or("DEFAULT") == group
         })
         .collect();
     let schedules: Vec<&str> = own
         .iter()
-        .filter_map(|trigger| text(*trigger, "cron-expression").or(text(*trigger, "repeat-interval")))
+        .filter_map(|trigger| child_text(*trigger, "cron-expression").or(child_text(*trigger, "repeat-interval")))
         .collect();
-    let mut draft = Draft {
+    let mut draft = JobDraft {
         source: format!("{}: {group}.{name}", file.path),
         name: if group == "DEFAULT" {
             name.to_owned()
         } else {
             format!("{group}.{name}")
         },
-        description: text(node, "description").unwrap_or_default().to_owned(),
+        description: child_text(node, "description").unwrap_or_default().to_owned(),
         schedule: schedules.join("; "),
-        ..Draft::default()
+        ..JobDraft::default()
     };
-    let Some(class) = text(node, "job-class") else {
-        return draft.without_task("has no class");
+    let Some(class) = child_text(node, "job-class") else {
+        return draft.into_skipped_job("has no class");
     };
     if own.is_empty() {
-        return draft.without_task("has no trigger");
+        return draft.into_skipped_job("has no trigger");
     }
-    draft.policy("overlap", "allow");
+    draft.set_policy("overlap", "allow");
     let misfires: Vec<&str> = own
         .iter()
-        .filter_map(|trigger| text(*trigger, "misfire-instruction"))
+        .filter_map(|trigger| child_text(*trigger, "misfire-instruction"))
         .collect();
     if misfires.iter().any(|misfire| misfire.ends_with("DO_NOTHING")) {
-        draft.policy("missed", "skip");
+        draft.set_policy("missed", "skip");
     } else {
-        draft.policy("missed", "latest");
-        draft.policy("grace", GRACE);
+        draft.set_policy("missed", "latest");
+        draft.set_policy("grace", GRACE_MAX);
     }
     draft.differences.push(format!(
         "its class is started by a remote worker that serves the queue {class}"
     ));
-    let parts = own.iter().map(|trigger| schedule(*trigger, &mut draft, context));
+    let parts = own
+        .iter()
+        .map(|trigger| translate_trigger(*trigger, &mut draft, context));
     let parts = parts.collect::<Result<Vec<_>, _>>();
     if own.len() > 1 && draft.bounds != Default::default() {
-        return draft.without_task("has several triggers, of which some begin or end; a task has one schedule");
+        return draft.into_skipped_job("has several triggers, of which some begin or end; a task has one schedule");
     }
     let data = node.descendants().filter(|entry| entry.tag_name().name() == "entry");
     let data = data.map(|entry| {
         (
-            text(entry, "key").unwrap_or_default(),
-            text(entry, "value").unwrap_or_default().into(),
+            child_text(entry, "key").unwrap_or_default(),
+            child_text(entry, "value").unwrap_or_default().into(),
         )
     });
     let data: serde_json::Map<String, serde_json::Value> = data.map(|(key, value)| (key.to_owned(), value)).collect();
@@ -113,24 +116,35 @@ fn job(file: &File, node: Node<'_, '_>, triggers: &[Node<'_, '_>], context: &Con
     draft.finish("quartz", expression, action, context)
 }
 
-fn schedule(trigger: Node<'_, '_>, draft: &mut Draft, context: &Context<'_>) -> Result<Translated, TranslationError> {
-    let time = |name: &str| text(trigger, name).map(|at| parse_instant(at, context)).transpose();
+fn translate_trigger(
+    trigger: Node<'_, '_>,
+    draft: &mut JobDraft,
+    context: &Context<'_>,
+) -> Result<Translation, TranslationError> {
+    let time = |name: &str| {
+        child_text(trigger, name)
+            .map(|at| parse_instant(at, context))
+            .transpose()
+    };
     let (start, end) = (time("start-time")?, time("end-time")?);
     draft.bounds.until = end.or(draft.bounds.until);
     if trigger.tag_name().name() == "cron" {
         draft.bounds.not_before = start.or(draft.bounds.not_before);
-        let zone = text(trigger, "time-zone");
+        let zone = child_text(trigger, "time-zone");
         let context_there = Context {
             zone: zone.unwrap_or(context.zone),
             ..*context
         };
-        let read = Dialect::Quartz.read(text(trigger, "cron-expression").unwrap_or_default(), &context_there)?;
-        return Ok(Translated {
+        let read = Dialect::Quartz.read(
+            child_text(trigger, "cron-expression").unwrap_or_default(),
+            &context_there,
+        )?;
+        return Ok(Translation {
             zone: zone.map(str::to_owned),
             ..read
         });
     }
-    let unit_ms = match text(trigger, "repeat-interval-unit") {
+    let unit_ms = match child_text(trigger, "repeat-interval-unit") {
         None => 1,
         Some("SECOND") => 1000,
         Some("MINUTE") => 60_000,
@@ -141,13 +155,13 @@ fn schedule(trigger: Node<'_, '_>, draft: &mut Draft, context: &Context<'_>) -> 
             )));
         }
     };
-    let number = |name: &str| text(trigger, name).and_then(|number| number.parse::<i64>().ok());
+    let number = |name: &str| child_text(trigger, name).and_then(|number| number.parse::<i64>().ok());
     let interval = number("repeat-interval").and_then(|interval| u64::try_from(interval).ok());
     let every_ms = interval.unwrap_or_default().saturating_mul(unit_ms);
     if let Some(again @ 0..) = number("repeat-count") {
         draft.bounds.count = Some(again.unsigned_abs() + 1);
     }
-    Ok(other(Schedule::Every {
+    Ok(non_cron_translation(Schedule::Every {
         every_ms,
         anchor: start.unwrap_or(context.now),
     }))

@@ -1,14 +1,14 @@
 //! Timers of systemd, and the services that they start.
 
 use crate::dialects::systemd;
-use crate::expression::{Context, Expression, TranslationError, other};
-use crate::plan::{Draft, File, Job, with_unique_names};
+use crate::expression::{Context, Expression, TranslationError, non_cron_translation};
+use crate::plan::{File, Job, JobDraft, make_names_unique};
 use sched_core::schedule::{Schedule, format_duration};
 use sched_proto::action::{Action, CommandAction};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The longest grace of a task, for timers that make up for a missed run however old it is.
-const GRACE: &str = "3650d";
+const GRACE_MAX: &str = "3650d";
 
 /// Reads the timers among unit files. Drop-ins (`NAME.timer.d/*.conf`) change the unit that their folder names. Links in folders such as
 /// `timers.target.wants` name the timers that are enabled; without such folders, all are.
@@ -42,9 +42,9 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Vec<Job> {
         .filter(|name| name.ends_with(".timer") && !name.ends_with("@.timer"));
     let jobs = timers.filter_map(|name| {
         let is_enabled = enabled.is_empty() || enabled.contains(name);
-        Some(job(name, units.get(name)?, is_enabled, &units, context))
+        Some(convert_timer(name, units.get(name)?, is_enabled, &units, context))
     });
-    with_unique_names(jobs.collect(), |job| &job.source, context)
+    make_names_unique(jobs.collect(), |job| &job.source, context)
 }
 
 /// Unit files by their names.
@@ -71,7 +71,7 @@ struct Unit<'a> {
 impl<'a> Unit<'a> {
     fn read(file: &'a File) -> Self {
         let (mut section, mut lines) = (String::new(), Vec::new());
-        for line in joined(&file.text).iter().map(|line| line.trim()) {
+        for line in join_continued_lines(&file.text).iter().map(|line| line.trim()) {
             if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
                 section = name.to_owned();
             } else if let Some((name, value)) = line.split_once('=') {
@@ -85,7 +85,7 @@ impl<'a> Unit<'a> {
     }
 
     /// Returns all values of a setting; an empty one removes those above.
-    fn all(&self, section: &str, name: &str) -> Vec<&str> {
+    fn all_values(&self, section: &str, name: &str) -> Vec<&str> {
         let mut values = Vec::new();
         for (_, _, value) in self
             .lines
@@ -100,12 +100,12 @@ impl<'a> Unit<'a> {
         values
     }
 
-    fn last(&self, section: &str, name: &str) -> Option<&str> {
-        self.all(section, name).pop()
+    fn last_value(&self, section: &str, name: &str) -> Option<&str> {
+        self.all_values(section, name).pop()
     }
 
     /// Returns the settings of a section that are not in a list.
-    fn others(&self, section: &str, known: &[&str]) -> Vec<String> {
+    fn unknown_settings(&self, section: &str, known: &[&str]) -> Vec<String> {
         let others = self
             .lines
             .iter()
@@ -115,7 +115,7 @@ impl<'a> Unit<'a> {
 }
 
 /// Returns the lines of a unit file without comments. A backslash at the end continues a line after any comments in between.
-fn joined(text: &str) -> Vec<String> {
+fn join_continued_lines(text: &str) -> Vec<String> {
     let (mut lines, mut begun) = (Vec::new(), String::new());
     let text = text.lines().map(str::trim_start);
     for line in text.filter(|line| !line.starts_with(['#', ';'])) {
@@ -143,7 +143,7 @@ fn is_yes(text: Option<&str>) -> bool {
 }
 
 /// Settings of a timer that are carried over, or that concern only the machine that it runs on.
-const TIMER: [&str; 16] = [
+const KNOWN_TIMER_SETTINGS: [&str; 16] = [
     "OnCalendar",
     "OnActiveSec",
     "OnBootSec",
@@ -162,48 +162,50 @@ const TIMER: [&str; 16] = [
     "DeferReactivation",
 ];
 
-fn job(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'_>, context: &Context<'_>) -> Job {
+fn convert_timer(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'_>, context: &Context<'_>) -> Job {
     let stem = name.trim_end_matches(".timer");
-    let calendars = timer.all("Timer", "OnCalendar");
-    let mut draft = Draft {
+    let calendars = timer.all_values("Timer", "OnCalendar");
+    let mut draft = JobDraft {
         source: timer.path.to_owned(),
         name: stem.to_owned(),
         schedule: calendars.join("; "),
         description: description(name, timer),
-        left_out: timer.others("Timer", &TIMER),
-        ..Draft::default()
+        left_out: timer.unknown_settings("Timer", &KNOWN_TIMER_SETTINGS),
+        ..JobDraft::default()
     };
     if !is_enabled {
-        return draft.without_task("is not enabled there");
+        return draft.into_skipped_job("is not enabled there");
     }
     // Occurrences are dropped while the service is active.
-    draft.policy("overlap", "skip");
-    draft.policy("delivery", "at-most-once");
-    if is_yes(timer.last("Timer", "Persistent")) {
-        draft.policy("missed", "latest");
-        draft.policy("grace", GRACE);
+    draft.set_policy("overlap", "skip");
+    draft.set_policy("delivery", "at-most-once");
+    if is_yes(timer.last_value("Timer", "Persistent")) {
+        draft.set_policy("missed", "latest");
+        draft.set_policy("grace", GRACE_MAX);
     } else {
-        draft.policy("missed", "skip");
+        draft.set_policy("missed", "skip");
     }
-    let delay = timer.last("Timer", "RandomizedDelaySec").map(span);
+    let delay = timer.last_value("Timer", "RandomizedDelaySec").map(parse_time_span);
     match delay {
         Some(Some(ms)) => draft.jitter_ms = ms,
         Some(None) => draft.left_out.push("RandomizedDelaySec".to_owned()),
         None => {}
     }
     for change in ["OnClockChange", "OnTimezoneChange"] {
-        if is_yes(timer.last("Timer", change)) {
+        if is_yes(timer.last_value("Timer", change)) {
             draft.left_out.push(format!("{change}=yes"));
         }
     }
     let expression = match calendars.is_empty() {
         false => {
-            let parts = calendars.iter().map(|text| systemd::calendar(text, context));
+            let parts = calendars
+                .iter()
+                .map(|text| systemd::translate_on_calendar(text, context));
             parts
                 .collect::<Result<_, _>>()
                 .and_then(|parts| Expression::new(parts, context))
         }
-        true => interval(timer, &mut draft, context),
+        true => translate_monotonic_timer(timer, &mut draft, context),
     };
     if !calendars.is_empty()
         && timer
@@ -217,14 +219,14 @@ fn job(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'_>, contex
     }
     let expression = match expression {
         Ok(expression) => expression,
-        Err(problem) => return draft.without_task(problem.to_string()),
+        Err(problem) => return draft.into_skipped_job(problem.to_string()),
     };
     let default = format!("{stem}.service");
-    let service = timer.last("Timer", "Unit").unwrap_or(&default);
+    let service = timer.last_value("Timer", "Unit").unwrap_or(&default);
     let Some(unit) = units.get(service) else {
-        return draft.without_task(format!("starts {service}, which is not among the files"));
+        return draft.into_skipped_job(format!("starts {service}, which is not among the files"));
     };
-    match action(service, unit, &mut draft) {
+    match convert_service(service, unit, &mut draft) {
         Ok(action) => {
             let mut job = draft.finish("systemd", Ok(expression), action, context);
             if calendars.is_empty() {
@@ -233,23 +235,27 @@ fn job(name: &str, timer: &Unit<'_>, is_enabled: bool, units: &Units<'_>, contex
             }
             job
         }
-        Err(why) => draft.without_task(why),
+        Err(why) => draft.into_skipped_job(why),
     }
 }
 
 fn description(name: &str, unit: &Unit<'_>) -> String {
-    let text = unit.last("Unit", "Description").unwrap_or_default();
-    specified(text, name).unwrap_or_else(|_| text.to_owned())
+    let text = unit.last_value("Unit", "Description").unwrap_or_default();
+    expand_specifiers(text, name).unwrap_or_else(|_| text.to_owned())
 }
 
 /// Reads a timer without a calendar: only repeated starts have a counterpart.
-fn interval(timer: &Unit<'_>, draft: &mut Draft, context: &Context<'_>) -> Result<Expression, TranslationError> {
+fn translate_monotonic_timer(
+    timer: &Unit<'_>,
+    draft: &mut JobDraft,
+    context: &Context<'_>,
+) -> Result<Expression, TranslationError> {
     for (name, from) in [("OnUnitActiveSec", "start"), ("OnUnitInactiveSec", "end")] {
-        let Some(text) = timer.last("Timer", name) else {
+        let Some(text) = timer.last_value("Timer", name) else {
             continue;
         };
-        let every_ms =
-            span(text).ok_or_else(|| TranslationError::Refused(format!("{name}={text} is not valid there")))?;
+        let every_ms = parse_time_span(text)
+            .ok_or_else(|| TranslationError::Refused(format!("{name}={text} is not valid there")))?;
         draft.schedule = format!("{name}={text}");
         draft.differences.push(format!(
             "starts {} after its last {from} there; here at fixed times with the same distance",
@@ -259,14 +265,14 @@ fn interval(timer: &Unit<'_>, draft: &mut Draft, context: &Context<'_>) -> Resul
             every_ms,
             anchor: sched_core::Timestamp::EPOCH,
         };
-        return Expression::new(vec![other(schedule)], context);
+        return Expression::new(vec![non_cron_translation(schedule)], context);
     }
     let what = "starts only after the machine or the timer has started; a cluster does not start";
     Err(TranslationError::Unsupported(what.to_owned()))
 }
 
 /// Reads a time span, such as `1h 30min`, `1.5h` or `90`, in milliseconds.
-fn span(text: &str) -> Option<u64> {
+fn parse_time_span(text: &str) -> Option<u64> {
     let mut total = 0u64;
     let mut rest = text.trim();
     while !rest.is_empty() {
@@ -298,7 +304,7 @@ fn span(text: &str) -> Option<u64> {
 }
 
 /// Settings of a service that are carried over, or that a run does not need.
-const SERVICE: [&str; 14] = [
+const KNOWN_SERVICE_SETTINGS: [&str; 14] = [
     "Type",
     "ExecStart",
     "ExecStartPre",
@@ -315,8 +321,10 @@ const SERVICE: [&str; 14] = [
     "SyslogIdentifier",
 ];
 
-fn action(name: &str, service: &Unit<'_>, draft: &mut Draft) -> Result<Action, String> {
-    draft.left_out.extend(service.others("Service", &SERVICE));
+fn convert_service(name: &str, service: &Unit<'_>, draft: &mut JobDraft) -> Result<Action, String> {
+    draft
+        .left_out
+        .extend(service.unknown_settings("Service", &KNOWN_SERVICE_SETTINGS));
     let conditions = service.lines.iter().filter(|(section, name, _)| {
         section == "Unit" && (name.starts_with("Condition") || name.starts_with("Assert"))
     });
@@ -326,23 +334,23 @@ fn action(name: &str, service: &Unit<'_>, draft: &mut Draft) -> Result<Action, S
     if draft.description.is_empty() {
         draft.description = description(name, service);
     }
-    let is_oneshot = service.last("Service", "Type") == Some("oneshot");
+    let is_oneshot = service.last_value("Service", "Type") == Some("oneshot");
     // A oneshot service is active while it starts; any other one has started at once.
     let limits: &[&str] = if is_oneshot {
         &["TimeoutSec", "TimeoutStartSec"]
     } else {
         &["RuntimeMaxSec"]
     };
-    for limit in limits.iter().filter_map(|name| service.last("Service", name)) {
-        match span(limit) {
-            Some(ms @ 1..) => draft.policy("time_limit", &format_duration(ms)),
-            _ => draft.policy("time_limit", "none"),
+    for limit in limits.iter().filter_map(|name| service.last_value("Service", name)) {
+        match parse_time_span(limit) {
+            Some(ms @ 1..) => draft.set_policy("time_limit", &format_duration(ms)),
+            _ => draft.set_policy("time_limit", "none"),
         }
     }
     let mut env = BTreeMap::new();
-    for line in service.all("Service", "Environment") {
-        for word in words(line)? {
-            let word = specified(&word, name)?;
+    for line in service.all_values("Service", "Environment") {
+        for word in split_words(line)? {
+            let word = expand_specifiers(&word, name)?;
             let (name, value) = word
                 .split_once('=')
                 .ok_or_else(|| format!("Environment={line} has no value"))?;
@@ -350,20 +358,20 @@ fn action(name: &str, service: &Unit<'_>, draft: &mut Draft) -> Result<Action, S
         }
     }
     let steps = ["ExecStartPre", "ExecStart", "ExecStartPost"];
-    let lines = steps.iter().flat_map(|step| service.all("Service", step));
+    let lines = steps.iter().flat_map(|step| service.all_values("Service", step));
     let commands = lines
-        .flat_map(commands)
+        .flat_map(split_commands)
         .map(|line| Command::read(line, name, &env))
         .collect::<Result<Vec<_>, _>>()?;
-    let home = service.last("Service", "WorkingDirectory") == Some("~");
+    let home = service.last_value("Service", "WorkingDirectory") == Some("~");
     let plain = match &commands[..] {
         [] => return Err(format!("{name} has no ExecStart")),
         [command] if !command.may_fail && !home => command.argv(),
         _ => None,
     };
-    let has_file = service.last("Service", "EnvironmentFile").is_some();
-    let argv = plain.unwrap_or_else(|| script(&commands, home, has_file));
-    let codes = service.all("Service", "SuccessExitStatus").join(" ");
+    let has_file = service.last_value("Service", "EnvironmentFile").is_some();
+    let argv = plain.unwrap_or_else(|| shell_script_argv(&commands, home, has_file));
+    let codes = service.all_values("Service", "SuccessExitStatus").join(" ");
     let mut success_codes: Vec<i32> = codes.split_whitespace().filter_map(|code| code.parse().ok()).collect();
     if !success_codes.is_empty() {
         success_codes.insert(0, 0);
@@ -372,18 +380,18 @@ fn action(name: &str, service: &Unit<'_>, draft: &mut Draft) -> Result<Action, S
         argv,
         env,
         dir: service
-            .last("Service", "WorkingDirectory")
+            .last_value("Service", "WorkingDirectory")
             .map(|dir| dir.trim_start_matches('-').to_owned())
             .filter(|dir| dir != "~"),
         success_codes,
         // Services of the system run as root.
-        user: Some(service.last("Service", "User").unwrap_or("root").to_owned()),
+        user: Some(service.last_value("Service", "User").unwrap_or("root").to_owned()),
         ..CommandAction::default()
     }))
 }
 
 /// Splits a line at semicolons that stand alone: they separate commands.
-fn commands(line: &str) -> Vec<&str> {
+fn split_commands(line: &str) -> Vec<&str> {
     let (mut found, mut begin, mut quote, mut is_word) = (Vec::new(), 0, None, false);
     let mut chars = line.char_indices().peekable();
     while let Some((at, c)) = chars.next() {
@@ -408,14 +416,17 @@ fn commands(line: &str) -> Vec<&str> {
 }
 
 /// Returns a shell that runs the commands until one fails.
-fn script(commands: &[Command], home: bool, has_file: bool) -> Vec<String> {
-    let mut steps: Vec<String> = commands.iter().map(|command| command.in_shell(has_file)).collect();
+fn shell_script_argv(commands: &[Command], home: bool, has_file: bool) -> Vec<String> {
+    let mut steps: Vec<String> = commands
+        .iter()
+        .map(|command| command.to_shell_command(has_file))
+        .collect();
     if home {
         steps.insert(0, "cd".to_owned());
     }
     // The shell would take the words of a variable for patterns of file names.
     let mut pieces = commands.iter().flat_map(|command| command.words.iter().flatten());
-    if pieces.any(|piece| matches!(piece, Piece::Words(_))) {
+    if pieces.any(|piece| matches!(piece, WordPart::Words(_))) {
         steps.insert(0, "set -f".to_owned());
     }
     vec!["/bin/sh".to_owned(), "-c".to_owned(), steps.join(" && ")]
@@ -423,7 +434,7 @@ fn script(commands: &[Command], home: bool, has_file: bool) -> Vec<String> {
 
 /// A part of a word of a command line. Variables that the unit sets are text already; the others are known only when the command starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Piece {
+enum WordPart {
     Text(String),
     /// `${NAME}`: the value as it is.
     Value(String),
@@ -433,7 +444,7 @@ enum Piece {
 
 /// A command line of a service.
 struct Command {
-    words: Vec<Vec<Piece>>,
+    words: Vec<Vec<WordPart>>,
     /// Whether its failure is ignored.
     may_fail: bool,
 }
@@ -442,18 +453,18 @@ impl Command {
     fn read(line: &str, unit: &str, env: &BTreeMap<String, String>) -> Result<Self, String> {
         let plain = line.trim_start_matches(['@', '-', ':', '+', '!']);
         let prefixes = &line[..line.len() - plain.len()];
-        let mut given = words(plain)?;
+        let mut given = split_words(plain)?;
         // With `@`, the second word is the name that the program sees.
         if prefixes.contains('@') && given.len() > 1 {
             given.remove(1);
         }
         let mut words = Vec::new();
         for (place, word) in given.iter().enumerate() {
-            let word = specified(word, unit)?;
+            let word = expand_specifiers(word, unit)?;
             // Variables are not replaced in the program, nor with `:`.
             match place == 0 || prefixes.contains(':') {
-                true => words.push(vec![Piece::Text(word)]),
-                false => words.extend(with_variables(&word, env)?),
+                true => words.push(vec![WordPart::Text(word)]),
+                false => words.extend(expand_variables(&word, env)?),
             }
         }
         if words.is_empty() {
@@ -467,21 +478,21 @@ impl Command {
 
     /// Returns the words, unless one depends on a variable.
     fn argv(&self) -> Option<Vec<String>> {
-        let text = |piece: &Piece| match piece {
-            Piece::Text(text) => Some(text.clone()),
-            Piece::Value(_) | Piece::Words(_) => None,
+        let text = |piece: &WordPart| match piece {
+            WordPart::Text(text) => Some(text.clone()),
+            WordPart::Value(_) | WordPart::Words(_) => None,
         };
         self.words.iter().map(|word| word.iter().map(text).collect()).collect()
     }
 
     /// Writes the command for a shell, which replaces the variables and nothing else. If a file of variables was left behind, a missing
     /// value fails the run: `rm -r /srv/${NAME}` must not start without it.
-    fn in_shell(&self, has_file: bool) -> String {
-        let written = |piece: &Piece| match piece {
-            Piece::Text(text) => quoted(text),
-            Piece::Value(name) if has_file => format!("\"${{{name}?}}\""),
-            Piece::Value(name) => format!("\"${{{name}}}\""),
-            Piece::Words(name) => format!("${name}"),
+    fn to_shell_command(&self, has_file: bool) -> String {
+        let written = |piece: &WordPart| match piece {
+            WordPart::Text(text) => shell_quote(text),
+            WordPart::Value(name) if has_file => format!("\"${{{name}?}}\""),
+            WordPart::Value(name) => format!("\"${{{name}}}\""),
+            WordPart::Words(name) => format!("${name}"),
         };
         let words: Vec<String> = self
             .words
@@ -501,14 +512,17 @@ impl Command {
 }
 
 /// Returns the words that a word becomes. systemd replaces `${NAME}`, `$$`, and `$NAME` as a whole word. Every other `$` stays.
-fn with_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Vec<Piece>>, String> {
+fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Vec<WordPart>>, String> {
     let is_name = |name: &str| {
         name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
     };
     if let Some(name) = word.strip_prefix('$').filter(|name| !name.starts_with(['{', '$'])) {
         return Ok(match env.get(name) {
-            Some(value) => words(value)?.into_iter().map(|word| vec![Piece::Text(word)]).collect(),
-            None if is_name(name) => vec![vec![Piece::Words(name.to_owned())]],
+            Some(value) => split_words(value)?
+                .into_iter()
+                .map(|word| vec![WordPart::Text(word)])
+                .collect(),
+            None if is_name(name) => vec![vec![WordPart::Words(name.to_owned())]],
             None => Vec::new(),
         });
     }
@@ -525,8 +539,8 @@ fn with_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Vec<
         match env.get(name) {
             Some(value) => text.push_str(value),
             None if is_name(name) => {
-                pieces.extend((!text.is_empty()).then(|| Piece::Text(std::mem::take(&mut text))));
-                pieces.push(Piece::Value(name.to_owned()));
+                pieces.extend((!text.is_empty()).then(|| WordPart::Text(std::mem::take(&mut text))));
+                pieces.push(WordPart::Value(name.to_owned()));
             }
             None => {}
         }
@@ -534,13 +548,13 @@ fn with_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Vec<
     }
     text.push_str(rest);
     if !text.is_empty() || pieces.is_empty() {
-        pieces.push(Piece::Text(text));
+        pieces.push(WordPart::Text(text));
     }
     Ok(vec![pieces])
 }
 
 /// Writes a text so that a shell leaves it as it is.
-fn quoted(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:@%+,".contains(c);
     match !text.is_empty() && text.chars().all(is_plain) {
         true => text.to_owned(),
@@ -549,7 +563,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// Replaces the specifiers that the name of the unit decides.
-fn specified(text: &str, unit: &str) -> Result<String, String> {
+fn expand_specifiers(text: &str, unit: &str) -> Result<String, String> {
     let stem = unit.rsplit_once('.').map_or(unit, |(stem, _)| stem);
     let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
     let mut found = String::new();
@@ -572,7 +586,7 @@ fn specified(text: &str, unit: &str) -> Result<String, String> {
 }
 
 /// Splits a line into words, with quotes and escapes.
-fn words(text: &str) -> Result<Vec<String>, String> {
+fn split_words(text: &str) -> Result<Vec<String>, String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
@@ -609,7 +623,7 @@ mod tests {
 
     /// The commands are those that `systemd-analyze verify` of systemd 252 finds.
     #[test]
-    fn lines_are_continued_behind_comments_and_hold_several_commands() {
+    fn exec_lines_continue_across_comments_and_split_at_semicolons() {
         let text = r#"[Service]
 ExecStart=/bin/echo a \
 # comment \
@@ -623,7 +637,10 @@ ExecStart=/bin/echo d;e ;f
             ..File::default()
         };
         let unit = Unit::read(&file);
-        let lines = unit.all("Service", "ExecStart").into_iter().flat_map(commands);
+        let lines = unit
+            .all_values("Service", "ExecStart")
+            .into_iter()
+            .flat_map(split_commands);
         let commands: Result<Vec<String>, String> = lines
             .map(|line| {
                 let argv = Command::read(line, "echo.service", &BTreeMap::new())?.argv();
@@ -641,7 +658,7 @@ ExecStart=/bin/echo d;e ;f
 
     /// The results are those of `systemd-analyze timespan` of systemd 252.
     #[test]
-    fn spans_are_read_as_systemd_reads_them() {
+    fn time_span_parsing_matches_systemd() {
         for (text, expected) in [
             ("90", Some(90_000)),
             ("1h30", Some(3_630_000)),
@@ -657,7 +674,7 @@ ExecStart=/bin/echo d;e ;f
             ("1e3", None),
             ("", None),
         ] {
-            assert_eq!(span(text), expected, "{text}");
+            assert_eq!(parse_time_span(text), expected, "{text}");
         }
     }
 }

@@ -4,22 +4,22 @@ use sched_core::Timestamp;
 use sched_core::schedule::{ClosedTimes, Interval};
 use sched_import::calendar::{self, Effect, Events, Options, STEPS_MAX};
 use std::path::Path;
-use zones::Bundled;
+use zones::BundledZones;
 
 mod zones;
 
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/calendar");
+const DATA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/calendar");
 
-fn t(text: &str) -> Timestamp {
+fn timestamp(text: &str) -> Timestamp {
     text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
-fn usual(zones: &Bundled) -> Options<'_> {
+fn default_options(zones: &BundledZones) -> Options<'_> {
     Options {
         zones,
         zone: Some("Europe/Zurich"),
-        from: t("2026-06-01T00:00:00Z"),
-        until: t("2028-12-31T00:00:00Z"),
+        from: timestamp("2026-06-01T00:00:00Z"),
+        until: timestamp("2028-12-31T00:00:00Z"),
         only: &[],
         except: &[],
         steps: STEPS_MAX,
@@ -28,8 +28,8 @@ fn usual(zones: &Bundled) -> Options<'_> {
 
 /// Reads a file with the given changes of the usual options.
 fn read_with(bytes: &[u8], change: impl FnOnce(&mut Options<'_>)) -> Result<Events, String> {
-    let zones = Bundled::new();
-    let mut options = usual(&zones);
+    let zones = BundledZones::new();
+    let mut options = default_options(&zones);
     change(&mut options);
     calendar::read(bytes, &options)
 }
@@ -39,19 +39,19 @@ fn read(text: &str) -> Result<Events, String> {
 }
 
 /// Returns the closed times as instants, without seconds that are zero.
-fn closed(events: &Events) -> Vec<String> {
-    closed_with(events, Effect::Close, &[])
+fn closed_times(events: &Events) -> Vec<String> {
+    closed_times_with(events, Effect::Close, &[])
 }
 
-fn closed_with(events: &Events, effect: Effect, open: &[Interval]) -> Vec<String> {
-    intervals(events, effect, open)
+fn closed_times_with(events: &Events, effect: Effect, open: &[Interval]) -> Vec<String> {
+    closed_intervals(events, effect, open)
         .iter()
         .map(|interval| format!("{}/{}", interval.from, interval.to).replace(":00.000Z", "Z"))
         .collect()
 }
 
-fn intervals(events: &Events, effect: Effect, open: &[Interval]) -> Vec<Interval> {
-    let zones = Bundled::new();
+fn closed_intervals(events: &Events, effect: Effect, open: &[Interval]) -> Vec<Interval> {
+    let zones = BundledZones::new();
     let spec = events.to_calendar(effect, open, &zones).expect("a calendar");
     sched_core::validate::calendar(&spec).expect("accepted by the cluster");
     let closed = ClosedTimes::compile(&spec, &zones).expect("a known zone");
@@ -65,18 +65,18 @@ fn intervals(events: &Events, effect: Effect, open: &[Interval]) -> Vec<Interval
 }
 
 /// Returns a calendar with one event of these lines.
-fn event(lines: &str) -> String {
+fn single_event_calendar(lines: &str) -> String {
     format!("BEGIN:VCALENDAR\nBEGIN:VEVENT\n{lines}\nEND:VEVENT\nEND:VCALENDAR\n")
 }
 
-fn closed_by(lines: &str) -> Vec<String> {
-    let events = read(&event(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
+fn closed_times_for_event(lines: &str) -> Vec<String> {
+    let events = read(&single_event_calendar(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
     assert!(events.left_out.is_empty(), "{lines}: {:?}", events.left_out);
-    closed(&events)
+    closed_times(&events)
 }
 
 /// Each file stands for something that many real files contain.
-const KINDS: &[(&str, &[&str])] = &[
+const FIXTURE_CASES: &[(&str, &[&str])] = &[
     ("date_without_type", &["2027-05-05T22:00Z/2027-05-06T22:00Z"]),
     ("end_is_the_start", &["2027-10-31T23:00Z/2027-11-01T23:00Z"]),
     (
@@ -127,16 +127,16 @@ const KINDS: &[(&str, &[&str])] = &[
     ("zone_with_prefix", &["2027-01-31T22:00Z/2027-02-01T06:00Z"]),
 ];
 
-fn data(name: &str) -> Vec<u8> {
-    let path = Path::new(DATA).join(name).with_extension("ics");
+fn read_fixture(name: &str) -> Vec<u8> {
+    let path = Path::new(DATA_DIR).join(name).with_extension("ics");
     std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 #[test]
-fn files_close_the_times_that_other_calendars_show() {
-    for (name, expected) in KINDS {
-        let events = read_with(&data(name), |_| {}).unwrap_or_else(|problem| panic!("{name}: {problem}"));
-        assert_eq!(closed(&events), *expected, "{name}");
+fn fixture_files_give_the_expected_closed_times() {
+    for (name, expected) in FIXTURE_CASES {
+        let events = read_with(&read_fixture(name), |_| {}).unwrap_or_else(|problem| panic!("{name}: {problem}"));
+        assert_eq!(closed_times(&events), *expected, "{name}");
         // An event without an end is a moment.
         assert_eq!(events.left_out.len(), usize::from(*name == "no_end"), "{name}");
     }
@@ -144,12 +144,12 @@ fn files_close_the_times_that_other_calendars_show() {
 
 #[test]
 fn a_file_can_name_the_zone_of_its_days() {
-    let days = data("zone_of_the_file");
+    let days = read_fixture("zone_of_the_file");
     let own = read_with(&days, |options| options.zone = None).expect("reads");
     assert_eq!((own.zone.as_str(), own.assumes_utc), ("Asia/Tokyo", false));
-    assert_eq!(closed(&own), ["2027-01-10T15:00Z/2027-01-11T15:00Z"]);
+    assert_eq!(closed_times(&own), ["2027-01-10T15:00Z/2027-01-11T15:00Z"]);
     let given = read_with(&days, |_| {}).expect("reads");
-    assert_eq!(closed(&given), ["2027-01-10T23:00Z/2027-01-11T23:00Z"]);
+    assert_eq!(closed_times(&given), ["2027-01-10T23:00Z/2027-01-11T23:00Z"]);
     // The only zone that a file defines is that of its days too.
     let day = "BEGIN:VEVENT\nDTSTART:20270111\nEND:VEVENT\nEND:VCALENDAR\n";
     for (zone, expected) in [
@@ -170,9 +170,9 @@ fn a_file_can_name_the_zone_of_its_days() {
 }
 
 #[test]
-fn a_series_that_began_long_ago_is_read_from_now_on() {
-    let events = read_with(&data("old_series"), |_| {}).expect("reads");
-    let closed = closed(&events);
+fn old_series_is_expanded_only_from_the_range_start() {
+    let events = read_with(&read_fixture("old_series"), |_| {}).expect("reads");
+    let closed = closed_times(&events);
     // From June 2026 to the end of 2028.
     assert_eq!(closed.len(), 944);
     assert_eq!(closed[0], "2026-06-01T01:00Z/2026-06-01T02:00Z");
@@ -181,7 +181,7 @@ fn a_series_that_began_long_ago_is_read_from_now_on() {
         read("BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20110101T030000Z\nEND:VEVENT\nEND:VCALENDAR\n").expect("reads");
     assert!(old.left_out.is_empty(), "{:?}", old.left_out);
     let counted = "DTSTART:20110101T030000Z\nDURATION:PT1H\nRRULE:FREQ=YEARLY;COUNT=17";
-    assert_eq!(closed_by(counted), ["2027-01-01T03:00Z/2027-01-01T04:00Z"]);
+    assert_eq!(closed_times_for_event(counted), ["2027-01-01T03:00Z/2027-01-01T04:00Z"]);
 }
 
 #[test]
@@ -212,16 +212,16 @@ fn whole_days_are_stored_as_days() {
         ("DTSTART:20270102\nDTEND:99991231", 0),
         ("DTSTART:20200101\nRRULE:FREQ=DAILY", 0),
     ] {
-        let events = read(&event(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
+        let events = read(&single_event_calendar(lines)).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         let spec = events
-            .to_calendar(Effect::Close, &[], &Bundled::new())
+            .to_calendar(Effect::Close, &[], &BundledZones::new())
             .unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         assert_eq!(spec.days.len(), expected, "{lines}");
     }
 }
 
 #[test]
-fn times_follow_their_own_clock() {
+fn event_times_use_the_zone_of_the_event() {
     for (lines, expected) in [
         (
             "DTSTART:20270101T090000Z\nDTEND:20270101T100000Z",
@@ -265,12 +265,12 @@ fn times_follow_their_own_clock() {
             &["2027-07-02T00:00Z/2027-07-02T01:00Z"],
         ),
     ] {
-        assert_eq!(closed_by(lines), expected, "{lines}");
+        assert_eq!(closed_times_for_event(lines), expected, "{lines}");
     }
 }
 
 #[test]
-fn lines_are_read_however_they_are_written() {
+fn folded_lines_parse_with_any_line_ending_and_encoding() {
     let text = "BEGIN:VCALENDAR\r\nBEGIN:VEVENT\r\nSUMMARY:New\r\n  Year\\, folded:with colons\r\nDTSTART;VAL\r\n UE=DATE:2027\r\n\t0101\r\n\
         DESCRIPTION:First line\r\nsecond line, not folded\r\nX-A;B=\"c;d:e\":f\r\nBEGIN:VALARM\r\nDTSTART:never\r\nEND:VALARM\r\nEND:VEVENT\r\n\
         END:VCALENDAR\r\n\r\n";
@@ -284,13 +284,13 @@ fn lines_are_read_however_they_are_written() {
         wide(&format!("\u{feff}{text}")),
     ] {
         let events = read_with(&bytes, |_| {}).expect("reads");
-        assert_eq!(closed(&events), expected);
+        assert_eq!(closed_times(&events), expected);
         assert!(events.left_out.is_empty(), "{:?}", events.left_out);
     }
 }
 
 #[test]
-fn events_are_chosen_by_their_texts() {
+fn only_and_except_filter_events_by_text() {
     let text = "BEGIN:VCALENDAR\n\
         BEGIN:VEVENT\nSUMMARY:Neujahr\nCATEGORIES:Feiertag\\, CH\nDTSTART:20270101\nEND:VEVENT\n\
         BEGIN:VEVENT\nSUMMARY:Sechseläuten\nDESCRIPTION:FEIERTAG am Nachmittag\nDTSTART:20270419\nEND:VEVENT\n\
@@ -298,13 +298,13 @@ fn events_are_chosen_by_their_texts() {
     let days = |only: &[&str], except: &[&str]| {
         let owned = |texts: &[&str]| -> Vec<String> { texts.iter().map(|text| (*text).to_owned()).collect() };
         let (only, except) = (owned(only), owned(except));
-        let zones = Bundled::new();
+        let zones = BundledZones::new();
         let options = Options {
             only: &only,
             except: &except,
-            ..usual(&zones)
+            ..default_options(&zones)
         };
-        calendar::read(text.as_bytes(), &options).map(|events| closed(&events).len())
+        calendar::read(text.as_bytes(), &options).map(|events| closed_times(&events).len())
     };
     assert_eq!(days(&[], &[]), Ok(3));
     assert_eq!(days(&["feiertag"], &[]), Ok(2));
@@ -316,20 +316,20 @@ fn events_are_chosen_by_their_texts() {
 }
 
 #[test]
-fn events_can_open_time_instead() {
+fn open_effect_closes_all_time_outside_events() {
     let text = "BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20270105T200000Z\nDURATION:PT4H\nRRULE:FREQ=WEEKLY;COUNT=2\nEND:VEVENT\n\
         BEGIN:VEVENT\nDTSTART:20270120\nEND:VEVENT\nEND:VCALENDAR\n";
     let events = read_with(text.as_bytes(), |options| {
         options.zone = Some("UTC");
-        (options.from, options.until) = (t("2027-01-01T00:00:00Z"), t("2027-02-01T00:00:00Z"));
+        (options.from, options.until) = (timestamp("2027-01-01T00:00:00Z"), timestamp("2027-02-01T00:00:00Z"));
     })
     .expect("reads");
     let noon = Interval {
-        from: t("2027-01-20T12:00:00Z"),
-        to: t("2027-01-21T12:00:00Z"),
+        from: timestamp("2027-01-20T12:00:00Z"),
+        to: timestamp("2027-01-21T12:00:00Z"),
     };
     assert_eq!(
-        closed_with(&events, Effect::Open, &[noon]),
+        closed_times_with(&events, Effect::Open, &[noon]),
         [
             "2027-01-01T00:00Z/2027-01-05T20:00Z",
             "2027-01-06T00:00Z/2027-01-12T20:00Z",
@@ -339,13 +339,13 @@ fn events_can_open_time_instead() {
     );
     // Half of a closed day.
     assert_eq!(
-        closed_with(&events, Effect::Close, &[noon])[2..],
+        closed_times_with(&events, Effect::Close, &[noon])[2..],
         ["2027-01-20T00:00Z/2027-01-20T12:00Z"]
     );
 }
 
 #[test]
-fn what_cannot_be_read_is_left_out_and_named() {
+fn invalid_events_are_skipped_and_reported() {
     let good = "BEGIN:VEVENT\nDTSTART:20270101\nEND:VEVENT\n";
     for (lines, line, parts) in [
         ("SUMMARY:Lunch", 5, &["no DTSTART"][..]),
@@ -388,7 +388,7 @@ fn what_cannot_be_read_is_left_out_and_named() {
     ] {
         let text = format!(
             "BEGIN:VCALENDAR\n{good}{}",
-            &event(&format!("{lines}\nSUMMARY:Lunch"))[16..]
+            &single_event_calendar(&format!("{lines}\nSUMMARY:Lunch"))[16..]
         );
         let events = read(&text).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         let said: Vec<String> = events.left_out.iter().map(ToString::to_string).collect();
@@ -401,17 +401,21 @@ fn what_cannot_be_read_is_left_out_and_named() {
             assert!(said[0].contains(part), "{lines}: {said:?} lacks {part:?}");
         }
         // The other event counts.
-        assert_eq!(closed(&events), ["2026-12-31T23:00Z/2027-01-01T23:00Z"], "{lines}");
+        assert_eq!(
+            closed_times(&events),
+            ["2026-12-31T23:00Z/2027-01-01T23:00Z"],
+            "{lines}"
+        );
         // Alone, it must not replace a calendar by an empty one.
         if !lines.contains("RANGE") {
-            let problem = read(&event(lines)).expect_err(lines);
+            let problem = read(&single_event_calendar(lines)).expect_err(lines);
             assert!(problem.contains("no event that can be read"), "{lines}: {problem}");
         }
     }
 }
 
 #[test]
-fn files_that_are_no_calendar_are_refused() {
+fn non_calendar_files_are_refused() {
     for (text, parts) in [
         ("", &["line 1", "empty", "BEGIN:VCALENDAR"][..]),
         ("<html>login</html>", &["line 1", "<html>", "BEGIN:VCALENDAR"]),
@@ -432,12 +436,12 @@ fn files_that_are_no_calendar_are_refused() {
 #[test]
 fn hostile_files_are_refused_within_limits() {
     let many = |count: usize, text: &str| format!("BEGIN:VCALENDAR\n{}END:VCALENDAR\n", text.repeat(count));
-    let seconds = event("DTSTART:20270101T000000Z\nDURATION:PT1S\nRRULE:FREQ=SECONDLY");
+    let seconds = single_event_calendar("DTSTART:20270101T000000Z\nDURATION:PT1S\nRRULE:FREQ=SECONDLY");
     let costly =
         "BEGIN:VEVENT\nDTSTART:20270101\nRRULE:FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=29;BYDAY=MO;INTERVAL=7\nEND:VEVENT\n";
     // Each date would look at all parameters.
     let (parameters, dates) = (";A=1".repeat(10_000), "20270101,".repeat(10_000));
-    let product = event(&format!("DTSTART:20270101\nEXDATE{parameters}:{dates}"));
+    let product = single_event_calendar(&format!("DTSTART:20270101\nEXDATE{parameters}:{dates}"));
     for (text, part) in [
         (many(50_001, "BEGIN:VEVENT\nEND:VEVENT\n"), "more than 50000 events"),
         (many(1_000_000, "BEGIN:A\n"), "components are open"),
@@ -451,20 +455,20 @@ fn hostile_files_are_refused_within_limits() {
         assert!(problem.contains(part), "{problem} lacks {part:?}");
     }
     // Every other day closes too much for one calendar.
-    let every_other = event("DTSTART:20270101\nRRULE:FREQ=DAILY;INTERVAL=2");
+    let every_other = single_event_calendar("DTSTART:20270101\nRRULE:FREQ=DAILY;INTERVAL=2");
     let events = read_with(every_other.as_bytes(), |options| {
-        options.until = t("2060-01-01T00:00:00Z")
+        options.until = timestamp("2060-01-01T00:00:00Z")
     })
     .expect("reads");
     let problem = events
-        .to_calendar(Effect::Close, &[], &Bundled::new())
+        .to_calendar(Effect::Close, &[], &BundledZones::new())
         .expect_err("too much");
     assert!(problem.contains("at most 2000"), "{problem}");
 }
 
 /// The files lie beside the repository. Three other libraries agree on their closed times.
 #[test]
-fn shared_cases_close_the_times_on_which_other_libraries_agree() {
+fn closed_times_of_shared_cases_match_other_libraries() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/cases/ics");
     let Ok(files) = std::fs::read_dir(&folder) else {
         eprintln!("not checked: {} is absent", folder.display());
@@ -478,22 +482,30 @@ fn shared_cases_close_the_times_on_which_other_libraries_agree() {
         let case = std::fs::read_to_string(path.with_extension("expected.json")).expect("readable");
         let case: serde_json::Value = serde_json::from_str(&case).expect("JSON");
         let text = |name: &str| case[name].as_str();
-        let (from, to) = (t(text("from").expect("a start")), t(text("to").expect("an end")));
+        let (from, to) = (
+            timestamp(text("from").expect("a start")),
+            timestamp(text("to").expect("an end")),
+        );
         let bytes = std::fs::read(&path).expect("readable");
-        let zones = Bundled::new();
+        let zones = BundledZones::new();
         let options = Options {
             zone: text("zone"),
-            until: t(text("until").expect("an end")),
-            ..usual(&zones)
+            until: timestamp(text("until").expect("an end")),
+            ..default_options(&zones)
         };
         let events = calendar::read(&bytes, &options);
         let found = events.map(|events| {
-            let found = intervals(&events, Effect::Close, &[]).into_iter();
+            let found = closed_intervals(&events, Effect::Close, &[]).into_iter();
             let cut = found.map(|interval| (interval.from.max(from), interval.to.min(to)));
             cut.filter(|(from, to)| from < to).collect::<Vec<_>>()
         });
         let expected = case["closed"].as_array().expect("a list").iter();
-        let expected = expected.map(|pair| (t(pair[0].as_str().expect("text")), t(pair[1].as_str().expect("text"))));
+        let expected = expected.map(|pair| {
+            (
+                timestamp(pair[0].as_str().expect("text")),
+                timestamp(pair[1].as_str().expect("text")),
+            )
+        });
         if found != Ok(expected.collect()) {
             wrong.push(format!("{}: {found:?}", path.display()));
         }

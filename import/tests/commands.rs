@@ -16,14 +16,14 @@ fn file(path: &str, text: &str) -> File {
 
 fn import(read: impl FnOnce(&Context<'_>) -> Vec<Job>) -> Vec<Job> {
     read(&Context {
-        zones: &zones::Bundled::new(),
+        zones: &zones::BundledZones::new(),
         zone: "UTC",
         now: "2027-03-27T12:00:00Z".parse().expect("an instant"),
     })
 }
 
 /// Runs the command of the only job, and returns its output; `None` if it fails or was not imported.
-fn output(jobs: &[Job]) -> Option<String> {
+fn run_job_command(jobs: &[Job]) -> Option<String> {
     let action = Action::decode(&jobs[0].task.as_ref()?.action.bytes);
     let Ok(Action::Command(command)) = action else {
         panic!("{action:?} is no command");
@@ -35,13 +35,13 @@ fn output(jobs: &[Job]) -> Option<String> {
     output.status.success().then_some(text)
 }
 
-fn of_service(lines: &str) -> Option<String> {
+fn run_service_command(lines: &str) -> Option<String> {
     let service = format!("[Service]\nEnvironment=ONE=1 \"TWO='a b' c\"\n{lines}\n");
     let files = [
         file("a.timer", "[Timer]\nOnCalendar=daily\n"),
         file("a.service", &service),
     ];
-    output(&import(|context| import_systemd(&files, context)))
+    run_job_command(&import(|context| import_systemd(&files, context)))
 }
 
 #[test]
@@ -71,21 +71,21 @@ fn variables_of_a_service_are_replaced_once() {
     ] {
         // With a second command, all of them go through a shell.
         for before in ["", "ExecStartPre=-/bin/false\n"] {
-            let found = of_service(&format!("{before}ExecStart={command}"));
+            let found = run_service_command(&format!("{before}ExecStart={command}"));
             assert_eq!(found.as_deref(), Some(expected), "{before}{command}");
         }
     }
 }
 
 #[test]
-fn a_command_does_not_start_without_the_values_of_its_file() {
+fn command_fails_if_an_environment_file_variable_is_unset() {
     let lines = |name| format!("EnvironmentFile=/etc/default/a\nExecStart=printf /srv/${{{name}}}");
-    assert_eq!(of_service(&lines("NONE")), None);
-    assert_eq!(of_service(&lines("LATE")).as_deref(), Some("/srv/x *"));
+    assert_eq!(run_service_command(&lines("NONE")), None);
+    assert_eq!(run_service_command(&lines("LATE")).as_deref(), Some("/srv/x *"));
 }
 
 #[test]
-fn quotes_in_a_command_of_dkron_count() {
+fn dkron_command_splitting_respects_quotes() {
     for (command, expected) in [
         (
             r#"printf [%s] --subject "Daily report""#,
@@ -102,6 +102,6 @@ fn quotes_in_a_command_of_dkron_count() {
             "name": "a", "schedule": "@manually", "executor": "shell", "executor_config": {"command": command}
         });
         let jobs = import(|context| import_dkron(&[file("jobs.json", &job.to_string())], context).expect("readable"));
-        assert_eq!(output(&jobs).as_deref(), expected, "{command}");
+        assert_eq!(run_job_command(&jobs).as_deref(), expected, "{command}");
     }
 }

@@ -8,7 +8,7 @@ use sched_import::{Context, Dialect, TranslationError, translate_expression};
 use serde::Deserialize;
 use std::io::Read as _;
 use std::path::Path;
-use zones::Bundled;
+use zones::BundledZones;
 
 mod zones;
 
@@ -29,7 +29,7 @@ struct Row {
     odd: bool,
 }
 
-fn t(text: &str) -> Timestamp {
+fn timestamp(text: &str) -> Timestamp {
     text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
@@ -66,15 +66,15 @@ impl Row {
     }
 
     /// Returns what is wrong with the import.
-    fn check(&self, zones: &Bundled) -> Result<(), String> {
-        let (text, after) = (self.expression(), t(&self.after));
+    fn check(&self, zones: &BundledZones) -> Result<(), String> {
+        let (text, after) = (self.expression(), timestamp(&self.after));
         let context = Context {
             zones,
             zone: &self.zone,
             now: after,
         };
         let read = translate_expression(self.dialect(), &text, &context);
-        let expected: Vec<Timestamp> = self.next.iter().map(|at| t(at)).collect();
+        let expected: Vec<Timestamp> = self.next.iter().map(|at| timestamp(at)).collect();
         let read = match read {
             Err(TranslationError::Refused(_)) if !self.accepted => return Ok(()),
             Err(TranslationError::Never) if self.accepted && expected.is_empty() => return Ok(()),
@@ -82,7 +82,7 @@ impl Row {
             Ok(_) if !self.accepted => return Err("is refused there".to_owned()),
             Ok(read) => read,
         };
-        let until = self.until.as_deref().map_or(Timestamp::MAX, t);
+        let until = self.until.as_deref().map_or(Timestamp::MAX, timestamp);
         let within = |mut runs: Vec<Timestamp>| {
             runs.retain(|at| *at <= until);
             runs
@@ -102,7 +102,7 @@ impl Row {
 }
 
 fn check_all(rows: impl Iterator<Item = Row>) {
-    let zones = Bundled::new();
+    let zones = BundledZones::new();
     let (mut checked, mut wrong) = (0, Vec::new());
     for row in rows {
         checked += 1;
@@ -129,7 +129,7 @@ fn check_all(rows: impl Iterator<Item = Row>) {
 }
 
 /// Reads a line of `tests/data/expressions.txt`.
-fn row(line: &str) -> Row {
+fn parse_row(line: &str) -> Row {
     let [system, text, asked, answer] = line.split(" | ").collect::<Vec<_>>()[..] else {
         panic!("{line}: expected four columns");
     };
@@ -160,13 +160,13 @@ fn row(line: &str) -> Row {
 }
 
 #[test]
-fn expressions_run_at_the_same_instants() {
+fn sample_expressions_run_at_the_same_times_as_in_their_source() {
     let rows = include_str!("data/expressions.txt").lines();
-    check_all(rows.filter(|line| !line.starts_with('#')).map(row));
+    check_all(rows.filter(|line| !line.starts_with('#')).map(parse_row));
 }
 
 #[test]
-fn all_of_the_corpus_runs_at_the_same_instants() {
+fn corpus_expressions_run_at_the_same_times_as_in_their_source() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/oracles/schedules-elsewhere.jsonl.gz");
     let Ok(file) = std::fs::File::open(&path) else {
         eprintln!("not checked: {} is absent", path.display());

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 mod zones;
 
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
+const DATA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
 
 /// Returns the files below a folder, in the order of their names, as if the folder were `/etc`.
-fn files(folder: &str) -> Vec<File> {
+fn read_fixture_files(folder: &str) -> Vec<File> {
     fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
         let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
         let mut entries: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
@@ -28,7 +28,7 @@ fn files(folder: &str) -> Vec<File> {
             }
         }
     }
-    let root = Path::new(DATA).join(folder);
+    let root = Path::new(DATA_DIR).join(folder);
     let mut found = Vec::new();
     walk(&root, &mut found);
     let file = |path: PathBuf| File {
@@ -39,13 +39,13 @@ fn files(folder: &str) -> Vec<File> {
     found.into_iter().map(file).collect()
 }
 
-fn shown(times: &[Timestamp]) -> String {
+fn format_times(times: &[Timestamp]) -> String {
     let times: Vec<String> = times.iter().map(|at| at.to_string().replace(":00.000Z", "Z")).collect();
     times.join(" ")
 }
 
 /// Writes everything that a plan says.
-fn written(jobs: &[Job]) -> String {
+fn format_plan(jobs: &[Job]) -> String {
     let mut text = String::new();
     for job in jobs {
         let _ = writeln!(text, "{} from {}: {}", job.name, job.source, job.schedule);
@@ -57,13 +57,18 @@ fn written(jobs: &[Job]) -> String {
         }
         let Some(task) = &job.task else { continue };
         let _ = writeln!(text, "  {} = {}", job.words, task.schedule);
-        let _ = writeln!(text, "  there {}\n  here  {}", shown(&job.there), shown(&job.here));
-        text.push_str(&of_task(task));
+        let _ = writeln!(
+            text,
+            "  there {}\n  here  {}",
+            format_times(&job.there),
+            format_times(&job.here)
+        );
+        text.push_str(&format_task(task));
     }
     text
 }
 
-fn of_task(task: &TaskSpec) -> String {
+fn format_task(task: &TaskSpec) -> String {
     validate::task_spec(task, &Policy::default()).unwrap_or_else(|error| panic!("{:?}: {error}", task.name));
     let mut text = String::new();
     match Action::decode(&task.action.bytes).expect("an action") {
@@ -88,9 +93,9 @@ fn of_task(task: &TaskSpec) -> String {
 }
 
 /// Compares a plan with the one that is kept. `UPDATE_GOLDEN=1` keeps the new one.
-fn check(name: &str, jobs: &[Job]) {
-    let path = format!("{DATA}/{name}.txt");
-    let found = written(jobs);
+fn check_golden(name: &str, jobs: &[Job]) {
+    let path = format!("{DATA_DIR}/{name}.txt");
+    let found = format_plan(jobs);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, &found).expect("writable");
     }
@@ -98,7 +103,7 @@ fn check(name: &str, jobs: &[Job]) {
     assert!(found == kept, "{path} differs; UPDATE_GOLDEN=1 rewrites it:\n{found}");
 }
 
-fn context(zones: &zones::Bundled) -> Context<'_> {
+fn context(zones: &zones::BundledZones) -> Context<'_> {
     Context {
         zones,
         zone: "Europe/Berlin",
@@ -108,23 +113,23 @@ fn context(zones: &zones::Bundled) -> Context<'_> {
 
 #[test]
 fn crontabs_become_tasks() {
-    let zones = zones::Bundled::new();
-    check(
+    let zones = zones::BundledZones::new();
+    check_golden(
         "debian",
-        &import_crontabs(&files("debian"), Dialect::Debian, &context(&zones)),
+        &import_crontabs(&read_fixture_files("debian"), Dialect::Debian, &context(&zones)),
     );
-    check(
+    check_golden(
         "busybox",
-        &import_crontabs(&files("busybox"), Dialect::Busybox, &context(&zones)),
+        &import_crontabs(&read_fixture_files("busybox"), Dialect::Busybox, &context(&zones)),
     );
-    let mut files = files("cronie");
+    let mut files = read_fixture_files("cronie");
     files[0].path = "/var/spool/cron/ann".to_owned();
-    check("cronie", &import_crontabs(&files, Dialect::Cronie, &context(&zones)));
+    check_golden("cronie", &import_crontabs(&files, Dialect::Cronie, &context(&zones)));
 }
 
 #[test]
 fn names_of_jobs_do_not_depend_on_other_lines() {
-    let zones = zones::Bundled::new();
+    let zones = zones::BundledZones::new();
     let names = |lines: &[&str]| -> Vec<String> {
         let file = File {
             path: "cron.d/shop".to_owned(),
@@ -153,21 +158,30 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
 
 #[test]
 fn timers_become_tasks() {
-    let zones = zones::Bundled::new();
-    check("systemd", &import_systemd(&files("systemd"), &context(&zones)));
+    let zones = zones::BundledZones::new();
+    check_golden(
+        "systemd",
+        &import_systemd(&read_fixture_files("systemd"), &context(&zones)),
+    );
 }
 
 #[test]
 fn jobs_of_other_schedulers_become_tasks() {
-    let zones = zones::Bundled::new();
+    let zones = zones::BundledZones::new();
     let context = context(&zones);
     for (name, carrier) in [
         ("kubernetes", CronJobAction::Job),
         ("containers", CronJobAction::Container),
     ] {
-        let jobs = import_kubernetes(&files("kubernetes"), carrier, &context);
-        check(name, &jobs.expect("readable"));
+        let jobs = import_kubernetes(&read_fixture_files("kubernetes"), carrier, &context);
+        check_golden(name, &jobs.expect("readable"));
     }
-    check("dkron", &import_dkron(&files("dkron"), &context).expect("readable"));
-    check("quartz", &import_quartz(&files("quartz"), &context).expect("readable"));
+    check_golden(
+        "dkron",
+        &import_dkron(&read_fixture_files("dkron"), &context).expect("readable"),
+    );
+    check_golden(
+        "quartz",
+        &import_quartz(&read_fixture_files("quartz"), &context).expect("readable"),
+    );
 }

@@ -8,7 +8,7 @@ use sched_import::{
 
 mod zones;
 
-fn context(zones: &zones::Bundled) -> Context<'_> {
+fn context(zones: &zones::BundledZones) -> Context<'_> {
     Context {
         zones,
         zone: "America/New_York",
@@ -19,7 +19,7 @@ fn context(zones: &zones::Bundled) -> Context<'_> {
 /// The first word names the system, the rest is an expression.
 #[test]
 fn fuzz_expression() {
-    let zones = zones::Bundled::new();
+    let zones = zones::BundledZones::new();
     let lines = include_str!("data/expressions.txt")
         .lines()
         .filter(|line| !line.starts_with('#'));
@@ -62,7 +62,7 @@ fn fuzz_expression() {
 /// The first line is the path, the rest the text of a file.
 #[test]
 fn fuzz_jobs() {
-    let zones = zones::Bundled::new();
+    let zones = zones::BundledZones::new();
     let words = [
         "[Timer]\n",
         "OnCalendar=",
@@ -111,7 +111,7 @@ fn fuzz_jobs() {
 /// An iCalendar file.
 #[test]
 fn fuzz_calendar() {
-    let zones = zones::Bundled::new();
+    let zones = zones::BundledZones::new();
     let words = [
         "BEGIN:VEVENT\n",
         "END:VEVENT\n",

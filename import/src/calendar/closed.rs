@@ -1,13 +1,13 @@
 //! From the times of events to a calendar that the cluster stores.
 
-use super::{DAY_MS, Events, day_of};
+use super::{DAY_MS, Events, epoch_day};
 use sched_core::Timestamp;
 use sched_core::calendar::CalendarSpec;
 use sched_core::limits::CALENDAR_ENTRIES_MAX;
 use sched_core::schedule::{Interval, Zones, day_bounds};
 
 /// Longest row of days that is stored as days. A longer one is stored as an interval, which is a single entry.
-const DAY_RUN_MAX: i32 = 100;
+const CONSECUTIVE_DAYS_MAX: i32 = 100;
 
 /// Effect of events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,14 +28,14 @@ impl Events {
         let bounds = |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
         // Days of open times become intervals, and so do those that an exception touches.
         let (mut days, mut edges) = (Vec::new(), Vec::new());
-        for (first, end) in self.runs() {
-            if effect == Effect::Open || end - first > DAY_RUN_MAX {
+        for (first, end) in self.day_ranges() {
+            if effect == Effect::Open || end - first > CONSECUTIVE_DAYS_MAX {
                 edges.extend([first, end - 1]);
             } else {
                 days.extend(first..end);
             }
             if days.len() + edges.len() / 2 > CALENDAR_ENTRIES_MAX {
-                return Err(self.too_many(days.len() + edges.len() / 2));
+                return Err(self.too_many_entries_message(days.len() + edges.len() / 2));
             }
         }
         let mut intervals = self.intervals.clone();
@@ -53,28 +53,31 @@ impl Events {
             }
         }
         let closed = match effect {
-            Effect::Close => without(&joined(intervals), &joined(open.to_vec())),
+            Effect::Close => subtract_intervals(&merge_intervals(intervals), &merge_intervals(open.to_vec())),
             Effect::Open => {
                 intervals.extend_from_slice(open);
                 let all = Interval {
                     from: self.from,
                     to: self.until,
                 };
-                without(&[all], &joined(intervals))
+                subtract_intervals(&[all], &merge_intervals(intervals))
             }
         };
-        let closed = closed.into_iter().map(|interval| self.cut(interval)).collect();
+        let closed = closed
+            .into_iter()
+            .map(|interval| self.clamp_interval(interval))
+            .collect();
         let calendar = CalendarSpec::new(String::new(), self.zone.clone(), whole, closed);
         match calendar.entry_count() {
-            entries if entries > CALENDAR_ENTRIES_MAX => Err(self.too_many(entries)),
+            entries if entries > CALENDAR_ENTRIES_MAX => Err(self.too_many_entries_message(entries)),
             _ => Ok(calendar),
         }
     }
 
     /// Joins the rows of days: the first day, and the day after the last. Days that are over are dropped.
-    fn runs(&self) -> Vec<(i32, i32)> {
+    fn day_ranges(&self) -> Vec<(i32, i32)> {
         // The day before that of the instant in UTC may not be over in the calendar's zone.
-        let earliest = day_of(self.from.plus_millis(-DAY_MS));
+        let earliest = epoch_day(self.from.plus_millis(-DAY_MS));
         let mut days: Vec<(i32, i32)> = self
             .days
             .iter()
@@ -92,14 +95,14 @@ impl Events {
     }
 
     /// Cuts off past times, and times outside the years that the cluster accepts.
-    fn cut(&self, interval: Interval) -> Interval {
+    fn clamp_interval(&self, interval: Interval) -> Interval {
         Interval {
             from: interval.from.max(self.from).max(Timestamp::MIN.plus_millis(1)),
             to: interval.to.min(Timestamp::MAX.plus_millis(-1)),
         }
     }
 
-    fn too_many(&self, entries: usize) -> String {
+    fn too_many_entries_message(&self, entries: usize) -> String {
         format!(
             "{entries} or more days and intervals from {} to {}, at most {CALENDAR_ENTRIES_MAX} in one calendar; choose fewer events, an \
              earlier end, or several calendars: a task may name several",
@@ -109,12 +112,12 @@ impl Events {
 }
 
 /// Sorts intervals and joins those that touch, like a stored calendar.
-fn joined(intervals: Vec<Interval>) -> Vec<Interval> {
+fn merge_intervals(intervals: Vec<Interval>) -> Vec<Interval> {
     CalendarSpec::new(String::new(), String::new(), Vec::new(), intervals).intervals
 }
 
 /// Returns the parts of closed times that are not open. Both are sorted and joined.
-fn without(closed: &[Interval], open: &[Interval]) -> Vec<Interval> {
+fn subtract_intervals(closed: &[Interval], open: &[Interval]) -> Vec<Interval> {
     let mut left = Vec::new();
     for interval in closed {
         let mut from = interval.from;
@@ -151,7 +154,7 @@ mod tests {
             (&[(10, 20)], &[(0, 5), (20, 30)], &[(10, 20)]),
             (&[(10, 20)], &[(0, 99)], &[]),
         ] {
-            let left = joined(without(&intervals(closed), &intervals(open)));
+            let left = merge_intervals(subtract_intervals(&intervals(closed), &intervals(open)));
             assert_eq!(left, intervals(expected), "{closed:?} without {open:?}");
         }
     }

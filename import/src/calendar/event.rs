@@ -1,7 +1,7 @@
 //! The events of a file, with their times.
 
-use super::line::{Line, Problem, decoded, is_timed, lines};
-use super::zone::{Definition, Observance};
+use super::line::{Line, Problem, decode_line, is_time_property, unfold_lines};
+use super::zone::{Observance, ZoneDefinition};
 use super::{Options, SkippedEntry};
 use sched_core::text::{decode_bom, truncate_for_message};
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ pub(super) struct Event {
 }
 
 impl Event {
-    fn take(&mut self, line: Line, options: &Options<'_>) {
+    fn add_property(&mut self, line: Line, options: &Options<'_>) {
         let slot = match line.name.as_str() {
             "DTSTART" => &mut self.start,
             "DTEND" => &mut self.end,
@@ -87,7 +87,7 @@ impl Event {
     }
 
     /// Decides whether the event counts.
-    fn choose(&mut self, options: &Options<'_>) {
+    fn apply_filters(&mut self, options: &Options<'_>) {
         let has = |texts: &[String]| texts.iter().any(|text| self.text.contains(&text.to_lowercase()));
         self.counts = !self.cancelled && (options.only.is_empty() || has(options.only)) && !has(options.except);
         self.text = String::new();
@@ -104,13 +104,13 @@ impl Event {
 #[derive(Debug, Default)]
 pub(super) struct File {
     pub(super) events: Vec<Event>,
-    pub(super) definitions: BTreeMap<String, Definition>,
+    pub(super) definitions: BTreeMap<String, ZoneDefinition>,
     /// The zone that the file names for all of it (X-WR-TIMEZONE).
     pub(super) zone: Option<String>,
     pub(super) left_out: Vec<SkippedEntry>,
     /// The event, the definition and its part that are being read.
     event: Option<Event>,
-    definition: (String, Definition),
+    definition: (String, ZoneDefinition),
     observance: Observance,
 }
 
@@ -125,11 +125,11 @@ impl File {
         let mut file = Self::default();
         let mut open: Vec<(String, usize)> = Vec::new();
         let (mut is_calendar, mut events) = (false, 0);
-        for (number, bytes) in lines(&bytes) {
+        for (number, bytes) in unfold_lines(&bytes) {
             let line = Line::new(number, &bytes);
             let begins = |line: &Line| line.name == "BEGIN" && line.value.eq_ignore_ascii_case("VCALENDAR");
             if !is_calendar && !line.as_ref().is_some_and(begins) {
-                let found = truncate_for_message(&decoded(&bytes));
+                let found = truncate_for_message(&decode_line(&bytes));
                 return Err(Problem::new(
                     number,
                     format!("expected BEGIN:VCALENDAR, found {found:?}"),
@@ -138,8 +138,8 @@ impl File {
             is_calendar = true;
             let Some(line) = line else {
                 // Mostly the rest of a description whose lines are not folded.
-                if let Some(event) = file.event.as_mut().filter(|_| is_timed(&bytes)) {
-                    let found = truncate_for_message(&decoded(&bytes));
+                if let Some(event) = file.event.as_mut().filter(|_| is_time_property(&bytes)) {
+                    let found = truncate_for_message(&decode_line(&bytes));
                     event.problem = Some(Problem::new(number, format!("{found:?} is not NAME:VALUE")));
                 }
                 continue;
@@ -157,14 +157,14 @@ impl File {
                         let what = format!("more than {DEPTH_MAX} components are open, at least one END is missing");
                         return Err(Problem::new(number, what));
                     }
-                    file.begin(&name, number, options);
+                    file.begin_component(&name, number, options);
                     open.push((name, number));
                 }
                 ("END", _) => {
                     let name = line.value.to_ascii_uppercase();
                     if open.iter().any(|(open, _)| *open == name) {
                         while let Some((ended, _)) = open.pop() {
-                            file.end(&ended, ended == name, options);
+                            file.end_component(&ended, ended == name, options);
                             if ended == name {
                                 break;
                             }
@@ -173,13 +173,13 @@ impl File {
                 }
                 (_, "VEVENT") => {
                     if let Some(event) = &mut file.event {
-                        event.take(line, options);
+                        event.add_property(line, options);
                     }
                 }
                 ("X-WR-TIMEZONE", "VCALENDAR") => file.zone = Some(line.text()),
                 ("TZID", "VTIMEZONE") => file.definition.0 = line.text(),
                 ("X-LIC-LOCATION", "VTIMEZONE") => file.definition.1.location = Some(line.text()),
-                (_, "STANDARD" | "DAYLIGHT") => file.observance.take(line),
+                (_, "STANDARD" | "DAYLIGHT") => file.observance.add_property(line),
                 // Of the calendar itself, of tasks and of alarms.
                 _ => {}
             }
@@ -194,20 +194,20 @@ impl File {
         Ok(file)
     }
 
-    fn begin(&mut self, name: &str, line: usize, options: &Options<'_>) {
+    fn begin_component(&mut self, name: &str, line: usize, options: &Options<'_>) {
         match name {
             "VEVENT" => {
                 // One without an end.
-                self.end(name, false, options);
+                self.end_component(name, false, options);
                 self.event = Some(Event {
                     line,
                     ..Event::default()
                 });
             }
             "VTIMEZONE" => {
-                let definition = Definition {
+                let definition = ZoneDefinition {
                     line,
-                    ..Definition::default()
+                    ..ZoneDefinition::default()
                 };
                 self.definition = (String::new(), definition);
             }
@@ -221,14 +221,14 @@ impl File {
         }
     }
 
-    fn end(&mut self, name: &str, is_complete: bool, options: &Options<'_>) {
+    fn end_component(&mut self, name: &str, is_complete: bool, options: &Options<'_>) {
         match name {
             "VEVENT" => {
                 let Some(mut event) = self.event.take() else { return };
                 if !is_complete {
                     event.problem = Some(Problem::new(event.line, "the event has no END:VEVENT"));
                 }
-                event.choose(options);
+                event.apply_filters(options);
                 self.events.push(event);
             }
             "STANDARD" | "DAYLIGHT" => {

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 /// Properties that contain times.
-const TIMED: [&str; 8] = [
+const TIME_PROPERTIES: [&str; 8] = [
     "DTEND",
     "DTSTART",
     "DURATION",
@@ -45,7 +45,7 @@ impl fmt::Display for Problem {
 
 /// How a moment is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Form {
+pub(super) enum MomentKind {
     /// A date.
     Day,
     /// A local time.
@@ -58,7 +58,7 @@ pub(super) enum Form {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moment {
     pub(super) local: DateTime,
-    pub(super) form: Form,
+    pub(super) form: MomentKind,
 }
 
 /// One content line.
@@ -75,7 +75,7 @@ pub(super) struct Line {
 impl Line {
     /// Splits a content line. Returns `None` if it is not `NAME:VALUE`, or has too many parameters.
     pub(super) fn new(number: usize, bytes: &[u8]) -> Option<Self> {
-        let text = decoded(bytes);
+        let text = decode_line(bytes);
         let text = text.trim();
         let name_end = text.find([':', ';'])?;
         let name = text[..name_end].to_ascii_uppercase();
@@ -99,7 +99,7 @@ impl Line {
         let mut value = rest.strip_prefix(':')?;
         // Some programs leave out the quotes around a zone such as "(UTC+01:00) Paris". A time itself has no colon.
         if let (Some((_, last)), Some((more, time))) = (parameters.last_mut(), value.rsplit_once(':'))
-            && TIMED.contains(&name.as_str())
+            && TIME_PROPERTIES.contains(&name.as_str())
         {
             last.push(':');
             last.push_str(more);
@@ -148,7 +148,7 @@ impl Line {
     }
 
     /// Reads a date or a time of this line. Dates are recognized with and without `VALUE=DATE`.
-    pub(super) fn moment(&self, text: &str) -> Result<Moment, Problem> {
+    pub(super) fn parse_moment(&self, text: &str) -> Result<Moment, Problem> {
         let bad = || {
             let shown = truncate_for_message(text);
             self.problem(format!(
@@ -165,26 +165,26 @@ impl Line {
         let (day, clock) = plain
             .split_once('T')
             .map_or((plain, None), |(day, clock)| (day, Some(clock)));
-        let day = date(day).ok_or_else(bad)?;
+        let day = parse_date(day).ok_or_else(bad)?;
         let is_day = self
             .parameter("VALUE")
             .is_some_and(|kind| kind.eq_ignore_ascii_case("DATE"));
         Ok(match clock {
             Some(clock) if !is_day => Moment {
-                local: day.to_datetime(time(clock).ok_or_else(bad)?),
-                form: if is_utc { Form::Utc } else { Form::Local },
+                local: day.to_datetime(parse_time(clock).ok_or_else(bad)?),
+                form: if is_utc { MomentKind::Utc } else { MomentKind::Local },
             },
             _ => Moment {
                 local: day.to_datetime(Time::midnight()),
-                form: Form::Day,
+                form: MomentKind::Day,
             },
         })
     }
 }
 
 /// Whether a line that could not be split is a property with a time.
-pub(super) fn is_timed(bytes: &[u8]) -> bool {
-    TIMED.iter().any(|name| {
+pub(super) fn is_time_property(bytes: &[u8]) -> bool {
+    TIME_PROPERTIES.iter().any(|name| {
         bytes
             .get(..name.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(name.as_bytes()))
@@ -194,11 +194,11 @@ pub(super) fn is_timed(bytes: &[u8]) -> bool {
 /// Returns the unfolded lines of a file with their numbers, without empty ones.
 ///
 /// They are bytes, because some programs fold a line within a character.
-pub(super) fn lines(bytes: &[u8]) -> impl Iterator<Item = (usize, Cow<'_, [u8]>)> {
+pub(super) fn unfold_lines(bytes: &[u8]) -> impl Iterator<Item = (usize, Cow<'_, [u8]>)> {
     let newline = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
     let mut raw = bytes
         .split(move |byte| *byte == newline)
-        .map(without_returns)
+        .map(trim_carriage_returns)
         .enumerate()
         .filter(|(_, line)| !line.is_empty())
         .peekable();
@@ -212,20 +212,20 @@ pub(super) fn lines(bytes: &[u8]) -> impl Iterator<Item = (usize, Cow<'_, [u8]>)
     })
 }
 
-fn without_returns(line: &[u8]) -> &[u8] {
+fn trim_carriage_returns(line: &[u8]) -> &[u8] {
     let end = line.iter().rposition(|byte| *byte != b'\r').map_or(0, |last| last + 1);
     &line[..end]
 }
 
 /// Decodes a line. Programs that do not write UTF-8 write Latin-1 or a relative of it; only names can differ between them.
-pub(super) fn decoded(bytes: &[u8]) -> String {
+pub(super) fn decode_line(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
         Err(_) => bytes.iter().map(|byte| char::from(*byte)).collect(),
     }
 }
 
-fn digits<T: std::str::FromStr>(text: &str, from: usize, to: usize) -> Option<T> {
+fn parse_digits<T: std::str::FromStr>(text: &str, from: usize, to: usize) -> Option<T> {
     let part = text.get(from..to)?;
     if !part.bytes().all(|b| b.is_ascii_digit()) {
         return None;
@@ -233,23 +233,23 @@ fn digits<T: std::str::FromStr>(text: &str, from: usize, to: usize) -> Option<T>
     part.parse().ok()
 }
 
-fn date(text: &str) -> Option<Date> {
+fn parse_date(text: &str) -> Option<Date> {
     if text.len() != 8 {
         return None;
     }
     // Instants begin with the year 1.
-    let year: i16 = digits(text, 0, 4).filter(|year| *year > 0)?;
-    Date::new(year, digits(text, 4, 6)?, digits(text, 6, 8)?).ok()
+    let year: i16 = parse_digits(text, 0, 4).filter(|year| *year > 0)?;
+    Date::new(year, parse_digits(text, 4, 6)?, parse_digits(text, 6, 8)?).ok()
 }
 
-fn time(text: &str) -> Option<Time> {
+fn parse_time(text: &str) -> Option<Time> {
     if text.len() != 6 {
         return None;
     }
     // A leap second counts as the second before it.
-    let second = match digits::<i8>(text, 4, 6)? {
+    let second = match parse_digits::<i8>(text, 4, 6)? {
         60 => 59,
         second => second,
     };
-    Time::new(digits(text, 0, 2)?, digits(text, 2, 4)?, second, 0).ok()
+    Time::new(parse_digits(text, 0, 2)?, parse_digits(text, 2, 4)?, second, 0).ok()
 }

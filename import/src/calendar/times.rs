@@ -1,6 +1,6 @@
 //! When a series occurs, within limits: a small file can describe billions of times.
 
-use super::line::{Form, Line, Moment, Problem};
+use super::line::{Line, Moment, MomentKind, Problem};
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
@@ -42,28 +42,28 @@ pub(super) struct Series {
 
 impl Series {
     /// Returns the instant of a moment, if it is within the supported years. Without a zone of its own it is one of this clock.
-    pub(super) fn at(&self, moment: Moment) -> Option<Timestamp> {
+    pub(super) fn to_instant(&self, moment: Moment) -> Option<Timestamp> {
         match moment.form {
-            _ if self.is_day => instant(moment.local.date().to_datetime(Time::midnight()), &TimeZone::UTC),
-            Form::Utc => instant(moment.local, &TimeZone::UTC),
-            Form::Day | Form::Local => instant(moment.local, &self.clock),
+            _ if self.is_day => local_to_instant(moment.local.date().to_datetime(Time::midnight()), &TimeZone::UTC),
+            MomentKind::Utc => local_to_instant(moment.local, &TimeZone::UTC),
+            MomentKind::Day | MomentKind::Local => local_to_instant(moment.local, &self.clock),
         }
     }
 }
 
 /// Returns the instant of a local time. A skipped one is later by the length of the gap, and a repeated one the first, as in RFC 5545.
-pub(super) fn instant(local: DateTime, zone: &TimeZone) -> Option<Timestamp> {
+pub(super) fn local_to_instant(local: DateTime, zone: &TimeZone) -> Option<Timestamp> {
     let at = zone.to_ambiguous_timestamp(local).compatible().ok()?;
     Some(Timestamp::from_millis(at.as_millisecond()))
 }
 
 /// Converts an instant to jiff's type, whose last year ends some hours earlier.
-pub(super) fn jiff_instant(at: Timestamp) -> jiff::Timestamp {
+pub(super) fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(at.as_millis()).unwrap_or(jiff::Timestamp::MAX)
 }
 
 /// Reads an instant of a line: RDATE, UNTIL.
-pub(super) type ReadInstant<'a> = dyn Fn(&Line, &str) -> Result<Timestamp, Failure> + 'a;
+pub(super) type InstantParser<'a> = dyn Fn(&Line, &str) -> Result<Timestamp, Failure> + 'a;
 
 /// A recurrence rule. Its ends are apart, because files combine them in ways that a schedule refuses.
 struct Rule {
@@ -73,7 +73,7 @@ struct Rule {
 }
 
 impl Rule {
-    fn read(line: &Line, instant: &ReadInstant<'_>) -> Result<Self, Failure> {
+    fn read(line: &Line, instant: &InstantParser<'_>) -> Result<Self, Failure> {
         let mut rule = Self {
             text: String::new(),
             count: None,
@@ -105,18 +105,18 @@ impl Rule {
 }
 
 /// The clock of an event, under any name.
-struct Clock(TimeZone);
+struct SingleZone(TimeZone);
 
-impl Zones for Clock {
+impl Zones for SingleZone {
     fn zone(&self, _: &str) -> Option<TimeZone> {
         Some(self.0.clone())
     }
 }
 
 /// The remaining steps for all recurrence rules of a file.
-pub(super) struct Work(Cell<u64>);
+pub(super) struct StepBudget(Cell<u64>);
 
-impl Work {
+impl StepBudget {
     pub(super) fn new(steps: u64) -> Self {
         Self(Cell::new(steps))
     }
@@ -139,11 +139,11 @@ impl Work {
     }
 
     /// Returns when a series occurs, in any order: its first time, the times of its rules in `from..=until`, and its dates.
-    pub(super) fn times(
+    pub(super) fn expand_series(
         &self,
         series: &Series,
         (rules, dates): (&[Line], &[Line]),
-        instant: &ReadInstant<'_>,
+        instant: &InstantParser<'_>,
         (from, until): (Timestamp, Timestamp),
     ) -> Result<Vec<Timestamp>, Failure> {
         let mut times = Vec::new();
@@ -153,7 +153,7 @@ impl Work {
             // A rule that ends before the first time leaves nothing of the event, as in other calendars.
             begins |= rule.until >= series.first;
             if rule.until >= series.first.max(from) {
-                self.expand(line, &rule, series, (from, until), &mut times)?;
+                self.expand_rule(line, &rule, series, (from, until), &mut times)?;
             }
         }
         if begins {
@@ -167,7 +167,7 @@ impl Work {
         Ok(times)
     }
 
-    fn expand(
+    fn expand_rule(
         &self,
         line: &Line,
         rule: &Rule,
@@ -184,7 +184,7 @@ impl Work {
             zone: "event".to_owned(),
             dst: DstPolicy::Exactly(Gap::Later, Fold::First),
         };
-        let recurrence = match Recurrence::compile(&schedule, "", &Clock(series.clock.clone())) {
+        let recurrence = match Recurrence::compile(&schedule, "", &SingleZone(series.clock.clone())) {
             Ok(recurrence) => recurrence,
             Err(error) => {
                 if matches!(
@@ -227,7 +227,7 @@ impl Work {
                 }
             }
             if times.len() > TIMES_MAX {
-                return Err(too_many(line));
+                return Err(too_many_times_error(line));
             }
         }
         Ok(())
@@ -235,7 +235,7 @@ impl Work {
 }
 
 /// Returns the refusal of a file with too many times.
-pub(super) fn too_many(line: &Line) -> Failure {
+pub(super) fn too_many_times_error(line: &Line) -> Failure {
     Failure::File(line.problem(format!(
         "leads to more than {TIMES_MAX} times; choose fewer events, or an earlier end"
     )))

@@ -1,7 +1,7 @@
 //! Time zones by the names that files use: IANA names, also behind a prefix, Windows names, and definitions in the file.
 
-use super::line::{Form, Line, Problem};
-use super::times::{Failure, Series, Work, instant};
+use super::line::{Line, MomentKind, Problem};
+use super::times::{Failure, Series, StepBudget, local_to_instant};
 use jiff::tz::{Offset, TimeZone};
 use sched_core::Timestamp;
 use sched_core::schedule::Zones;
@@ -13,11 +13,11 @@ use windows_timezones::WindowsTimezone;
 /// Longest name of a zone, in bytes: twice the longest that Windows has.
 const NAME_BYTES_MAX: usize = 255;
 /// Definitions are expanded from here on. Before, the offset of the first change counts.
-const EXPANDED_FROM: Timestamp = Timestamp::EPOCH;
+const EXPANSION_START: Timestamp = Timestamp::EPOCH;
 /// Time after the calendar's end up to which definitions are expanded, because single events can be later: 30 years.
-const EXPANDED_AFTER_MS: i64 = 30 * 366 * 86_400_000;
+const EXPANSION_MARGIN_MS: i64 = 30 * 366 * 86_400_000;
 /// Clock changes that follow each other faster count as one.
-const CHANGES_APART_S: i64 = 86_400;
+const CHANGE_SPACING_MIN_S: i64 = 86_400;
 /// Abbreviation of the local time of a definition, in the TZif format.
 const ABBREVIATION: &[u8] = b"LCL\0";
 
@@ -31,7 +31,7 @@ pub(super) struct Zone {
 
 /// A VTIMEZONE.
 #[derive(Debug, Default)]
-pub(super) struct Definition {
+pub(super) struct ZoneDefinition {
     pub(super) line: usize,
     /// An IANA name that libical adds (X-LIC-LOCATION).
     pub(super) location: Option<String>,
@@ -49,7 +49,7 @@ pub(super) struct Observance {
 }
 
 impl Observance {
-    pub(super) fn take(&mut self, line: Line) {
+    pub(super) fn add_property(&mut self, line: Line) {
         match line.name.as_str() {
             "DTSTART" => self.start = Some(line),
             "TZOFFSETFROM" => self.before = Some(line),
@@ -63,24 +63,24 @@ impl Observance {
 
 /// A change of a local clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Change {
+struct OffsetChange {
     second: i64,
     before: Offset,
     after: Offset,
 }
 
 /// The zones of a file, by name.
-pub(super) struct ZoneNames<'a> {
+pub(super) struct ZoneResolver<'a> {
     pub(super) zones: &'a dyn Zones,
-    pub(super) definitions: BTreeMap<String, Definition>,
-    pub(super) work: &'a Work,
+    pub(super) definitions: BTreeMap<String, ZoneDefinition>,
+    pub(super) work: &'a StepBudget,
     /// End of the calendar.
     pub(super) until: Timestamp,
     /// Answers so far: a file repeats its names for each event.
     pub(super) known: RefCell<BTreeMap<String, Result<Option<Zone>, Problem>>>,
 }
 
-impl ZoneNames<'_> {
+impl ZoneResolver<'_> {
     /// Returns the zone of a name, if there is one.
     ///
     /// # Errors
@@ -106,14 +106,17 @@ impl ZoneNames<'_> {
     fn look_up(&self, name: &str) -> Result<Option<Zone>, Failure> {
         // Some programs put their own name before that of the zone: "/mozilla.org/20070129_1/Asia/Tokyo".
         let suffixes = name.match_indices('/').map(|(at, _)| &name[at + 1..]);
-        if let Some(zone) = std::iter::once(name).chain(suffixes).find_map(|name| self.public(name)) {
+        if let Some(zone) = std::iter::once(name)
+            .chain(suffixes)
+            .find_map(|name| self.find_standard_zone(name))
+        {
             return Ok(Some(zone));
         }
         let Some(definition) = self.definitions.get(name) else {
             return Ok(None);
         };
         let location = definition.location.as_deref();
-        if let Some(zone) = location.and_then(|name| self.public(name)) {
+        if let Some(zone) = location.and_then(|name| self.find_standard_zone(name)) {
             return Ok(Some(zone));
         }
         let rules = definition.compile(name, self.work, self.until)?;
@@ -121,7 +124,7 @@ impl ZoneNames<'_> {
     }
 
     /// Finds a zone by its IANA or Windows name.
-    fn public(&self, name: &str) -> Option<Zone> {
+    fn find_standard_zone(&self, name: &str) -> Option<Zone> {
         let iana = |name: &str| {
             let rules = self.zones.zone(name)?;
             let name = Some(name.to_owned());
@@ -131,38 +134,38 @@ impl ZoneNames<'_> {
     }
 }
 
-impl Definition {
+impl ZoneDefinition {
     /// Computes the changes of the clock, as far as events can need them.
-    fn compile(&self, name: &str, work: &Work, until: Timestamp) -> Result<TimeZone, Failure> {
+    fn compile(&self, name: &str, work: &StepBudget, until: Timestamp) -> Result<TimeZone, Failure> {
         let incomplete = || {
             let name = truncate_for_message(name);
             let what = format!("time zone {name:?} has no complete definition; expected for example Europe/Zurich");
             Problem::new(self.line, what)
         };
-        let mut changes: Vec<Change> = Vec::new();
+        let mut changes: Vec<OffsetChange> = Vec::new();
         for observance in &self.observances {
             let (Some(start), Some(before), Some(after)) = (&observance.start, &observance.before, &observance.after)
             else {
                 return Err(incomplete().into());
             };
-            let (before, after) = (offset(before)?, offset(after)?);
+            let (before, after) = (parse_offset(before)?, parse_offset(after)?);
             let clock = TimeZone::fixed(before);
             let read = |line: &Line, text: &str| -> Result<Timestamp, Failure> {
-                let moment = line.moment(text)?;
+                let moment = line.parse_moment(text)?;
                 let zone = match moment.form {
-                    Form::Utc => TimeZone::UTC,
-                    Form::Day | Form::Local => clock.clone(),
+                    MomentKind::Utc => TimeZone::UTC,
+                    MomentKind::Day | MomentKind::Local => clock.clone(),
                 };
-                instant(moment.local, &zone).ok_or_else(|| incomplete().into())
+                local_to_instant(moment.local, &zone).ok_or_else(|| incomplete().into())
             };
             let series = Series {
                 first: read(start, &start.value)?,
                 clock: clock.clone(),
                 is_day: false,
             };
-            let expanded = (EXPANDED_FROM, until.plus_millis(EXPANDED_AFTER_MS));
-            let times = work.times(&series, (&observance.rules, &observance.dates), &read, expanded)?;
-            changes.extend(times.into_iter().map(|at| Change {
+            let expanded = (EXPANSION_START, until.plus_millis(EXPANSION_MARGIN_MS));
+            let times = work.expand_series(&series, (&observance.rules, &observance.dates), &read, expanded)?;
+            changes.extend(times.into_iter().map(|at| OffsetChange {
                 second: at.as_millis().div_euclid(1000),
                 before,
                 after,
@@ -171,18 +174,18 @@ impl Definition {
         changes.sort_unstable();
         // Many definitions let both parts begin on the same day, centuries ago. And each search looks at all changes of some days.
         changes.dedup_by(|next, last| {
-            let is_close = next.second - last.second < CHANGES_APART_S;
+            let is_close = next.second - last.second < CHANGE_SPACING_MIN_S;
             if is_close {
                 last.after = next.after;
             }
             is_close
         });
-        zone_of(&changes).ok_or_else(|| incomplete().into())
+        zone_from_changes(&changes).ok_or_else(|| incomplete().into())
     }
 }
 
 /// Reads an offset from UTC: `+0100`.
-fn offset(line: &Line) -> Result<Offset, Problem> {
+fn parse_offset(line: &Line) -> Result<Offset, Problem> {
     let read = || {
         let text = line.value.as_str();
         let (sign, digits) = match text.strip_prefix('-') {
@@ -209,7 +212,7 @@ fn offset(line: &Line) -> Result<Offset, Problem> {
 
 /// Builds a zone from its clock changes, which ascend, by way of the TZif format. Returns `None` without changes, and when they have more
 /// offsets than that format can hold.
-fn zone_of(changes: &[Change]) -> Option<TimeZone> {
+fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
     let last = changes.last()?.after.seconds();
     // The first offset is that before all changes.
     let mut offsets = vec![changes.first()?.before];
@@ -223,10 +226,10 @@ fn zone_of(changes: &[Change]) -> Option<TimeZone> {
         kinds.push(u8::try_from(kind).ok()?);
     }
     // The part for readers of 32-bit times is empty, but must be there.
-    let mut data = header(0, 1)?;
+    let mut data = tzif_header(0, 1)?;
     data.extend([0_u8; 6]);
     data.extend(ABBREVIATION);
-    data.extend(header(changes.len(), offsets.len())?);
+    data.extend(tzif_header(changes.len(), offsets.len())?);
     data.extend(changes.iter().flat_map(|change| change.second.to_be_bytes()));
     data.extend(kinds);
     for offset in offsets {
@@ -243,7 +246,7 @@ fn zone_of(changes: &[Change]) -> Option<TimeZone> {
 }
 
 /// Returns the header of a block with these numbers of changes and offsets.
-fn header(changes: usize, offsets: usize) -> Option<Vec<u8>> {
+fn tzif_header(changes: usize, offsets: usize) -> Option<Vec<u8>> {
     let mut header = b"TZif2".to_vec();
     header.resize(20, 0);
     for count in [0, 0, 0, changes, offsets, ABBREVIATION.len()] {
@@ -259,13 +262,13 @@ mod tests {
     #[test]
     fn a_zone_is_built_from_its_changes() {
         let hours = |hours: i32| Offset::from_seconds(hours * 3600).expect("an offset");
-        let change = |second, before, after| Change {
+        let change = |second, before, after| OffsetChange {
             second,
             before: hours(before),
             after: hours(after),
         };
         // 2027-03-28 and 2027-10-31, each at 01:00 in UTC.
-        let zone = zone_of(&[change(1_806_195_600, 1, 2), change(1_824_944_400, 2, 1)]).expect("a zone");
+        let zone = zone_from_changes(&[change(1_806_195_600, 1, 2), change(1_824_944_400, 2, 1)]).expect("a zone");
         for (second, expected) in [
             (0, 1),
             (1_806_195_599, 1),
@@ -279,6 +282,6 @@ mod tests {
         }
         // The changes end, also for callers that ask for the next one.
         assert_eq!(zone.following(jiff::Timestamp::UNIX_EPOCH).take(5).count(), 2);
-        assert!(zone_of(&[]).is_none());
+        assert!(zone_from_changes(&[]).is_none());
     }
 }

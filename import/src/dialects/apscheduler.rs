@@ -3,7 +3,7 @@
 //! It looks for a matching time part by part, from the year to the second. To begin the next day, for example, it adds the difference of
 //! two local times to an instant. Across a gap that leads too far by the length of the gap, and the times between are never looked at.
 
-use crate::clock::{instant, is_second_pass, second, timestamp};
+use crate::clock::{from_unix_second, is_repeated_local_time, to_jiff_timestamp, to_unix_second};
 use jiff::civil::DateTime;
 use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use sched_core::Timestamp;
@@ -12,9 +12,9 @@ use sched_core::Timestamp;
 const STEPS_MAX: usize = 20_000;
 
 /// Where the search looks at the weekday: between the day and the hour.
-const WEEKDAY: usize = 3;
+const WEEKDAY_POSITION: usize = 3;
 /// The number of things that it looks at: the six parts of a time, and the weekday.
-const LOOKS: usize = 7;
+const FIELD_COUNT: usize = 7;
 
 /// What a trigger matches.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,16 +31,16 @@ pub(crate) struct Trigger {
 
 /// A local time, which may not exist.
 #[derive(Clone, Copy)]
-struct Reading {
+struct LocalTime {
     /// Year, month, day, hour, minute and second.
     parts: [i64; 6],
     /// Whether it occurs for the second time.
     again: bool,
 }
 
-impl Reading {
-    fn at(zone: &TimeZone, at: i64) -> Self {
-        let local = zone.to_datetime(instant(at));
+impl LocalTime {
+    fn from_instant(zone: &TimeZone, at: i64) -> Self {
+        let local = zone.to_datetime(to_jiff_timestamp(at));
         Self {
             parts: [
                 local.year().into(),
@@ -50,11 +50,11 @@ impl Reading {
                 local.minute().into(),
                 local.second().into(),
             ],
-            again: is_second_pass(zone, timestamp(at)),
+            again: is_repeated_local_time(zone, from_unix_second(at)),
         }
     }
 
-    fn local(&self) -> Option<DateTime> {
+    fn to_datetime(&self) -> Option<DateTime> {
         let [year, month, day, hour, minute, second] = self.parts;
         // Every part but the year is below 60.
         let date = jiff::civil::Date::new(i16::try_from(year).ok()?, month as i8, day as i8).ok()?;
@@ -62,8 +62,8 @@ impl Reading {
     }
 
     /// Returns the instant. A time that does not exist counts with the offset before the gap.
-    fn instant(&self, zone: &TimeZone) -> Option<i64> {
-        let local = self.local()?;
+    fn to_instant(&self, zone: &TimeZone) -> Option<i64> {
+        let local = self.to_datetime()?;
         let offset = match zone.to_ambiguous_timestamp(local).offset() {
             AmbiguousOffset::Unambiguous { offset } => offset,
             AmbiguousOffset::Gap { after, .. } | AmbiguousOffset::Fold { after, .. } if self.again => after,
@@ -73,66 +73,74 @@ impl Reading {
     }
 
     fn days_in_month(&self) -> i64 {
-        self.local().map_or(31, |local| local.date().days_in_month().into())
+        self.to_datetime()
+            .map_or(31, |local| local.date().days_in_month().into())
     }
 
     /// Returns the first time with another value of a part.
-    fn with(mut self, part: usize, value: i64) -> Self {
+    fn with_part(mut self, part: usize, value: i64) -> Self {
         self.parts[part] = value;
         self.parts[part + 1..].copy_from_slice(&[1, 1, 1, 0, 0, 0][part + 1..]);
         self
     }
 
     /// Returns the beginning of the next value of a part, and the part that it belongs to: after December, the year.
-    fn next(self, part: usize) -> (Self, usize) {
+    fn increment_part(self, part: usize) -> (Self, usize) {
         let most = [i64::MAX, 12, self.days_in_month(), 23, 59, 59];
         let part = (0..=part)
             .rev()
             .find(|part| self.parts[*part] < most[*part])
             .unwrap_or(0);
-        (self.with(part, self.parts[part] + 1), part)
+        (self.with_part(part, self.parts[part] + 1), part)
     }
 
     /// Adds the difference between this local time and another one.
-    fn moved(&self, zone: &TimeZone, to: &Reading) -> Option<Reading> {
-        let utc = |reading: &Reading| Some(Offset::UTC.to_timestamp(reading.local()?).ok()?.as_second());
-        Some(Reading::at(zone, self.instant(zone)? + utc(to)? - utc(self)?))
+    fn advance_to(&self, zone: &TimeZone, to: &LocalTime) -> Option<LocalTime> {
+        let utc = |reading: &LocalTime| Some(Offset::UTC.to_timestamp(reading.to_datetime()?).ok()?.as_second());
+        Some(LocalTime::from_instant(
+            zone,
+            self.to_instant(zone)? + utc(to)? - utc(self)?,
+        ))
     }
 }
 
 impl Trigger {
     /// Returns the first run after an instant.
     pub(crate) fn next_after(&self, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
-        let mut at = Reading::at(zone, second(after) + 1);
+        let mut at = LocalTime::from_instant(zone, to_unix_second(after) + 1);
         let mut look = 0;
         for _ in 0..STEPS_MAX {
-            if look == LOOKS {
-                return at.instant(zone).map(timestamp);
+            if look == FIELD_COUNT {
+                return at.to_instant(zone).map(from_unix_second);
             }
-            let part = if look < WEEKDAY { look } else { look - 1 };
+            let part = if look < WEEKDAY_POSITION { look } else { look - 1 };
             let found = match look {
-                WEEKDAY => {
-                    let weekday = at.local()?.weekday().to_sunday_zero_offset();
+                WEEKDAY_POSITION => {
+                    let weekday = at.to_datetime()?.weekday().to_sunday_zero_offset();
                     (self.weekdays >> weekday & 1 == 1).then_some(at.parts[part])
                 }
-                _ => self.value(part, &at),
+                _ => self.next_matching_value(part, &at),
             };
             if let Some(value) = found {
                 if value != at.parts[part] {
-                    at = at.with(part, value);
+                    at = at.with_part(part, value);
                 }
                 look += 1;
                 continue;
             }
-            let (next, reached) = at.next(if look == WEEKDAY { part } else { part - 1 });
-            at = at.moved(zone, &next)?;
-            look = if reached < WEEKDAY { reached } else { reached + 1 };
+            let (next, reached) = at.increment_part(if look == WEEKDAY_POSITION { part } else { part - 1 });
+            at = at.advance_to(zone, &next)?;
+            look = if reached < WEEKDAY_POSITION {
+                reached
+            } else {
+                reached + 1
+            };
         }
         None
     }
 
     /// Returns the smallest matching value of a part from the present one on.
-    fn value(&self, part: usize, at: &Reading) -> Option<i64> {
+    fn next_matching_value(&self, part: usize, at: &LocalTime) -> Option<i64> {
         let last = at.days_in_month();
         let numbers = match part {
             0 => return Some(at.parts[0]),

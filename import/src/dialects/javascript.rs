@@ -1,16 +1,17 @@
 //! cron-parser, cron, croner and node-cron.
 
-use super::{WORDS, expanded, split};
+use super::{COMMON_MACROS, expand_macro, split_fields};
 use crate::clock::{self, next_fold};
-use crate::expression::{Answers, Context, Translated, TranslationError, by_clock};
+use crate::expression::{Context, SearchBehavior, Translation, TranslationError, cron_translation};
 use crate::fields::{
-    Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY, WEEKDAY_TO_7,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
+    WEEKDAY_TO_7,
 };
 use sched_core::schedule::{Fold, Gap};
 
 /// Behaviour in which the libraries differ.
-struct Library {
-    forms: Forms,
+struct LibraryRules {
+    forms: SyntaxRules,
     /// Whether `L`, `5L` and `1#1` are understood.
     last: bool,
     /// Whether `15W` and `LW` are understood.
@@ -21,29 +22,29 @@ struct Library {
     large_steps: bool,
 }
 
-const TO_END: Forms = Forms {
+const OPEN_STEP_ALLOWED: SyntaxRules = SyntaxRules {
     open: "*?",
-    start: Start::ToEnd,
-    reversed: Reversed::Refused,
+    start: OpenStep::ToEnd,
+    reversed: ReversedRange::Refused,
 };
-const WITH_END: Forms = Forms {
-    start: Start::Refused,
-    ..TO_END
+const OPEN_STEP_REFUSED: SyntaxRules = SyntaxRules {
+    start: OpenStep::Refused,
+    ..OPEN_STEP_ALLOWED
 };
 
-impl Library {
+impl LibraryRules {
     /// Reads five fields, or six with the second first. Returns the texts of the day fields too.
     fn read(&self, text: &str) -> Result<(Fields, String, String), TranslationError> {
-        let text = expanded(text, &WORDS);
+        let text = expand_macro(text, &COMMON_MACROS);
         let with_second = match text.split_ascii_whitespace().count() {
             5 => format!("0 {text}"),
             _ => text,
         };
-        let [second, minute, hour, day, month, weekday] = split(&with_second)?;
-        let field = |unit: &Unit, text: &str| self.field(unit, text);
+        let [second, minute, hour, day, month, weekday] = split_fields(&with_second)?;
+        let field = |unit: &FieldSpec, text: &str| self.parse_field(unit, text);
         let fields = Fields {
             seconds: field(&SECOND, second)?,
-            ..Fields::of_minutes(
+            ..Fields::from_five_fields(
                 field(&MINUTE, minute)?,
                 field(&HOUR, hour)?,
                 field(&MONTH_DAY, day)?,
@@ -54,17 +55,17 @@ impl Library {
         Ok((fields, day.to_owned(), weekday.to_owned()))
     }
 
-    fn field(&self, unit: &Unit, text: &str) -> Result<Field, TranslationError> {
-        let mut field = unit.of("", 0);
+    fn parse_field(&self, unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
+        let mut field = unit.field_from_bits("", 0);
         for item in text.split(',') {
             let size = u32::from(unit.end.min(unit.least + 59) - unit.least) + u32::from(*unit != WEEKDAY_TO_7);
             let step = item.split_once('/').and_then(|(_, step)| step.parse::<u32>().ok());
             if !self.large_steps && step.is_some_and(|step| step > size) {
-                return Err(unit.refused(item));
+                return Err(unit.invalid_value_error(item));
             }
-            let item = match self.special(unit, item)? {
+            let item = match self.parse_special_day(unit, item)? {
                 Some(special) => Field::special(special),
-                None => unit.field(item, self.forms)?,
+                None => unit.parse_field(item, self.forms)?,
             };
             if !self.repeats && field.numbers & item.numbers != 0 {
                 let what = format!("{} {text:?} names a value twice, which it refuses", unit.name);
@@ -76,9 +77,9 @@ impl Library {
     }
 
     /// Reads a day that is not a fixed number.
-    fn special(&self, unit: &Unit, item: &str) -> Result<Option<String>, TranslationError> {
+    fn parse_special_day(&self, unit: &FieldSpec, item: &str) -> Result<Option<String>, TranslationError> {
         let upper = item.to_ascii_uppercase();
-        let number = |text: &str| Ok(unit.number(text)? % if *unit == MONTH_DAY { 32 } else { 7 });
+        let number = |text: &str| Ok(unit.parse_number(text)? % if *unit == MONTH_DAY { 32 } else { 7 });
         Ok(match (*unit, upper.as_str()) {
             (MONTH_DAY, "L") if self.last => Some(upper),
             (MONTH_DAY, "LW") if self.workdays => Some(upper),
@@ -91,21 +92,25 @@ impl Library {
             (WEEKDAY_TO_7, day) if self.last && day.contains('#') => {
                 let (day, nth) = day.split_once('#').unwrap_or_default();
                 let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
-                Some(format!("{}#{}", number(day)?, nth.ok_or_else(|| unit.refused(item))?))
+                Some(format!(
+                    "{}#{}",
+                    number(day)?,
+                    nth.ok_or_else(|| unit.invalid_value_error(item))?
+                ))
             }
             _ => None,
         })
     }
 }
 
-fn is_open(text: &str) -> bool {
+fn is_wildcard(text: &str) -> bool {
     matches!(text, "*" | "?")
 }
 
 /// Reads an expression of cron-parser.
-pub(super) fn cron_parser(text: &str) -> Result<Translated, TranslationError> {
-    let library = Library {
-        forms: TO_END,
+pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, TranslationError> {
+    let library = LibraryRules {
+        forms: OPEN_STEP_ALLOWED,
         last: true,
         workdays: false,
         repeats: false,
@@ -117,49 +122,50 @@ pub(super) fn cron_parser(text: &str) -> Result<Translated, TranslationError> {
             "weekday {weekday:?}: `#` stands alone there"
         )));
     }
-    fields.both = is_open(&day) || is_open(&weekday);
-    let fold = match fields.hours.numbers == HOUR.all() {
+    fields.both = is_wildcard(&day) || is_wildcard(&weekday);
+    let fold = match fields.hours.numbers == HOUR.wildcard_bits() {
         true => Fold::Both,
         false => Fold::First,
     };
-    Ok(by_clock(fields.write()?, (Gap::Later, fold)))
+    Ok(cron_translation(fields.to_native_cron()?, (Gap::Later, fold)))
 }
 
 /// Reads an expression of the package `cron`.
-pub(super) fn npm_cron(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
-    let library = Library {
-        forms: TO_END,
+pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
+    let library = LibraryRules {
+        forms: OPEN_STEP_ALLOWED,
         last: false,
         workdays: false,
         repeats: true,
         large_steps: true,
     };
     let (mut fields, ..) = library.read(text)?;
-    fields.both = fields.days.numbers == MONTH_DAY.all() || fields.weekdays.numbers == WEEKDAY.all();
+    fields.both =
+        fields.days.numbers == MONTH_DAY.wildcard_bits() || fields.weekdays.numbers == WEEKDAY.wildcard_bits();
     // A repeated time runs again only if the job also runs in the hour after it, which can be on the next day.
     let again = context.zones.zone(context.zone).is_some_and(|zone| {
         next_fold(&zone, context.now).is_some_and(|fold| {
-            let after = clock::local(&zone, clock::timestamp(fold.at + fold.before - fold.after));
+            let after = clock::to_local_time(&zone, clock::from_unix_second(fold.at + fold.before - fold.after));
             fields.hours.numbers >> after.hour() & 1 == 1 && (after.hour() != 0 || fields.has_day(after.date()))
         })
     });
     let first_second = i64::from(fields.seconds.numbers.trailing_zeros());
-    Ok(Translated {
+    Ok(Translation {
         answers: match first_second {
-            0 => Answers::Fixed,
-            second => Answers::SecondsAfterGap(second),
+            0 => SearchBehavior::Fixed,
+            second => SearchBehavior::SecondsAfterGap(second),
         },
-        ..by_clock(
-            fields.write()?,
+        ..cron_translation(
+            fields.to_native_cron()?,
             (Gap::Shift, if again { Fold::Both } else { Fold::First }),
         )
     })
 }
 
 /// Reads an expression of croner.
-pub(super) fn croner(text: &str) -> Result<Translated, TranslationError> {
-    let library = Library {
-        forms: WITH_END,
+pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationError> {
+    let library = LibraryRules {
+        forms: OPEN_STEP_REFUSED,
         last: true,
         workdays: true,
         repeats: true,
@@ -177,7 +183,7 @@ pub(super) fn croner(text: &str) -> Result<Translated, TranslationError> {
     let plain = format!("{before} {weekday}");
     let (mut fields, day, weekday) = library.read(plain.trim())?;
     // The first item of a list decides.
-    let is_open = |text: &str| text.starts_with("*,") || is_open(text);
+    let is_open = |text: &str| text.starts_with("*,") || is_wildcard(text);
     fields.both = both || is_open(&day) || is_open(&weekday);
     let times = [&fields.seconds, &fields.minutes, &fields.hours];
     let is_fixed = |field: &Field| field.numbers.count_ones() == 1 && !field.text.contains('/');
@@ -185,15 +191,15 @@ pub(super) fn croner(text: &str) -> Result<Translated, TranslationError> {
         true => (Gap::Shift, Fold::First),
         false => (Gap::Skip, Fold::Both),
     };
-    Ok(by_clock(fields.write()?, clock))
+    Ok(cron_translation(fields.to_native_cron()?, clock))
 }
 
 /// Reads an expression of node-cron.
-pub(super) fn node_cron(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
-    let library = Library {
-        forms: Forms {
-            reversed: Reversed::Round,
-            ..WITH_END
+pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
+    let library = LibraryRules {
+        forms: SyntaxRules {
+            reversed: ReversedRange::Round,
+            ..OPEN_STEP_REFUSED
         },
         last: true,
         workdays: true,
@@ -210,5 +216,5 @@ pub(super) fn node_cron(text: &str, context: &Context<'_>) -> Result<Translated,
         true => Fold::Second,
         false => Fold::First,
     };
-    Ok(by_clock(fields.write()?, (Gap::Skip, fold)))
+    Ok(cron_translation(fields.to_native_cron()?, (Gap::Skip, fold)))
 }

@@ -1,36 +1,38 @@
 //! Quartz and Spring.
 
-use super::split;
-use crate::expression::{Answers, Form, Translated, TranslationError, by_clock};
+use super::split_fields;
+use crate::expression::{ScheduleForm, SearchBehavior, Translation, TranslationError, cron_translation};
 use crate::fields::{
-    Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY, WEEKDAY_TO_7,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
+    WEEKDAY_TO_7,
 };
 use sched_core::schedule::{Fold, Gap};
 
-const CLOCK: (Gap, Fold) = (Gap::Skip, Fold::Second);
+const DST_HANDLING: (Gap, Fold) = (Gap::Skip, Fold::Second);
 
-const QUARTZ: Forms = Forms {
+const QUARTZ_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*?",
-    start: Start::ToEnd,
-    reversed: Reversed::Round,
+    start: OpenStep::ToEnd,
+    reversed: ReversedRange::Round,
 };
 
 /// Reads an expression of Quartz: six fields from the second on, and possibly a year.
-pub(super) fn quartz(text: &str) -> Result<Translated, TranslationError> {
+pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationError> {
     let text = text.to_ascii_uppercase();
     let count = text.split_ascii_whitespace().count();
     let with_year = if count == 6 { format!("{text} *") } else { text };
-    let [second, minute, hour, day, month, weekday, year] = split(&with_year)?;
+    let [second, minute, hour, day, month, weekday, year] = split_fields(&with_year)?;
     if (day == "?") == (weekday == "?") {
         let what = "exactly one of the day of the month and the weekday must be `?` there";
         return Err(TranslationError::Refused(what.to_owned()));
     }
-    let field =
-        |unit: &Unit, text: &str| -> Result<Field, TranslationError> { Ok(unit.of(text, quartz_list(unit, text)?)) };
+    let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
+        Ok(unit.field_from_bits(text, quartz_list(unit, text)?))
+    };
     let mut fields = Fields {
         seconds: field(&SECOND, second)?,
         years: quartz_years(year)?,
-        ..Fields::of_minutes(
+        ..Fields::from_five_fields(
             field(&MINUTE, minute)?,
             field(&HOUR, hour)?,
             quartz_days(day)?,
@@ -38,7 +40,7 @@ pub(super) fn quartz(text: &str) -> Result<Translated, TranslationError> {
             quartz_weekdays(weekday)?,
         )
     };
-    let mut written = vec![fields.write()?];
+    let mut written = vec![fields.to_native_cron()?];
     // In a shorter month, a working day near the day after the last one is the last one, if that is a Friday.
     let after_last = match day {
         "29W" => Some((28, 1 << 2)),
@@ -49,42 +51,44 @@ pub(super) fn quartz(text: &str) -> Result<Translated, TranslationError> {
     if let Some((last, months)) = after_last
         && fields.months.numbers & months != 0
     {
-        fields.days = MONTH_DAY.of("", 1 << last);
-        fields.months = MONTH.of("", fields.months.numbers & months);
-        fields.weekdays = WEEKDAY.of("", 1 << 5);
-        written.push(fields.write()?);
+        fields.days = MONTH_DAY.field_from_bits("", 1 << last);
+        fields.months = MONTH.field_from_bits("", fields.months.numbers & months);
+        fields.weekdays = WEEKDAY.field_from_bits("", 1 << 5);
+        written.push(fields.to_native_cron()?);
     }
-    Ok(Translated {
-        form: Form::Cron(written, CLOCK),
+    Ok(Translation {
+        form: ScheduleForm::Cron(written, DST_HANDLING),
         zone: None,
-        answers: Answers::LaterOnTheClock,
+        answers: SearchBehavior::LaterOnTheClock,
         pool: Vec::new(),
     })
 }
 
-fn quartz_list(unit: &Unit, text: &str) -> Result<u64, TranslationError> {
+fn quartz_list(unit: &FieldSpec, text: &str) -> Result<u64, TranslationError> {
     let mut items = text.split(',').map(|item| quartz_item(unit, item));
     items.try_fold(0, |bits, item| Ok(bits | item?))
 }
 
 /// Reads an item of a list. Text after a name, or a range of names, is ignored. A range has two names or two numbers.
-fn quartz_item(unit: &Unit, item: &str) -> Result<u64, TranslationError> {
+fn quartz_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
         let names: Vec<&str> = item.splitn(3, |c: char| !is_letter(c)).collect();
         return match names[..] {
-            [first, last, ..] if item[first.len()..].starts_with('-') => unit.item(&format!("{first}-{last}"), QUARTZ),
-            _ => unit.item(names[0], QUARTZ),
+            [first, last, ..] if item[first.len()..].starts_with('-') => {
+                unit.parse_item(&format!("{first}-{last}"), QUARTZ_SYNTAX)
+            }
+            _ => unit.parse_item(names[0], QUARTZ_SYNTAX),
         };
     }
     let step = item.split_once('/').and_then(|(_, step)| step.parse::<u32>().ok());
     if item.contains(is_letter) || step.is_some_and(|step| step > unit.most.into()) {
-        return Err(unit.refused(item));
+        return Err(unit.invalid_value_error(item));
     }
     // `/5` is `*/5`.
     match item.strip_prefix('/') {
-        Some(step) => unit.item(&format!("*/{step}"), QUARTZ),
-        None => unit.item(item, QUARTZ),
+        Some(step) => unit.parse_item(&format!("*/{step}"), QUARTZ_SYNTAX),
+        None => unit.parse_item(item, QUARTZ_SYNTAX),
     }
 }
 
@@ -98,38 +102,38 @@ fn quartz_days(text: &str) -> Result<Field, TranslationError> {
         return if valid {
             Ok(Field::special(text))
         } else {
-            Err(MONTH_DAY.refused(text))
+            Err(MONTH_DAY.invalid_value_error(text))
         };
     }
     let days = quartz_list(&MONTH_DAY, &text.replace('W', ""))?;
     Ok(match text.contains('W') {
         // Of several days, only the first one counts.
         true => Field::special(format!("{}W", days.trailing_zeros())),
-        false => MONTH_DAY.of(text, days),
+        false => MONTH_DAY.field_from_bits(text, days),
     })
 }
 
 /// Reads the weekdays. They count from 1, which is Sunday.
 fn quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
-    let weekdays = Unit {
+    let weekdays = FieldSpec {
         least: 1,
         most: 7,
         end: 7,
         ..WEEKDAY
     };
     if text == "L" {
-        return Ok(WEEKDAY.of("", 1 << 6));
+        return Ok(WEEKDAY.field_from_bits("", 1 << 6));
     }
     if let Some((before, rest)) = text.split_once('#') {
         let (nth, others) = rest.split_once(',').unwrap_or((rest, ""));
         let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
-        let nth = nth.ok_or_else(|| WEEKDAY.refused(text))?;
+        let nth = nth.ok_or_else(|| WEEKDAY.invalid_value_error(text))?;
         // Of several days, only the first one counts.
         let days = quartz_list(&weekdays, [before, others].join(",").trim_matches(','))? >> 1;
         return Ok(Field::special(format!("{}#{nth}", days.trailing_zeros())));
     }
     if let Some(day) = text.strip_suffix('L') {
-        return Ok(Field::special(format!("{}L", weekdays.number(day)? - 1)));
+        return Ok(Field::special(format!("{}L", weekdays.parse_number(day)? - 1)));
     }
     // Names mean the same here.
     let same = if text.contains(|c: char| c.is_ascii_digit()) {
@@ -137,7 +141,7 @@ fn quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     } else {
         text
     };
-    Ok(WEEKDAY.of(same, quartz_list(&weekdays, text)? >> 1))
+    Ok(WEEKDAY.field_from_bits(same, quartz_list(&weekdays, text)? >> 1))
 }
 
 /// Checks the year field, which means the same here.
@@ -153,30 +157,30 @@ fn quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
 }
 
 /// Reads an expression of Spring: six fields from the second on.
-pub(super) fn spring(text: &str) -> Result<Translated, TranslationError> {
-    const FORMS: Forms = Forms {
+pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationError> {
+    const FORMS: SyntaxRules = SyntaxRules {
         open: "*",
-        start: Start::ToEnd,
-        reversed: Reversed::Refused,
+        start: OpenStep::ToEnd,
+        reversed: ReversedRange::Refused,
     };
-    const DAYS: Forms = Forms { open: "*?", ..FORMS };
+    const DAYS: SyntaxRules = SyntaxRules { open: "*?", ..FORMS };
     // Days count from 0, which no month has.
-    let from_0 = Unit { least: 0, ..MONTH_DAY };
-    let [second, minute, hour, day, month, weekday] = split(text)?;
-    let mut days = from_0.field(day, DAYS)?;
-    days.numbers &= MONTH_DAY.all();
+    let from_0 = FieldSpec { least: 0, ..MONTH_DAY };
+    let [second, minute, hour, day, month, weekday] = split_fields(text)?;
+    let mut days = from_0.parse_field(day, DAYS)?;
+    days.numbers &= MONTH_DAY.wildcard_bits();
     let fields = Fields {
-        seconds: SECOND.field(second, FORMS)?,
-        ..Fields::of_minutes(
-            MINUTE.field(minute, FORMS)?,
-            HOUR.field(hour, FORMS)?,
+        seconds: SECOND.parse_field(second, FORMS)?,
+        ..Fields::from_five_fields(
+            MINUTE.parse_field(minute, FORMS)?,
+            HOUR.parse_field(hour, FORMS)?,
             days,
-            MONTH.field(month, FORMS)?,
-            WEEKDAY_TO_7.field(weekday, DAYS)?,
+            MONTH.parse_field(month, FORMS)?,
+            WEEKDAY_TO_7.parse_field(weekday, DAYS)?,
         )
     };
-    Ok(Translated {
-        answers: Answers::LaterOnTheClock,
-        ..by_clock(fields.write()?, CLOCK)
+    Ok(Translation {
+        answers: SearchBehavior::LaterOnTheClock,
+        ..cron_translation(fields.to_native_cron()?, DST_HANDLING)
     })
 }

@@ -1,25 +1,26 @@
 //! APScheduler, Celery and croniter.
 
 use super::apscheduler::Trigger;
-use super::{WORDS, expanded, split};
-use crate::expression::{Answers, Translated, TranslationError, by_clock};
+use super::{COMMON_MACROS, expand_macro, split_fields};
+use crate::expression::{SearchBehavior, Translation, TranslationError, cron_translation};
 use crate::fields::{
-    Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY, WEEKDAY_7, stepped,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
+    WEEKDAY_7, range_bits,
 };
 use sched_core::schedule::{Fold, Gap};
 
 /// Reads what `CronTrigger.from_crontab` takes.
-pub(super) fn apscheduler(text: &str) -> Result<Translated, TranslationError> {
-    let [minute, hour, day, month, weekday] = split(text)?;
+pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, TranslationError> {
+    let [minute, hour, day, month, weekday] = split_fields(text)?;
     // Monday is 0.
-    let monday = Unit {
+    let monday = FieldSpec {
         names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"],
         ..WEEKDAY
     };
-    let field = |unit: &Unit, text: &str| -> Result<Field, TranslationError> {
+    let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
         let items = text.split(',').map(|item| apscheduler_item(unit, item));
         let numbers = items.into_iter().try_fold(0, |bits, item| Ok(bits | item?))?;
-        Ok(unit.of(text, numbers))
+        Ok(unit.field_from_bits(text, numbers))
     };
     let last_day = day.split(',').any(|item| item.eq_ignore_ascii_case("last"));
     let days: Vec<&str> = day
@@ -27,7 +28,7 @@ pub(super) fn apscheduler(text: &str) -> Result<Translated, TranslationError> {
         .filter(|item| !item.eq_ignore_ascii_case("last"))
         .collect();
     let mut days = match &days[..] {
-        [] => MONTH_DAY.of("", 0),
+        [] => MONTH_DAY.field_from_bits("", 0),
         some => field(&MONTH_DAY, &some.join(","))?,
     };
     if last_day {
@@ -39,8 +40,8 @@ pub(super) fn apscheduler(text: &str) -> Result<Translated, TranslationError> {
     } else {
         weekday
     };
-    let weekdays = WEEKDAY.of(names, (from_monday << 1 | from_monday >> 6) & WEEKDAY.all());
-    let fields = Fields::of_minutes(
+    let weekdays = WEEKDAY.field_from_bits(names, (from_monday << 1 | from_monday >> 6) & WEEKDAY.wildcard_bits());
+    let fields = Fields::from_five_fields(
         field(&MINUTE, minute)?,
         field(&HOUR, hour)?,
         days,
@@ -55,18 +56,18 @@ pub(super) fn apscheduler(text: &str) -> Result<Translated, TranslationError> {
         hours: fields.hours.numbers,
         minutes: fields.minutes.numbers,
     };
-    Ok(Translated {
-        answers: Answers::Trigger(trigger),
-        ..by_clock(fields.write()?, (Gap::Later, Fold::Both))
+    Ok(Translation {
+        answers: SearchBehavior::Trigger(trigger),
+        ..cron_translation(fields.to_native_cron()?, (Gap::Later, Fold::Both))
     })
 }
 
 /// Reads an item of a list. Text after a range of names is ignored, and any step must fit its range.
-fn apscheduler_item(unit: &Unit, item: &str) -> Result<u64, TranslationError> {
-    const FORMS: Forms = Forms {
+fn apscheduler_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
+    const FORMS: SyntaxRules = SyntaxRules {
         open: "*",
-        start: Start::ToEnd,
-        reversed: Reversed::Refused,
+        start: OpenStep::ToEnd,
+        reversed: ReversedRange::Refused,
     };
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
     let is_letter = |c: char| c.is_ascii_alphabetic();
@@ -74,45 +75,45 @@ fn apscheduler_item(unit: &Unit, item: &str) -> Result<u64, TranslationError> {
         let names: Vec<&str> = item.splitn(3, |c: char| !is_letter(c)).take(2).collect();
         return match names[..] {
             [first, last] if !last.is_empty() && item[first.len()..].starts_with('-') => {
-                unit.item(&format!("{first}-{last}"), FORMS)
+                unit.parse_item(&format!("{first}-{last}"), FORMS)
             }
-            _ => unit.item(names[0], FORMS),
+            _ => unit.parse_item(names[0], FORMS),
         };
     }
     if item.contains(is_letter) {
-        return Err(unit.refused(item));
+        return Err(unit.invalid_value_error(item));
     }
-    let numbers = unit.item(item, FORMS)?;
-    let whole = unit.item(&format!("{range}/1"), FORMS)?;
+    let numbers = unit.parse_item(item, FORMS)?;
+    let whole = unit.parse_item(&format!("{range}/1"), FORMS)?;
     let length = 63 - whole.leading_zeros() - whole.trailing_zeros();
     match step.parse::<u32>() {
-        Ok(step) if item.contains('/') && step > length => Err(unit.refused(item)),
+        Ok(step) if item.contains('/') && step > length => Err(unit.invalid_value_error(item)),
         _ => Ok(numbers),
     }
 }
 
 /// Reads the arguments of `crontab(…)`, such as `crontab(minute=0, hour='*/3')`. Those left out are `*`.
-pub(super) fn celery(text: &str) -> Result<Translated, TranslationError> {
-    const FORMS: Forms = Forms {
+pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationError> {
+    const FORMS: SyntaxRules = SyntaxRules {
         open: "*",
-        start: Start::Refused,
-        reversed: Reversed::Round,
+        start: OpenStep::Refused,
+        reversed: ReversedRange::Round,
     };
-    let mut fields = Fields::of_minutes(
-        MINUTE.of("*", MINUTE.all()),
-        HOUR.of("*", HOUR.all()),
-        MONTH_DAY.of("*", MONTH_DAY.all()),
-        MONTH.of("*", MONTH.all()),
-        WEEKDAY.of("*", WEEKDAY.all()),
+    let mut fields = Fields::from_five_fields(
+        MINUTE.field_from_bits("*", MINUTE.wildcard_bits()),
+        HOUR.field_from_bits("*", HOUR.wildcard_bits()),
+        MONTH_DAY.field_from_bits("*", MONTH_DAY.wildcard_bits()),
+        MONTH.field_from_bits("*", MONTH.wildcard_bits()),
+        WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits()),
     );
     let inner = text.strip_prefix("crontab(").and_then(|rest| rest.strip_suffix(')'));
-    for (name, value) in arguments(inner.unwrap_or(text))? {
+    for (name, value) in parse_keyword_arguments(inner.unwrap_or(text))? {
         match name {
-            "minute" => fields.minutes = MINUTE.field(value, FORMS)?,
-            "hour" => fields.hours = HOUR.field(value, FORMS)?,
-            "day_of_month" => fields.days = MONTH_DAY.field(value, FORMS)?,
-            "month_of_year" => fields.months = MONTH.field(value, FORMS)?,
-            "day_of_week" => fields.weekdays = WEEKDAY.field(&short_names(value), FORMS)?,
+            "minute" => fields.minutes = MINUTE.parse_field(value, FORMS)?,
+            "hour" => fields.hours = HOUR.parse_field(value, FORMS)?,
+            "day_of_month" => fields.days = MONTH_DAY.parse_field(value, FORMS)?,
+            "month_of_year" => fields.months = MONTH.parse_field(value, FORMS)?,
+            "day_of_week" => fields.weekdays = WEEKDAY.parse_field(&abbreviate_weekdays(value), FORMS)?,
             _ => {
                 return Err(TranslationError::Refused(format!(
                     "{name:?} is not an argument of crontab() there"
@@ -120,11 +121,11 @@ pub(super) fn celery(text: &str) -> Result<Translated, TranslationError> {
             }
         }
     }
-    Ok(by_clock(fields.write()?, (Gap::Later, Fold::First)))
+    Ok(cron_translation(fields.to_native_cron()?, (Gap::Later, Fold::First)))
 }
 
 /// Splits `a=1, b='2,3'`.
-fn arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationError> {
+fn parse_keyword_arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationError> {
     let bad = || TranslationError::Refused(format!("{text:?}: expected arguments such as minute=0, hour='*/3'"));
     let mut rest = text.trim();
     let mut found = Vec::new();
@@ -142,8 +143,8 @@ fn arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationError> {
 }
 
 /// Shortens the full names of weekdays, which Celery accepts too.
-fn short_names(text: &str) -> String {
-    const FULL: [&str; 7] = [
+fn abbreviate_weekdays(text: &str) -> String {
+    const WEEKDAY_NAMES: [&str; 7] = [
         "sunday",
         "monday",
         "tuesday",
@@ -153,23 +154,23 @@ fn short_names(text: &str) -> String {
         "saturday",
     ];
     let mut short = text.to_ascii_lowercase();
-    for name in FULL {
+    for name in WEEKDAY_NAMES {
         short = short.replace(name, &name[..3]);
     }
     short
 }
 
 /// Reads an expression of croniter. A sixth field is the second, a seventh one the year.
-pub(super) fn croniter(text: &str) -> Result<Translated, TranslationError> {
-    let text = expanded(text, &WORDS).to_ascii_lowercase();
+pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationError> {
+    let text = expand_macro(text, &COMMON_MACROS).to_ascii_lowercase();
     let complete = match text.split_ascii_whitespace().count() {
         5 => format!("{text} 0 *"),
         6 => format!("{text} *"),
         _ => text,
     };
-    let [minute, hour, day, month, weekday, second, year] = split(&complete)?;
-    let field = |unit: &Unit, text: &str| -> Result<Field, TranslationError> {
-        let mut field = unit.of("", 0);
+    let [minute, hour, day, month, weekday, second, year] = split_fields(&complete)?;
+    let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
+        let mut field = unit.field_from_bits("", 0);
         for item in text.split(',') {
             field.add(croniter_item(unit, item, text)?);
         }
@@ -180,7 +181,7 @@ pub(super) fn croniter(text: &str) -> Result<Translated, TranslationError> {
         seconds: field(&SECOND, second)?,
         both: is_open(day) || is_open(weekday),
         years: (year != "*").then(|| year.to_owned()),
-        ..Fields::of_minutes(
+        ..Fields::from_five_fields(
             field(&MINUTE, minute)?,
             field(&HOUR, hour)?,
             field(&MONTH_DAY, day)?,
@@ -188,21 +189,21 @@ pub(super) fn croniter(text: &str) -> Result<Translated, TranslationError> {
             field(&WEEKDAY, weekday)?,
         )
     };
-    let gap = match fields.hours.numbers == HOUR.all() {
+    let gap = match fields.hours.numbers == HOUR.wildcard_bits() {
         true => Gap::Skip,
         false => Gap::Shift,
     };
-    Ok(by_clock(fields.write()?, (gap, Fold::Both)))
+    Ok(cron_translation(fields.to_native_cron()?, (gap, Fold::Both)))
 }
 
-fn croniter_item(unit: &Unit, item: &str, list: &str) -> Result<Field, TranslationError> {
+fn croniter_item(unit: &FieldSpec, item: &str, list: &str) -> Result<Field, TranslationError> {
     // Sunday is 0, also when it is written as 7.
     let number = |text: &str| match *unit {
-        WEEKDAY => Ok(WEEKDAY_7.number(text)? % 7),
-        _ => unit.number(text),
+        WEEKDAY => Ok(WEEKDAY_7.parse_number(text)? % 7),
+        _ => unit.parse_number(text),
     };
     match *unit {
-        MONTH_DAY | WEEKDAY if list == "?" => return Ok(unit.of("*", unit.all())),
+        MONTH_DAY | WEEKDAY if list == "?" => return Ok(unit.field_from_bits("*", unit.wildcard_bits())),
         MONTH_DAY if item == "l" => return Ok(Field::special("L")),
         MONTH_DAY if list == item && item.len() > 1 && (item.starts_with('w') || item.ends_with('w')) => {
             return Ok(Field::special(format!("{}W", number(item.trim_matches('w'))?)));
@@ -213,14 +214,14 @@ fn croniter_item(unit: &Unit, item: &str, list: &str) -> Result<Field, Translati
             return Ok(Field::special(format!(
                 "{}#{}",
                 number(day)?,
-                nth.ok_or_else(|| unit.refused(item))?
+                nth.ok_or_else(|| unit.invalid_value_error(item))?
             )));
         }
         WEEKDAY if item.starts_with('l') => return Ok(Field::special(format!("{}L", number(&item[1..])?))),
         _ => {}
     }
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
-    let step = unit.step(step, item)?;
+    let step = unit.parse_step(step, item)?;
     let (first, last) = match range.split_once('-') {
         None if range == "*" => (unit.least, unit.most),
         None if item.contains('/') => (number(range)?, unit.most),
@@ -232,10 +233,10 @@ fn croniter_item(unit: &Unit, item: &str, list: &str) -> Result<Field, Translati
         },
     };
     if first <= last {
-        return Ok(unit.of(item, stepped(first, last, step)));
+        return Ok(unit.field_from_bits(item, range_bits(first, last, step)));
     }
     // A range that goes round keeps its step, but only if the step has passed the end of the field.
-    let before = stepped(first, unit.most, step);
+    let before = range_bits(first, unit.most, step);
     let highest = 63 - before.leading_zeros() as u8;
     let (left, size) = (unit.most - highest, unit.most - unit.least + 1);
     let skipped = if highest - unit.least + step > size && left < step {
@@ -244,8 +245,8 @@ fn croniter_item(unit: &Unit, item: &str, list: &str) -> Result<Field, Translati
         0
     };
     let after = match unit.least.checked_add(skipped) {
-        Some(least) if least <= last => stepped(least, last, step),
+        Some(least) if least <= last => range_bits(least, last, step),
         _ => 0,
     };
-    Ok(unit.of("", before | after))
+    Ok(unit.field_from_bits("", before | after))
 }

@@ -1,30 +1,30 @@
 //! robfig/cron for Go: Kubernetes and Dkron.
 
-use super::{WORDS, expanded, split};
-use crate::expression::{Context, Translated, TranslationError, by_clock, other};
-use crate::fields::{Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, WEEKDAY};
+use super::{COMMON_MACROS, expand_macro, split_fields};
+use crate::expression::{Context, Translation, TranslationError, cron_translation, non_cron_translation};
+use crate::fields::{Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY};
 use sched_core::schedule::{Fold, Gap, Schedule, parse_duration};
 
-const FORMS: Forms = Forms {
+const FORMS: SyntaxRules = SyntaxRules {
     open: "*?",
-    start: Start::ToEnd,
-    reversed: Reversed::Refused,
+    start: OpenStep::ToEnd,
+    reversed: ReversedRange::Refused,
 };
 
 /// Reads an expression of five fields, or of Dkron's six, whose first one is the second.
-pub(super) fn read(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translated, TranslationError> {
+pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translation, TranslationError> {
     for prefix in ["CRON_TZ=", "TZ="] {
         if let Some(rest) = text.strip_prefix(prefix) {
             let (zone, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-            let read = read(rest.trim(), is_dkron, context)?;
-            return Ok(Translated {
+            let read = translate(rest.trim(), is_dkron, context)?;
+            return Ok(Translation {
                 zone: Some(zone.to_owned()),
                 ..read
             });
         }
     }
     if let Some(every) = text.strip_prefix("@every ") {
-        return interval(every, context);
+        return translate_interval(every, context);
     }
     if is_dkron {
         match text.split_once(' ').unwrap_or((text, "")) {
@@ -32,15 +32,15 @@ pub(super) fn read(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<
                 let at = at
                     .parse()
                     .map_err(|_| TranslationError::Refused(format!("{at:?} is not a time")))?;
-                return Ok(other(Schedule::At(at)));
+                return Ok(non_cron_translation(Schedule::At(at)));
             }
-            ("@manually", "") => return Ok(other(Schedule::Manual)),
-            ("@minutely", "") => return read("0 * * * * *", true, context),
+            ("@manually", "") => return Ok(non_cron_translation(Schedule::Manual)),
+            ("@minutely", "") => return translate("0 * * * * *", true, context),
             _ => {}
         }
     }
-    let text = expanded(text, &WORDS);
-    let text = if is_dkron && text.split_ascii_whitespace().count() == 5 && WORDS.contains(&text.as_str()) {
+    let text = expand_macro(text, &COMMON_MACROS);
+    let text = if is_dkron && text.split_ascii_whitespace().count() == 5 && COMMON_MACROS.contains(&text.as_str()) {
         format!("0 {text}")
     } else {
         text
@@ -49,31 +49,31 @@ pub(super) fn read(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<
         true => text.split_once(' ').unwrap_or((&text, "")),
         false => ("0", text.as_str()),
     };
-    let [minute, hour, day, month, weekday] = split(rest)?;
+    let [minute, hour, day, month, weekday] = split_fields(rest)?;
     // A wildcard with a step above 1 restricts.
     let is_open = |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
     let fields = Fields {
-        seconds: SECOND.field(second, FORMS)?,
+        seconds: SECOND.parse_field(second, FORMS)?,
         both: is_open(day) || is_open(weekday),
-        ..Fields::of_minutes(
-            MINUTE.field(minute, FORMS)?,
-            HOUR.field(hour, FORMS)?,
-            MONTH_DAY.field(day, FORMS)?,
-            MONTH.field(month, FORMS)?,
-            WEEKDAY.field(weekday, FORMS)?,
+        ..Fields::from_five_fields(
+            MINUTE.parse_field(minute, FORMS)?,
+            HOUR.parse_field(hour, FORMS)?,
+            MONTH_DAY.parse_field(day, FORMS)?,
+            MONTH.parse_field(month, FORMS)?,
+            WEEKDAY.parse_field(weekday, FORMS)?,
         )
     };
-    Ok(by_clock(fields.write()?, (Gap::Skip, Fold::Both)))
+    Ok(cron_translation(fields.to_native_cron()?, (Gap::Skip, Fold::Both)))
 }
 
 /// Reads the duration of `@every`, in whole seconds. It counts from the last run, or from now on.
-fn interval(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
+fn translate_interval(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let every_ms = match parse_duration(text) {
         Ok(ms) if !text.contains(['d', 'w', 'P', 'p']) => (ms / 1000).max(1) * 1000,
         _ => return Err(TranslationError::Refused(format!("{text:?} is not a duration there"))),
     };
-    Ok(other(Schedule::Every {
+    Ok(non_cron_translation(Schedule::Every {
         every_ms,
-        anchor: crate::clock::timestamp(crate::clock::second(context.now)),
+        anchor: crate::clock::from_unix_second(crate::clock::to_unix_second(context.now)),
     }))
 }

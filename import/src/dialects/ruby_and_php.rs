@@ -1,24 +1,27 @@
 //! fugit for Ruby and cron-expression for PHP.
 
-use super::{WORDS, expanded, split};
+use super::{COMMON_MACROS, expand_macro, split_fields};
 use crate::clock::{next_fold, next_gap};
-use crate::expression::{Answers, Context, FIRST_WEEK, Form, Translated, TranslationError, Weeks, by_clock};
+use crate::expression::{
+    Context, FUGIT_FIRST_WEEK, ScheduleForm, SearchBehavior, Translation, TranslationError, WeekFilter,
+    cron_translation,
+};
 use crate::fields::{
-    Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY, WEEKDAY_7,
-    WEEKDAY_TO_7, stepped,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
+    WEEKDAY_7, WEEKDAY_TO_7, range_bits,
 };
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, Fold, Gap, Schedule};
 
-const FUGIT: Forms = Forms {
+const FUGIT_SYNTAX: SyntaxRules = SyntaxRules {
     open: "*",
-    start: Start::ToEnd,
-    reversed: Reversed::Round,
+    start: OpenStep::ToEnd,
+    reversed: ReversedRange::Round,
 };
 
 /// Reads an expression of fugit: five fields, or six with the second first, and possibly a zone.
-pub(super) fn fugit(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
-    let text = expanded(
+pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
+    let text = expand_macro(
         text,
         &[
             "@yearly",
@@ -43,8 +46,8 @@ pub(super) fn fugit(text: &str, context: &Context<'_>) -> Result<Translated, Tra
         words.insert(0, "0");
     }
     let words = words.join(" ");
-    let [second, minute, hour, day, month, weekday] = split(&words)?;
-    let mut days = MONTH_DAY.of("", 0);
+    let [second, minute, hour, day, month, weekday] = split_fields(&words)?;
+    let mut days = MONTH_DAY.field_from_bits("", 0);
     for item in day.split(',') {
         days.add(fugit_day(item)?);
     }
@@ -55,79 +58,83 @@ pub(super) fn fugit(text: &str, context: &Context<'_>) -> Result<Translated, Tra
         4 | 6 | 9 | 11 => 30,
         _ => 31,
     };
-    let has_day =
-        |number: &u8| month == "*" || !days.special.is_empty() || days.numbers & stepped(1, longest(*number), 1) != 0;
+    let has_day = |number: &u8| {
+        month == "*" || !days.special.is_empty() || days.numbers & range_bits(1, longest(*number), 1) != 0
+    };
     let kept = (1..=12).filter(has_day).fold(0, |bits, month| bits | 1 << month);
-    let months = MONTH.of(month, months.numbers & kept);
+    let months = MONTH.field_from_bits(month, months.numbers & kept);
     if months.is_empty() {
         return Err(TranslationError::Refused("no month has the day there".to_owned()));
     }
     // Hour 24 is hour 0.
-    let mut hours = fugit_field(&Unit { most: 24, ..HOUR }, hour)?;
-    hours.numbers = (hours.numbers | hours.numbers >> 24) & HOUR.all();
+    let mut hours = fugit_field(&FieldSpec { most: 24, ..HOUR }, hour)?;
+    hours.numbers = (hours.numbers | hours.numbers >> 24) & HOUR.wildcard_bits();
     let is_open = day.split(',').any(|item| matches!(item, "*" | "*/1"));
     let Weekdays { field, back, weeks } = fugit_weekdays(weekday)?;
     let fields = Fields {
         seconds: fugit_field(&SECOND, second)?,
         both: is_open || field.is_none(),
-        ..Fields::of_minutes(
+        ..Fields::from_five_fields(
             fugit_field(&MINUTE, minute)?,
             hours,
             days,
             months,
-            field.unwrap_or_else(|| WEEKDAY.of("*", WEEKDAY.all())),
+            field.unwrap_or_else(|| WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits())),
         )
     };
     let fold = fugit_fold(&fields, zone.as_deref(), context);
     let mut written = Vec::new();
     if back.is_empty() || !is_open || !fields.weekdays.is_empty() {
-        written.push(fields.write()?);
+        written.push(fields.to_native_cron()?);
     }
     for (weekday, nth) in back {
         // The second last Friday is the Friday among the days from 13 to 7 before the last one.
         let days = (7 * (nth - 1)..7 * nth).filter(|day| *day <= 30);
         let days = Field {
             special: days.map(|day| format!("L-{day}")).collect(),
-            ..MONTH_DAY.of("", 0)
+            ..MONTH_DAY.field_from_bits("", 0)
         };
         let fields = Fields {
             days,
-            weekdays: WEEKDAY.of("", 1 << weekday),
+            weekdays: WEEKDAY.field_from_bits("", 1 << weekday),
             both: true,
             ..fields.clone()
         };
-        written.push(fields.write()?);
+        written.push(fields.to_native_cron()?);
     }
     let form = match weeks {
-        None => Form::Cron(written.clone(), (Gap::Skip, fold)),
-        Some(weeks) => Form::Other(every_nth_week(&fields, weeks, fold, zone.as_deref(), context)?),
+        None => ScheduleForm::Cron(written.clone(), (Gap::Skip, fold)),
+        Some(weeks) => ScheduleForm::Other(nth_week_schedule(&fields, weeks, fold, zone.as_deref(), context)?),
     };
-    let weeks = weeks.map(|weeks| Weeks {
+    let weeks = weeks.map(|weeks| WeekFilter {
         days: if is_open { 0 } else { fields.days.numbers },
         ..weeks
     });
-    Ok(Translated {
+    Ok(Translation {
         form,
         zone,
-        answers: Answers::OtherTimeOnTheClock { weeks },
+        answers: SearchBehavior::OtherTimeOnTheClock { weeks },
         pool: written,
     })
 }
 
-fn fugit_field(unit: &Unit, text: &str) -> Result<Field, TranslationError> {
+fn fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
     // A step of 1 after a start has no effect.
     let items = text.split(',').map(|item| match item.strip_suffix("/1") {
         Some(start) if start.bytes().all(|byte| byte.is_ascii_alphanumeric()) => start,
         _ => item,
     });
-    unit.field(&items.collect::<Vec<_>>().join(","), FUGIT)
+    unit.parse_field(&items.collect::<Vec<_>>().join(","), FUGIT_SYNTAX)
 }
 
 /// Reads a day of the month: `-1` and `L` are the last one.
 fn fugit_day(item: &str) -> Result<Field, TranslationError> {
     let back = match item.to_ascii_lowercase().as_str() {
         "l" | "last" => Some(1),
-        day => day.strip_prefix('-').map(|day| MONTH_DAY.number(day)).transpose()?,
+        day => day
+            .strip_prefix('-')
+            .map(|day| MONTH_DAY.parse_number(day))
+            .transpose()?,
     };
     Ok(match back {
         None => fugit_field(&MONTH_DAY, item)?,
@@ -142,16 +149,16 @@ struct Weekdays {
     field: Option<Field>,
     /// Weekdays that count from the end of the month, apart from the last one.
     back: Vec<(u8, u8)>,
-    weeks: Option<Weeks>,
+    weeks: Option<WeekFilter>,
 }
 
 fn fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
-    let mut field = WEEKDAY.of("", 0);
+    let mut field = WEEKDAY.field_from_bits("", 0);
     let mut nths: Vec<(u8, i8)> = Vec::new();
     let mut weeks = Vec::new();
     // A star adds nothing; if nothing else does, every day is allowed.
     for item in text.split(',').filter(|item| *item != "*") {
-        let refused = || WEEKDAY.refused(item);
+        let refused = || WEEKDAY.invalid_value_error(item);
         let (day, week) = match item.split_once('%') {
             Some((day, week)) => (day, Some(read_weeks(week).ok_or_else(refused)?)),
             None => (item, None),
@@ -162,19 +169,19 @@ fn fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
                 "l" | "last" => Some(-1),
                 nth => nth.parse().ok().filter(|nth| *nth != 0 && (-5..=5).contains(nth)),
             };
-            nths.push((WEEKDAY_7.number(day)? % 7, nth.ok_or_else(refused)?));
+            nths.push((WEEKDAY_7.parse_number(day)? % 7, nth.ok_or_else(refused)?));
             continue;
         }
         let (range, step) = day.split_once('/').unwrap_or((day, ""));
         field.add(match range.split_once('-') {
             // With a step, a range that ends before it starts is empty.
             Some((first, last)) if !step.is_empty() => {
-                let (first, last) = (WEEKDAY_7.number(first)?, WEEKDAY_7.number(last)?);
-                WEEKDAY_7.of(day, stepped(first, last, WEEKDAY_7.step(step, day)?))
+                let (first, last) = (WEEKDAY_7.parse_number(first)?, WEEKDAY_7.parse_number(last)?);
+                WEEKDAY_7.field_from_bits(day, range_bits(first, last, WEEKDAY_7.parse_step(step, day)?))
             }
             // Without an end, a step has no effect.
-            None if range != "*" => WEEKDAY_7.of(range, 1 << WEEKDAY_7.number(range)?),
-            _ => WEEKDAY_7.field(day, FUGIT)?,
+            None if range != "*" => WEEKDAY_7.field_from_bits(range, 1 << WEEKDAY_7.parse_number(range)?),
+            _ => WEEKDAY_7.parse_field(day, FUGIT_SYNTAX)?,
         });
     }
     // Of several entries for a weekday, only the smallest counts.
@@ -203,10 +210,10 @@ fn fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
 }
 
 /// Reads `2` or `2+1`.
-fn read_weeks(text: &str) -> Option<Weeks> {
+fn read_weeks(text: &str) -> Option<WeekFilter> {
     let (every, plus) = text.split_once('+').unwrap_or((text, "0"));
     let every = every.parse::<u16>().ok().filter(|every| *every > 0)?;
-    Some(Weeks {
+    Some(WeekFilter {
         every: every.into(),
         plus: plus.parse::<u16>().ok()?.into(),
         days: 0,
@@ -219,7 +226,7 @@ fn fugit_fold(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> Fol
     let Some(fold) = zone.and_then(|zone| next_fold(&zone, context.now)) else {
         return Fold::First;
     };
-    let (first, length) = fold.times();
+    let (first, length) = fold.affected_local_seconds();
     let runs = (first..first + length).filter(|second| {
         let (hour, minute) = (second / 3600 % 24, second / 60 % 60);
         fields.hours.numbers >> hour & 1 == 1
@@ -234,9 +241,9 @@ fn fugit_fold(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> Fol
 }
 
 /// Returns rules for weekdays in every nth week, and for days of the month.
-fn every_nth_week(
+fn nth_week_schedule(
     fields: &Fields,
-    weeks: Weeks,
+    weeks: WeekFilter,
     fold: Fold,
     zone: Option<&str>,
     context: &Context<'_>,
@@ -262,7 +269,7 @@ fn every_nth_week(
         list(fields.minutes.numbers),
         list(fields.seconds.numbers),
     );
-    if fields.months.numbers != MONTH.all() {
+    if fields.months.numbers != MONTH.wildcard_bits() {
         times.push_str(&format!(";BYMONTH={}", list(fields.months.numbers)));
     }
     let mut rules = vec![format!(
@@ -276,7 +283,7 @@ fn every_nth_week(
     let name = zone.unwrap_or(context.zone);
     // The first week that counts.
     let first = (-1 - weeks.plus).rem_euclid(weeks.every);
-    let start = FIRST_WEEK.checked_add(jiff::Span::new().weeks(first)).ok();
+    let start = FUGIT_FIRST_WEEK.checked_add(jiff::Span::new().weeks(first)).ok();
     let start = start.and_then(|start| start.to_zoned(context.zones.zone(name)?).ok());
     let start = start.ok_or_else(|| TranslationError::Refused(format!("{name:?} is not a known time zone")))?;
     Ok(Schedule::Rrule {
@@ -290,13 +297,13 @@ fn every_nth_week(
 }
 
 /// Reads an expression of cron-expression, which is asked every minute whether it is due.
-pub(super) fn php(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
-    let text = expanded(text, &WORDS);
-    let [minute, hour, day, month, weekday] = split(&text)?;
+pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
+    let text = expand_macro(text, &COMMON_MACROS);
+    let [minute, hour, day, month, weekday] = split_fields(&text)?;
     if day.contains(',') && day.contains(['L', 'W']) {
-        return Err(MONTH_DAY.refused(day));
+        return Err(MONTH_DAY.invalid_value_error(day));
     }
-    let field = |unit: &Unit, text: &str| php_field(unit, text).map(|(field, _)| field);
+    let field = |unit: &FieldSpec, text: &str| php_field(unit, text).map(|(field, _)| field);
     let (mut days, days_fail) = php_field(&MONTH_DAY, day)?;
     let (mut weekdays, weekdays_fail) = php_field(&PHP_WEEKDAY, weekday)?;
     let is_open = |text: &str| matches!(text, "*" | "?");
@@ -305,15 +312,15 @@ pub(super) fn php(text: &str, context: &Context<'_>) -> Result<Translated, Trans
     if !both && (days_fail || weekdays_fail) {
         both = true;
         if !days_fail {
-            days = MONTH_DAY.of("*", MONTH_DAY.all());
+            days = MONTH_DAY.field_from_bits("*", MONTH_DAY.wildcard_bits());
         }
         if !weekdays_fail {
-            weekdays = WEEKDAY.of("*", WEEKDAY.all());
+            weekdays = WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits());
         }
     }
     let fields = Fields {
         both,
-        ..Fields::of_minutes(
+        ..Fields::from_five_fields(
             field(&MINUTE, minute)?,
             field(&HOUR, hour)?,
             days,
@@ -326,21 +333,21 @@ pub(super) fn php(text: &str, context: &Context<'_>) -> Result<Translated, Trans
         .zones
         .zone(context.zone)
         .and_then(|zone| next_gap(&zone, context.now));
-    let gap = match gap.is_some_and(|gap| gap.times().1 < 3600) {
+    let gap = match gap.is_some_and(|gap| gap.affected_local_seconds().1 < 3600) {
         true => Gap::Skip,
         false => Gap::Later,
     };
-    Ok(by_clock(fields.write()?, (gap, Fold::Both)))
+    Ok(cron_translation(fields.to_native_cron()?, (gap, Fold::Both)))
 }
 
 /// Sunday is 0 or 7, and 7 as a name.
-const PHP_WEEKDAY: Unit = Unit {
+const PHP_WEEKDAY: FieldSpec = FieldSpec {
     names: &["-", "mon", "tue", "wed", "thu", "fri", "sat", "sun"],
     ..WEEKDAY_TO_7
 };
 
 /// Reads a field. The library fails when it looks at some items, and finds nothing behind them; also returns whether there is one.
-fn php_field(unit: &Unit, text: &str) -> Result<(Field, bool), TranslationError> {
+fn php_field(unit: &FieldSpec, text: &str) -> Result<(Field, bool), TranslationError> {
     let (mut numbers, mut special, mut fails) = (0, Vec::new(), false);
     for item in text.split(',') {
         if let Some(form) = php_special(unit, item)? {
@@ -356,27 +363,31 @@ fn php_field(unit: &Unit, text: &str) -> Result<(Field, bool), TranslationError>
         }
     }
     let unit = if *unit == PHP_WEEKDAY { &WEEKDAY } else { unit };
-    let field = unit.of(text, numbers);
+    let field = unit.field_from_bits(text, numbers);
     Ok((Field { special, ..field }, fails))
 }
 
 /// Reads a day that is not a fixed number.
-fn php_special(unit: &Unit, item: &str) -> Result<Option<String>, TranslationError> {
-    let weekday = |day: &str| Ok(PHP_WEEKDAY.number(day)? % 7);
+fn php_special(unit: &FieldSpec, item: &str) -> Result<Option<String>, TranslationError> {
+    let weekday = |day: &str| Ok(PHP_WEEKDAY.parse_number(day)? % 7);
     Ok(match (*unit, item.split_once('#')) {
         (PHP_WEEKDAY, Some((day, nth @ ("1" | "2" | "3" | "4" | "5")))) => Some(format!("{}#{nth}", weekday(day)?)),
         (PHP_WEEKDAY, None) if item.ends_with('L') => Some(format!("{}L", weekday(&item[..item.len() - 1])?)),
         (MONTH_DAY, None) if item == "L" => Some("L".to_owned()),
-        (MONTH_DAY, None) if item.ends_with('W') => Some(format!("{}W", MONTH_DAY.number(&item[..item.len() - 1])?)),
+        (MONTH_DAY, None) if item.ends_with('W') => {
+            Some(format!("{}W", MONTH_DAY.parse_number(&item[..item.len() - 1])?))
+        }
         _ => None,
     })
 }
 
 /// Reads an item; `None` if the library fails whenever it looks at it.
-fn php_numbers(unit: &Unit, item: &str) -> Result<Option<u64>, TranslationError> {
+fn php_numbers(unit: &FieldSpec, item: &str) -> Result<Option<u64>, TranslationError> {
     let is_weekday = *unit == PHP_WEEKDAY;
     if item == "*" || item == "?" && (is_weekday || *unit == MONTH_DAY) {
-        return Ok(Some(unit.all() & if is_weekday { WEEKDAY.all() } else { u64::MAX }));
+        return Ok(Some(
+            unit.wildcard_bits() & if is_weekday { WEEKDAY.wildcard_bits() } else { u64::MAX },
+        ));
     }
     // At the ends of a range, Sunday is the number that makes it longest.
     let range = match item.split_once('-') {
@@ -396,7 +407,7 @@ fn php_numbers(unit: &Unit, item: &str) -> Result<Option<u64>, TranslationError>
     Ok(Some(numbers & 0b111_1110 | sunday))
 }
 
-fn php_range(unit: &Unit, text: &str) -> Result<Option<u64>, TranslationError> {
+fn php_range(unit: &FieldSpec, text: &str) -> Result<Option<u64>, TranslationError> {
     let (range, step) = match text.split_once('/') {
         Some((range, step)) => (range, Some(step)),
         None => (text, None),
@@ -404,21 +415,21 @@ fn php_range(unit: &Unit, text: &str) -> Result<Option<u64>, TranslationError> {
     let (first, last) = match range.split_once('-') {
         Some((first, last)) => (first, last),
         None if range == "*" => ("", ""),
-        None if step.is_some() && unit.number(range).is_ok() => return Err(unit.refused(text)),
+        None if step.is_some() && unit.parse_number(range).is_ok() => return Err(unit.invalid_value_error(text)),
         None => (range, range),
     };
     let ends = match first {
         "" => (unit.least, unit.most),
-        _ => (unit.number(first)?, unit.number(last)?),
+        _ => (unit.parse_number(first)?, unit.parse_number(last)?),
     };
     let Some(step) = step else {
-        return Ok(Some(stepped(ends.0, ends.1, 1)));
+        return Ok(Some(range_bits(ends.0, ends.1, 1)));
     };
     let step = step
         .parse::<usize>()
         .ok()
         .filter(|step| *step > 0)
-        .ok_or_else(|| unit.refused(text))?;
+        .ok_or_else(|| unit.invalid_value_error(text))?;
     // In a range with a step, names count as 0.
     let number = |text: &str, number: u8| {
         if text.starts_with(|c: char| c.is_ascii_alphabetic()) {
@@ -434,7 +445,7 @@ fn php_range(unit: &Unit, text: &str) -> Result<Option<u64>, TranslationError> {
     // A step beyond the field leaves a single number, which is not the first one.
     let count = usize::from(unit.most - unit.least) + 1;
     Ok(Some(match u8::try_from(step) {
-        Ok(step) if step <= unit.most => stepped(ends.0, ends.1, step),
+        Ok(step) if step <= unit.most => range_bits(ends.0, ends.1, step),
         _ => 1 << (usize::from(unit.least) + step % count),
     }))
 }

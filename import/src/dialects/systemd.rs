@@ -1,17 +1,19 @@
 //! Calendar events of systemd: the `OnCalendar` of a timer.
 
-use crate::expression::{Answers, Context, Translated, TranslationError, by_clock};
-use crate::fields::{Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, SECOND, Start, Unit, WEEKDAY};
+use crate::expression::{Context, SearchBehavior, Translation, TranslationError, cron_translation};
+use crate::fields::{
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SECOND, SyntaxRules, WEEKDAY,
+};
 use sched_core::schedule::{Fold, Gap};
 
-const FORMS: Forms = Forms {
+const FORMS: SyntaxRules = SyntaxRules {
     open: "*",
-    start: Start::ToEnd,
-    reversed: Reversed::Refused,
+    start: OpenStep::ToEnd,
+    reversed: ReversedRange::Refused,
 };
 
 /// Words that stand for an expression, as in calendarspec.c of systemd. It keeps a misspelled one for old units.
-const WORDS: [(&str, &str); 13] = [
+const SHORTHANDS: [(&str, &str); 13] = [
     ("minutely", "*-*-* *:*:00"),
     ("hourly", "*-*-* *:00:00"),
     ("daily", "*-*-* 00:00:00"),
@@ -28,7 +30,7 @@ const WORDS: [(&str, &str); 13] = [
 ];
 
 /// Reads `[weekdays] [[year-]month-day] [hour:minute[:second]] [zone]`.
-pub(crate) fn calendar(text: &str, context: &Context<'_>) -> Result<Translated, TranslationError> {
+pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let refused = |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
     let zone = words
@@ -39,14 +41,14 @@ pub(crate) fn calendar(text: &str, context: &Context<'_>) -> Result<Translated, 
         words.pop();
     }
     if let [word] = words[..]
-        && let Some((_, expanded)) = WORDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word))
+        && let Some((_, expanded)) = SHORTHANDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word))
     {
         words = expanded.split(' ').collect();
     }
     let mut words = words.into_iter().peekable();
     let weekdays = match words.next_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic())) {
         Some(weekdays) => read_weekdays(weekdays)?,
-        None => WEEKDAY.of("*", WEEKDAY.all()),
+        None => WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits()),
     };
     let date = words.next_if(|word| word.contains(['-', '~'])).unwrap_or("*-*-*");
     let time = words.next().unwrap_or("0:0:0");
@@ -70,50 +72,50 @@ pub(crate) fn calendar(text: &str, context: &Context<'_>) -> Result<Translated, 
         return Err(TranslationError::Unsupported(what.to_owned()));
     }
     let fields = Fields {
-        seconds: component(&SECOND, second)?,
-        years: years(year)?,
-        ..Fields::of_minutes(
-            component(&MINUTE, minute)?,
-            component(&HOUR, hour)?,
+        seconds: parse_component(&SECOND, second)?,
+        years: translate_years(year)?,
+        ..Fields::from_five_fields(
+            parse_component(&MINUTE, minute)?,
+            parse_component(&HOUR, hour)?,
             if is_back {
-                days_back(day)?
+                parse_days_from_month_end(day)?
             } else {
-                component(&MONTH_DAY, day)?
+                parse_component(&MONTH_DAY, day)?
             },
-            component(&MONTH, month)?,
+            parse_component(&MONTH, month)?,
             weekdays,
         )
     };
-    let written = simplified(fields).write()?;
-    Ok(Translated {
+    let written = simplify_last_weekday(fields).to_native_cron()?;
+    Ok(Translation {
         zone,
-        answers: Answers::PassOfQuestion,
+        answers: SearchBehavior::PassOfQuestion,
         pool: vec![written.clone()],
-        ..by_clock(written, (Gap::Skip, Fold::First))
+        ..cron_translation(written, (Gap::Skip, Fold::First))
     })
 }
 
 /// Writes a weekday among the last seven days of the month as the last one.
-fn simplified(mut fields: Fields) -> Fields {
+fn simplify_last_weekday(mut fields: Fields) -> Fields {
     let is_last_week = fields
         .days
         .special
         .iter()
         .map(String::as_str)
         .eq(["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"]);
-    if is_last_week && fields.weekdays.numbers != WEEKDAY.all() {
+    if is_last_week && fields.weekdays.numbers != WEEKDAY.wildcard_bits() {
         let days = (0..7).filter(|day| fields.weekdays.numbers >> day & 1 == 1);
         fields.weekdays = Field {
             special: days.map(|day| format!("{day}L")).collect(),
-            ..WEEKDAY.of("", 0)
+            ..WEEKDAY.field_from_bits("", 0)
         };
-        fields.days = MONTH_DAY.of("*", MONTH_DAY.all());
+        fields.days = MONTH_DAY.field_from_bits("*", MONTH_DAY.wildcard_bits());
     }
     fields
 }
 
 fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
-    const FULL: [&str; 7] = [
+    const WEEKDAY_NAMES: [&str; 7] = [
         "monday",
         "tuesday",
         "wednesday",
@@ -125,46 +127,48 @@ fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
     // The week begins with Monday.
     let number = |text: &str| {
         let lower = text.to_ascii_lowercase();
-        let found = FULL.iter().position(|name| *name == lower || name[..3] == lower);
-        found.ok_or_else(|| WEEKDAY.refused(text))
+        let found = WEEKDAY_NAMES
+            .iter()
+            .position(|name| *name == lower || name[..3] == lower);
+        found.ok_or_else(|| WEEKDAY.invalid_value_error(text))
     };
     let mut days = 0;
     for item in text.split(',').filter(|item| !item.is_empty()) {
         let (first, last) = item.split_once("..").or(item.split_once('-')).unwrap_or((item, item));
         let (first, last) = (number(first)?, number(last)?);
         if first > last {
-            return Err(WEEKDAY.refused(item));
+            return Err(WEEKDAY.invalid_value_error(item));
         }
         (first..=last).for_each(|day| days |= 1 << ((day + 1) % 7));
     }
-    Ok(WEEKDAY.of(&text.replace("..", "-"), days))
+    Ok(WEEKDAY.field_from_bits(&text.replace("..", "-"), days))
 }
 
 /// Reads a part of a date or a time.
-fn component(unit: &Unit, text: &str) -> Result<Field, TranslationError> {
+fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
     if text == "*" {
-        return Ok(unit.of(text, unit.all()));
+        return Ok(unit.field_from_bits(text, unit.wildcard_bits()));
     }
     let text = text.replace("..", "-");
     for item in text.split(',') {
         let (range, step) = item.split_once('/').unwrap_or((item, ""));
         // A step without an end must be taken at least once.
         let is_short = !range.contains('-')
-            && unit.number(range).is_ok_and(|first| {
+            && unit.parse_number(range).is_ok_and(|first| {
                 let step = step.parse::<u32>().unwrap_or_default();
                 u32::from(first) + step > u32::from(unit.most)
             });
         if range == "*" || !step.is_empty() && is_short || range.starts_with(|c: char| c.is_ascii_alphabetic()) {
-            return Err(unit.refused(item));
+            return Err(unit.invalid_value_error(item));
         }
     }
-    unit.field(&text, FORMS)
+    unit.parse_field(&text, FORMS)
 }
 
 /// Reads days that count from the end of the month: `1` is the last one. A step without an end goes on to the last day.
-fn days_back(text: &str) -> Result<Field, TranslationError> {
+fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
     // Every month has 28 days.
-    let back = Unit {
+    let back = FieldSpec {
         most: 28,
         end: 28,
         ..MONTH_DAY
@@ -173,16 +177,16 @@ fn days_back(text: &str) -> Result<Field, TranslationError> {
     for item in text.replace("..", "-").split(',') {
         days |= match item.split_once('/') {
             Some((first, step)) if !first.contains('-') => {
-                let (first, step) = (back.number(first)?, back.step(step, item)?);
+                let (first, step) = (back.parse_number(first)?, back.parse_step(step, item)?);
                 if step >= first {
-                    return Err(back.refused(item));
+                    return Err(back.invalid_value_error(item));
                 }
                 (1..=first)
                     .rev()
                     .step_by(step.into())
                     .fold(0, |bits, day| bits | 1u64 << day)
             }
-            _ => back.item(item, Forms { open: "", ..FORMS })?,
+            _ => back.parse_item(item, SyntaxRules { open: "", ..FORMS })?,
         };
     }
     let back = (0..28).filter(|back| days >> (back + 1) & 1 == 1);
@@ -190,12 +194,12 @@ fn days_back(text: &str) -> Result<Field, TranslationError> {
         special: back
             .map(|back| if back == 0 { "L".to_owned() } else { format!("L-{back}") })
             .collect(),
-        ..MONTH_DAY.of("", 0)
+        ..MONTH_DAY.field_from_bits("", 0)
     })
 }
 
 /// Writes the years as they are written here; those of two digits are complete.
-fn years(text: &str) -> Result<Option<String>, TranslationError> {
+fn translate_years(text: &str) -> Result<Option<String>, TranslationError> {
     if text == "*" {
         return Ok(None);
     }

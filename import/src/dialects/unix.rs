@@ -1,28 +1,30 @@
 //! The crons of Unix: Debian's, cronie, BusyBox.
 
-use super::{WORDS, expanded, split};
-use crate::expression::{Form, Translated, TranslationError, by_clock};
-use crate::fields::{Field, Fields, Forms, HOUR, MINUTE, MONTH, MONTH_DAY, Reversed, Start, Unit, WEEKDAY, WEEKDAY_7};
+use super::{COMMON_MACROS, expand_macro, split_fields};
+use crate::expression::{ScheduleForm, Translation, TranslationError, cron_translation};
+use crate::fields::{
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, OpenStep, ReversedRange, SyntaxRules, WEEKDAY, WEEKDAY_7,
+};
 use sched_core::schedule::{Fold, Gap};
 
 /// Reads an expression of Debian's cron or cronie. cronie takes `CRON_TZ=Zone` before it, for the variable of the lines above.
-pub(super) fn vixie(text: &str, is_debian: bool) -> Result<Translated, TranslationError> {
+pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation, TranslationError> {
     if let Some((zone, rest)) = text.strip_prefix("CRON_TZ=").and_then(|rest| rest.split_once(' '))
         && !is_debian
     {
-        let read = vixie(rest.trim(), false)?;
-        let Form::Cron(written, _) = read.form else {
+        let read = translate_vixie(rest.trim(), false)?;
+        let ScheduleForm::Cron(written, _) = read.form else {
             return Ok(read);
         };
-        return Ok(Translated {
-            form: Form::Cron(written, (Gap::Skip, Fold::Both)),
+        return Ok(Translation {
+            form: ScheduleForm::Cron(written, (Gap::Skip, Fold::Both)),
             zone: Some(zone.to_owned()),
             ..read
         });
     }
-    let text = expanded(text, &WORDS);
-    let [minute, hour, day, month, weekday] = split(&text)?;
-    let field = |unit: &Unit, text: &str| {
+    let text = expand_macro(text, &COMMON_MACROS);
+    let [minute, hour, day, month, weekday] = split_fields(&text)?;
+    let field = |unit: &FieldSpec, text: &str| {
         let mut field: Option<Field> = None;
         for item in text.split(',') {
             let item = vixie_item(unit, item, is_debian)?;
@@ -31,13 +33,13 @@ pub(super) fn vixie(text: &str, is_debian: bool) -> Result<Translated, Translati
                 None => field = Some(item),
             }
         }
-        field.ok_or_else(|| unit.refused(text))
+        field.ok_or_else(|| unit.invalid_value_error(text))
     };
     let (minutes, hours) = (field(&MINUTE, minute)?, field(&HOUR, hour)?);
     let fields = Fields {
         // A field that begins with a star restricts nothing, whatever follows.
         both: day.starts_with('*') || weekday.starts_with('*'),
-        ..Fields::of_minutes(
+        ..Fields::from_five_fields(
             minutes,
             hours,
             field(&MONTH_DAY, day)?,
@@ -50,19 +52,19 @@ pub(super) fn vixie(text: &str, is_debian: bool) -> Result<Translated, Translati
     } else {
         (Gap::Shift, Fold::First)
     };
-    Ok(by_clock(fields.write()?, clock))
+    Ok(cron_translation(fields.to_native_cron()?, clock))
 }
 
-fn vixie_item(unit: &Unit, item: &str, is_debian: bool) -> Result<Field, TranslationError> {
-    const FORMS: Forms = Forms {
+fn vixie_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Result<Field, TranslationError> {
+    const FORMS: SyntaxRules = SyntaxRules {
         open: "*",
-        start: Start::Refused,
-        reversed: Reversed::Empty,
+        start: OpenStep::Refused,
+        reversed: ReversedRange::Empty,
     };
     if let Some((first, last)) = item.split_once('~')
         && !is_debian
     {
-        let (first, last) = (unit.number(first)?, unit.number(last)?);
+        let (first, last) = (unit.parse_number(first)?, unit.parse_number(last)?);
         return Ok(Field::special(format!("H({first}-{last})")));
     }
     // Debian's cron ignores what follows a number.
@@ -71,26 +73,26 @@ fn vixie_item(unit: &Unit, item: &str, is_debian: bool) -> Result<Field, Transla
         Some(c) if is_debian && end > 0 && !"-/".contains(c) => &item[..end],
         _ => item,
     };
-    unit.field(item, FORMS)
+    unit.parse_field(item, FORMS)
 }
 
 /// Reads an expression of BusyBox. Its fields are rings: a range that ends before it starts goes round.
-pub(super) fn busybox(text: &str) -> Result<Translated, TranslationError> {
-    let text = expanded(text, &WORDS);
-    let [minute, hour, day, month, weekday] = split(&text)?;
+pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationError> {
+    let text = expand_macro(text, &COMMON_MACROS);
+    let [minute, hour, day, month, weekday] = split_fields(&text)?;
     // Days count from 0, which no month has.
-    let days = Unit { least: 0, ..MONTH_DAY };
-    let field = |unit: &Unit, text: &str| -> Result<Field, TranslationError> {
+    let days = FieldSpec { least: 0, ..MONTH_DAY };
+    let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
         let mut items = text.split(',').map(|item| busybox_item(unit, item));
         let numbers = items.try_fold(0, |bits, item| item.map(|item| bits | item))?;
-        Ok(unit.of(text, numbers))
+        Ok(unit.field_from_bits(text, numbers))
     };
     let mut days = field(&days, day)?;
-    days.numbers &= MONTH_DAY.all();
+    days.numbers &= MONTH_DAY.wildcard_bits();
     let weekdays = field(&WEEKDAY, weekday)?;
     let fields = Fields {
-        both: days.numbers == MONTH_DAY.all() || weekdays.numbers == WEEKDAY.all(),
-        ..Fields::of_minutes(
+        both: days.numbers == MONTH_DAY.wildcard_bits() || weekdays.numbers == WEEKDAY.wildcard_bits(),
+        ..Fields::from_five_fields(
             field(&MINUTE, minute)?,
             field(&HOUR, hour)?,
             days,
@@ -98,21 +100,21 @@ pub(super) fn busybox(text: &str) -> Result<Translated, TranslationError> {
             weekdays,
         )
     };
-    Ok(by_clock(fields.write()?, (Gap::Skip, Fold::Both)))
+    Ok(cron_translation(fields.to_native_cron()?, (Gap::Skip, Fold::Both)))
 }
 
-fn busybox_item(unit: &Unit, item: &str) -> Result<u64, TranslationError> {
+fn busybox_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     // A start without an end stands alone, whatever its step.
-    const FORMS: Forms = Forms {
+    const FORMS: SyntaxRules = SyntaxRules {
         open: "*",
-        start: Start::Alone,
-        reversed: Reversed::Round,
+        start: OpenStep::Alone,
+        reversed: ReversedRange::Round,
     };
     let range = item.split('/').next().unwrap_or_default();
     // A number beyond the field's end matches everything.
     let beyond = |text: &str| text.parse::<u32>().is_ok_and(|number| number > u32::from(unit.most));
     if range.split('-').any(beyond) {
-        return Ok(unit.all());
+        return Ok(unit.wildcard_bits());
     }
-    unit.item(item, FORMS)
+    unit.parse_item(item, FORMS)
 }

@@ -1,11 +1,11 @@
 //! The pod of a Job as one container on the machine of a worker.
 
-use crate::plan::Draft;
+use crate::plan::JobDraft;
 use sched_proto::action::{Action, ContainerAction, ContainerLimits, HOST_NETWORK, PullPolicy, Volume};
 use serde_json::Value;
 
 /// Fields of a pod that are carried over, or mean nothing for a single container.
-const OF_POD: [&str; 10] = [
+const KNOWN_POD_FIELDS: [&str; 10] = [
     "containers",
     "securityContext",
     "restartPolicy",
@@ -18,7 +18,7 @@ const OF_POD: [&str; 10] = [
     "enableServiceLinks",
 ];
 /// The same for a container.
-const OF_CONTAINER: [&str; 13] = [
+const KNOWN_CONTAINER_FIELDS: [&str; 13] = [
     "name",
     "image",
     "command",
@@ -35,21 +35,21 @@ const OF_CONTAINER: [&str; 13] = [
 ];
 
 /// Returns the container that does what a Job does.
-pub(super) fn action(template: &Value, draft: &mut Draft) -> Result<Action, String> {
+pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result<Action, String> {
     let pod = &template["spec"]["template"]["spec"];
     let containers = pod["containers"].as_array().map_or(&[][..], Vec::as_slice);
     let [container] = containers else {
         return Err(format!("has {} containers, and a task runs one", containers.len()));
     };
-    for (object, known) in [(pod, &OF_POD[..]), (container, &OF_CONTAINER)] {
+    for (object, known) in [(pod, &KNOWN_POD_FIELDS[..]), (container, &KNOWN_CONTAINER_FIELDS)] {
         let fields = object.as_object().into_iter().flatten();
         let others = fields.filter(|(name, value)| !known.contains(&name.as_str()) && !is_empty(value));
         draft.left_out.extend(others.map(|(name, _)| name.clone()));
     }
     let mut action = ContainerAction {
         image: text(&container["image"]).unwrap_or_default(),
-        entrypoint: words(&container["command"]),
-        command: words(&container["args"]),
+        entrypoint: command_words(&container["command"]),
+        command: command_words(&container["args"]),
         dir: text(&container["workingDir"]),
         network: (pod["hostNetwork"] == true).then(|| HOST_NETWORK.to_owned()),
         ..ContainerAction::default()
@@ -60,13 +60,13 @@ pub(super) fn action(template: &Value, draft: &mut Draft) -> Result<Action, Stri
             .left_out
             .push("variables in the command, such as $(NAME)".to_owned());
     }
-    action.set_pull(pull(container, &action.image));
-    variables(container, &mut action, draft);
+    action.set_pull(pull_policy(container, &action.image));
+    convert_env(container, &mut action, draft);
     for context in [&pod["securityContext"], &container["securityContext"]] {
-        rights(context, &mut action, draft);
+        convert_security_context(context, &mut action, draft);
     }
-    volumes(pod, container, &mut action, draft);
-    limits(&container["resources"], &mut action, draft);
+    convert_volumes(pod, container, &mut action, draft);
+    convert_limits(&container["resources"], &mut action, draft);
     Ok(Action::Container(action))
 }
 
@@ -74,12 +74,16 @@ fn text(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
-fn words(list: &Value) -> Vec<String> {
-    list.as_array().into_iter().flatten().filter_map(unescaped).collect()
+fn command_words(list: &Value) -> Vec<String> {
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(unescape_dollars)
+        .collect()
 }
 
 /// Returns a word of a command, or the value of a variable. Kubernetes turns `$$` into `$` there.
-fn unescaped(value: &Value) -> Option<String> {
+fn unescape_dollars(value: &Value) -> Option<String> {
     value.as_str().map(|text| text.replace("$$", "$"))
 }
 
@@ -93,7 +97,7 @@ fn is_empty(value: &Value) -> bool {
 }
 
 /// Without a policy, only the newest version of an image is looked for before each run.
-fn pull(container: &Value, image: &str) -> PullPolicy {
+fn pull_policy(container: &Value, image: &str) -> PullPolicy {
     let name = image.rsplit('/').next().unwrap_or_default();
     match container["imagePullPolicy"].as_str() {
         Some("Always") => PullPolicy::Always,
@@ -103,12 +107,12 @@ fn pull(container: &Value, image: &str) -> PullPolicy {
     }
 }
 
-fn variables(container: &Value, action: &mut ContainerAction, draft: &mut Draft) {
+fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     for variable in container["env"].as_array().into_iter().flatten() {
         let name = text(&variable["name"]).unwrap_or_default();
         let from = &variable["valueFrom"];
         if from.is_null() {
-            let value = unescaped(&variable["value"]).unwrap_or_default();
+            let value = unescape_dollars(&variable["value"]).unwrap_or_default();
             if value.contains("$(") {
                 draft
                     .left_out
@@ -127,7 +131,7 @@ fn variables(container: &Value, action: &mut ContainerAction, draft: &mut Draft)
     }
 }
 
-fn rights(context: &Value, action: &mut ContainerAction, draft: &mut Draft) {
+fn convert_security_context(context: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     for (name, value) in context.as_object().into_iter().flatten() {
         match name.as_str() {
             "privileged" => action.privileged = *value == true,
@@ -147,7 +151,7 @@ fn rights(context: &Value, action: &mut ContainerAction, draft: &mut Draft) {
 }
 
 /// Carries over folders of the machine. All other volumes belong to the pod's cluster.
-fn volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut Draft) {
+fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     let known = pod["volumes"].as_array().map_or(&[][..], Vec::as_slice);
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
         let target = text(&mount["mountPath"]).unwrap_or_default();
@@ -167,10 +171,10 @@ fn volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: 
     }
 }
 
-fn limits(resources: &Value, action: &mut ContainerAction, draft: &mut Draft) {
+fn convert_limits(resources: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     let mut limits = ContainerLimits::default();
     for (name, value) in resources["limits"].as_object().into_iter().flatten() {
-        let amount = quantity(value);
+        let amount = parse_quantity(value);
         match (name.as_str(), amount) {
             // Amounts beyond the range are clamped.
             ("memory", Some(bytes)) => limits.memory_bytes = Some(bytes as u64),
@@ -182,7 +186,7 @@ fn limits(resources: &Value, action: &mut ContainerAction, draft: &mut Draft) {
 }
 
 /// Reads an amount as Kubernetes writes it: `500m`, `1.5`, `128Mi`, `1e3`.
-fn quantity(value: &Value) -> Option<f64> {
+fn parse_quantity(value: &Value) -> Option<f64> {
     const UNITS: [(&str, f64); 12] = [
         ("Ki", 1024.0),
         ("Mi", 1_048_576.0),
@@ -214,12 +218,12 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn two_dollar_signs_are_one() {
-        assert_eq!(words(&json!(["echo $$$$ $$HOME $x"])), ["echo $$ $HOME $x"]);
+    fn double_dollar_sign_is_unescaped() {
+        assert_eq!(command_words(&json!(["echo $$$$ $$HOME $x"])), ["echo $$ $HOME $x"]);
     }
 
     #[test]
-    fn amounts_are_read_as_kubernetes_writes_them() {
+    fn kubernetes_quantities_are_parsed() {
         for (given, expected) in [
             (json!("500m"), Some(0.5)),
             (json!("128Mi"), Some(134_217_728.0)),
@@ -230,7 +234,7 @@ mod tests {
             (json!("-1"), None),
             (json!(null), None),
         ] {
-            assert_eq!(quantity(&given), expected, "{given}");
+            assert_eq!(parse_quantity(&given), expected, "{given}");
         }
     }
 }

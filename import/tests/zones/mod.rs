@@ -3,15 +3,15 @@
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use sched_core::schedule::Zones;
 
-pub(crate) struct Bundled(TimeZoneDatabase);
+pub(crate) struct BundledZones(TimeZoneDatabase);
 
-impl Bundled {
+impl BundledZones {
     pub(crate) fn new() -> Self {
         Self(TimeZoneDatabase::bundled())
     }
 }
 
-impl Zones for Bundled {
+impl Zones for BundledZones {
     fn zone(&self, name: &str) -> Option<TimeZone> {
         self.0.get(name).ok()
     }
