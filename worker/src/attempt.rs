@@ -2,7 +2,7 @@
 
 use super::WorkerClock;
 use super::config::OwnerRules;
-use super::detached::{Outside, Started};
+use super::detached::{DetachedAttempts, StartTime};
 use super::executors::{Executors, Outcome};
 use super::output::{Mask, OutputStore, OutputWriter};
 use super::stop::{StopCause, StopSignal, Stopper, Urgency};
@@ -27,35 +27,46 @@ pub(crate) struct Runner {
     /// What the worker's owner allows.
     pub(crate) rules: OwnerRules,
     /// Attempts that continue without this process.
-    pub(crate) outside: Arc<Outside>,
+    pub(crate) outside: Arc<DetachedAttempts>,
     pub(crate) tracer: Tracer,
 }
 
 impl Runner {
-    /// Runs an attempt to its end. Returns `None` if it was detached. Dropping the future kills it, unless it is [outside](Outside).
+    /// Runs an attempt to its end. Returns `None` if it was detached. Dropping the future kills it, unless it is [outside](DetachedAttempts).
     pub(crate) async fn run(&self, job: &Job, stopper: &Stopper) -> Option<RunResult> {
-        log(job, "run started");
-        let started = Started::now(&self.clock);
+        log_step(job, "run started");
+        let started = StartTime::now(&self.clock);
         match job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled()) {
-            Some(parent) => self.traced(started, job, parent, stopper).await,
-            None => self.run_since(started, job, stopper).await,
+            Some(parent) => self.run_traced(started, job, parent, stopper).await,
+            None => self.run_with_start_time(started, job, stopper).await,
         }
     }
 
     /// Runs an attempt with a span of its own, below which those of the command appear.
-    async fn traced(&self, started: Started, job: &Job, parent: TraceContext, stopper: &Stopper) -> Option<RunResult> {
+    async fn run_traced(
+        &self,
+        started: StartTime,
+        job: &Job,
+        parent: TraceContext,
+        stopper: &Stopper,
+    ) -> Option<RunResult> {
         let context = parent.child(job.token.to_string().as_bytes());
         let job = Job {
             trace: Some(context),
             ..job.clone()
         };
-        let result = self.run_since(started, &job, stopper).await?;
+        let result = self.run_with_start_time(started, &job, stopper).await?;
         self.tracer.record(span(&job, context, parent, &result));
         Some(result)
     }
 
     /// Runs an attempt that may have started before the worker was restarted. Then it has no span: only its first start knew the parent.
-    pub(crate) async fn run_since(&self, started: Started, job: &Job, stopper: &Stopper) -> Option<RunResult> {
+    pub(crate) async fn run_with_start_time(
+        &self,
+        started: StartTime,
+        job: &Job,
+        stopper: &Stopper,
+    ) -> Option<RunResult> {
         let started_at = started.wall;
         let run = AssertUnwindSafe(self.execute(job, stopper, started)).catch_unwind();
         let result = run.await.unwrap_or_else(|_| {
@@ -69,14 +80,14 @@ impl Runner {
         });
         match &result {
             Some(result) => log_end(job, result),
-            None => log(job, "run continues without this process"),
+            None => log_step(job, "run continues without this process"),
         }
         result
     }
 
     /// Removes what is left outside of an attempt, because the cluster has recorded its end. If that fails, the next start of the worker tries
     /// again.
-    pub(crate) async fn forget(&self, token: AttemptToken) {
+    pub(crate) async fn clean_up_attempt(&self, token: AttemptToken) {
         let record = self.outside.record(token);
         if let Some(record) = record.filter(|record| matches!(record.job.action, Action::Container(_)))
             && let Err(problem) = self.executors.container.remove(&record).await
@@ -85,20 +96,20 @@ impl Runner {
         }
         let outside = self.outside.clone();
         // Fails only while the runtime ends.
-        let _ = tokio::task::spawn_blocking(move || outside.forget(token)).await;
+        let _ = tokio::task::spawn_blocking(move || outside.delete_file(token)).await;
     }
 
-    async fn execute(&self, job: &Job, stopper: &Stopper, started: Started) -> Option<RunResult> {
+    async fn execute(&self, job: &Job, stopper: &Stopper, started: StartTime) -> Option<RunResult> {
         let started_at = started.wall;
         let mut output = OutputWriter::new(&self.output, job.run, job.attempt_number);
         let has_secrets = !secret_names(&job.action).is_empty();
         if has_secrets {
-            output.hide(Mask::new(job.secrets.values()));
+            output.set_mask(Mask::new(job.secrets.values()));
         }
         // An adopted attempt has started under the rules of its time.
         let is_adopted = self.outside.file(job.token).is_some();
         let mut outcome = match if is_adopted { Ok(()) } else { self.check(job) } {
-            Ok(()) => self.bounded(job, stopper, &mut output, started).await,
+            Ok(()) => self.execute_with_time_limit(job, stopper, &mut output, started).await,
             Err(reason) => Outcome::failure(reason),
         };
         if outcome.is_detached {
@@ -136,14 +147,20 @@ impl Runner {
         with_activity(&job.action, |activity| job.rules.check(activity)).map_err(|e| e.to_string())
     }
 
-    async fn bounded(&self, job: &Job, stopper: &Stopper, output: &mut OutputWriter, started: Started) -> Outcome {
+    async fn execute_with_time_limit(
+        &self,
+        job: &Job,
+        stopper: &Stopper,
+        output: &mut OutputWriter,
+        started: StartTime,
+    ) -> Outcome {
         let mut signal = stopper.signal();
-        let executor = self.executors.of(&job.action);
+        let executor = self.executors.for_action(&job.action);
         let execution = executor.execute(job, &mut signal, output);
         // Kubernetes counts from the start of the pod, which may have to wait for a node.
         let limit = job.time_limit.filter(|_| !matches!(job.action, Action::Kubernetes(_)));
         let passed = self.clock.boot().saturating_sub(started.boot);
-        let limits = enforce(stopper, stopper.signal(), (limit, passed), self.grace);
+        let limits = enforce_time_limit(stopper, stopper.signal(), (limit, passed), self.grace);
         tokio::select! {
             // First: an attempt that is over is not asked to end.
             biased;
@@ -154,7 +171,7 @@ impl Runner {
 }
 
 /// Logs a step of an attempt. Samples are left out: they do nothing, and come by the thousand.
-pub(crate) fn log(job: &Job, step: &'static str) {
+pub(crate) fn log_step(job: &Job, step: &'static str) {
     if !matches!(job.action, Action::Sample(_)) {
         let (name, kind) = (job.task_name.as_deref(), job.action.name());
         tracing::info!(run = %job.run, name, kind, attempt = %job.token, "{step}");
@@ -167,14 +184,14 @@ fn log_end(job: &Job, result: &RunResult) {
     }
     let (run, name, attempt) = (job.run, job.task_name.as_deref(), job.token);
     let (verdict, exit_code) = (result.verdict.as_str(), result.exit_code);
-    match error(&result.verdict) {
+    match failure_reason(&result.verdict) {
         Some(reason) => tracing::warn!(%run, name, %attempt, verdict, exit_code, reason, "run ended"),
         None => tracing::info!(%run, name, %attempt, verdict, exit_code, "run ended"),
     }
 }
 
 /// Returns why an attempt has not done its work.
-fn error(verdict: &Verdict) -> Option<&str> {
+fn failure_reason(verdict: &Verdict) -> Option<&str> {
     match verdict {
         Verdict::Success | Verdict::Snooze { .. } => None,
         Verdict::Failure { reason }
@@ -203,12 +220,12 @@ fn span(job: &Job, context: TraceContext, parent: TraceContext, result: &RunResu
         started_at: result.started_at,
         ended_at: result.ended_at,
         attributes,
-        error: error(&result.verdict).map(str::to_owned),
+        error: failure_reason(&result.verdict).map(str::to_owned),
     }
 }
 
 /// Asks the attempt to end when its time is over. Kills an attempt that was asked to end, for any reason, when the grace is over.
-async fn enforce<T>(
+async fn enforce_time_limit<T>(
     stopper: &Stopper,
     mut signal: StopSignal,
     (limit, passed): (Option<Duration>, Duration),

@@ -164,7 +164,7 @@ impl WorkerConfig {
     }
 
     /// Returns how long runs may continue after the worker is asked to stop.
-    pub fn drain(&self) -> Duration {
+    pub fn drain_timeout(&self) -> Duration {
         Duration::from_millis(self.drain_ms)
     }
 
@@ -181,7 +181,7 @@ impl WorkerConfig {
 
     /// Returns the configuration as TOML that can be used as a file, each setting below its documentation.
     pub fn to_toml(&self) -> String {
-        print::to_documented_toml(&documented(), self)
+        print::to_documented_toml(&settings_command(), self)
     }
 
     /// Returns the configuration as JSON, one line.
@@ -190,13 +190,13 @@ impl WorkerConfig {
     }
 }
 
-fn documented() -> clap::Command {
+fn settings_command() -> clap::Command {
     WorkerSettings::augment_args(clap::Command::new("schedworker"))
 }
 
 /// Returns the environment variables that look like a setting of a worker but are unknown.
 pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
-    print::find_unknown_variables(&documented(), names)
+    print::find_unknown_variables(&settings_command(), names)
 }
 
 #[cfg(test)]
@@ -211,12 +211,12 @@ mod tests {
         }
     }
 
-    fn refused(settings: WorkerSettings) -> String {
+    fn resolve_error(settings: WorkerSettings) -> String {
         WorkerConfig::resolve(settings).unwrap_err().to_string()
     }
 
     #[test]
-    fn folder_and_nodes_have_no_default_and_the_rest_has() {
+    fn only_data_dir_and_join_are_required() {
         let config = WorkerConfig::resolve(settings("127.0.0.1:7400,[::1]:7400,localhost:1")).unwrap();
         assert_eq!(
             (config.slots, config.drain_ms, config.name.as_str()),
@@ -227,18 +227,18 @@ mod tests {
             data_dir: None,
             ..settings("127.0.0.1:1")
         };
-        assert!(refused(no_dir).contains("data_dir is not set"));
-        assert!(refused(settings("")).contains("join is not set"));
-        assert!(refused(settings("nonsense")).contains("expected host:port"));
+        assert!(resolve_error(no_dir).contains("data_dir is not set"));
+        assert!(resolve_error(settings("")).contains("join is not set"));
+        assert!(resolve_error(settings("nonsense")).contains("expected host:port"));
     }
 
     #[test]
-    fn numbers_have_bounds() {
+    fn out_of_range_slots_and_drain_time_are_refused() {
         let none = WorkerSettings {
             slots: Some(0),
             ..settings("127.0.0.1:1")
         };
-        assert!(refused(none).contains("slots"));
+        assert!(resolve_error(none).contains("slots"));
         let long = WorkerSettings {
             common: CommonSettings {
                 drain_ms: Some(u64::MAX),
@@ -246,7 +246,7 @@ mod tests {
             },
             ..settings("127.0.0.1:1")
         };
-        assert!(refused(long).contains("drain_ms"));
+        assert!(resolve_error(long).contains("drain_ms"));
     }
 
     #[test]
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_is_read_again() {
+    fn printed_config_parses_to_same_config() {
         let mut settings = settings("127.0.0.1:7400");
         settings.name = Some("a".into());
         settings.labels = Some(vec!["gpu=yes".into()]);

@@ -14,13 +14,13 @@
 mod folders;
 mod rulesets;
 
-pub(crate) use folders::Folders;
+pub(crate) use folders::WorkFolders;
 
 use crate::config::{EngineChoice, OwnerRules};
-use crate::executors::user::{self, User, Users};
-use crate::executors::usual_sockets;
+use crate::executors::default_engine_sockets;
+use crate::executors::user::{self, User, UserCache};
 use crate::umask;
-use rulesets::Rulesets;
+use rulesets::RulesetCache;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use sched_core::ids::DEFAULT_NAMESPACE;
@@ -36,9 +36,9 @@ use std::{fs, io};
 /// Only the owner may read what a confined command writes.
 const UMASK: u32 = 0o077;
 /// Access rights to enter a folder.
-const ENTER: u32 = 0o111;
+const EXECUTE_BITS: u32 = 0o111;
 /// Access rights to connect to a socket.
-const CONNECT: u32 = 0o222;
+const WRITE_BITS: u32 = 0o222;
 /// Sockets of engines that give their users the rights of root, in addition to those that the worker itself uses.
 const ENGINE_SOCKETS: [&str; 5] = [
     "/run/containerd/containerd.sock",
@@ -70,7 +70,7 @@ pub struct TaskOptions {
 
 /// Where a command starts, as whom, and what is kept from it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Place {
+pub(crate) struct ProcessContext {
     /// `USER` and `LOGNAME`.
     pub(crate) name: OsString,
     /// `HOME`.
@@ -85,7 +85,7 @@ pub(crate) struct Place {
     pub(crate) rules: Option<Arc<Ruleset>>,
 }
 
-impl Place {
+impl ProcessContext {
     /// Returns the command's view of the file system, if it is not the worker's.
     pub(crate) fn view(&self) -> Option<&MountView> {
         self.confinement.as_ref()?.view.as_ref()
@@ -96,9 +96,9 @@ impl Place {
 #[derive(Debug)]
 pub struct Confinement {
     method: Method,
-    folders: Folders,
+    folders: WorkFolders,
     /// Users that tasks name.
-    users: Users,
+    users: UserCache,
     /// Sockets through which a command could have others started that are not confined. They need not exist.
     sockets: Vec<PathBuf>,
     /// `HOME` and `USER` of the worker itself.
@@ -111,7 +111,11 @@ enum Method {
     /// As the worker's user.
     Open,
     /// As another user.
-    AsUser { user: User, way: Way, rules: LandlockMode },
+    AsUser {
+        user: User,
+        way: WorkDirAccess,
+        rules: LandlockMode,
+    },
     /// As the worker's user, with a view without these files.
     InView {
         data_dir: PathBuf,
@@ -119,14 +123,14 @@ enum Method {
         rules: LandlockMode,
     },
     /// As the worker's user, under rules that hide files.
-    UnderRules { data_dir: PathBuf, rulesets: Rulesets },
+    UnderRules { data_dir: PathBuf, rulesets: RulesetCache },
     /// Not at all, for this reason.
     Refused(String),
 }
 
 /// How another user gets to the work folder.
 #[derive(Debug)]
-enum Way {
+enum WorkDirAccess {
     /// By its path.
     Open,
     /// In a view that replaces this folder, which the user cannot enter, and hides these files. Mounted secrets are often readable for all.
@@ -138,13 +142,13 @@ enum Way {
 impl Confinement {
     /// Returns a worker's way to start commands. `supervisor` is the program that supervises them; without one, they are not confined. Blocks
     /// for some milliseconds.
-    pub(crate) fn find(options: TaskOptions, folders: Folders, supervisor: Option<&Path>) -> Self {
+    pub(crate) fn detect(options: TaskOptions, folders: WorkFolders, supervisor: Option<&Path>) -> Self {
         let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
         let mut this = Self {
-            home: home.unwrap_or_else(|| folders.default().into()),
-            name: user::own_name().into(),
+            home: home.unwrap_or_else(|| folders.default_dir().into()),
+            name: user::current_user_name().into(),
             method: Method::Open,
-            users: Users::default(),
+            users: UserCache::default(),
             folders,
             sockets: Vec::new(),
         };
@@ -156,16 +160,16 @@ impl Confinement {
         let engine = options.rules.containers.clone();
         let mut problems = Vec::new();
         let (advice, methods) = if is_root {
-            (ADVICE_FOR_ROOT, this.as_user(&options))
+            (ADVICE_FOR_ROOT, this.task_user_methods(&options))
         } else {
-            (ADVICE, without_secrets(options))
+            (ADVICE, same_user_methods(options))
         };
         for method in methods.unwrap_or_else(|problem| vec![Method::Refused(problem)]) {
-            this.sockets = sockets(engine.as_ref(), method.uid());
+            this.sockets = privileged_sockets(engine.as_ref(), method.uid());
             this.method = method;
-            match this.try_out(supervisor) {
+            match this.probe_method(supervisor) {
                 Ok(()) => {
-                    this.log();
+                    this.log_method();
                     return this;
                 }
                 Err(problem) => problems.push(problem),
@@ -179,11 +183,11 @@ impl Confinement {
 
     /// Returns a way to start commands without confinement, in one folder.
     #[cfg(test)]
-    pub(crate) fn open(folder: &Path, home: &str, name: &str) -> Self {
+    pub(crate) fn unconfined(folder: &Path, home: &str, name: &str) -> Self {
         Self {
             method: Method::Open,
-            folders: Folders::only(folder),
-            users: Users::default(),
+            folders: WorkFolders::with_default_dir(folder),
+            users: UserCache::default(),
             sockets: Vec::new(),
             home: home.into(),
             name: name.into(),
@@ -191,27 +195,28 @@ impl Confinement {
     }
 
     /// Returns the ways to start commands as the task user, the best first.
-    fn as_user(&self, options: &TaskOptions) -> Result<Vec<Method>, String> {
+    fn task_user_methods(&self, options: &TaskOptions) -> Result<Vec<Method>, String> {
         let user = user::find_or_nobody(&options.rules.task_user)?;
         // Settings that name no file are empty.
         let files = options.secret_files.iter();
         let files = files.filter_map(|file| std::path::absolute(file).ok()).collect();
-        let closed = first_closed(self.folders.default(), &user.credentials).map_err(|e| e.to_string())?;
+        let closed =
+            first_inaccessible_dir(self.folders.default_dir(), &user.credentials).map_err(|e| e.to_string())?;
         let ways = match closed {
-            Some(closed) => vec![Way::Covering(closed, files), Way::Entered],
-            None => vec![Way::Open],
+            Some(closed) => vec![WorkDirAccess::Covering(closed, files), WorkDirAccess::Entered],
+            None => vec![WorkDirAccess::Open],
         };
         let method = |way| Method::AsUser {
             user: user.clone(),
             way,
-            rules: separate(),
+            rules: isolation_rules(),
         };
         Ok(ways.into_iter().map(method).collect())
     }
 
     /// Has a supervisor set up a command, but not start it.
-    fn try_out(&self, supervisor: &Path) -> Result<(), String> {
-        let place = self.place(DEFAULT_NAMESPACE, None, None)?;
+    fn probe_method(&self, supervisor: &Path) -> Result<(), String> {
+        let place = self.process_context(DEFAULT_NAMESPACE, None, None)?;
         let spec = Spec {
             argv: vec!["trial".to_owned()],
             dirs: place.dirs,
@@ -222,14 +227,14 @@ impl Confinement {
             ..Spec::default()
         };
         let tried = probe_confinement(supervisor, &spec, place.rules.as_deref());
-        tried.map_err(|e| format!("{} {e}", self.method.needs()))
+        tried.map_err(|e| format!("{} {e}", self.method.requirement()))
     }
 
-    fn log(&self) {
+    fn log_method(&self) {
         match &self.method {
             Method::AsUser {
                 user,
-                way: Way::Entered,
+                way: WorkDirAccess::Entered,
                 ..
             } => tracing::warn!(
                 user = user.name,
@@ -245,37 +250,42 @@ impl Confinement {
         }
     }
 
-    /// Whether [`place`](Self::place) needs only a few cached inodes for a command that names neither user nor folder. That takes less time
+    /// Whether [`place`](Self::process_context) needs only a few cached inodes for a command that names neither user nor folder. That takes less time
     /// than a change of threads.
-    pub(crate) fn is_ready(&self, namespace: &str) -> bool {
+    pub(crate) fn is_context_cached(&self, namespace: &str) -> bool {
         !matches!(self.method, Method::UnderRules { .. }) && self.folders.path(namespace).is_dir()
     }
 
     /// Returns where a command of a namespace starts. Blocks: it uses files, and may ask a directory service for users.
-    pub(crate) fn place(&self, namespace: &str, user: Option<&str>, dir: Option<&str>) -> Result<Place, String> {
+    pub(crate) fn process_context(
+        &self,
+        namespace: &str,
+        user: Option<&str>,
+        dir: Option<&str>,
+    ) -> Result<ProcessContext, String> {
         if let Method::Refused(reason) = &self.method {
             return Err(reason.clone());
         }
         if let Some(user) = user {
             let user = self.users.find(user)?;
-            return as_named(user, dir, !matches!(self.method, Method::Open));
+            return named_user_context(user, dir, !matches!(self.method, Method::Open));
         }
         let owner = match &self.method {
             Method::AsUser { user, .. } => Some(&user.credentials),
             _ => None,
         };
-        let work = self.folders.of(namespace, owner);
+        let work = self.folders.get_or_create(namespace, owner);
         let (work, work_id) =
             work.map_err(|e| format!("the work folder of namespace {namespace:?} cannot be made: {e}"))?;
-        let start = dir.map_or_else(|| Ok(work.clone()), |dir| existing(work.join(dir)))?;
-        let place = Place {
+        let start = dir.map_or_else(|| Ok(work.clone()), |dir| require_dir(work.join(dir)))?;
+        let place = ProcessContext {
             name: self.name.clone(),
             home: self.home.clone(),
             dirs: vec![start],
             umask: Some(UMASK),
-            ..Place::default()
+            ..ProcessContext::default()
         };
-        let place = self.confined(place, work, work_id, dir.is_some())?;
+        let place = self.add_confinement(place, work, work_id, dir.is_some())?;
         if let (Some(view), Some(dir)) = (place.view(), place.dirs.last())
             && view.hides(dir)
         {
@@ -300,7 +310,13 @@ impl Confinement {
         }
     }
 
-    fn confined(&self, place: Place, work: PathBuf, work_id: (u64, u64), elsewhere: bool) -> Result<Place, String> {
+    fn add_confinement(
+        &self,
+        place: ProcessContext,
+        work: PathBuf,
+        work_id: (u64, u64),
+        elsewhere: bool,
+    ) -> Result<ProcessContext, String> {
         let kept = |covered: &Path, emptied: &[PathBuf], in_user_namespace, rules| Kept {
             view: Some(MountView {
                 covered: covered.to_owned(),
@@ -318,17 +334,17 @@ impl Confinement {
             false => self.home.clone(),
         };
         Ok(match &self.method {
-            Method::Open | Method::Refused(_) => Place {
-                umask: umask::of_tasks(),
+            Method::Open | Method::Refused(_) => ProcessContext {
+                umask: umask::task_umask(),
                 ..place
             },
             Method::AsUser { user, way, rules } => {
-                if !matches!(way, Way::Covering(..)) {
+                if !matches!(way, WorkDirAccess::Covering(..)) {
                     self.check_sockets(|socket| may_connect(socket, &user.credentials))?;
                 }
                 let (dirs, confinement) = match way {
-                    Way::Covering(closed, files) => (place.dirs, kept(closed, files, false, *rules)),
-                    Way::Entered if !elsewhere => (
+                    WorkDirAccess::Covering(closed, files) => (place.dirs, kept(closed, files, false, *rules)),
+                    WorkDirAccess::Entered if !elsewhere => (
                         Vec::new(),
                         Kept {
                             entry: Some(work.clone()),
@@ -336,7 +352,7 @@ impl Confinement {
                             ..Kept::default()
                         },
                     ),
-                    Way::Open | Way::Entered => (
+                    WorkDirAccess::Open | WorkDirAccess::Entered => (
                         place.dirs,
                         Kept {
                             rules: *rules,
@@ -344,7 +360,7 @@ impl Confinement {
                         },
                     ),
                 };
-                Place {
+                ProcessContext {
                     name: user.name.clone().into(),
                     home: work.into(),
                     credentials: Some(user.credentials.clone()),
@@ -353,7 +369,7 @@ impl Confinement {
                     ..place
                 }
             }
-            Method::InView { data_dir, files, rules } => Place {
+            Method::InView { data_dir, files, rules } => ProcessContext {
                 home: home(data_dir),
                 confinement: Some(kept(data_dir, files, true, *rules)),
                 ..place
@@ -361,13 +377,13 @@ impl Confinement {
             Method::UnderRules { data_dir, rulesets } => {
                 // Before kernel 7.1, Landlock has no rules for connections to sockets.
                 self.check_sockets(|socket| access(socket, Access::WRITE_OK).is_ok())?;
-                Place {
+                ProcessContext {
                     home: home(data_dir),
                     confinement: Some(Kept {
                         rules: LandlockMode::Sent,
                         ..Kept::default()
                     }),
-                    rules: Some(rulesets.showing(&work).map_err(|e| format!("Landlock: {e}"))?),
+                    rules: Some(rulesets.get_or_build(&work).map_err(|e| format!("Landlock: {e}"))?),
                     ..place
                 }
             }
@@ -385,10 +401,11 @@ impl Method {
     }
 
     /// Names what a failed trial was missing.
-    fn needs(&self) -> &'static str {
+    fn requirement(&self) -> &'static str {
         match self {
             Method::AsUser {
-                way: Way::Covering(..), ..
+                way: WorkDirAccess::Covering(..),
+                ..
             } => "mounts:",
             Method::AsUser { .. } => "change of user:",
             Method::InView { .. } => "user namespaces:",
@@ -399,7 +416,7 @@ impl Method {
 }
 
 /// Returns the ways to start commands as the worker's user, but without its secrets, the best first.
-fn without_secrets(options: TaskOptions) -> Result<Vec<Method>, String> {
+fn same_user_methods(options: TaskOptions) -> Result<Vec<Method>, String> {
     let data_dir = options.data_dir.canonicalize();
     let data_dir = data_dir.map_err(|e| format!("{}: {e}", options.data_dir.display()))?;
     // This user's own keys and tokens, wherever its programs look for them.
@@ -417,18 +434,18 @@ fn without_secrets(options: TaskOptions) -> Result<Vec<Method>, String> {
         Method::InView {
             data_dir: data_dir.clone(),
             files,
-            rules: separate(),
+            rules: isolation_rules(),
         },
         Method::UnderRules {
             data_dir,
-            rulesets: Rulesets::new(hidden),
+            rulesets: RulesetCache::new(hidden),
         },
     ])
 }
 
 /// Returns the sockets through which a command of this user could have others started that are not confined.
-fn sockets(engine: Option<&EngineChoice>, uid: u32) -> Vec<PathBuf> {
-    let mut sockets = usual_sockets();
+fn privileged_sockets(engine: Option<&EngineChoice>, uid: u32) -> Vec<PathBuf> {
+    let mut sockets = default_engine_sockets();
     if let Some(EngineChoice::Socket(socket)) = engine {
         sockets.push(socket.clone());
     }
@@ -439,7 +456,7 @@ fn sockets(engine: Option<&EngineChoice>, uid: u32) -> Vec<PathBuf> {
 }
 
 /// Returns the rules that separate commands from other processes, if the kernel has them.
-fn separate() -> LandlockMode {
+fn isolation_rules() -> LandlockMode {
     match Ruleset::for_process_isolation() {
         Ok(_) => LandlockMode::Separate,
         Err(e) => {
@@ -450,24 +467,24 @@ fn separate() -> LandlockMode {
 }
 
 /// Returns where a command starts whose task names a user.
-fn as_named(user: User, dir: Option<&str>, is_confined: bool) -> Result<Place, String> {
+fn named_user_context(user: User, dir: Option<&str>, is_confined: bool) -> Result<ProcessContext, String> {
     let dirs = match dir {
         // Users of services often have no home, or none that they may enter, and begin where `su` and cron begin then, too.
         None => vec!["/".into(), user.home.clone()],
-        Some(dir) => vec![existing(dir.into())?],
+        Some(dir) => vec![require_dir(dir.into())?],
     };
-    Ok(Place {
+    Ok(ProcessContext {
         name: user.name.into(),
         home: user.home.into(),
         credentials: Some(user.credentials),
         dirs,
-        umask: if is_confined { Some(UMASK) } else { umask::of_tasks() },
+        umask: if is_confined { Some(UMASK) } else { umask::task_umask() },
         confinement: is_confined.then(Kept::default),
         rules: None,
     })
 }
 
-fn existing(dir: PathBuf) -> Result<PathBuf, String> {
+fn require_dir(dir: PathBuf) -> Result<PathBuf, String> {
     if dir.is_dir() {
         return Ok(dir);
     }
@@ -478,18 +495,18 @@ fn existing(dir: PathBuf) -> Result<PathBuf, String> {
 }
 
 /// Returns the first folder on the way to `path` that a user cannot enter.
-fn first_closed(path: &Path, user: &Credentials) -> io::Result<Option<PathBuf>> {
+fn first_inaccessible_dir(path: &Path, user: &Credentials) -> io::Result<Option<PathBuf>> {
     let mut above: Vec<&Path> = path.ancestors().skip(1).collect();
     above.reverse();
     for folder in above {
-        if !has_right(&fs::metadata(folder)?, user, ENTER) {
+        if !has_permission(&fs::metadata(folder)?, user, EXECUTE_BITS) {
             return Ok(Some(folder.to_owned()));
         }
     }
     Ok(None)
 }
 
-fn has_right(meta: &fs::Metadata, user: &Credentials, right: u32) -> bool {
+fn has_permission(meta: &fs::Metadata, user: &Credentials, right: u32) -> bool {
     let who = if meta.uid() == user.uid {
         0o700
     } else if meta.gid() == user.gid || user.groups.contains(&meta.gid()) {
@@ -503,8 +520,8 @@ fn has_right(meta: &fs::Metadata, user: &Credentials, right: u32) -> bool {
 /// Whether file modes let another user connect to a socket. Access control lists are not considered: only a process of that user could ask the
 /// kernel, and a list can also give access that the mode does not show.
 fn may_connect(socket: &Path, user: &Credentials) -> bool {
-    let has_right = fs::metadata(socket).is_ok_and(|meta| has_right(&meta, user, CONNECT));
-    has_right && matches!(first_closed(socket, user), Ok(None))
+    let has_right = fs::metadata(socket).is_ok_and(|meta| has_permission(&meta, user, WRITE_BITS));
+    has_right && matches!(first_inaccessible_dir(socket, user), Ok(None))
 }
 
 #[cfg(test)]
@@ -516,29 +533,29 @@ mod tests {
     const NOBODY: u32 = 65534;
 
     /// A worker's folder in a data folder that only its owner may enter.
-    fn folders(data_dir: &Path) -> Folders {
+    fn folders(data_dir: &Path) -> WorkFolders {
         fs::set_permissions(data_dir, Permissions::from_mode(0o700)).unwrap();
         let worker = data_dir.join("worker");
         fs::create_dir(&worker).unwrap();
-        Folders::of_worker(&worker).unwrap()
+        WorkFolders::create(&worker).unwrap()
     }
 
-    fn confinement(method: Method, folders: Folders) -> Confinement {
+    fn confinement(method: Method, folders: WorkFolders) -> Confinement {
         Confinement {
             method,
-            home: folders.default().into(),
+            home: folders.default_dir().into(),
             name: "me".into(),
-            users: Users::default(),
+            users: UserCache::default(),
             folders,
             sockets: Vec::new(),
         }
     }
 
     #[test]
-    fn without_a_supervisor_or_on_this_machine_only_commands_are_not_confined() {
+    fn commands_are_unconfined_without_supervisor_or_in_local_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let folders = folders(dir.path());
-        let found = Confinement::find(TaskOptions::default(), folders.clone(), None);
+        let found = Confinement::detect(TaskOptions::default(), folders.clone(), None);
         assert!(matches!(found.method, Method::Open));
         if geteuid().is_root() {
             return;
@@ -547,19 +564,19 @@ mod tests {
             is_local: true,
             ..TaskOptions::default()
         };
-        let found = Confinement::find(local, folders, Some(Path::new("/no/such/program")));
+        let found = Confinement::detect(local, folders, Some(Path::new("/no/such/program")));
         assert!(matches!(found.method, Method::Open));
     }
 
     #[test]
-    fn a_worker_that_can_confine_nothing_refuses_commands_and_says_what_helps() {
+    fn worker_without_confinement_refuses_commands_with_advice() {
         let dir = tempfile::tempdir().unwrap();
         let options = TaskOptions {
             data_dir: dir.path().to_owned(),
             ..TaskOptions::default()
         };
-        let found = Confinement::find(options, folders(dir.path()), Some(Path::new("/no/such/program")));
-        let reason = found.place(DEFAULT_NAMESPACE, None, None).unwrap_err();
+        let found = Confinement::detect(options, folders(dir.path()), Some(Path::new("/no/such/program")));
+        let reason = found.process_context(DEFAULT_NAMESPACE, None, None).unwrap_err();
         let advice = if geteuid().is_root() { ADVICE_FOR_ROOT } else { ADVICE };
         assert!(
             reason.starts_with("this worker cannot confine commands: ") && reason.ends_with(advice),
@@ -568,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_do_not_reach_what_would_start_others_unconfined() {
+    fn engine_and_service_manager_sockets_are_hidden_from_commands() {
         let dir = tempfile::tempdir().unwrap();
         let folders = folders(dir.path());
         let in_view = Method::InView {
@@ -578,8 +595,8 @@ mod tests {
         };
         let mut confinement = confinement(in_view, folders);
         let engine = EngineChoice::Socket("/srv/engine.sock".into());
-        confinement.sockets = sockets(Some(&engine), 1000);
-        let place = confinement.place(DEFAULT_NAMESPACE, None, None).unwrap();
+        confinement.sockets = privileged_sockets(Some(&engine), 1000);
+        let place = confinement.process_context(DEFAULT_NAMESPACE, None, None).unwrap();
         let emptied = &place.view().unwrap().emptied;
         for socket in ["/srv/engine.sock", "/var/run/docker.sock", "/run/user/1000/bus"] {
             assert!(emptied.contains(&socket.into()), "{socket}: {emptied:?}");
@@ -587,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_refused_where_an_engine_cannot_be_hidden_from_them() {
+    fn commands_are_refused_if_engine_socket_cannot_be_hidden() {
         let dir = tempfile::tempdir().unwrap();
         let folders = folders(dir.path());
         let data_dir = dir.path().canonicalize().unwrap();
@@ -602,17 +619,17 @@ mod tests {
         };
         let under_rules = Method::UnderRules {
             data_dir: data_dir.clone(),
-            rulesets: Rulesets::new(vec![data_dir]),
+            rulesets: RulesetCache::new(vec![data_dir]),
         };
         let as_user = Method::AsUser {
             user,
-            way: Way::Entered,
+            way: WorkDirAccess::Entered,
             rules: LandlockMode::None,
         };
         for method in [under_rules, as_user] {
             let mut confinement = confinement(method, folders.clone());
             confinement.sockets = vec![socket.clone()];
-            let refusal = || confinement.place(DEFAULT_NAMESPACE, None, None).err();
+            let refusal = || confinement.process_context(DEFAULT_NAMESPACE, None, None).err();
             // A kernel without Landlock has another reason.
             let is_refused = || refusal().is_some_and(|problem| problem.contains("engine.sock"));
             assert!(!is_refused());
@@ -632,9 +649,11 @@ mod tests {
             rules: LandlockMode::None,
         };
         let confinement = confinement(in_view, folders);
-        let hidden = confinement.place("shop", None, data_dir.to_str()).unwrap_err();
+        let hidden = confinement
+            .process_context("shop", None, data_dir.to_str())
+            .unwrap_err();
         assert!(hidden.contains("no access to its working directory"), "{hidden}");
-        let place = confinement.place("shop", None, None).unwrap();
+        let place = confinement.process_context("shop", None, None).unwrap();
         let work = data_dir.join("worker/namespaces/shop");
         assert_eq!((&place.dirs[..], place.umask), (&[work.clone()][..], Some(0o077)));
         assert_eq!(place.home, work, "a home in the data folder would be hidden");
@@ -653,7 +672,7 @@ mod tests {
     }
 
     #[test]
-    fn the_task_user_gets_to_the_work_folder_past_closed_folders() {
+    fn task_user_reaches_work_folder_below_inaccessible_parent() {
         let dir = tempfile::tempdir().unwrap();
         let folders = folders(dir.path());
         let data_dir = dir.path().canonicalize().unwrap();
@@ -666,8 +685,11 @@ mod tests {
             gid: NOBODY,
             groups: vec![NOBODY],
         };
-        assert_eq!(first_closed(folders.default(), &credentials).unwrap(), None);
-        let closed = first_closed(folders.default(), &other).unwrap().unwrap();
+        assert_eq!(
+            first_inaccessible_dir(folders.default_dir(), &credentials).unwrap(),
+            None
+        );
+        let closed = first_inaccessible_dir(folders.default_dir(), &other).unwrap().unwrap();
         assert!(data_dir.starts_with(&closed), "{}", closed.display());
         // The folder belongs to this user already, so that the test needs no rights.
         let user = User {
@@ -676,9 +698,13 @@ mod tests {
             home: "/".into(),
         };
         for (way, dirs, has_entry) in [
-            (Way::Covering(data_dir.clone(), vec!["/etc/token".into()]), 1, false),
-            (Way::Entered, 0, true),
-            (Way::Open, 1, false),
+            (
+                WorkDirAccess::Covering(data_dir.clone(), vec!["/etc/token".into()]),
+                1,
+                false,
+            ),
+            (WorkDirAccess::Entered, 0, true),
+            (WorkDirAccess::Open, 1, false),
         ] {
             let method = Method::AsUser {
                 user: user.clone(),
@@ -686,11 +712,11 @@ mod tests {
                 rules: LandlockMode::None,
             };
             let place = confinement(method, folders.clone())
-                .place(DEFAULT_NAMESPACE, None, None)
+                .process_context(DEFAULT_NAMESPACE, None, None)
                 .unwrap();
             assert_eq!(
                 (place.name.to_str(), place.home.as_os_str()),
-                (Some("tasks"), folders.default().as_os_str())
+                (Some("tasks"), folders.default_dir().as_os_str())
             );
             assert_eq!(place.dirs.len(), dirs);
             assert!(

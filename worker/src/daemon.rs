@@ -116,7 +116,7 @@ pub fn exit_on_next_signal(program: &'static str, mut signals: Signals) {
     });
 }
 
-/// Starts logging to stderr, with a filter that [`log_filter`](crate::config::log_filter) has checked.
+/// Starts logging to stderr, with a filter that [`check_log_filter`](crate::config::check_log_filter) has checked.
 pub fn init_logging(filter: &str, form: LogFormat) {
     use tracing_subscriber::filter::Targets;
     use tracing_subscriber::layer::SubscriberExt;

@@ -26,18 +26,18 @@ const FOLDER: &str = "outside";
 /// Changes with each start of the machine. Nothing that ran before survives that.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Files that wait for another command. Each is open, and short commands keep fewer than this busy.
-const SPARE_MAX: usize = 128;
+const SPARE_FILES_MAX: usize = 128;
 
 /// When an attempt started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Started {
+pub(crate) struct StartTime {
     /// By the worker's clock, for people.
     pub(crate) wall: Timestamp,
     /// Since boot, for the time limit.
     pub(crate) boot: Duration,
 }
 
-impl Started {
+impl StartTime {
     pub(crate) fn now(clock: &WorkerClock) -> Self {
         Self {
             wall: clock.wall(),
@@ -54,12 +54,12 @@ impl Started {
 
 /// The record of an attempt.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
+pub(crate) struct AttemptRecord {
     /// The attempt, without secrets.
     pub(crate) job: Job,
     /// Id of its cluster. Empty for a command.
     pub(crate) cluster: String,
-    pub(crate) started: Started,
+    pub(crate) started: StartTime,
     /// Whether the machine was restarted since.
     pub(crate) is_over: bool,
 }
@@ -70,7 +70,7 @@ struct Entry {
     path: PathBuf,
     file: Arc<AttemptFile>,
     /// Absent for a command that this worker has started.
-    record: Option<Record>,
+    record: Option<AttemptRecord>,
     /// Whether the file can serve another command.
     is_reusable: bool,
 }
@@ -83,13 +83,13 @@ struct Files {
 
 /// The folder of the attempt files.
 #[derive(Debug)]
-pub(crate) struct Outside {
+pub(crate) struct DetachedAttempts {
     dir: PathBuf,
     boot: String,
     files: Mutex<Files>,
 }
 
-impl Outside {
+impl DetachedAttempts {
     /// Opens the folder of a worker. Deletes files without a valid record, which ends what their supervisors still run.
     ///
     /// # Errors
@@ -138,19 +138,19 @@ impl Outside {
         Some(self.files().used.get(&token)?.file.clone())
     }
 
-    /// Returns the record of an attempt that was [noted](Self::note), or started by an earlier worker.
-    pub(crate) fn record(&self, token: AttemptToken) -> Option<Record> {
+    /// Returns the record of an attempt that was [noted](Self::write_record), or started by an earlier worker.
+    pub(crate) fn record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         self.files().used.get(&token)?.record.clone()
     }
 
     /// Returns the record of an attempt that can be adopted. After a restart of the machine, only the file of a command can still have a result.
-    pub(crate) fn live(&self, token: AttemptToken) -> Option<Record> {
-        let is_live = |record: &Record| !record.is_over || matches!(record.job.action, Action::Command(_));
+    pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
+        let is_live = |record: &AttemptRecord| !record.is_over || matches!(record.job.action, Action::Command(_));
         self.record(token).filter(is_live)
     }
 
     /// Returns the record of an attempt as it is written.
-    pub(crate) fn encode(&self, job: &Job, cluster: &str, started: Started) -> Vec<u8> {
+    pub(crate) fn encode(&self, job: &Job, cluster: &str, started: StartTime) -> Vec<u8> {
         let run = pb::Run {
             secrets: Default::default(),
             ..job_to_wire(job)
@@ -161,7 +161,7 @@ impl Outside {
     }
 
     /// Writes the record of a container or Job, and returns once it is on disk. Blocks.
-    pub(crate) fn note(&self, job: &Job, cluster: &str, started: Started) -> io::Result<()> {
+    pub(crate) fn write_record(&self, job: &Job, cluster: &str, started: StartTime) -> io::Result<()> {
         let bytes = self.encode(job, cluster, started);
         let (path, file) = create(&self.dir)?;
         let entry = Entry::new(path, file.into(), decode(&bytes, &self.boot));
@@ -210,12 +210,12 @@ impl Outside {
     }
 
     /// Takes back the file of an attempt whose end is recorded, if that needs no disk. Returns whether the attempt has no file any more.
-    pub(crate) fn take_back(&self, token: AttemptToken) -> bool {
+    pub(crate) fn try_recycle(&self, token: AttemptToken) -> bool {
         let files = &mut *self.files();
         let Some(entry) = files.used.get_mut(&token) else {
             return true;
         };
-        let is_taken = std::mem::take(&mut entry.is_reusable) && files.spare.len() < SPARE_MAX;
+        let is_taken = std::mem::take(&mut entry.is_reusable) && files.spare.len() < SPARE_FILES_MAX;
         if is_taken {
             files.spare.extend(files.used.remove(&token));
         }
@@ -223,7 +223,7 @@ impl Outside {
     }
 
     /// Deletes the file of an attempt. Blocks.
-    pub(crate) fn forget(&self, token: AttemptToken) {
+    pub(crate) fn delete_file(&self, token: AttemptToken) {
         let entry = self.files().used.remove(&token);
         if let Some(Entry { path, .. }) = entry
             && let Err(e) = fs::remove_file(&path)
@@ -234,7 +234,7 @@ impl Outside {
 }
 
 impl Entry {
-    fn new(path: PathBuf, file: AttemptFile, record: Option<Record>) -> Self {
+    fn new(path: PathBuf, file: AttemptFile, record: Option<AttemptRecord>) -> Self {
         Self {
             path,
             file: Arc::new(file),
@@ -253,7 +253,7 @@ fn create(dir: &Path) -> io::Result<(PathBuf, File)> {
     File::create_new(&path).map(|file| (path, file))
 }
 
-fn decode(bytes: &[u8], current_boot: &str) -> Option<Record> {
+fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
     let end = bytes.iter().position(|byte| *byte == b'\n')?;
     let head = std::str::from_utf8(&bytes[..end]).ok()?;
     let mut words = head.split(' ');
@@ -261,10 +261,10 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<Record> {
     let wall = Timestamp::from_millis(words.next()?.parse().ok()?);
     let boot_ms = words.next()?.parse().ok()?;
     let run = pb::Run::decode(&bytes[end + 1..]).ok()?;
-    Some(Record {
+    Some(AttemptRecord {
         job: job_from_wire(run).ok()?,
         cluster: cluster.to_owned(),
-        started: Started {
+        started: StartTime {
             wall,
             boot: Duration::from_millis(boot_ms),
         },
@@ -273,7 +273,7 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<Record> {
 }
 
 /// Returns an attempt's token as a part of names.
-pub(crate) fn name(token: AttemptToken) -> String {
+pub(crate) fn format_token(token: AttemptToken) -> String {
     format!("{}-{}", token.index, token.position)
 }
 
@@ -283,7 +283,7 @@ mod tests {
     use crate::tests::{clock, command, job, sample, token};
     use crate::wire::Secrets;
 
-    fn paths(outside: &Outside) -> Vec<PathBuf> {
+    fn paths(outside: &DetachedAttempts) -> Vec<PathBuf> {
         let entries = fs::read_dir(&outside.dir).unwrap();
         entries.map(|entry| entry.unwrap().path()).collect()
     }
@@ -291,60 +291,60 @@ mod tests {
     #[test]
     fn records_survive_a_restart_of_the_worker_without_secrets() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = Outside::open(dir.path()).unwrap();
+        let outside = DetachedAttempts::open(dir.path()).unwrap();
         let job = Job {
             secrets: [("db".to_owned(), "canary".into())].into_iter().collect(),
             ..job(3, command(&["true"]))
         };
-        let started = Started::now(&clock());
-        outside.note(&job, "c1", started).unwrap();
+        let started = StartTime::now(&clock());
+        outside.write_record(&job, "c1", started).unwrap();
         let file = fs::read(&paths(&outside)[0]).unwrap();
         assert!(!file.windows(6).any(|part| part == b"canary"));
 
-        let again = Outside::open(dir.path()).unwrap();
+        let again = DetachedAttempts::open(dir.path()).unwrap();
         assert_eq!(again.tokens(), [token(3)]);
-        let record = again.live(token(3)).unwrap();
+        let record = again.adoptable_record(token(3)).unwrap();
         let without = Job {
             secrets: Secrets::default(),
             ..job
         };
         assert_eq!((record.job, record.cluster.as_str()), (without, "c1"));
         assert_eq!(record.started.wall, started.wall);
-        assert!(again.live(token(4)).is_none());
+        assert!(again.adoptable_record(token(4)).is_none());
 
         let supervisor = outside.lock(token(3)).unwrap();
         assert!(supervisor.is_some() && again.lock(token(3)).unwrap().is_none());
-        again.forget(token(3));
+        again.delete_file(token(3));
         assert!(paths(&again).is_empty() && again.tokens().is_empty());
     }
 
     #[test]
-    fn only_commands_are_adopted_after_a_restart_of_the_machine_and_damaged_files_are_deleted() {
+    fn after_reboot_only_commands_are_adopted_and_damaged_files_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = Outside::open(dir.path()).unwrap();
+        let outside = DetachedAttempts::open(dir.path()).unwrap();
         for job in [job(3, command(&["true"])), sample(4, Duration::ZERO)] {
-            outside.note(&job, "c1", Started::now(&clock())).unwrap();
+            outside.write_record(&job, "c1", StartTime::now(&clock())).unwrap();
         }
         for (number, damaged) in ["", "x", "a b c d\n", "a b 1 1\n\u{1}"].into_iter().enumerate() {
             let file = File::create_new(outside.dir.join(number.to_string())).unwrap();
             AttemptFile::from(file).begin(damaged.as_bytes()).unwrap();
         }
-        let again = Outside::open_in_boot(dir.path(), "another").unwrap();
+        let again = DetachedAttempts::open_in_boot(dir.path(), "another").unwrap();
         assert_eq!((again.tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));
-        assert!(again.live(token(3)).is_some() && again.live(token(4)).is_none());
+        assert!(again.adoptable_record(token(3)).is_some() && again.adoptable_record(token(4)).is_none());
     }
 
     #[tokio::test]
-    async fn a_file_serves_the_next_command_only_if_that_was_allowed_for_the_last_one() {
+    async fn attempt_file_is_reused_only_if_marked_reusable() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = Outside::open(dir.path()).unwrap();
+        let outside = DetachedAttempts::open(dir.path()).unwrap();
         let first = outside.reserve(token(1)).await.unwrap();
         outside.allow_reuse(token(1));
         let second = outside.reserve(token(2)).await.unwrap();
         assert!(!Arc::ptr_eq(&first, &second), "the end of the first is not recorded");
-        assert!(outside.take_back(token(1)) && !outside.take_back(token(2)));
+        assert!(outside.try_recycle(token(1)) && !outside.try_recycle(token(2)));
         assert!(Arc::ptr_eq(&first, &outside.reserve(token(3)).await.unwrap()));
-        assert!(!outside.take_back(token(3)));
+        assert!(!outside.try_recycle(token(3)));
         assert!(outside.lock(token(3)).unwrap().is_none(), "it stays locked");
     }
 }

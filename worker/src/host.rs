@@ -1,9 +1,9 @@
 //! The host of a machine's worker: the journal on disk, and attempts that executors run.
 
 use crate::WorkerStatus;
-use crate::attempt::{Runner, log};
-use crate::detached::Record as Outsider;
-use crate::executors::Waits;
+use crate::attempt::{Runner, log_step};
+use crate::detached::AttemptRecord as Outsider;
+use crate::executors::PodWaitReasons;
 use crate::journal::Journal;
 use crate::output::{OutputStore, ReadError};
 use crate::stop::Stopper;
@@ -25,10 +25,10 @@ use tokio::task::JoinSet;
 
 /// Time for which the end of a command waits for others while the machine starts commands as fast as it can. They then share a sync, a report
 /// and a log entry. The attempt file keeps the result if the worker dies meanwhile.
-const ENDS_GATHERED_FOR: Duration = Duration::from_millis(20);
+const RESULT_BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// See the module.
-pub(crate) struct Machine {
+pub(crate) struct MachineHost {
     journal: Journal,
     runner: Arc<Runner>,
     supervision: Option<Supervision>,
@@ -45,12 +45,12 @@ pub(crate) struct Machine {
     runs: JoinSet<(AttemptToken, Option<RunResult>)>,
     stoppers: BTreeMap<AttemptToken, Stopper>,
     started: u64,
-    waits: watch::Receiver<Waits>,
+    waits: watch::Receiver<PodWaitReasons>,
     /// Whether the leader has not heard the newest of `waits`.
     is_progress_due: bool,
 }
 
-impl Machine {
+impl MachineHost {
     pub(crate) fn new(
         journal: Journal,
         runner: Runner,
@@ -64,7 +64,7 @@ impl Machine {
         nodes.mark_changed();
         Self {
             journal,
-            waits: runner.executors.kubernetes.waits(),
+            waits: runner.executors.kubernetes.watch_wait_reasons(),
             is_progress_due: false,
             runner: Arc::new(runner),
             supervision,
@@ -99,21 +99,21 @@ impl Machine {
     }
 
     /// Follows attempts that have gone on while the worker was restarted.
-    pub(crate) fn follow(&mut self, attempts: Vec<Outsider>) {
+    pub(crate) fn adopt_attempts(&mut self, attempts: Vec<Outsider>) {
         for Outsider { job, started, .. } in attempts {
-            log(&job, "run adopted");
+            log_step(&job, "run adopted");
             let (runner, stopper) = (self.runner.clone(), Stopper::new());
             self.stoppers.insert(job.token, stopper.clone());
             self.runs
-                .spawn(async move { (job.token, runner.run_since(started, &job, &stopper).await) });
+                .spawn(async move { (job.token, runner.run_with_start_time(started, &job, &stopper).await) });
         }
     }
 
     /// Removes what is left outside of an attempt whose end is recorded.
-    pub(crate) fn forget(&self, token: AttemptToken) {
-        if !self.runner.outside.take_back(token) {
+    pub(crate) fn clean_up_attempt(&self, token: AttemptToken) {
+        if !self.runner.outside.try_recycle(token) {
             let runner = self.runner.clone();
-            tokio::spawn(async move { runner.forget(token).await });
+            tokio::spawn(async move { runner.clean_up_attempt(token).await });
         }
     }
 
@@ -124,7 +124,7 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for MachineHost {
     /// Also if the worker is aborted, so that no caller waits for its end.
     fn drop(&mut self) {
         self.status.send_modify(|status| {
@@ -134,24 +134,24 @@ impl Drop for Machine {
     }
 }
 
-impl Host for Machine {
+impl Host for MachineHost {
     fn execute_order(&mut self, order: Order) {
         match order {
             Order::Write(record @ Record::Ended { token, .. })
                 if self.supervision.as_ref().is_some_and(Supervision::is_saturated)
                     && self.runner.outside.file(token).is_some() =>
             {
-                self.journal.write_within(record, ENDS_GATHERED_FOR);
+                self.journal.write_within(record, RESULT_BATCH_DELAY);
             }
             Order::Write(record) => {
                 if let Record::Recorded { token } = record {
-                    self.forget(token);
+                    self.clean_up_attempt(token);
                 }
                 self.journal.write(record);
             }
             Order::Opened => {
                 self.is_progress_due = true;
-                self.journal.opened();
+                self.journal.on_session_opened();
             }
             Order::Renew => self.journal.renew(),
             Order::Start(token, run) => self.start(token, *run),
@@ -194,7 +194,7 @@ impl Host for Machine {
         }
     }
 
-    fn read(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
+    fn read_output(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk> {
         read(self.runner.output.clone(), request).boxed()
     }
 
@@ -218,11 +218,11 @@ impl Host for Machine {
     /// Extends the lease of the supervisors, which act on their own when nothing newer arrives, and publishes the status.
     fn observe_engine(&mut self, engine: &Engine) {
         if let (Some(supervision), Some((since, length))) = (&self.supervision, engine.lease()) {
-            supervision.extend(Lease { since, length });
+            supervision.extend_lease(Lease { since, length });
         }
         if let Some(supervision) = &self.supervision {
             let ends_with_worker = |token: &AttemptToken| self.runner.outside.file(*token).is_none();
-            supervision.depart(|| self.stoppers.keys().any(ends_with_worker));
+            supervision.schedule_detach(|| self.stoppers.keys().any(ends_with_worker));
         }
         let new = WorkerStatus {
             engine: engine.status(),
@@ -273,14 +273,14 @@ async fn read(output: Arc<OutputStore>, request: pb::OutputRequest) -> pb::Outpu
 mod tests {
     use super::*;
     use crate::supervisor::Containment;
-    use crate::tests::{Bench, inline, token};
+    use crate::tests::{RunnerHarness, inline_journal_options, token};
     use sched_core::Timestamp;
     use tokio::time::Instant;
 
     #[tokio::test(start_paused = true)]
-    async fn an_end_goes_to_the_journal_at_once_even_if_other_processes_wait_for_their_start() {
-        let Bench { dir, runner } = Bench::new();
-        let (journal, _) = Journal::open(dir.path(), inline(), Timestamp::EPOCH).unwrap();
+    async fn attempt_end_is_not_delayed_while_start_permits_are_exhausted() {
+        let RunnerHarness { dir, runner } = RunnerHarness::new();
+        let (journal, _) = Journal::open(dir.path(), inline_journal_options(), Timestamp::EPOCH).unwrap();
         let supervision = Supervision::new(
             "/no/such/program".into(),
             dir.path(),
@@ -289,11 +289,11 @@ mod tests {
         );
         let supervision = supervision.unwrap();
         let mut starting = Vec::new();
-        while let Some(leave) = supervision.leave().now_or_never() {
+        while let Some(leave) = supervision.acquire_start_permit().now_or_never() {
             starting.push(leave);
         }
         let (_leave, left) = mpsc::channel(1);
-        let mut machine = Machine::new(
+        let mut machine = MachineHost::new(
             journal,
             Arc::into_inner(runner).unwrap(),
             Some(supervision),

@@ -47,15 +47,15 @@ use sched_proto::convert::worker as wire;
 mod tests;
 
 use attempt::Runner;
-use confinement::{Confinement, Folders, TaskOptions};
-use detached::Outside;
+use confinement::{Confinement, TaskOptions, WorkFolders};
+use detached::DetachedAttempts;
 use executors::{
-    CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor, MailOptions,
-    NodeTasks, SampleExecutor, Surroundings,
+    BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
+    MailOptions, NodeTasks, SampleExecutor,
 };
-use host::Machine;
+use host::MachineHost;
 use journal::{Journal, JournalError, JournalOptions};
-use orphans::Orphans;
+use orphans::OrphanReaper;
 use output::{OutputLimits, OutputStore};
 use sched_client::worker::driver::drive;
 use sched_client::worker::link::{Dialer, GrpcDialer};
@@ -69,7 +69,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use supervisor::{Containment, NotHeld, Supervision};
+use supervisor::{Containment, ContainmentError, Supervision};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use traces::Tracer;
@@ -133,7 +133,7 @@ pub enum WorkerError {
     Slots(u32),
     /// Processes cannot be held as configured.
     #[error(transparent)]
-    NotHeld(#[from] NotHeld),
+    NotHeld(#[from] ContainmentError),
 }
 
 /// The state of a worker, for status pages and metrics.
@@ -175,18 +175,18 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     }
     // Absolute, because supervisors have a working directory of their own.
     let dir = std::path::absolute(&options.dir).unwrap_or(options.dir);
-    let folders = Folders::of_worker(&dir).map_err(|source| WorkerError::Dir {
+    let folders = WorkFolders::create(&dir).map_err(|source| WorkerError::Dir {
         dir: dir.clone(),
         source,
     })?;
     // Before its other files, because it finds out whether another process uses the folder.
     let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall())?;
-    let outside = Outside::open(&dir).map_err(|source| WorkerError::Dir {
+    let outside = DetachedAttempts::open(&dir).map_err(|source| WorkerError::Dir {
         dir: dir.clone(),
         source,
     })?;
     let outside = Arc::new(outside);
-    let (followed, forgotten) = find_outside(&outside, &mut recovered);
+    let (followed, forgotten) = find_detached_attempts(&outside, &mut recovered);
     let output_dir = dir.join("output");
     let output = OutputStore::open(output_dir.clone(), options.output, options.clock.clone());
     let output = output.map_err(|source| WorkerError::Dir {
@@ -194,12 +194,12 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         source,
     })?;
     let is_own = options.tasks.is_local && !rustix::process::geteuid().is_root();
-    let rules = options.tasks.rules.clone().in_cluster(is_own);
+    let rules = options.tasks.rules.clone().with_cluster_defaults(is_own);
     let mut queues = rules.queues();
     if options.node_tasks.is_some() {
         queues.insert(NODE_QUEUE.to_owned());
     }
-    let confinement = Confinement::find(options.tasks, folders, options.supervisor.as_deref());
+    let confinement = Confinement::detect(options.tasks, folders, options.supervisor.as_deref());
     let supervision = options
         .supervisor
         .map(|program| Supervision::new(program, &dir, options.grace, options.containment))
@@ -210,7 +210,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let runner = Runner {
         executors: Executors {
             command: CommandExecutor::new(
-                Surroundings::from_environment(),
+                BaseEnvironment::from_environment(),
                 confinement,
                 supervision.clone(),
                 outside.clone(),
@@ -249,7 +249,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let engine = Engine::new(identity, journal.state().clone(), recovered, clock.boot());
     let (leave, left) = mpsc::channel(4);
     let (status, watched) = watch::channel(WorkerStatus::default());
-    let mut machine = Machine::new(
+    let mut machine = MachineHost::new(
         journal,
         runner,
         supervision.clone(),
@@ -266,8 +266,8 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
                 .clear_cgroups(followed.iter().map(|record| record.job.token))
                 .await;
         }
-        machine.follow(followed);
-        forgotten.into_iter().for_each(|token| machine.forget(token));
+        machine.adopt_attempts(followed);
+        forgotten.into_iter().for_each(|token| machine.clean_up_attempt(token));
         drive(engine, &clock, &*dial, &mut machine).await;
         machine.shut_down().await;
     });
@@ -276,13 +276,16 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         status: watched,
         task,
         supervision: of_handle,
-        _orphans: Orphans::collect(),
+        _orphans: OrphanReaper::start(),
     })
 }
 
 /// Finds the attempts that went on while the worker was restarted, and tells the engine of them. Also returns those that are over, of which
 /// something may be left.
-fn find_outside(outside: &Outside, recovered: &mut RecoveredState) -> (Vec<detached::Record>, Vec<AttemptToken>) {
+fn find_detached_attempts(
+    outside: &DetachedAttempts,
+    recovered: &mut RecoveredState,
+) -> (Vec<detached::AttemptRecord>, Vec<AttemptToken>) {
     let (mut followed, mut forgotten) = (Vec::new(), Vec::new());
     for token in outside.tokens() {
         let is_it = |record: &Record| match record {
@@ -291,7 +294,7 @@ fn find_outside(outside: &Outside, recovered: &mut RecoveredState) -> (Vec<detac
         };
         match recovered.open.iter().find(|record| is_it(record)) {
             Some(Record::Started { .. }) => {
-                if let Some(record) = outside.live(token) {
+                if let Some(record) = outside.adoptable_record(token) {
                     recovered.followed.insert(
                         token,
                         (record.job.delivery == Delivery::AtLeastOnce).then_some(record.job.lease),
@@ -314,7 +317,7 @@ pub struct WorkerHandle {
     status: watch::Receiver<WorkerStatus>,
     task: JoinHandle<()>,
     supervision: Option<Supervision>,
-    _orphans: Orphans,
+    _orphans: OrphanReaper,
 }
 
 impl WorkerHandle {
@@ -344,9 +347,9 @@ impl WorkerHandle {
     pub async fn stop(&self, patience: Duration) {
         // No new runs, and no end of current ones, until it is known which can stay.
         self.begin_drain(Duration::MAX);
-        match (survival::obstacle().await, &self.supervision) {
+        match (survival::reason_runs_cannot_survive().await, &self.supervision) {
             (Some(reason), _) => tracing::info!(reason, ?patience, "runs cannot survive; waiting for them"),
-            (None, Some(supervision)) => supervision.announce_departure(),
+            (None, Some(supervision)) => supervision.announce_shutdown(),
             (None, None) => {}
         }
         self.drain(patience).await;

@@ -7,7 +7,7 @@ use clap::{CommandFactory, Parser};
 use sched_worker::config::{self, WorkerConfig, WorkerSettings};
 use sched_worker::daemon::{self, EXIT_FAILED, EXIT_USAGE, exit_on_next_signal, init_logging, print, runtime};
 use sched_worker::signals::Signals;
-use sched_worker::standalone::Standalone;
+use sched_worker::standalone::StandaloneWorker;
 use sched_worker::{out, umask};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,12 +26,12 @@ struct Cli {
     settings: WorkerSettings,
     /// Prints the configuration from file, environment and flags, and exits: `toml` with documentation for each setting, or `json`.
     #[arg(long, value_name = "FORM", num_args = 0..=1, require_equals = true, default_missing_value = "toml")]
-    show_config: Option<Form>,
+    show_config: Option<ConfigFormat>,
 }
 
 /// Output formats of a configuration.
 #[derive(clap::ValueEnum, Clone, Copy)]
-enum Form {
+enum ConfigFormat {
     Toml,
     Json,
 }
@@ -48,21 +48,21 @@ fn run(cli: Cli) -> Result<ExitCode, (u8, String)> {
     };
     let config = WorkerConfig::resolve(settings).map_err(usage)?;
     let text = match cli.show_config {
-        Some(Form::Toml) => config.to_toml(),
-        Some(Form::Json) => config.to_json() + "\n",
-        None => return work(config).map_err(|e| (EXIT_FAILED, e)),
+        Some(ConfigFormat::Toml) => config.to_toml(),
+        Some(ConfigFormat::Json) => config.to_json() + "\n",
+        None => return run_worker(config).map_err(|e| (EXIT_FAILED, e)),
     };
     print(&text).map_err(|e| (EXIT_FAILED, format!("standard output: {e}")))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn work(config: WorkerConfig) -> Result<ExitCode, String> {
+fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
     init_logging(&config.log, config.log_format);
     let runtime = runtime().map_err(|e| format!("the runtime could not be started: {e}"))?;
     runtime.block_on(async {
         let mut signals = Signals::install().map_err(|e| format!("signals cannot be received: {e}"))?;
         umask::keep_files_private();
-        let worker = Standalone::open(config).map_err(|e| e.to_string())?;
+        let worker = StandaloneWorker::open(config).map_err(|e| e.to_string())?;
         let config = worker.config();
         tracing::info!(config = config.to_json(), "configuration");
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());

@@ -15,20 +15,20 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 
 /// Between two looks: several times as long as an attempt leaves its own ended process unasked.
-const BETWEEN_LOOKS: Duration = Duration::from_secs(10);
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Collects orphans until dropped; does nothing unless this process is init.
 #[derive(Debug)]
-pub(crate) struct Orphans(Option<JoinHandle<()>>);
+pub(crate) struct OrphanReaper(Option<JoinHandle<()>>);
 
-impl Orphans {
+impl OrphanReaper {
     /// Starts collecting. Must be called within a runtime.
-    pub(crate) fn collect() -> Self {
+    pub(crate) fn start() -> Self {
         if !getpid().is_init() {
             return Self(None);
         }
         match signal(SignalKind::child()) {
-            Ok(child_ended) => Self(Some(tokio::spawn(keep_collecting(child_ended)))),
+            Ok(child_ended) => Self(Some(tokio::spawn(reap_orphans(child_ended)))),
             Err(e) => {
                 tracing::warn!(error = %e, "orphans are not collected; run an init above this process");
                 Self(None)
@@ -37,7 +37,7 @@ impl Orphans {
     }
 }
 
-impl Drop for Orphans {
+impl Drop for OrphanReaper {
     fn drop(&mut self) {
         if let Some(task) = &self.0 {
             task.abort();
@@ -45,13 +45,13 @@ impl Drop for Orphans {
     }
 }
 
-async fn keep_collecting(mut child_ended: Signal) {
+async fn reap_orphans(mut child_ended: Signal) {
     // Ends of children come in bursts; one look serves all that came before it.
     while child_ended.recv().await.is_some() {
         let mut seen = BTreeSet::new();
         loop {
-            sleep(BETWEEN_LOOKS).await;
-            let look = spawn_blocking(|| ended_children(Path::new("/proc"), getpid())).await;
+            sleep(SCAN_INTERVAL).await;
+            let look = spawn_blocking(|| zombie_children(Path::new("/proc"), getpid())).await;
             let now = match look {
                 Ok(Ok(now)) => now,
                 Ok(Err(e)) => {
@@ -74,7 +74,7 @@ async fn keep_collecting(mut child_ended: Signal) {
 }
 
 /// Returns the children of `parent` that have ended and were not asked for their status.
-fn ended_children(proc: &Path, parent: Pid) -> io::Result<BTreeSet<i32>> {
+fn zombie_children(proc: &Path, parent: Pid) -> io::Result<BTreeSet<i32>> {
     let ended = |stat: &Stat| stat.ended && stat.parent == parent.as_raw_pid();
     Ok(processes(proc)?.filter(ended).map(|stat| stat.pid).collect())
 }
@@ -85,7 +85,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn only_ended_children_of_ours_are_seen() {
+    fn scan_finds_only_own_zombie_children() {
         let dir = tempfile::tempdir().unwrap();
         let table = [
             ("10", "10 (sh) Z 7 10 10 0"),
@@ -100,7 +100,7 @@ mod tests {
             fs::write(dir.path().join(name).join("stat"), stat).unwrap();
         }
         fs::create_dir(dir.path().join("16")).unwrap();
-        let ended = ended_children(dir.path(), Pid::from_raw(7).unwrap()).unwrap();
+        let ended = zombie_children(dir.path(), Pid::from_raw(7).unwrap()).unwrap();
         assert_eq!(ended.into_iter().collect::<Vec<_>>(), [10, 11]);
     }
 }

@@ -76,7 +76,7 @@ mod tests {
     use rustix::process::{Signal, getpid, kill_process};
 
     #[tokio::test]
-    async fn a_terminal_that_closes_stops_once_however_often_it_says_so() {
+    async fn repeated_sighup_counts_as_one_stop_signal() {
         let mut signals = Signals {
             hang_up_stops: true,
             ..Signals::install().unwrap()

@@ -25,7 +25,7 @@ const NODE_FILE: &str = "IDENTITY";
 /// Largest of these files.
 const FILE_BYTES_MAX: u64 = 1024;
 /// Pause before asking the cluster for its id again.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a stand-alone worker did not start.
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +108,7 @@ impl Folder {
             _ if !name.is_empty() => name.to_owned(),
             Some(known) => known,
             None => {
-                let made = format!("{}-{:08x}", host(), rand::random::<u32>());
+                let made = format!("{}-{:08x}", hostname(), rand::random::<u32>());
                 write(dir, NAME_FILE, &made).map_err(failed(&path))?;
                 made
             }
@@ -124,7 +124,7 @@ impl Folder {
     }
 
     /// Checks that the folder belongs to this cluster, or notes that it does from now on.
-    fn belongs_to(&self, cluster: &str) -> Result<(), StandaloneError> {
+    fn bind_to_cluster(&self, cluster: &str) -> Result<(), StandaloneError> {
         let path = self.dir.join(CLUSTER_FILE);
         let failed = |source| StandaloneError::Folder {
             path: path.clone(),
@@ -167,7 +167,7 @@ fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
 }
 
 /// The host's own name, as far as it makes a name.
-pub(crate) fn host() -> String {
+pub(crate) fn hostname() -> String {
     let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let plain: String = name
         .chars()
@@ -191,10 +191,10 @@ fn credentials(token_file: Option<&Path>) -> Result<Credentials, ClientError> {
 }
 
 /// Notes the cluster that a leader names, unless the folder belongs to one already.
-async fn note_cluster(folder: Arc<Folder>, mut status: watch::Receiver<WorkerStatus>) {
+async fn store_cluster_id(folder: Arc<Folder>, mut status: watch::Receiver<WorkerStatus>) {
     let named = status.wait_for(|status| status.engine.cluster.is_some()).await;
     if let Some(cluster) = named.ok().and_then(|status| status.engine.cluster.clone())
-        && let Err(error) = folder.belongs_to(&cluster)
+        && let Err(error) = folder.bind_to_cluster(&cluster)
     {
         tracing::error!(%error, "the cluster of the folder was not noted");
     }
@@ -202,14 +202,14 @@ async fn note_cluster(folder: Arc<Folder>, mut status: watch::Receiver<WorkerSta
 
 /// A stand-alone worker whose folder is open.
 #[derive(Debug)]
-pub struct Standalone {
+pub struct StandaloneWorker {
     config: WorkerConfig,
     folder: Folder,
     credentials: Credentials,
     client: Client,
 }
 
-impl Standalone {
+impl StandaloneWorker {
     /// Opens the folder.
     ///
     /// # Errors
@@ -239,8 +239,8 @@ impl Standalone {
     /// # Errors
     /// The folder belongs to another cluster, or the worker cannot be started.
     pub async fn start(self) -> Result<RunningWorker, StandaloneError> {
-        if let Some(cluster) = self.cluster().await {
-            self.folder.belongs_to(&cluster)?;
+        if let Some(cluster) = self.fetch_cluster_id().await {
+            self.folder.bind_to_cluster(&cluster)?;
         }
         let Self {
             config,
@@ -279,7 +279,7 @@ impl Standalone {
             node_tasks: None,
         };
         let worker = Worker::start(options, credentials)?;
-        tokio::spawn(note_cluster(folder.clone(), worker.status()));
+        tokio::spawn(store_cluster_id(folder.clone(), worker.status()));
         Ok(RunningWorker {
             config,
             worker,
@@ -290,7 +290,7 @@ impl Standalone {
 
     /// Asks which cluster this is, until a node answers. The own token of a worker may not ask, and a worker that may have runs to adopt
     /// asks only once. Then the leader compares the cluster of the folder with its own.
-    async fn cluster(&self) -> Option<String> {
+    async fn fetch_cluster_id(&self) -> Option<String> {
         let mut silent = false;
         loop {
             match self.client.status().await {
@@ -303,7 +303,7 @@ impl Standalone {
                 _ => {}
             }
             silent = true;
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
@@ -325,7 +325,7 @@ impl RunningWorker {
 
     /// Stops the worker: see [`WorkerHandle::stop`].
     pub async fn stop(self) {
-        self.worker.stop(self.config.drain()).await;
+        self.worker.stop(self.config.drain_timeout()).await;
         self.tracer.flush().await;
     }
 }
@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_keeps_its_name_its_cluster_and_others_out() {
+    fn data_folder_is_locked_and_keeps_worker_name_and_cluster_id() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("w");
         let folder = Folder::open(&path, "").unwrap();
@@ -347,10 +347,10 @@ mod tests {
         );
         assert!(matches!(Folder::open(&path, ""), Err(StandaloneError::InUse(_))));
         assert_eq!(folder.cluster(), "");
-        folder.belongs_to("c1").unwrap();
-        folder.belongs_to("c1").unwrap();
+        folder.bind_to_cluster("c1").unwrap();
+        folder.bind_to_cluster("c1").unwrap();
         assert_eq!(folder.cluster(), "c1");
-        let other = folder.belongs_to("c2").unwrap_err().to_string();
+        let other = folder.bind_to_cluster("c2").unwrap_err().to_string();
         assert!(other.contains("cluster c1") && other.contains("cluster c2"), "{other}");
         drop(folder);
         assert_eq!(Folder::open(&path, "").unwrap().name, name, "made once");
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_counts_before_the_environment_and_is_read_at_once() {
+    fn token_file_overrides_environment_and_is_read_at_startup() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("token");
         let error = credentials(Some(&file)).unwrap_err().to_string();

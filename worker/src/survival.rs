@@ -12,7 +12,7 @@ const CONTAINER_INITS: [&str; 5] = ["tini", "docker-init", "dumb-init", "podman-
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns why the processes of runs end soon after this one, if they do.
-pub(crate) async fn obstacle() -> Option<&'static str> {
+pub(crate) async fn reason_runs_cannot_survive() -> Option<&'static str> {
     let init = std::fs::read_to_string("/proc/1/comm").unwrap_or_default();
     if is_main_process(getpid(), getppid(), init.trim_end()) {
         return Some("this is the main process of a container");

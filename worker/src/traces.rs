@@ -132,7 +132,7 @@ impl Tracer {
         let Some(queue) = self.0.as_ref().filter(|_| span.context.sampled) else {
             return;
         };
-        if queue.items.try_send(Item::Span(Box::new(data(span)))).is_err() {
+        if queue.items.try_send(Item::Span(Box::new(to_span_data(span)))).is_err() {
             queue.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -172,7 +172,7 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Item>, counts:
     let mut is_failing = false;
     let mut items = Vec::with_capacity(BATCH_MAX);
     while queue.recv_many(&mut items, BATCH_MAX).await > 0 {
-        fill(&mut items, &mut queue).await;
+        fill_batch(&mut items, &mut queue).await;
         let (mut spans, mut waiting) = (Vec::with_capacity(items.len()), Vec::new());
         for item in items.drain(..) {
             match item {
@@ -208,7 +208,7 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Item>, counts:
 }
 
 /// Adds items to a batch until it is full, a caller waits for it, or it has lingered long enough.
-async fn fill(items: &mut Vec<Item>, queue: &mut mpsc::Receiver<Item>) {
+async fn fill_batch(items: &mut Vec<Item>, queue: &mut mpsc::Receiver<Item>) {
     let until = Instant::now() + LINGER;
     while items.len() < BATCH_MAX && !items.iter().any(|item| matches!(item, Item::Flush(_))) {
         let left = BATCH_MAX - items.len();
@@ -219,19 +219,20 @@ async fn fill(items: &mut Vec<Item>, queue: &mut mpsc::Receiver<Item>) {
     }
 }
 
-fn data(span: Span) -> SpanData {
+fn to_span_data(span: Span) -> SpanData {
     let mut links = SpanLinks::default();
-    links
-        .links
-        .extend(span.cause.map(|cause| Link::new(context(cause, true), Vec::new(), 0)));
+    links.links.extend(
+        span.cause
+            .map(|cause| Link::new(to_span_context(cause, true), Vec::new(), 0)),
+    );
     SpanData {
-        span_context: context(span.context, false),
+        span_context: to_span_context(span.context, false),
         parent_span_id: span.parent.map_or(SpanId::INVALID, |parent| SpanId::from(parent.span)),
         parent_span_is_remote: span.parent.is_some(),
         span_kind: span.kind,
         name: span.name.into(),
-        start_time: instant(span.started_at),
-        end_time: instant(span.ended_at.max(span.started_at)),
+        start_time: to_system_time(span.started_at),
+        end_time: to_system_time(span.ended_at.max(span.started_at)),
         attributes: span.attributes,
         dropped_attributes_count: 0,
         events: SpanEvents::default(),
@@ -241,13 +242,13 @@ fn data(span: Span) -> SpanData {
     }
 }
 
-fn context(of: TraceContext, is_remote: bool) -> SpanContext {
+fn to_span_context(of: TraceContext, is_remote: bool) -> SpanContext {
     let flags = TraceFlags::default().with_sampled(of.sampled);
     let (trace, span) = (TraceId::from(of.trace), SpanId::from(of.span));
     SpanContext::new(trace, span, flags, is_remote, TraceState::default())
 }
 
-fn instant(at: Timestamp) -> SystemTime {
+fn to_system_time(at: Timestamp) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(u64::try_from(at.as_millis()).unwrap_or(0))
 }
 

@@ -5,16 +5,16 @@ use rustix::process::umask;
 use std::sync::OnceLock;
 
 /// The inherited umask.
-static INHERITED: OnceLock<u32> = OnceLock::new();
+static INHERITED_UMASK: OnceLock<u32> = OnceLock::new();
 
 /// Makes all new files and folders of this process, including those of its libraries, accessible only to their owner.
 pub fn keep_files_private() {
     let inherited = umask(Mode::RWXG | Mode::RWXO);
     // Only the first call sees the inherited umask.
-    let _ = INHERITED.set(inherited.as_raw_mode());
+    let _ = INHERITED_UMASK.set(inherited.as_raw_mode());
 }
 
 /// Returns the umask for tasks, if this process has changed its own.
-pub(crate) fn of_tasks() -> Option<u32> {
-    INHERITED.get().copied()
+pub(crate) fn task_umask() -> Option<u32> {
+    INHERITED_UMASK.get().copied()
 }

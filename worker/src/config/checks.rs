@@ -82,13 +82,13 @@ pub fn read_toml<T: DeserializeOwned + clap::Args>(path: &Path) -> Result<T, Con
                 None => "there is no such setting".to_owned(),
             },
         };
-        return Err(bad(format!("line {}: {key}: {problem}", line_of(&text, key))));
+        return Err(bad(format!("line {}: {key}: {problem}", find_key_line(&text, key))));
     }
     settings.try_into().map_err(|e| bad(e.message().to_owned()))
 }
 
 /// Returns the number of the line that sets a key, or that begins a table with this name.
-fn line_of(text: &str, key: &str) -> usize {
+fn find_key_line(text: &str, key: &str) -> usize {
     let names_key = |line: &str| {
         let name = line.split(['=', '.']).next().unwrap_or_default();
         name.trim().trim_matches(['[', ']', '"', '\'']) == key

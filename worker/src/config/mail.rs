@@ -2,7 +2,7 @@
 
 use super::CommonSettings;
 use super::checks::{ConfigError, check_member_address, invalid_setting};
-use crate::executors::{MAIL_TIMEOUT_DEFAULT, MailOptions, Relay, SmtpTls, certificates};
+use crate::executors::{MAIL_TIMEOUT_DEFAULT, MailOptions, Relay, SmtpTls, read_certificates};
 use sched_core::text::is_mail_address;
 use sched_trust::is_loopback;
 use serde::Serialize;
@@ -47,7 +47,7 @@ impl MailConfig {
             from: settings.smtp_from.clone().unwrap_or_default(),
         };
         if mail.relay.is_empty() {
-            mail.needs_a_relay()?;
+            mail.check_unset_without_relay()?;
         } else {
             check_member_address("smtp_relay", mail.relay.clone())?;
             mail.check_login()?;
@@ -68,7 +68,7 @@ impl MailConfig {
         if self.relay.is_empty() {
             return None;
         }
-        let (host, port) = host_and_port(&self.relay);
+        let (host, port) = split_host_port(&self.relay);
         Some(Relay {
             host: host.to_owned(),
             port,
@@ -89,7 +89,7 @@ impl MailConfig {
     }
 
     /// A login without a relay is a mistake that would show only when the first mail fails.
-    fn needs_a_relay(&self) -> Result<(), ConfigError> {
+    fn check_unset_without_relay(&self) -> Result<(), ConfigError> {
         let problem = "means something only together with smtp_relay, for example mail.example.org:587";
         if !self.user.is_empty() {
             return Err(invalid_setting("smtp_user", &self.user, problem));
@@ -116,8 +116,8 @@ impl MailConfig {
             let problem = "means something only with smtp_tls, starttls or tls";
             return Err(invalid_setting("smtp_ca", &file.display(), problem));
         }
-        readable("smtp_ca", file)?;
-        certificates(file)
+        check_readable("smtp_ca", file)?;
+        read_certificates(file)
             .map(drop)
             .map_err(|e| invalid_setting("smtp_ca", &file.display(), e))
     }
@@ -140,11 +140,11 @@ impl MailConfig {
             let problem = "would send the password of smtp_user in the clear; expected starttls or tls for a relay on another machine";
             return Err(invalid_setting("smtp_tls", &"none", problem));
         }
-        readable("smtp_password_file", file)
+        check_readable("smtp_password_file", file)
     }
 }
 
-fn readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
+fn check_readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
     match std::fs::File::open(file).and_then(|file| file.metadata()) {
         Ok(meta) if meta.is_file() => Ok(()),
         Ok(_) => Err(invalid_setting(field, &file.display(), "is no file")),
@@ -157,7 +157,7 @@ fn readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
 }
 
 /// Splits a checked address; an IPv6 address loses its brackets.
-fn host_and_port(relay: &str) -> (&str, u16) {
+fn split_host_port(relay: &str) -> (&str, u16) {
     let (host, port) = relay.rsplit_once(':').unwrap_or((relay, ""));
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     (bare.unwrap_or(host), port.parse().unwrap_or(0))

@@ -118,13 +118,13 @@ impl OwnerRules {
             let problem = "commands never run as root; expected another user, for example nobody";
             return Err(invalid_setting("task_user", &task_user, problem));
         }
-        let allow_actions = allow_list(settings.allow_actions);
-        known("allow_actions", "an action", &allow_actions, &ACTIONS)?;
-        let container_privileges = settings.container_privileges.map(|names| allow_list(Some(names)));
+        let allow_actions = parse_allow_list(settings.allow_actions);
+        check_known_names("allow_actions", "an action", &allow_actions, &ACTIONS)?;
+        let container_privileges = settings.container_privileges.map(|names| parse_allow_list(Some(names)));
         if let Some(privileges) = &container_privileges {
-            known("container_privileges", "a privilege", privileges, &PRIVILEGES)?;
+            check_known_names("container_privileges", "a privilege", privileges, &PRIVILEGES)?;
         }
-        let container_paths = settings.container_paths.map(|names| allow_list(Some(names)));
+        let container_paths = settings.container_paths.map(|names| parse_allow_list(Some(names)));
         let mut paths = container_paths.iter().filter_map(AllowList::names).flatten();
         if let Some(path) = paths.find(|path| !path.starts_with('/')) {
             return Err(invalid_setting(
@@ -138,17 +138,17 @@ impl OwnerRules {
             containers: containers.as_deref().map(EngineChoice::parse).transpose()?,
             container_paths,
             container_privileges,
-            kubernetes: settings.kubernetes.map(|names| allow_list(Some(names))),
+            kubernetes: settings.kubernetes.map(|names| parse_allow_list(Some(names))),
             task_user,
             unconfined_commands: settings.unconfined_commands.unwrap_or(false),
-            allow_users: allow_list(settings.allow_users),
+            allow_users: parse_allow_list(settings.allow_users),
             allow_actions,
         })
     }
 
     /// Fills in the settings that depend on the cluster. In a cluster that belongs to the user of this process, commands could use the same
     /// engines and credentials anyway, so everything is allowed; in others, nothing.
-    pub(crate) fn in_cluster(mut self, is_own: bool) -> Self {
+    pub(crate) fn with_cluster_defaults(mut self, is_own: bool) -> Self {
         let (engine, names) = match is_own {
             true => (EngineChoice::Auto, AllowList::ANY),
             false => (EngineChoice::None, AllowList::from_names::<String>([])),
@@ -251,7 +251,7 @@ impl OwnerRules {
 }
 
 /// Refuses unknown names.
-fn known(setting: &'static str, what: &str, list: &AllowList, known: &[&str]) -> Result<(), ConfigError> {
+fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known: &[&str]) -> Result<(), ConfigError> {
     let mut names = list.names().into_iter().flatten();
     match names.find(|name| !known.contains(&name.as_str())) {
         None => Ok(()),
@@ -263,7 +263,7 @@ fn known(setting: &'static str, what: &str, list: &AllowList, known: &[&str]) ->
 }
 
 /// Reads names, or one of the words for all and none. Without names, all are allowed.
-fn allow_list(names: Option<Vec<String>>) -> AllowList {
+fn parse_allow_list(names: Option<Vec<String>>) -> AllowList {
     let names = names.unwrap_or_default().into_iter();
     let names: Vec<String> = names.map(|name| name.trim().to_owned()).collect();
     let names: Vec<String> = names.into_iter().filter(|name| !name.is_empty()).collect();
@@ -275,7 +275,7 @@ fn allow_list(names: Option<Vec<String>>) -> AllowList {
     }
 }
 
-/// Writes a list as [`allow_list`] reads it.
+/// Writes a list as [`parse_allow_list`] reads it.
 fn names<S: Serializer>(list: &AllowList, to: S) -> Result<S::Ok, S::Error> {
     match list.names() {
         None => to.collect_seq([ANY]),
@@ -284,7 +284,7 @@ fn names<S: Serializer>(list: &AllowList, to: S) -> Result<S::Ok, S::Error> {
     }
 }
 
-/// Writes a list that is set, as [`allow_list`] reads it.
+/// Writes a list that is set, as [`parse_allow_list`] reads it.
 fn some_names<S: Serializer>(list: &Option<AllowList>, to: S) -> Result<S::Ok, S::Error> {
     match list {
         Some(list) => names(list, to),
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_get_what_the_owner_allows() {
+    fn container_paths_and_privileges_follow_owner_rules() {
         let container = |edit: fn(&mut ContainerAction)| {
             let mut action = ContainerAction::default();
             edit(&mut action);
@@ -372,9 +372,9 @@ mod tests {
             container_privileges: list("host-network"),
             ..CommonSettings::default()
         };
-        let rules = OwnerRules::resolve(settings).unwrap().in_cluster(false);
-        let closed = OwnerRules::default().in_cluster(false);
-        let own = OwnerRules::default().in_cluster(true);
+        let rules = OwnerRules::resolve(settings).unwrap().with_cluster_defaults(false);
+        let closed = OwnerRules::default().with_cluster_defaults(false);
+        let own = OwnerRules::default().with_cluster_defaults(true);
         for (action, by_rules, by_default) in [
             (plain, true, true),
             (on_host, true, false),
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_serves_the_queues_of_what_it_can_run() {
+    fn worker_queues_follow_allowed_actions_and_engines() {
         let queues = |actions: &str, containers: &str, kubernetes: &str| {
             let settings = CommonSettings {
                 allow_actions: list(actions),
@@ -407,7 +407,10 @@ mod tests {
                 kubernetes: list(kubernetes),
                 ..CommonSettings::default()
             };
-            let queues = OwnerRules::resolve(settings).unwrap().in_cluster(false).queues();
+            let queues = OwnerRules::resolve(settings)
+                .unwrap()
+                .with_cluster_defaults(false)
+                .queues();
             queues.into_iter().collect::<Vec<_>>().join(" ")
         };
         assert_eq!(queues("any", "none", "none"), "");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 /// Environment variables with our prefix that belong to others: the command line, credentials, and the processes of tasks.
-const NOT_OURS: [&str; 16] = [
+const NON_SETTING_VARIABLES: [&str; 16] = [
     "SCHED_CONFIG",
     "SCHED_ENDPOINT",
     "SCHED_OUTPUT",
@@ -65,7 +65,7 @@ pub fn find_unknown_variables(command: &clap::Command, names: impl Iterator<Item
         .collect();
     let mut unknown: Vec<String> = names
         .filter(|name| name.starts_with("SCHED_") && !name.starts_with("SCHED_PARAM_"))
-        .filter(|name| !known.contains(name) && !NOT_OURS.contains(&name.as_str()))
+        .filter(|name| !known.contains(name) && !NON_SETTING_VARIABLES.contains(&name.as_str()))
         .collect();
     unknown.sort();
     unknown

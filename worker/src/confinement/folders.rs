@@ -14,18 +14,18 @@ const PLAIN_NAME_BYTES_MAX: usize = 100;
 
 /// The folders of a worker.
 #[derive(Clone, Debug)]
-pub(crate) struct Folders {
+pub(crate) struct WorkFolders {
     /// Folder of the default namespace.
     default: PathBuf,
     /// Contains the folders of all others. They are not below the first one, whose owner could move them.
     others: PathBuf,
 }
 
-impl Folders {
+impl WorkFolders {
     /// Returns the folders of a worker, and creates that of the default namespace.
-    pub(crate) fn of_worker(dir: &Path) -> io::Result<Self> {
+    pub(crate) fn create(dir: &Path) -> io::Result<Self> {
         let default = dir.join("work");
-        make(&default)?;
+        create_private_dir(&default)?;
         // Views and rules of Landlock need paths without symbolic links.
         let default = default.canonicalize()?;
         let others = default.with_file_name("namespaces");
@@ -34,7 +34,7 @@ impl Folders {
 
     /// Returns folders of which only that of the default namespace is used.
     #[cfg(test)]
-    pub(crate) fn only(default: &Path) -> Self {
+    pub(crate) fn with_default_dir(default: &Path) -> Self {
         Self {
             default: default.to_owned(),
             others: default.join("namespaces"),
@@ -42,7 +42,7 @@ impl Folders {
     }
 
     /// Returns the folder of the default namespace.
-    pub(crate) fn default(&self) -> &Path {
+    pub(crate) fn default_dir(&self) -> &Path {
         &self.default
     }
 
@@ -57,11 +57,15 @@ impl Folders {
 
     /// Returns the folder of a namespace with its device and inode, and creates it if it is missing. It belongs to `owner`, or else to the
     /// worker's user.
-    pub(crate) fn of(&self, namespace: &str, owner: Option<&Credentials>) -> io::Result<(PathBuf, (u64, u64))> {
+    pub(crate) fn get_or_create(
+        &self,
+        namespace: &str,
+        owner: Option<&Credentials>,
+    ) -> io::Result<(PathBuf, (u64, u64))> {
         let path = self.path(namespace);
         let meta = match fs::metadata(&path) {
             Ok(meta) if meta.is_dir() => meta,
-            _ => make(&path).and_then(|()| fs::metadata(&path))?,
+            _ => create_private_dir(&path).and_then(|()| fs::metadata(&path))?,
         };
         if let Some(owner) = owner
             && meta.uid() != owner.uid
@@ -72,7 +76,7 @@ impl Folders {
     }
 }
 
-fn make(path: &Path) -> io::Result<()> {
+fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
@@ -93,14 +97,17 @@ mod tests {
     #[test]
     fn each_namespace_has_its_own_folder() {
         let dir = tempfile::tempdir().unwrap();
-        let folders = Folders::of_worker(dir.path()).unwrap();
+        let folders = WorkFolders::create(dir.path()).unwrap();
         let worker = dir.path().canonicalize().unwrap();
-        assert_eq!(folders.of("default", None).unwrap().0, worker.join("work"));
-        assert_eq!(folders.of("shop-1", None).unwrap().0, worker.join("namespaces/shop-1"));
+        assert_eq!(folders.get_or_create("default", None).unwrap().0, worker.join("work"));
+        assert_eq!(
+            folders.get_or_create("shop-1", None).unwrap().0,
+            worker.join("namespaces/shop-1")
+        );
         let long = "x".repeat(200);
         let mut found = std::collections::BTreeSet::new();
         for strange in ["..", "../work", "a/b", "~1", "ä", ".hidden", &long] {
-            let folder = folders.of(strange, None).unwrap().0;
+            let folder = folders.get_or_create(strange, None).unwrap().0;
             assert!(
                 folder.is_dir() && folder.parent() == Some(worker.join("namespaces").as_path()),
                 "{strange}"

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::{fs, io};
 
 /// Namespaces whose rules are kept. Each costs some KiB of the kernel's memory.
-const KEPT_MAX: usize = 64;
+const CACHED_RULESETS_MAX: usize = 64;
 
 /// What the rules depend on.
 #[derive(PartialEq, Eq, Debug)]
-struct State {
+struct HiddenPathsState {
     /// The hidden files that exist, except for those in a hidden folder.
     hidden: Vec<PathBuf>,
     /// Device, inode, number of subfolders and last change of each folder above them. Only the last one always changes, but it can be some
@@ -24,14 +24,14 @@ struct State {
 
 /// See the [module](self).
 #[derive(Debug)]
-pub(super) struct Rulesets {
+pub(super) struct RulesetCache {
     /// Files and folders. They need not exist.
     hidden: Vec<PathBuf>,
     /// By the folder that remains visible.
-    kept: Mutex<BTreeMap<PathBuf, (State, Arc<Ruleset>)>>,
+    kept: Mutex<BTreeMap<PathBuf, (HiddenPathsState, Arc<Ruleset>)>>,
 }
 
-impl Rulesets {
+impl RulesetCache {
     pub(super) fn new(hidden: Vec<PathBuf>) -> Self {
         Self {
             hidden,
@@ -40,8 +40,8 @@ impl Rulesets {
     }
 
     /// Returns the rules for commands that start in the folder `shown`.
-    pub(super) fn showing(&self, shown: &Path) -> io::Result<Arc<Ruleset>> {
-        let state = State::of(&self.hidden)?;
+    pub(super) fn get_or_build(&self, shown: &Path) -> io::Result<Arc<Ruleset>> {
+        let state = HiddenPathsState::scan(&self.hidden)?;
         // Others wait: they need the same rules.
         let mut kept = self.kept.lock();
         if let Some((known, rules)) = kept.get(shown)
@@ -50,7 +50,7 @@ impl Rulesets {
             return Ok(rules.clone());
         }
         let rules = Arc::new(Ruleset::with_hidden_paths(&state.hidden, shown)?);
-        if kept.len() >= KEPT_MAX {
+        if kept.len() >= CACHED_RULESETS_MAX {
             kept.clear();
         }
         kept.insert(shown.to_owned(), (state, rules.clone()));
@@ -58,8 +58,8 @@ impl Rulesets {
     }
 }
 
-impl State {
-    fn of(hidden: &[PathBuf]) -> io::Result<Self> {
+impl HiddenPathsState {
+    fn scan(hidden: &[PathBuf]) -> io::Result<Self> {
         // Mounted secrets are symbolic links that change.
         let all: BTreeSet<PathBuf> = hidden.iter().filter_map(|path| path.canonicalize().ok()).collect();
         // The worker's own files change all the time, but their folder hides them already.
@@ -80,24 +80,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_follow_the_files_that_they_hide() {
+    fn ruleset_is_rebuilt_when_hidden_file_appears() {
         let dir = tempfile::tempdir().unwrap();
         let top = dir.path().canonicalize().unwrap();
         let (work, token) = (top.join("data/work"), top.join("token"));
         fs::create_dir_all(&work).unwrap();
-        let rulesets = Rulesets::new(vec![top.join("data"), token.clone()]);
-        let first = match rulesets.showing(&work) {
+        let rulesets = RulesetCache::new(vec![top.join("data"), token.clone()]);
+        let first = match rulesets.get_or_build(&work) {
             Ok(rules) => rules,
             Err(e) => {
                 println!("skipped: the kernel has no Landlock: {e}");
                 return;
             }
         };
-        assert_eq!(State::of(&rulesets.hidden).unwrap().hidden, [top.join("data")]);
+        assert_eq!(
+            HiddenPathsState::scan(&rulesets.hidden).unwrap().hidden,
+            [top.join("data")]
+        );
         fs::write(&token, "secret").unwrap();
-        let second = rulesets.showing(&work).unwrap();
+        let second = rulesets.get_or_build(&work).unwrap();
         assert!(!Arc::ptr_eq(&first, &second));
-        let nested = State::of(&[token.clone(), work, top.join("data")]).unwrap();
+        let nested = HiddenPathsState::scan(&[token.clone(), work, top.join("data")]).unwrap();
         assert_eq!(nested.hidden, [top.join("data"), token]);
     }
 }

@@ -1,13 +1,16 @@
 //! `command`: a process, its user and limits, its input and output, and its whole group killed when it is over.
 
-use super::process::Grouped;
+use super::process::ProcessGroup;
 use super::{Executor, Outcome, not_started, secrets};
 use crate::WorkerClock;
-use crate::confinement::{Confinement, Place};
-use crate::detached::{Outside, Record, Started};
+use crate::confinement::{Confinement, ProcessContext};
+use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, Urgency};
-use crate::supervisor::{End, Ended, Next, PreExec, Supervised, Supervision, cause, order};
+use crate::supervisor::{
+    NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, Supervision, cause_from_stop_reason,
+    order_from_stop_signal,
+};
 use crate::wire::Job;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -43,22 +46,22 @@ const NOT_RUN_CODES: [i32; 3] = [2, 126, 127];
 /// POSIX has schedulers set `SHELL` to what interprets their commands. The login shell of a service's user often refuses to run.
 const SHELL: &str = "/bin/sh";
 /// After the end of a process without a supervisor, others that hold its output have this long to write their last words.
-const LAST_WORDS: Duration = Duration::from_millis(1000);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Requests for a process that may be lost, before its run is postponed.
-const REQUESTS_MAX: u32 = 3;
+const START_REQUESTS_MAX: u32 = 3;
 /// As much as a pipe holds.
 const READ_BYTES: usize = 64 * 1024;
 
 /// What every process of a worker finds around it. Nothing else of the daemon's environment is passed on.
 #[derive(Clone, Debug)]
-pub struct Surroundings {
+pub struct BaseEnvironment {
     /// `PATH`.
     pub path: OsString,
     /// `LANG`.
     pub lang: OsString,
 }
 
-impl Surroundings {
+impl BaseEnvironment {
     /// Takes both from the daemon's own environment, with a default for each.
     pub fn from_environment() -> Self {
         let get = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
@@ -71,21 +74,21 @@ impl Surroundings {
 
 /// Starts processes.
 pub struct CommandExecutor {
-    surroundings: Surroundings,
+    surroundings: BaseEnvironment,
     confinement: Arc<Confinement>,
     /// Holds what runs, whatever becomes of the daemon.
     supervision: Option<Supervision>,
-    outside: Arc<Outside>,
+    outside: Arc<DetachedAttempts>,
     clock: WorkerClock,
 }
 
 impl CommandExecutor {
     /// Returns an executor whose processes, with supervision, outlive the daemon, but not their lease or their time limit.
     pub(crate) fn new(
-        surroundings: Surroundings,
+        surroundings: BaseEnvironment,
         confinement: Confinement,
         supervision: Option<Supervision>,
-        outside: Arc<Outside>,
+        outside: Arc<DetachedAttempts>,
         clock: WorkerClock,
     ) -> Self {
         Self {
@@ -111,12 +114,12 @@ impl CommandExecutor {
             Err(reason) => return Outcome::failure(reason),
         };
         let (dir, view) = (place.dirs.last().cloned().unwrap_or_default(), place.view().cloned());
-        let birth = || self.birth(job, action, place.clone(), &input);
+        let birth = || self.build_launch(job, action, place.clone(), &input);
         let ended = match &self.supervision {
             Some(supervision) => self.run_supervised(supervision, job, birth, stop, output).await,
-            None => run_grouped(birth, stop, output).await.map(Some),
+            None => run_unsupervised(birth, stop, output).await.map(Some),
         };
-        match ended.unwrap_or_else(|e| Some(End::NotStarted(e).into())) {
+        match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
             Some(ended) => self.outcome(job, action, ended, (&dir, view.as_ref())),
             None => Outcome::stopped_before_start(stop),
         }
@@ -126,7 +129,7 @@ impl CommandExecutor {
     async fn adopt(
         &self,
         supervision: &Supervision,
-        (record, file): (&Record, Arc<AttemptFile>),
+        (record, file): (&AttemptRecord, Arc<AttemptFile>),
         action: &CommandAction,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
@@ -134,8 +137,8 @@ impl CommandExecutor {
         let (ended, at) = supervision.adopt(&record.job, file, stop, output).await;
         let dir = Path::new(action.dir.as_deref().unwrap_or("/"));
         match ended.end {
-            End::Unknown if record.is_over => Outcome::lost("its machine was restarted while it ran"),
-            End::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
+            ProcessEnd::Unknown if record.is_over => Outcome::lost("its machine was restarted while it ran"),
+            ProcessEnd::Unknown => Outcome::lost("it was killed with its supervisor, during a restart of its worker"),
             _ => Outcome {
                 ended_at: at.map(|at| record.started.wall_at(at)),
                 ..self.outcome(&record.job, action, ended, (dir, None))
@@ -148,22 +151,25 @@ impl CommandExecutor {
         &self,
         job: &Job,
         action: &CommandAction,
-        ended: Ended,
+        ended: ProcessOutcome,
         (dir, view): (&Path, Option<&MountView>),
     ) -> Outcome {
         let (program, path) = (action.argv.first().map_or("", String::as_str), &self.surroundings.path);
         match (ended.end, ended.why) {
-            (End::Detached, _) => Outcome::detached(),
-            (End::NotStarted(e), _) => not_started::outcome(program, dir, path, view, &e),
-            (End::Unknown, _) => {
+            (ProcessEnd::Detached, _) => Outcome::detached(),
+            (ProcessEnd::NotStarted(e), _) => not_started::outcome(program, dir, path, view, &e),
+            (ProcessEnd::Unknown, _) => {
                 Outcome::failure("the exit code is not known: the supervisor of the process was killed, and it with it")
             }
-            (End::Exited(status), Some(why)) => Outcome::ended_for(cause(why, job)).with_code(code_of(status)),
-            (End::Exited(status), None) => {
-                let mut outcome = judge(status, &action.success_codes, &action.limits.unwrap_or_default());
+            (ProcessEnd::Exited(status), Some(why)) => {
+                Outcome::stopped_with_cause(cause_from_stop_reason(why, job)).with_code(shell_exit_code(status))
+            }
+            (ProcessEnd::Exited(status), None) => {
+                let mut outcome =
+                    outcome_from_status(status, &action.success_codes, &action.limits.unwrap_or_default());
                 if let Some(Verdict::Failure { reason }) = &mut outcome.verdict
                     && status.code().is_some_and(|code| NOT_RUN_CODES.contains(&code))
-                    && let Some(why) = not_started::windows_line(program, dir, path)
+                    && let Some(why) = not_started::crlf_shebang_hint(program, dir, path)
                 {
                     *reason = format!("{reason}: {why}");
                 }
@@ -180,33 +186,33 @@ impl CommandExecutor {
         &self,
         supervision: &Supervision,
         job: &Job,
-        birth: impl Fn() -> io::Result<(PreExec, pipe::Receiver)>,
+        birth: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
-    ) -> io::Result<Option<Ended>> {
+    ) -> io::Result<Option<ProcessOutcome>> {
         let file = self.outside.reserve(job.token).await?;
         let mut requests = 1;
         loop {
             let leave = tokio::select! {
                 biased;
                 () = stop.wait_for_urgency(Urgency::Terminate) => return Ok(None),
-                leave = supervision.leave() => leave,
+                leave = supervision.acquire_start_permit() => leave,
             };
             let (birth, pipe) = birth()?;
-            let record = self.outside.encode(job, "", Started::now(&self.clock));
+            let record = self.outside.encode(job, "", StartTime::now(&self.clock));
             let ended = match supervision
                 .start(job, birth, (&file, &record), leave, requests > 1)
                 .await
             {
-                Ok(process) => attend(supervision, process, pipe, stop, output).await,
-                Err(e) => End::NotStarted(e).into(),
+                Ok(process) => monitor_process(supervision, process, pipe, stop, output).await,
+                Err(e) => ProcessEnd::NotStarted(e).into(),
             };
             // Nothing was started, so this also holds for at-most-once runs.
-            if ended.is_request_lost() && requests < REQUESTS_MAX {
+            if ended.is_request_lost() && requests < START_REQUESTS_MAX {
                 requests += 1;
                 continue;
             }
-            if matches!(ended.end, End::Exited(_)) && output.is_empty() {
+            if matches!(ended.end, ProcessEnd::Exited(_)) && output.is_empty() {
                 self.outside.allow_reuse(job.token);
             }
             return Ok(Some(ended));
@@ -214,7 +220,7 @@ impl CommandExecutor {
     }
 
     /// Returns where the process starts, and its input. Uses another thread if that may take time.
-    async fn prepare<'a>(&self, job: &'a Job) -> Result<(Place, Cow<'a, [u8]>), String> {
+    async fn prepare<'a>(&self, job: &'a Job) -> Result<(ProcessContext, Cow<'a, [u8]>), String> {
         let Action::Command(CommandAction {
             user,
             dir,
@@ -229,29 +235,31 @@ impl CommandExecutor {
             Some(secret) => Cow::Owned(secrets::value(secret, &job.secrets)?),
             None => Cow::Borrowed(&stdin[..]),
         };
-        if user.is_none() && dir.is_none() && self.confinement.is_ready(&job.namespace) {
-            return Ok((self.confinement.place(&job.namespace, None, None)?, input));
+        if user.is_none() && dir.is_none() && self.confinement.is_context_cached(&job.namespace) {
+            return Ok((self.confinement.process_context(&job.namespace, None, None)?, input));
         }
         let (confinement, namespace) = (self.confinement.clone(), job.namespace.clone());
         let (user, dir) = (user.clone(), dir.clone());
-        let place =
-            tokio::task::spawn_blocking(move || confinement.place(&namespace, user.as_deref(), dir.as_deref())).await;
+        let place = tokio::task::spawn_blocking(move || {
+            confinement.process_context(&namespace, user.as_deref(), dir.as_deref())
+        })
+        .await;
         Ok((place.map_err(|e| e.to_string())??, input))
     }
 
     /// Describes the process, and returns the pipe that its output and its errors share, so that their order is kept.
-    fn birth(
+    fn build_launch(
         &self,
         job: &Job,
         action: &CommandAction,
-        place: Place,
+        place: ProcessContext,
         input: &[u8],
-    ) -> io::Result<(PreExec, pipe::Receiver)> {
+    ) -> io::Result<(ProcessLaunch, pipe::Receiver)> {
         if action.argv.is_empty() {
             return Err(io::Error::new(ErrorKind::InvalidInput, "no program is named"));
         }
         let (reader, writer) = io::pipe()?;
-        let birth = PreExec {
+        let birth = ProcessLaunch {
             argv: action.argv.clone(),
             env: self.environment(job, &place).map_err(io::Error::other)?,
             dirs: place.dirs,
@@ -259,7 +267,7 @@ impl CommandExecutor {
             umask: place.umask,
             confinement: place.confinement,
             rules: place.rules,
-            limits: birth_limits(action.limits.unwrap_or_default()),
+            limits: to_supervisor_limits(action.limits.unwrap_or_default()),
             keep_processes: action.keep_processes,
             stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?,
             output: writer,
@@ -268,7 +276,7 @@ impl CommandExecutor {
     }
 
     /// The task's own stands above the worker's, and what says which run it is above both.
-    fn environment(&self, job: &Job, place: &Place) -> Result<Vec<(OsString, OsString)>, String> {
+    fn environment(&self, job: &Job, place: &ProcessContext) -> Result<Vec<(OsString, OsString)>, String> {
         let Action::Command(CommandAction { env, secret_env, .. }) = &job.action else {
             return Ok(Vec::new());
         };
@@ -293,12 +301,12 @@ impl CommandExecutor {
             }
             all.push((name.into(), OsString::from_vec(value)));
         }
-        all.extend(identity(job).into_iter().map(owned));
+        all.extend(identity_variables(job).into_iter().map(owned));
         Ok(all)
     }
 }
 
-fn birth_limits(limits: ProcessLimits) -> pre_exec::Limits {
+fn to_supervisor_limits(limits: ProcessLimits) -> pre_exec::Limits {
     pre_exec::Limits {
         cpu_s: limits.cpu_s,
         memory_bytes: limits.memory_bytes,
@@ -315,20 +323,20 @@ fn input_file(bytes: &[u8]) -> io::Result<File> {
 }
 
 /// Runs a process without a supervisor.
-async fn run_grouped(
-    birth: impl Fn() -> io::Result<(PreExec, pipe::Receiver)>,
+async fn run_unsupervised(
+    birth: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
     stop: &mut StopSignal,
     output: &mut OutputWriter,
-) -> io::Result<Ended> {
+) -> io::Result<ProcessOutcome> {
     let (birth, pipe) = birth()?;
-    let mut process = grouped(birth)?;
+    let mut process = spawn_process_group(birth)?;
     let (mut told, mut why, mut is_open) = (Urgency::None, None, true);
-    let mut pump = pin!(pump(pipe, output));
+    let mut pump = pin!(copy_output(pipe, output));
     loop {
         tokio::select! {
-            () = process.ended() => break,
+            () = process.wait_for_exit() => break,
             () = stop.wait_for_urgency_above(told) => {
-                if let Order::Terminate(cause) | Order::Kill(cause) = order(stop, &mut told) {
+                if let Order::Terminate(cause) | Order::Kill(cause) = order_from_stop_signal(stop, &mut told) {
                     why = Some(cause);
                 }
                 process.signal(if told == Urgency::Kill { Signal::KILL } else { Signal::TERM });
@@ -337,13 +345,13 @@ async fn run_grouped(
         }
     }
     if is_open {
-        let _ = timeout(LAST_WORDS, pump).await;
+        let _ = timeout(OUTPUT_DRAIN_TIMEOUT, pump).await;
     }
-    let end = process.reap().await.map_or(End::Unknown, End::Exited);
-    Ok(Ended { end, why })
+    let end = process.reap().await.map_or(ProcessEnd::Unknown, ProcessEnd::Exited);
+    Ok(ProcessOutcome { end, why })
 }
 
-fn grouped(birth: PreExec) -> io::Result<Grouped> {
+fn spawn_process_group(birth: ProcessLaunch) -> io::Result<ProcessGroup> {
     let errors = birth.output.try_clone()?;
     let (program, args) = birth.argv.split_first().ok_or(ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
@@ -352,7 +360,7 @@ fn grouped(birth: PreExec) -> io::Result<Grouped> {
     command.stdin(input).stdout(birth.output).stderr(errors);
     let birth = pre_exec::PreExec::new(&birth.dirs, birth.user.as_ref(), birth.umask, birth.limits)?;
     pre_exec::set_pre_exec(command.as_std_mut(), birth);
-    Grouped::spawn(&mut command)
+    ProcessGroup::spawn(&mut command)
 }
 
 impl Executor for CommandExecutor {
@@ -367,7 +375,7 @@ impl Executor for CommandExecutor {
 }
 
 /// What tells a process who it is. It stands above the task's own environment.
-pub(super) fn identity(job: &Job) -> Vec<(String, String)> {
+pub(super) fn identity_variables(job: &Job) -> Vec<(String, String)> {
     let mut identity = vec![
         ("SCHED_TASK".to_owned(), job.run.task.to_string()),
         ("SCHED_RUN".to_owned(), job.run.to_string()),
@@ -389,36 +397,36 @@ pub(super) fn trace_variable(job: &Job) -> Option<(String, String)> {
 }
 
 /// Passes on the output of a process and what it is told, until it has ended or is detached.
-async fn attend(
+async fn monitor_process(
     supervision: &Supervision,
-    mut process: Supervised,
+    mut process: SupervisedProcess,
     pipe: pipe::Receiver,
     stop: &mut StopSignal,
     output: &mut OutputWriter,
-) -> Ended {
+) -> ProcessOutcome {
     let (mut told, mut is_open) = (Urgency::None, true);
-    let mut pump = pin!(pump(pipe, output));
+    let mut pump = pin!(copy_output(pipe, output));
     loop {
         tokio::select! {
             biased;
-            () = process.ended() => break,
-            next = supervision.next(stop, &mut told) => match next {
-                Next::Order(order) => process.order(order),
-                Next::Detach if process.detach().await => return End::Detached.into(),
-                Next::Detach => break,
+            () = process.wait_for_exit() => break,
+            next = supervision.next_action(stop, &mut told) => match next {
+                NextAction::Order(order) => process.order(order),
+                NextAction::Detach if process.detach().await => return ProcessEnd::Detached.into(),
+                NextAction::Detach => break,
             },
             () = &mut pump, if is_open => is_open = false,
         }
     }
     let ended = process.reap().await;
     // Only the supervisor has the other end, and it closes that before it reports the end of a process.
-    if is_open && !matches!(ended.end, End::NotStarted(_)) {
+    if is_open && !matches!(ended.end, ProcessEnd::NotStarted(_)) {
         pump.await;
     }
     ended
 }
 
-async fn pump(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
+async fn copy_output(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
     let mut buffer = Vec::with_capacity(4096);
     loop {
         match pipe.read_buf(&mut buffer).await {
@@ -437,8 +445,8 @@ async fn pump(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
     }
 }
 
-fn judge(status: ExitStatus, success_codes: &[i32], limits: &ProcessLimits) -> Outcome {
-    let code = code_of(status);
+fn outcome_from_status(status: ExitStatus, success_codes: &[i32], limits: &ProcessLimits) -> Outcome {
+    let code = shell_exit_code(status);
     let outcome = if let (Some(seconds), true) = (limits.cpu_s, status.signal() == Some(Signal::XCPU.as_raw())) {
         Outcome::failure(format!("used up its {seconds} s of processor time"))
     } else if let Some(signal) = status.signal() {
@@ -454,7 +462,7 @@ fn judge(status: ExitStatus, success_codes: &[i32], limits: &ProcessLimits) -> O
 }
 
 /// The exit code, or 128 and the signal, as shells count.
-fn code_of(status: ExitStatus) -> i32 {
+fn shell_exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 

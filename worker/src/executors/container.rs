@@ -1,7 +1,7 @@
 //! `container`: runs an image on this machine, through Docker or Podman.
 //!
 //! The container belongs to its engine, so it survives a restart of the worker, which finds it again by its name and its record
-//! ([`crate::outside`]). It is created under a name that is unique for the attempt, started once, and removed when the cluster has recorded its
+//! ([`crate::create_worker_namespace`]). It is created under a name that is unique for the attempt, started once, and removed when the cluster has recorded its
 //! end. A [supervisor](sched_supervisor::container) ends it if the worker cannot.
 
 mod engine;
@@ -9,17 +9,17 @@ mod log;
 mod registry;
 mod watch;
 
-use super::command::{identity, trace_variable};
+use super::command::{identity_variables, trace_variable};
 use super::{Executor, Outcome, secrets};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
-use crate::detached::{Outside, Record, Started, name};
+use crate::detached::{AttemptRecord, DetachedAttempts, StartTime, format_token};
 use crate::output::{Mask, OutputWriter};
 use crate::stop::{StopSignal, Urgency};
-use crate::supervisor::{Next, Supervision, cause, order};
+use crate::supervisor::{NextAction, Supervision, cause_from_stop_reason, order_from_stop_signal};
 use crate::wire::Job;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
-use engine::{Description, Engine, Problem, State};
+use engine::{ContainerInfo, Engine, EngineError, State};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use log::Log;
@@ -39,7 +39,7 @@ use std::time::Duration;
 use tokio::sync::watch as values;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
-use watch::Watch;
+use watch::ContainerSupervision;
 
 /// Names of labels: the cluster's id, and the attempt.
 const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
@@ -52,11 +52,11 @@ const SNOOZE_MS: u64 = 60_000;
 /// When the engine or the disk fails before anything has started.
 const NO_ENGINE_DELAY_MS: u64 = 10_000;
 /// How often a container is created whose start has had no answer.
-const STARTS_MAX: usize = 3;
+const START_TRIES_MAX: usize = 3;
 /// Time for an engine to create and start a container that an earlier worker has asked for.
-const CREATION_TIME: Duration = Duration::from_secs(5);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two looks for a container from before a restart.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for an engine to kill a container.
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Sockets where an engine usually listens, for root.
@@ -65,7 +65,7 @@ const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
 /// Runs containers.
 pub struct ContainerExecutor {
     engine: EngineChoice,
-    outside: Arc<Outside>,
+    outside: Arc<DetachedAttempts>,
     supervision: Option<Supervision>,
     /// The cluster's id, once it is known.
     cluster: values::Receiver<String>,
@@ -77,7 +77,7 @@ pub struct ContainerExecutor {
 impl ContainerExecutor {
     pub(crate) fn new(
         engine: EngineChoice,
-        outside: Arc<Outside>,
+        outside: Arc<DetachedAttempts>,
         supervision: Option<Supervision>,
         cluster: values::Receiver<String>,
         grace: Duration,
@@ -94,8 +94,8 @@ impl ContainerExecutor {
     }
 
     /// Removes the container of an attempt whose end is recorded.
-    pub(crate) async fn remove(&self, record: &Record) -> Result<(), String> {
-        let engine = self.engine().map_err(describe)?;
+    pub(crate) async fn remove(&self, record: &AttemptRecord) -> Result<(), String> {
+        let engine = self.connect_engine().map_err(describe)?;
         engine
             .remove(&container_name(&record.cluster, &record.job))
             .await
@@ -103,42 +103,42 @@ impl ContainerExecutor {
     }
 
     /// Connects to the engine that the worker's owner has chosen.
-    fn engine(&self) -> Result<Engine, Problem> {
+    fn connect_engine(&self) -> Result<Engine, EngineError> {
         let answers = |socket: &PathBuf| UnixStream::connect(socket).is_ok();
         match &self.engine {
-            EngineChoice::Socket(socket) => Engine::at(socket),
+            EngineChoice::Socket(socket) => Engine::connect(socket),
             EngineChoice::Auto => {
-                let mut sockets = usual_sockets();
+                let mut sockets = default_engine_sockets();
                 sockets.retain(|socket| socket.exists());
                 if sockets.is_empty() {
-                    return Err(Problem::Absent(
+                    return Err(EngineError::Absent(
                         "this machine has no Docker or Podman; install one, or name its socket with --containers",
                     ));
                 }
-                let silent = || Problem::Silent("neither Docker nor Podman accepts connections".to_owned());
-                Engine::at(&sockets.into_iter().find(answers).ok_or_else(silent)?)
+                let silent = || EngineError::Silent("neither Docker nor Podman accepts connections".to_owned());
+                Engine::connect(&sockets.into_iter().find(answers).ok_or_else(silent)?)
             }
-            EngineChoice::None => Err(Problem::Absent(
+            EngineChoice::None => Err(EngineError::Absent(
                 "this worker runs no containers; start it with --containers auto",
             )),
         }
     }
 
     /// Waits for the engine of an adopted container. It may be restarting too, and the container may have run.
-    async fn engine_again(&self, stop: &mut StopSignal) -> Result<Engine, Outcome> {
+    async fn wait_for_engine(&self, stop: &mut StopSignal) -> Result<Engine, Outcome> {
         loop {
-            let problem = match self.engine() {
+            let problem = match self.connect_engine() {
                 Ok(engine) => return Ok(engine),
                 Err(problem) => problem,
             };
-            let is_stopped = timeout(LOOK_AGAIN, stop.wait_for_urgency(Urgency::Terminate))
+            let is_stopped = timeout(POLL_INTERVAL, stop.wait_for_urgency(Urgency::Terminate))
                 .await
                 .is_ok();
-            if self.supervision.as_ref().is_some_and(|all| all.spares(stop)) {
+            if self.supervision.as_ref().is_some_and(|all| all.should_detach(stop)) {
                 return Err(Outcome::detached());
             }
             if is_stopped || matches!(self.engine, EngineChoice::None) {
-                return Err(not_contained(&describe(problem)));
+                return Err(kill_failed_outcome(&describe(problem)));
             }
         }
     }
@@ -148,14 +148,14 @@ impl ContainerExecutor {
             return Outcome::failure(format!("not a container: {}", job.action.name()));
         };
         if let Some(record) = self.outside.record(job.token) {
-            return match self.engine_again(stop).await {
+            return match self.wait_for_engine(stop).await {
                 Ok(engine) => self.supervise(&engine, &record, None, action, stop, output).await,
                 Err(outcome) => outcome,
             };
         }
-        let engine = match self.engine() {
+        let engine = match self.connect_engine() {
             Ok(engine) => engine,
-            Err(problem) => return not_started(problem),
+            Err(problem) => return not_started_outcome(problem),
         };
         let prepared = tokio::select! {
             prepared = self.prepare(&engine, job, action) => prepared,
@@ -172,7 +172,7 @@ impl ContainerExecutor {
     async fn supervise(
         &self,
         engine: &Engine,
-        record: &Record,
+        record: &AttemptRecord,
         body: Option<ContainerCreateBody>,
         action: &ContainerAction,
         stop: &mut StopSignal,
@@ -181,7 +181,8 @@ impl ContainerExecutor {
         // By its name, which a second try to create it has, too.
         let name = container_name(&record.cluster, &record.job);
         let supervision = self.supervision.as_ref();
-        let watch = supervision.and_then(|all| Watch::new(&self.outside, all, record, (&engine.socket, &name)));
+        let watch =
+            supervision.and_then(|all| ContainerSupervision::new(&self.outside, all, record, (&engine.socket, &name)));
         let watch = watch.as_ref();
         let run = async {
             // Whether the engine was asked to start the container, by this worker or the one before.
@@ -189,18 +190,18 @@ impl ContainerExecutor {
             let found = async {
                 match &body {
                     Some(body) => start(engine, (&name, body), &record.job, watch, &was_asked).await,
-                    None => find_again(engine, &name, action, output).await,
+                    None => find_adopted_container(engine, &name, action, output).await,
                 }
             };
             // A container of an earlier worker may have ended by itself, before the reason to stop it.
             let urgency = body.as_ref().map_or(Urgency::Kill, |_| Urgency::Terminate);
             let outcome = tokio::select! {
                 found = found => match found {
-                    Ok(found) => return self.follow(engine, (record, action), watch, found, stop, output).await,
+                    Ok(found) => return self.monitor(engine, (record, action), watch, found, stop, output).await,
                     Err(outcome) => outcome,
                 },
                 () = stop.wait_for_urgency(urgency) => match was_asked.load(Ordering::Relaxed) {
-                    true if supervision.is_some_and(|all| all.spares(stop)) => return Outcome::detached(),
+                    true if supervision.is_some_and(|all| all.should_detach(stop)) => return Outcome::detached(),
                     true => Outcome::stopped(),
                     false => Outcome::stopped_before_start(stop),
                 },
@@ -209,14 +210,14 @@ impl ContainerExecutor {
             if was_asked.load(Ordering::Relaxed)
                 && let Err(problem) = engine.remove(&name).await
             {
-                return not_contained(&describe(problem));
+                return kill_failed_outcome(&describe(problem));
             }
             outcome
         };
         match watch {
             Some(watch) => tokio::select! {
                 outcome = run => outcome,
-                never = watch.renew() => never,
+                never = watch.keep_renewing_lease() => never,
             },
             None => run.await,
         }
@@ -228,8 +229,8 @@ impl ContainerExecutor {
         engine: &Engine,
         job: &Job,
         action: &ContainerAction,
-    ) -> Result<(Record, ContainerCreateBody), Outcome> {
-        get_image(engine, action).await?;
+    ) -> Result<(AttemptRecord, ContainerCreateBody), Outcome> {
+        ensure_image(engine, action).await?;
         let mut cluster = self.cluster.clone();
         let cluster = cluster
             .wait_for(|cluster| !cluster.is_empty())
@@ -237,10 +238,10 @@ impl ContainerExecutor {
             .map(|cluster| cluster.clone());
         // The worker is ending.
         let cluster = cluster.map_err(|_| Outcome::stopped())?;
-        let body = body(job, action, &cluster).map_err(Outcome::failure)?;
-        let (outside, job, started) = (self.outside.clone(), job.clone(), Started::now(&self.clock));
+        let body = build_create_body(job, action, &cluster).map_err(Outcome::failure)?;
+        let (outside, job, started) = (self.outside.clone(), job.clone(), StartTime::now(&self.clock));
         let note = move || {
-            outside.note(&job, &cluster, started)?;
+            outside.write_record(&job, &cluster, started)?;
             outside.record(job.token).ok_or(io::Error::from(ErrorKind::InvalidData))
         };
         match spawn_blocking(note).await.unwrap_or_else(|e| Err(e.into())) {
@@ -253,21 +254,21 @@ impl ContainerExecutor {
     }
 
     /// Looks after a container until it has ended or is detached.
-    async fn follow(
+    async fn monitor(
         &self,
         engine: &Engine,
-        (Record { job, .. }, action): (&Record, &ContainerAction),
-        watch: Option<&Watch<'_>>,
+        (AttemptRecord { job, .. }, action): (&AttemptRecord, &ContainerAction),
+        watch: Option<&ContainerSupervision<'_>>,
         (id, state): (String, State),
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
         let mut log = Log::default();
         let attended = if state == State::Running {
-            if let Some(Err(e)) = watch.map(Watch::begin) {
+            if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
                 tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next heartbeat");
             }
-            let attending = self.attend(engine, job, &id, stop);
+            let attending = self.wait_for_exit(engine, job, &id, stop);
             log.follow(engine.docker(), &id, output, attending).await
         } else {
             Ok((Some(state), false))
@@ -277,7 +278,7 @@ impl ContainerExecutor {
             // The supervisor goes on.
             Err(outcome) => return outcome,
         };
-        log.complete(engine.docker(), &id, output).await;
+        log.copy_remaining(engine.docker(), &id, output).await;
         if let Some(watch) = watch {
             watch.release().await;
         }
@@ -289,13 +290,13 @@ impl ContainerExecutor {
         };
         match self.outside.file(job.token).and_then(|file| file.stop_reason()) {
             _ if told => Outcome::stopped().with_code(code),
-            Some(why) => Outcome::ended_for(cause(why, job)).with_code(code),
-            None => judge(code, out_of_memory, &action.success_codes),
+            Some(why) => Outcome::stopped_with_cause(cause_from_stop_reason(why, job)).with_code(code),
+            None => outcome_from_exit_code(code, out_of_memory, &action.success_codes),
         }
     }
 
     /// Ends a container. The reason is noted first, so that a later worker does not take the exit code for the container's own answer.
-    async fn end(&self, engine: &Engine, job: &Job, id: &str, order: Order) {
+    async fn stop_container(&self, engine: &Engine, job: &Job, id: &str, order: Order) {
         if let (Order::Terminate(why) | Order::Kill(why), Some(file)) = (order, self.outside.file(job.token)) {
             // A full disk must not keep the container alive.
             let _ = spawn_blocking(move || file.set_stop_reason(why)).await;
@@ -307,33 +308,33 @@ impl ContainerExecutor {
     }
 
     /// Waits for the end of a container. Returns whether it was told to end.
-    async fn attend(
+    async fn wait_for_exit(
         &self,
         engine: &Engine,
         job: &Job,
         id: &str,
         stop: &mut StopSignal,
     ) -> Result<(Option<State>, bool), Outcome> {
-        let mut ended = pin!(engine.ended(id));
+        let mut ended = pin!(engine.wait_for_exit(id));
         let mut told = Urgency::None;
         let mut ending: BoxFuture<'_, ()> = pending().boxed();
         loop {
             let next = async {
                 let Some(supervision) = &self.supervision else {
                     stop.wait_for_urgency_above(told).await;
-                    return Next::Order(order(stop, &mut told));
+                    return NextAction::Order(order_from_stop_signal(stop, &mut told));
                 };
-                supervision.next(stop, &mut told).await
+                supervision.next_action(stop, &mut told).await
             };
             tokio::select! {
                 state = &mut ended => return Ok((state, told > Urgency::None)),
                 next = next => ending = match next {
-                    Next::Detach => return Err(Outcome::detached()),
-                    Next::Order(order) => self.end(engine, job, id, order).boxed(),
+                    NextAction::Detach => return Err(Outcome::detached()),
+                    NextAction::Order(order) => self.stop_container(engine, job, id, order).boxed(),
                 },
                 () = &mut ending => {
                     if told == Urgency::Kill {
-                        return Err(not_contained("its engine does not answer"));
+                        return Err(kill_failed_outcome("its engine does not answer"));
                     }
                     ending = pending().boxed();
                 }
@@ -347,13 +348,13 @@ async fn start(
     engine: &Engine,
     (name, body): (&str, &ContainerCreateBody),
     job: &Job,
-    watch: Option<&Watch<'_>>,
+    watch: Option<&ContainerSupervision<'_>>,
     was_asked: &AtomicBool,
 ) -> Result<(String, State), Outcome> {
-    for _ in 0..STARTS_MAX {
-        let id = engine.create(name, body).await.map_err(not_started)?;
+    for _ in 0..START_TRIES_MAX {
+        let id = engine.create(name, body).await.map_err(not_started_outcome)?;
         // Before the start, so that the container never runs without it.
-        if let Some(Err(e)) = watch.map(Watch::begin) {
+        if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
             return Err(Outcome::failure(format!("the container has no supervisor: {e}")));
         }
         was_asked.store(true, Ordering::Relaxed);
@@ -363,7 +364,7 @@ async fn start(
         }
         // This also defeats a start that is still under way.
         let removed = engine.remove(&id).await;
-        removed.map_err(|problem| not_contained(&describe(problem)))?;
+        removed.map_err(|problem| kill_failed_outcome(&describe(problem)))?;
         if job.delivery == Delivery::AtMostOnce {
             return Err(Outcome::lost(
                 "the engine did not say whether the container has started",
@@ -397,7 +398,7 @@ impl Executor for ContainerExecutor {
 }
 
 /// Returns the sockets of the engines that this machine may have, in the order in which they are tried.
-pub(crate) fn usual_sockets() -> Vec<PathBuf> {
+pub(crate) fn default_engine_sockets() -> Vec<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
     let named = variable("DOCKER_HOST").and_then(|host| host.strip_prefix("unix://").map(PathBuf::from));
     let of_user = variable("XDG_RUNTIME_DIR").map(|folder| PathBuf::from(folder).join("podman/podman.sock"));
@@ -406,38 +407,38 @@ pub(crate) fn usual_sockets() -> Vec<PathBuf> {
 }
 
 fn container_name(cluster: &str, job: &Job) -> String {
-    format!("sched-{cluster}-{}", name(job.token))
+    format!("sched-{cluster}-{}", format_token(job.token))
 }
 
-fn describe(problem: Problem) -> String {
+fn describe(problem: EngineError) -> String {
     match problem {
-        Problem::Absent(reason) => reason.to_owned(),
-        Problem::Refused(reason) => format!("the container engine refuses: {reason}"),
-        Problem::Silent(reason) => format!("the container engine does not answer: {reason}"),
+        EngineError::Absent(reason) => reason.to_owned(),
+        EngineError::Refused(reason) => format!("the container engine refuses: {reason}"),
+        EngineError::Silent(reason) => format!("the container engine does not answer: {reason}"),
     }
 }
 
 /// Returns the outcome when an engine has not created a container.
-fn not_started(problem: Problem) -> Outcome {
+fn not_started_outcome(problem: EngineError) -> Outcome {
     match &problem {
-        Problem::Absent(_) | Problem::Refused(_) => Outcome::failure(describe(problem)),
-        Problem::Silent(_) => Outcome::snooze(NO_ENGINE_DELAY_MS, describe(problem)),
+        EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(describe(problem)),
+        EngineError::Silent(_) => Outcome::snooze(NO_ENGINE_DELAY_MS, describe(problem)),
     }
 }
 
 /// Returns the outcome when a container may run beside a later attempt.
-fn not_contained(why: &str) -> Outcome {
+fn kill_failed_outcome(why: &str) -> Outcome {
     Outcome::lost(format!(
         "the container may still run, because it could not be killed: {why}"
     ))
 }
 
-async fn get_image(engine: &Engine, action: &ContainerAction) -> Result<(), Outcome> {
+async fn ensure_image(engine: &Engine, action: &ContainerAction) -> Result<(), Outcome> {
     let image = &action.image;
     let is_needed = match action.pull() {
         PullPolicy::Always => true,
         PullPolicy::Never => false,
-        PullPolicy::Missing | PullPolicy::Unspecified => !engine.has_image(image).await.map_err(not_started)?,
+        PullPolicy::Missing | PullPolicy::Unspecified => !engine.has_image(image).await.map_err(not_started_outcome)?,
     };
     if !is_needed {
         return Ok(());
@@ -447,19 +448,19 @@ async fn get_image(engine: &Engine, action: &ContainerAction) -> Result<(), Outc
 }
 
 /// Finds the container that was started before the worker was restarted.
-async fn find_again(
+async fn find_adopted_container(
     engine: &Engine,
     name: &str,
     action: &ContainerAction,
     output: &mut OutputWriter,
 ) -> Result<(String, State), Outcome> {
-    let give_up = Instant::now() + CREATION_TIME;
+    let give_up = Instant::now() + CREATE_TIMEOUT;
     let found = loop {
-        match engine.describe(name).await {
+        match engine.inspect(name).await {
             // The worker may have asked for it just before its end.
             Ok(
                 None
-                | Some(Description {
+                | Some(ContainerInfo {
                     state: State::Created, ..
                 }),
             ) if Instant::now() < give_up => {}
@@ -467,7 +468,7 @@ async fn find_again(
             // It may be restarting, too.
             Err(_) => {}
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     };
     match found {
         Some(found) if found.state != State::Created => {
@@ -477,9 +478,9 @@ async fn find_again(
                 action.secret_env.contains_key(name).then(|| value.as_bytes().to_vec())
             };
             let values: Vec<Vec<u8>> = found.env.iter().filter_map(value).collect();
-            output.hide(Mask::new(values.iter().map(Vec::as_slice)));
+            output.set_mask(Mask::new(values.iter().map(Vec::as_slice)));
             // The log has it from the beginning.
-            output.begin_again().await;
+            output.delete_previous_output().await;
             Ok((found.id, found.state))
         }
         _ => Err(Outcome::lost("its worker was restarted while it started the container")),
@@ -487,9 +488,9 @@ async fn find_again(
 }
 
 /// Describes the container to its engine.
-fn body(job: &Job, action: &ContainerAction, cluster: &str) -> Result<ContainerCreateBody, String> {
+fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Result<ContainerCreateBody, String> {
     let words = |words: &[String]| (!words.is_empty()).then(|| words.to_vec());
-    let values = [cluster.to_owned(), name(job.token)];
+    let values = [cluster.to_owned(), format_token(job.token)];
     let labels = LABELS.map(str::to_owned).into_iter().zip(values).collect();
     let limits = action.limits.unwrap_or_default();
     let log_options = LOG_OPTIONS.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -498,7 +499,7 @@ fn body(job: &Job, action: &ContainerAction, cluster: &str) -> Result<ContainerC
         config: Some(HashMap::from(log_options)),
     };
     let host_config = HostConfig {
-        binds: Some(action.volumes.iter().map(bind).collect::<Result<_, _>>()?),
+        binds: Some(action.volumes.iter().map(format_bind_mount).collect::<Result<_, _>>()?),
         memory: limits.memory_bytes.and_then(|bytes| i64::try_from(bytes).ok()),
         nano_cpus: limits.millicpus.map(|thousandths| i64::from(thousandths) * 1_000_000),
         network_mode: action.network.clone(),
@@ -522,7 +523,7 @@ fn body(job: &Job, action: &ContainerAction, cluster: &str) -> Result<ContainerC
 }
 
 /// Writes a volume as the engines read it. They would create a missing folder.
-fn bind(volume: &Volume) -> Result<String, String> {
+fn format_bind_mount(volume: &Volume) -> Result<String, String> {
     if volume.is_path() && !Path::new(&volume.source).exists() {
         return Err(format!("{} does not exist on this worker", volume.source));
     }
@@ -549,11 +550,15 @@ fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, Strin
         })?;
         all.push(format!("{name}={value}"));
     }
-    all.extend(identity(job).into_iter().map(|(name, value)| format!("{name}={value}")));
+    all.extend(
+        identity_variables(job)
+            .into_iter()
+            .map(|(name, value)| format!("{name}={value}")),
+    );
     Ok(all)
 }
 
-fn judge(code: i32, out_of_memory: bool, success_codes: &[i32]) -> Outcome {
+fn outcome_from_exit_code(code: i32, out_of_memory: bool, success_codes: &[i32]) -> Outcome {
     let outcome = if success_codes.contains(&code) || (success_codes.is_empty() && code == 0) {
         Outcome::success()
     } else if code == SNOOZE_CODE {

@@ -17,7 +17,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients that are kept: one for each rule in use. Creating one reads the trusted certificates of the system, which takes milliseconds.
 const CLIENTS_MAX: usize = 32;
 /// A name that never exists. Connections to forbidden addresses are sent there.
-const NOWHERE: &str = "out-of-reach.invalid";
+const BLOCKED_HOST: &str = "out-of-reach.invalid";
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -56,7 +56,7 @@ fn create(reach: &EgressRule) -> Result<Client, String> {
     let rule = reach.clone();
     let forbidden = Proxy::custom(move |url| {
         let host = url.host_str().unwrap_or_default();
-        rule.check_host(host).is_err().then(|| format!("http://{NOWHERE}"))
+        rule.check_host(host).is_err().then(|| format!("http://{BLOCKED_HOST}"))
     });
     Client::builder()
         .user_agent(concat!("sched/", env!("CARGO_PKG_VERSION")))
@@ -65,30 +65,30 @@ fn create(reach: &EgressRule) -> Result<Client, String> {
         .redirect(redirect::Policy::none())
         .no_proxy()
         .proxy(forbidden)
-        .dns_resolver(Guard(reach.clone()))
+        .dns_resolver(EgressResolver(reach.clone()))
         .build()
         .map_err(|e| format!("no HTTP client: {}", format_error_chain(&e)))
 }
 
 /// Resolves names to the addresses that a rule allows.
-struct Guard(EgressRule);
+struct EgressResolver(EgressRule);
 
-impl Resolve for Guard {
+impl Resolve for EgressResolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(resolve(self.0.clone(), name))
     }
 }
 
 async fn resolve(reach: EgressRule, name: Name) -> Result<Addrs, Failure> {
-    if name.as_str() == NOWHERE {
+    if name.as_str() == BLOCKED_HOST {
         return Err(format!("the namespace does not allow requests to this address; its rule is http {reach}").into());
     }
     let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-    Ok(Box::new(allowed(&reach, found)?.into_iter()))
+    Ok(Box::new(filter_allowed(&reach, found)?.into_iter()))
 }
 
 /// Returns the allowed ones of several addresses, or says why there are none.
-fn allowed(reach: &EgressRule, found: impl Iterator<Item = SocketAddr>) -> Result<Vec<SocketAddr>, Failure> {
+fn filter_allowed(reach: &EgressRule, found: impl Iterator<Item = SocketAddr>) -> Result<Vec<SocketAddr>, Failure> {
     let mut refusal = None;
     let check = |address: &SocketAddr| match reach.check(address.ip()) {
         Ok(()) => true,

@@ -5,7 +5,7 @@
 //!
 //! An address may hold secrets, in its path too: reasons name the host at most.
 
-use super::{Executor, Outcome, egress_client, in_words, secrets};
+use super::{Executor, Outcome, egress_client, format_timeout, secrets};
 use crate::WorkerClock;
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, Urgency};
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 /// Names the run, the same for all its attempts, so that the other side can tell a repeat.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Characters of the cluster's id in it.
-const CLUSTER_CHARS: usize = 8;
+const CLUSTER_ID_PREFIX_CHARS: usize = 8;
 /// The trace to which the request belongs.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// Of an answer, read and kept at most; the rest is not waited for.
@@ -55,9 +55,9 @@ impl HttpExecutor {
 
     /// Returns what identifies a run to other systems. A restored cluster uses the numbers of runs again that the old one has created since the
     /// backup, and a system that knows them would ignore the new ones.
-    fn identity(&self, job: &Job) -> String {
+    fn idempotency_key(&self, job: &Job) -> String {
         let cluster = self.cluster.borrow();
-        match cluster.get(..CLUSTER_CHARS).unwrap_or(cluster.as_str()) {
+        match cluster.get(..CLUSTER_ID_PREFIX_CHARS).unwrap_or(cluster.as_str()) {
             "" => job.run.to_string(),
             cluster => format!("{}-{cluster}", job.run),
         }
@@ -77,7 +77,7 @@ impl HttpExecutor {
             Ok(expect) => expect,
             Err(problem) => return Outcome::failure(format!("expected body: {problem}")),
         };
-        let expect_headers = match compiled(expect_headers) {
+        let expect_headers = match compile_header_patterns(expect_headers) {
             Ok(expect_headers) => expect_headers,
             Err(problem) => return Outcome::failure(format!("expected header: {problem}")),
         };
@@ -85,7 +85,7 @@ impl HttpExecutor {
             Ok(client) => client,
             Err(reason) => return Outcome::failure(reason),
         };
-        let request = match request(&client, job, &self.identity(job)) {
+        let request = match request(&client, job, &self.idempotency_key(job)) {
             Ok(request) => request,
             Err(reason) => return Outcome::failure(reason),
         };
@@ -95,9 +95,9 @@ impl HttpExecutor {
             Err(e) => return Outcome::failure(format!("{host}: {}", format_error_chain(&e.without_url()))),
         };
         let status = response.status();
-        let mut outcome = judge(status, response.headers(), success_statuses, self.clock.wall());
+        let mut outcome = outcome_from_response(status, response.headers(), success_statuses, self.clock.wall());
         if outcome.verdict == Outcome::success().verdict
-            && let Some(problem) = missing_header(response.headers(), &expect_headers)
+            && let Some(problem) = find_header_mismatch(response.headers(), &expect_headers)
         {
             outcome = Outcome::failure(format!("answered {status}, but {problem}"));
         }
@@ -124,10 +124,10 @@ impl Executor for HttpExecutor {
         output: &'a mut OutputWriter,
     ) -> BoxFuture<'a, Outcome> {
         async move {
-            let limit = timeout_of(&job.action);
+            let limit = request_timeout(&job.action);
             tokio::select! {
                 done = tokio::time::timeout(limit, self.exchange(job, output)) => done.unwrap_or_else(|_| {
-                    Outcome::failure(format!("no full answer within {}", in_words(limit)))
+                    Outcome::failure(format!("no full answer within {}", format_timeout(limit)))
                 }),
                 () = stop.wait_for_urgency(Urgency::Terminate) => Outcome::stopped(),
             }
@@ -136,7 +136,7 @@ impl Executor for HttpExecutor {
     }
 }
 
-fn timeout_of(action: &Action) -> Duration {
+fn request_timeout(action: &Action) -> Duration {
     match action {
         Action::Http(HttpAction {
             timeout_ms: Some(ms), ..
@@ -219,7 +219,7 @@ fn request(client: &Client, job: &Job, identity: &str) -> Result<Request, String
     Ok(request)
 }
 
-fn judge(status: StatusCode, headers: &HeaderMap, success: &[u32], now: Timestamp) -> Outcome {
+fn outcome_from_response(status: StatusCode, headers: &HeaderMap, success: &[u32], now: Timestamp) -> Outcome {
     let succeeded = match success {
         [] => status.is_success(),
         listed => listed.contains(&status.as_u16().into()),
@@ -249,7 +249,7 @@ fn judge(status: StatusCode, headers: &HeaderMap, success: &[u32], now: Timestam
 }
 
 /// Names of headers with the expressions that one of their values must match.
-fn compiled(expected: &[Header]) -> Result<Vec<(&str, Regex)>, String> {
+fn compile_header_patterns(expected: &[Header]) -> Result<Vec<(&str, Regex)>, String> {
     expected
         .iter()
         .map(|header| Ok((header.name.as_str(), compile_pattern(&header.value)?)))
@@ -257,7 +257,7 @@ fn compiled(expected: &[Header]) -> Result<Vec<(&str, Regex)>, String> {
 }
 
 /// Says which of the expected headers is not there, or is not as expected.
-fn missing_header(headers: &HeaderMap, expected: &[(&str, Regex)]) -> Option<String> {
+fn find_header_mismatch(headers: &HeaderMap, expected: &[(&str, Regex)]) -> Option<String> {
     let is_met = |(name, regex): &&(&str, Regex)| {
         let mut values = headers.get_all(*name).into_iter();
         values.any(|value| regex.is_match(value.as_bytes()))
@@ -278,7 +278,7 @@ fn retry_after_ms(value: &str, now: Timestamp) -> Option<u64> {
     let value = value.trim();
     let ms = match value.parse::<u64>() {
         Ok(seconds) => seconds.saturating_mul(1000),
-        Err(_) => u64::try_from(http_date(value)?.millis_since(now)).unwrap_or(0),
+        Err(_) => u64::try_from(parse_http_date(value)?.millis_since(now)).unwrap_or(0),
     };
     Some(if ms == 0 {
         RETRY_AFTER_MS_DEFAULT
@@ -288,7 +288,7 @@ fn retry_after_ms(value: &str, now: Timestamp) -> Option<u64> {
 }
 
 /// Reads a date in any of the three forms that HTTP has: today's, and two obsolete ones.
-fn http_date(text: &str) -> Option<Timestamp> {
+fn parse_http_date(text: &str) -> Option<Timestamp> {
     let today = || Some(jiff::fmt::rfc2822::parse(text).ok()?.timestamp());
     let former = |format: &str| {
         let civil = jiff::civil::DateTime::strptime(format, text).ok()?;
@@ -305,7 +305,7 @@ async fn read_body(response: &mut Response, output: &mut OutputWriter, keep: boo
     let encoding = response.headers().get(CONTENT_ENCODING).cloned();
     let encoding = encoding
         .as_ref()
-        .and_then(|encoding| Encoding::named(encoding.as_bytes()));
+        .and_then(|encoding| Encoding::from_name(encoding.as_bytes()));
     let (mut room, mut kept) = (BODY_BYTES_MAX, Vec::new());
     let broke_off = |e: reqwest::Error| format!("the answer broke off: {}", format_error_chain(&e.without_url()));
     while room > 0
@@ -338,7 +338,7 @@ enum Encoding {
 }
 
 impl Encoding {
-    fn named(name: &[u8]) -> Option<Self> {
+    fn from_name(name: &[u8]) -> Option<Self> {
         match name.to_ascii_lowercase().as_slice() {
             b"gzip" | b"x-gzip" => Some(Self::Gzip),
             b"deflate" => Some(Self::Deflate),

@@ -9,16 +9,16 @@ mod log;
 mod pod;
 mod template;
 
-use super::{Executor, Outcome, in_words};
+use super::{Executor, Outcome, format_timeout};
 use crate::config::OwnerRules;
 use crate::output::OutputWriter;
 use crate::stop::{StopCause, StopSignal, Urgency};
 use crate::wire::Job;
-use api::{Api, Connection, Problem};
+use api::{Api, ApiError, Connection};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use log::Log;
-use pod::Wait;
+use pod::WaitReason;
 use sched_core::task::Delivery;
 use sched_core::{AttemptToken, RunId};
 use sched_proto::action::{Action, KubernetesAction};
@@ -29,21 +29,21 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 /// Pause between two looks at a Job.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// When the API does not answer before the Job is known to exist. The next try follows the same Job.
 const NO_ANSWER_DELAY_MS: u64 = 10_000;
 /// How long the API is asked for a Job. Less than ended Jobs are kept, so that a late request cannot start one again.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often the API is asked for the pod of a Job that has ended. Without it, exit code and end of the output are not known.
-const POD_TRIES: usize = 5;
+const POD_LOOKUP_TRIES: usize = 5;
 /// Time for the pods of a deleted Job to end. By default, they have 30 s themselves.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Why the pods of attempts have not started, by attempt.
-pub(crate) type Waits = BTreeMap<AttemptToken, (RunId, String)>;
+pub(crate) type PodWaitReasons = BTreeMap<AttemptToken, (RunId, String)>;
 
 /// How following a Job has ended.
-enum End {
+enum JobEnd {
     /// With this condition.
     Ended(Value),
     Deleted,
@@ -57,7 +57,7 @@ pub struct KubernetesExecutor {
     /// The cluster's id, once it is known.
     cluster: watch::Receiver<String>,
     connection: Connection,
-    waits: watch::Sender<Waits>,
+    waits: watch::Sender<PodWaitReasons>,
 }
 
 impl KubernetesExecutor {
@@ -71,7 +71,7 @@ impl KubernetesExecutor {
     }
 
     /// Returns a watch of the attempts that have waited for their pod. The worker reports it as their progress.
-    pub(crate) fn waits(&self) -> watch::Receiver<Waits> {
+    pub(crate) fn watch_wait_reasons(&self) -> watch::Receiver<PodWaitReasons> {
         self.waits.subscribe()
     }
 
@@ -81,8 +81,8 @@ impl KubernetesExecutor {
         };
         let template: Value = serde_json::from_slice(template).unwrap_or_default();
         let begun = tokio::select! {
-            begun = self.begin(job, &template) => begun,
-            () = stop.wait_for_urgency(Urgency::Terminate) => return self.leave(job, &template, stop).await,
+            begun = self.find_or_create_job(job, &template) => begun,
+            () = stop.wait_for_urgency(Urgency::Terminate) => return self.handle_stop(job, &template, stop).await,
         };
         let (api, name) = match begun {
             Ok(begun) => begun,
@@ -91,24 +91,24 @@ impl KubernetesExecutor {
         let mut log = Log::default();
         let end = async {
             tokio::select! {
-                ended = self.ended(&api, &name, job) => Some(ended),
+                ended = self.wait_for_job_end(&api, &name, job) => Some(ended),
                 () = stop.wait_for_urgency(Urgency::Terminate) => None,
             }
         };
         let followed = log.follow(&api, &name, output, end).await;
         self.waits.send_if_modified(|waits| waits.remove(&job.token).is_some());
         let ended = match followed {
-            None => return self.leave(job, &template, stop).await,
-            Some(End::Deleted) => return Outcome::failure(format!("the Job {name} was deleted while it ran")),
+            None => return self.handle_stop(job, &template, stop).await,
+            Some(JobEnd::Deleted) => return Outcome::failure(format!("the Job {name} was deleted while it ran")),
             // Otherwise it could still start, beside the next try.
-            Some(End::Stuck(reason)) => return delete(&api, &name, Outcome::failure(reason)).await,
-            Some(End::Ended(condition)) => condition,
+            Some(JobEnd::Stuck(reason)) => return delete(&api, &name, Outcome::failure(reason)).await,
+            Some(JobEnd::Ended(condition)) => condition,
         };
         let pod = last_pod(&api, &name).await;
         if pod.is_object() {
-            log.complete(&api, &pod, output).await;
+            log.copy_remaining(&api, &pod, output).await;
         }
-        judge(&ended, &pod, job)
+        outcome_from_job_end(&ended, &pod, job)
     }
 
     /// Returns the namespace of the Job, if the worker's owner allows it.
@@ -136,11 +136,11 @@ impl KubernetesExecutor {
     }
 
     /// Finds the Job of this try, or creates it.
-    async fn begin(&self, job: &Job, template: &Value) -> Result<(Api, String), Outcome> {
+    async fn find_or_create_job(&self, job: &Job, template: &Value) -> Result<(Api, String), Outcome> {
         let api = self.api(template).await.map_err(Outcome::failure)?;
-        let cluster = self.known_cluster().await?;
+        let cluster = self.wait_for_cluster_id().await?;
         let name = template::name(&cluster, job);
-        let wanted = template::job(&cluster, job, template);
+        let wanted = template::build_job(&cluster, job, template);
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
             // A Job that is missing may have run and be deleted.
@@ -149,27 +149,27 @@ impl KubernetesExecutor {
                 false => api.create(&wanted).await,
             };
             let answer = match answer {
-                Err(Problem::Exists) => api.job(&name).await,
+                Err(ApiError::Exists) => api.job(&name).await,
                 answer => answer,
             };
             match answer {
                 // It is being deleted, and its name is free again soon.
                 Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {}
                 Ok(found) => break found,
-                Err(Problem::Missing) if job.only_follows => {
+                Err(ApiError::Missing) if job.only_follows => {
                     return Err(Outcome::unknown(format!(
                         "the Job {name} of an earlier attempt is not there"
                     )));
                 }
-                Err(Problem::Refused(reason)) => return Err(Outcome::failure(Problem::Refused(reason).describe())),
+                Err(ApiError::Refused(reason)) => return Err(Outcome::failure(ApiError::Refused(reason).describe())),
                 Err(problem) if Instant::now() >= give_up => {
                     return Err(Outcome::snooze(NO_ANSWER_DELAY_MS, problem.describe()));
                 }
                 Err(_) => {}
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         };
-        if !template::is_same(&cluster, job, &found) {
+        if !template::labels_match(&cluster, job, &found) {
             return Err(Outcome::failure(format!(
                 "there is another Job with the name {name}; delete it"
             )));
@@ -183,7 +183,7 @@ impl KubernetesExecutor {
         Ok((api, name))
     }
 
-    async fn known_cluster(&self) -> Result<String, Outcome> {
+    async fn wait_for_cluster_id(&self) -> Result<String, Outcome> {
         let mut cluster = self.cluster.clone();
         let known = cluster
             .wait_for(|cluster| !cluster.is_empty())
@@ -194,22 +194,22 @@ impl KubernetesExecutor {
     }
 
     /// Obeys the order to end: deletes the Job, unless another worker will follow it.
-    async fn leave(&self, job: &Job, template: &Value, stop: &StopSignal) -> Outcome {
+    async fn handle_stop(&self, job: &Job, template: &Value, stop: &StopSignal) -> Outcome {
         if matches!(stop.cause(), Some(StopCause::ContactLost | StopCause::Leaving)) {
             return Outcome::stopped();
         }
-        let (Ok(api), Ok(cluster)) = (self.api(template).await, self.known_cluster().await) else {
+        let (Ok(api), Ok(cluster)) = (self.api(template).await, self.wait_for_cluster_id().await) else {
             return Outcome::stopped();
         };
         delete(&api, &template::name(&cluster, job), Outcome::stopped()).await
     }
 
     /// Waits until a Job has ended, or has waited for its pod too long.
-    async fn ended(&self, api: &Api, name: &str, job: &Job) -> End {
+    async fn wait_for_job_end(&self, api: &Api, name: &str, job: &Job) -> JobEnd {
         let mut since: Option<(Duration, Instant)> = None;
         loop {
             let found = match api.job(name).await {
-                Err(Problem::Missing) => return End::Deleted,
+                Err(ApiError::Missing) => return JobEnd::Deleted,
                 found => found.unwrap_or_default(),
             };
             let mut conditions = found["status"]["conditions"].as_array().into_iter().flatten();
@@ -217,32 +217,32 @@ impl KubernetesExecutor {
                 condition["status"] == "True" && (condition["type"] == "Complete" || condition["type"] == "Failed")
             };
             if let Some(end) = conditions.find(is_end) {
-                return End::Ended(end.clone());
+                return JobEnd::Ended(end.clone());
             }
             if found.is_object()
                 && let Ok(pod) = api.pod(name).await
             {
-                let wait = Wait::of(api, &found, pod.as_ref()).await;
-                self.report(job, wait.as_ref());
+                let wait = WaitReason::for_job(api, &found, pod.as_ref()).await;
+                self.report_wait_reason(job, wait.as_ref());
                 // Each kind of wait has its own time.
-                let patience = wait.as_ref().map(Wait::patience);
+                let patience = wait.as_ref().map(WaitReason::timeout);
                 since = since.filter(|(before, _)| Some(*before) == patience);
                 if let Some((wait, patience)) = wait.zip(patience)
                     && since.get_or_insert((patience, Instant::now())).1.elapsed() >= patience
                 {
-                    let (time, reason) = (in_words(patience), wait.reason());
-                    return End::Stuck(format!("the pod has not started within {time}: {reason}"));
+                    let (time, reason) = (format_timeout(patience), wait.reason());
+                    return JobEnd::Stuck(format!("the pod has not started within {time}: {reason}"));
                 }
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Publishes what the pod of an attempt waits for. A start without a delay is not worth a report.
-    fn report(&self, job: &Job, wait: Option<&Wait>) {
+    fn report_wait_reason(&self, job: &Job, wait: Option<&WaitReason>) {
         self.waits.send_if_modified(|waits| {
             let text = match wait {
-                None | Some(Wait::Usual) if !waits.contains_key(&job.token) => return false,
+                None | Some(WaitReason::Usual) if !waits.contains_key(&job.token) => return false,
                 None => "the pod has started".to_owned(),
                 Some(wait) => format!("the pod has not started: {}", wait.reason()),
             };
@@ -269,32 +269,32 @@ async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
     loop {
         // Also until a request to create it, which may still be under way, has arrived.
         let problem = match api.delete(name).await {
-            Err(Problem::Missing) => return outcome,
+            Err(ApiError::Missing) => return outcome,
             Ok(()) => "its pods do not end".to_owned(),
             Err(problem) => problem.describe(),
         };
         if Instant::now() >= give_up {
             return Outcome::unknown(format!("the Job {name} may still run: {problem}"));
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the pod of a Job that has ended, if there still is one.
 async fn last_pod(api: &Api, name: &str) -> Value {
-    for _ in 0..POD_TRIES {
+    for _ in 0..POD_LOOKUP_TRIES {
         match api.pod(name).await {
             Ok(pod) => return pod.unwrap_or_default(),
-            Err(_) => sleep(LOOK_AGAIN).await,
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
     Value::Null
 }
 
 /// Returns the outcome of a Job, from the condition with which it ended and its pod, as far as there is one.
-fn judge(end: &Value, pod: &Value, job: &Job) -> Outcome {
+fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
     let status = &pod["status"];
-    let failed = pod::failed(pod);
+    let failed = pod::first_failed_container(pod);
     let of_main = pod::state(pod, pod::main_container(pod))["terminated"]["exitCode"].as_i64();
     let code = failed.as_ref().map(|failed| failed.code);
     let code = code.or(of_main.and_then(|code| i32::try_from(code).ok()));
@@ -310,14 +310,14 @@ fn judge(end: &Value, pod: &Value, job: &Job) -> Outcome {
         .any(|reason| **reason == "DeadlineExceeded");
     // Otherwise, it is a limit of the template.
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
-        return with_code(Outcome::ended_for(StopCause::TimeLimit(limit)));
+        return with_code(Outcome::stopped_with_cause(StopCause::TimeLimit(limit)));
     }
     // The pod says more than the Job, whose limit of retries is not the user's.
-    let reason = pod::disruption(pod).or(failed.map(|failed| failed.reason));
+    let reason = pod::disruption_reason(pod).or(failed.map(|failed| failed.reason));
     with_code(Outcome::failure(reason.unwrap_or_else(|| {
         match end["reason"] == "BackoffLimitExceeded" {
             true => "its pod was deleted or evicted".to_owned(),
-            false => pod::said(end),
+            false => pod::format_reason(end),
         }
     })))
 }
@@ -330,7 +330,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_failed_job_says_why() {
+    fn failed_job_reports_reason_and_exit_code() {
         let failed =
             json!({ "type": "Failed", "reason": "BackoffLimitExceeded", "message": "Job has reached the limit" });
         let with = |state: Value| {
@@ -358,7 +358,7 @@ mod tests {
                 None,
             ),
         ] {
-            let outcome = judge(end, &pod, &job(1, command(&["x"])));
+            let outcome = outcome_from_job_end(end, &pod, &job(1, command(&["x"])));
             assert_eq!(
                 outcome.verdict,
                 Some(Verdict::Failure {
@@ -373,15 +373,15 @@ mod tests {
             ..job(1, command(&["x"]))
         };
         assert_eq!(
-            judge(&failed, &late, &limited).cause,
+            outcome_from_job_end(&failed, &late, &limited).cause,
             Some(StopCause::TimeLimit(Duration::from_secs(9)))
         );
         assert_eq!(
-            judge(&failed, &late, &job(1, command(&["x"]))).cause,
+            outcome_from_job_end(&failed, &late, &job(1, command(&["x"]))).cause,
             None,
             "a limit of the template"
         );
-        let done = judge(&json!({ "type": "Complete" }), &Value::Null, &job(1, command(&["x"])));
+        let done = outcome_from_job_end(&json!({ "type": "Complete" }), &Value::Null, &job(1, command(&["x"])));
         assert_eq!(done.verdict, Some(Verdict::Success));
     }
 }

@@ -6,7 +6,7 @@
 //! A relay answers for each recipient, and the others get the mail even if it refuses one. The run has then failed, or tries again
 //! later, and names who did not get it. Its result lists who has the mail, and the next attempt leaves them out.
 
-use super::{Executor, Outcome, in_words};
+use super::{Executor, Outcome, format_timeout};
 use crate::WorkerClock;
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, Urgency};
@@ -39,11 +39,11 @@ use tokio::io::AsyncReadExt;
 /// For the whole exchange with the relay, unless said otherwise: relays that look a message over take their time before they answer.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// After a temporary refusal. A relay that puts off unknown senders wants to see them again after some minutes.
-const DELAY_MS: u64 = 5 * 60 * 1000;
+const SNOOZE_MS: u64 = 5 * 60 * 1000;
 /// For the relay's answer to the farewell, which changes nothing.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Reply code of a relay that ends the connection: it is no word about the recipient that it follows.
-const CLOSING: u16 = 421;
+const SMTP_CLOSING_CODE: u16 = 421;
 /// Longer passwords are some other file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 /// Larger files are no certificates of a few authorities.
@@ -124,7 +124,7 @@ impl MailExecutor {
     }
 
     async fn send(&self, job: &Job, delivered: &mut Vec<String>, output: &mut OutputWriter) -> Outcome {
-        let id = self.run_id(job.run);
+        let id = self.message_id_for_run(job.run);
         match self.deliver(&job.action, &id, delivered).await {
             Ok((code, answer)) => {
                 output.write(format!("{id} {answer}\n").as_bytes()).await;
@@ -137,7 +137,7 @@ impl MailExecutor {
         }
     }
 
-    fn run_id(&self, run: RunId) -> String {
+    fn message_id_for_run(&self, run: RunId) -> String {
         message_id(&format!("run-{}-{}", run.task, run.number), &(self.options.cluster)())
     }
 
@@ -163,9 +163,9 @@ impl MailExecutor {
             return Ok((None, "was taken for every recipient before".to_owned()));
         }
         let mut connection = connect(relay, self.options.timeout).await?;
-        let answer = hand_over(&mut connection, message.envelope(), &message.formatted(), delivered).await;
+        let answer = send_message(&mut connection, message.envelope(), &message.formatted(), delivered).await;
         let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.abort()).await;
-        let (response, refused) = answer.map_err(|e| failed(relay, &e))?;
+        let (response, refused) = answer.map_err(|e| smtp_error_outcome(relay, &e))?;
         match response {
             Some(response) if refused.is_empty() => {
                 let lines: Vec<_> = response.message().collect();
@@ -173,7 +173,7 @@ impl MailExecutor {
                 let answer = format!("taken by {}: {code} {}", relay.host, lines.join(" "));
                 Ok((Some(code.into()), answer))
             }
-            _ => Err(not_for_all(relay, &refused, !delivered.is_empty())),
+            _ => Err(refused_recipients_outcome(relay, &refused, !delivered.is_empty())),
         }
     }
 
@@ -224,18 +224,18 @@ impl Executor for MailExecutor {
     ) -> BoxFuture<'a, Outcome> {
         async move {
             let limit = self.options.timeout;
-            let mut delivered = Delivered::read(&job.last_result);
+            let mut delivered = DeliveredRecipients::decode(&job.last_result);
             let mut outcome = tokio::select! {
                 done = tokio::time::timeout(limit, self.send(job, &mut delivered, output)) => done.unwrap_or_else(|_| {
                     Outcome::failure(format!(
                         "the relay did not answer within {}; the mail may be on its way all the same",
-                        in_words(limit)
+                        format_timeout(limit)
                     ))
                 }),
                 () = stop.wait_for_urgency(Urgency::Terminate) => Outcome::stopped(),
             };
             if outcome.verdict != Some(Verdict::Success) {
-                outcome.result = Delivered { delivered }.write();
+                outcome.result = DeliveredRecipients { delivered }.encode();
             }
             outcome
         }
@@ -245,20 +245,20 @@ impl Executor for MailExecutor {
 
 /// The result of an attempt that did not reach everybody.
 #[derive(Serialize, Deserialize, Default)]
-struct Delivered {
+struct DeliveredRecipients {
     /// Recipients that have the mail.
     delivered: Vec<String>,
 }
 
-impl Delivered {
-    fn read(result: &[u8]) -> Vec<String> {
+impl DeliveredRecipients {
+    fn decode(result: &[u8]) -> Vec<String> {
         serde_json::from_slice(result)
             .unwrap_or_else(|_| Self::default())
             .delivered
     }
 
     /// Addresses for which there is no room are left out, and get the mail again: a hundred of 160 bytes fit.
-    fn write(mut self) -> Vec<u8> {
+    fn encode(mut self) -> Vec<u8> {
         while !self.delivered.is_empty() {
             match serde_json::to_vec(&self) {
                 Ok(result) if result.len() <= RESULT_BYTES_MAX => return result,
@@ -287,7 +287,7 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
     let parameters = || {
         let mut builder = TlsParameters::builder(relay.host.clone());
         if let Some(file) = &relay.ca {
-            let ca = certificates(file).map_err(|e| format!("smtp_ca {}: {e}", file.display()))?;
+            let ca = read_certificates(file).map_err(|e| format!("smtp_ca {}: {e}", file.display()))?;
             builder = builder.add_root_certificate(ca);
         }
         builder.build().map_err(|e| {
@@ -304,7 +304,7 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
     };
     let credentials = match &relay.login {
         Some((user, file)) => {
-            let password = password(file).await;
+            let password = read_password(file).await;
             let password =
                 password.map_err(|e| Outcome::failure(format!("smtp_password_file {}: {e}", file.display())))?;
             Some(Credentials::new(user.clone(), password))
@@ -320,7 +320,7 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
         // Strict relays refuse a client that greets as `localhost` or `[127.0.0.1]`.
         let (to, name) = (
             (relay.host.as_str(), relay.port),
-            ClientId::Domain(crate::standalone::host()),
+            ClientId::Domain(crate::standalone::hostname()),
         );
         let mut connection = AsyncSmtpConnection::connect_tokio1(to, Some(timeout), &name, first, None).await?;
         if let Some(tls) = later {
@@ -331,14 +331,14 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
         }
         Ok(connection)
     };
-    connected.await.map_err(|e| failed(relay, &e))
+    connected.await.map_err(|e| smtp_error_outcome(relay, &e))
 }
 
 /// Reads the certificates of a file.
 ///
 /// # Errors
 /// It cannot be read, or holds none.
-pub(crate) fn certificates(file: &Path) -> Result<Certificate, String> {
+pub(crate) fn read_certificates(file: &Path) -> Result<Certificate, String> {
     let mut pem = Vec::new();
     std::fs::File::open(file)
         .and_then(|file| file.take(CA_BYTES_MAX).read_to_end(&mut pem))
@@ -354,7 +354,7 @@ pub(crate) fn certificates(file: &Path) -> Result<Certificate, String> {
 }
 
 /// Reads a password: the file without the end of its last line.
-async fn password(file: &Path) -> std::io::Result<String> {
+async fn read_password(file: &Path) -> std::io::Result<String> {
     let mut text = String::new();
     let file = tokio::fs::File::open(file).await?;
     file.take(PASSWORD_BYTES_MAX).read_to_string(&mut text).await?;
@@ -363,7 +363,7 @@ async fn password(file: &Path) -> std::io::Result<String> {
 
 /// Hands a mail over for all recipients that lack it and that the relay accepts, and adds these to `delivered`. Returns the relay's answer,
 /// unless it accepts no recipient, and whom it refuses.
-async fn hand_over(
+async fn send_message(
     connection: &mut AsyncSmtpConnection,
     envelope: &Envelope,
     message: &[u8],
@@ -380,7 +380,9 @@ async fn hand_over(
         }
         match connection.command(Rcpt::new(to.clone(), Vec::new())).await {
             Ok(_) => accepted.push(address),
-            Err(e) if e.status().is_some_and(|code| u16::from(code) != CLOSING) => refused.push((to.clone(), e)),
+            Err(e) if e.status().is_some_and(|code| u16::from(code) != SMTP_CLOSING_CODE) => {
+                refused.push((to.clone(), e))
+            }
             Err(e) => return Err(e),
         }
     }
@@ -394,30 +396,30 @@ async fn hand_over(
 }
 
 /// The outcome when the relay refused some recipients, or all.
-fn not_for_all(relay: &Relay, refused: &[(Address, smtp::Error)], others_have_it: bool) -> Outcome {
+fn refused_recipients_outcome(relay: &Relay, refused: &[(Address, smtp::Error)], others_have_it: bool) -> Outcome {
     let named: Vec<_> = refused
         .iter()
         .map(|(to, error)| format!("{to} ({})", format_error_chain(error)))
         .collect();
     let others = if others_have_it { "; the others have it" } else { "" };
     let errors: Vec<_> = refused.iter().map(|(_, error)| error).collect();
-    not_taken(relay, &format!(" for {}{others}", named.join(", ")), &errors)
+    undelivered_outcome(relay, &format!(" for {}{others}", named.join(", ")), &errors)
 }
 
 /// The outcome when the relay accepted no recipient, or did not answer.
-fn failed(relay: &Relay, error: &smtp::Error) -> Outcome {
+fn smtp_error_outcome(relay: &Relay, error: &smtp::Error) -> Outcome {
     let mut what = format!(": {}", format_error_chain(error));
     // `openssl req -x509` marks a self-signed certificate as that of an authority.
     if what.contains("CaUsedAsEndEntity") {
         what += "; its certificate is that of an authority: create it with `openssl req -x509 -addext basicConstraints=CA:FALSE …`";
     }
-    not_taken(relay, &what, &[error])
+    undelivered_outcome(relay, &what, &[error])
 }
 
-fn not_taken(relay: &Relay, what: &str, errors: &[&smtp::Error]) -> Outcome {
+fn undelivered_outcome(relay: &Relay, what: &str, errors: &[&smtp::Error]) -> Outcome {
     let reason = format!("the relay {}:{} did not take it{what}", relay.host, relay.port);
     let outcome = if errors.iter().any(|error| error.is_transient()) {
-        Outcome::snooze(DELAY_MS, reason)
+        Outcome::snooze(SNOOZE_MS, reason)
     } else {
         Outcome::failure(reason)
     };

@@ -13,14 +13,14 @@ mod secrets;
 pub(crate) mod user;
 mod written;
 
-pub use command::{CommandExecutor, Surroundings};
+pub use command::{BaseEnvironment, CommandExecutor};
 pub use container::ContainerExecutor;
-pub(crate) use container::usual_sockets;
+pub(crate) use container::default_engine_sockets;
 pub use egress::egress_client;
 pub use http::HttpExecutor;
 pub use kubernetes::KubernetesExecutor;
-pub(crate) use kubernetes::Waits;
-pub(crate) use mail::certificates;
+pub(crate) use kubernetes::PodWaitReasons;
+pub(crate) use mail::read_certificates;
 pub use mail::{MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id};
 pub use sample::SampleExecutor;
 
@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Delay of a run that its worker has returned without a start, because it stops.
-const RETURNED_DELAY_MS: u64 = 1_000;
+const NOT_STARTED_SNOOZE_MS: u64 = 1_000;
 
 /// How an execution ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -102,7 +102,7 @@ impl Outcome {
     /// delivery.
     pub fn stopped_before_start(stop: &StopSignal) -> Self {
         match stop.cause() {
-            Some(StopCause::Leaving) => Self::snooze(RETURNED_DELAY_MS, "not started: the worker is stopping"),
+            Some(StopCause::Leaving) => Self::snooze(NOT_STARTED_SNOOZE_MS, "not started: the worker is stopping"),
             _ => Self::stopped(),
         }
     }
@@ -116,7 +116,7 @@ impl Outcome {
     }
 
     /// It was ended by its supervisor.
-    pub fn ended_for(cause: StopCause) -> Self {
+    pub fn stopped_with_cause(cause: StopCause) -> Self {
         Self {
             cause: Some(cause),
             ..Self::stopped()
@@ -165,7 +165,7 @@ pub struct Executors {
 
 impl Executors {
     /// Returns the executor of an action.
-    pub fn of(&self, action: &Action) -> &dyn Executor {
+    pub fn for_action(&self, action: &Action) -> &dyn Executor {
         match action {
             Action::Command(_) => &self.command,
             Action::Http(_) => &self.http,
@@ -175,7 +175,7 @@ impl Executors {
             Action::Kubernetes(_) => &self.kubernetes,
             Action::Worker(_) => match &self.node {
                 Some(node) => &*node.0,
-                None => &Elsewhere,
+                None => &RemoteOnlyExecutor,
             },
         }
     }
@@ -192,9 +192,9 @@ impl std::fmt::Debug for NodeTasks {
 }
 
 /// Stands for what only a remote worker can do. No leader gives such a run to a node's own worker.
-struct Elsewhere;
+struct RemoteOnlyExecutor;
 
-impl Executor for Elsewhere {
+impl Executor for RemoteOnlyExecutor {
     fn execute<'a>(&'a self, _: &'a Job, _: &'a mut StopSignal, _: &'a mut OutputWriter) -> BoxFuture<'a, Outcome> {
         let reason = "this worker serves no queue: a run of a queue is for a remote worker";
         Box::pin(async move { Outcome::failure(reason) })
@@ -202,6 +202,6 @@ impl Executor for Elsewhere {
 }
 
 /// Writes a duration as task documents do: `30s`.
-pub fn in_words(duration: Duration) -> String {
+pub fn format_timeout(duration: Duration) -> String {
     format_duration(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }

@@ -50,7 +50,7 @@ pub(super) fn outcome(program: &str, dir: &Path, path: &OsStr, view: Option<&Mou
 }
 
 fn reason(program: &str, dir: &Path, path: &OsStr, view: Option<&MountView>, errno: Errno) -> Option<String> {
-    let file = find(program, dir, path);
+    let file = find_program(program, dir, path);
     // The worker sees the file, but the command did not.
     if let (Errno::NOENT, Some(file), Some(view)) = (errno, &file, view)
         && view.hides(file)
@@ -88,7 +88,7 @@ fn is_executable(file: &Path) -> bool {
 }
 
 /// Returns the first line of a script, without `#!`.
-fn first_line(file: &Path) -> Option<String> {
+fn read_shebang(file: &Path) -> Option<String> {
     let mut bytes = Vec::new();
     let file = open_regular(file).ok()?;
     file.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
@@ -114,8 +114,8 @@ fn open_regular(path: &Path) -> io::Result<File> {
 
 /// Says that the first line of a script ends as on Windows. An interpreter with arguments, as in `#!/usr/bin/env bash`, starts even so, and
 /// fails because of the last one.
-pub(super) fn windows_line(program: &str, dir: &Path, path: &OsStr) -> Option<String> {
-    let line = first_line(&find(program, dir, path)?)?;
+pub(super) fn crlf_shebang_hint(program: &str, dir: &Path, path: &OsStr) -> Option<String> {
+    let line = read_shebang(&find_program(program, dir, path)?)?;
     let line = line.strip_suffix('\r')?;
     Some(format!(
         "the first line of {program:?}, #!{line}, ends as on Windows; sed -i 's/\\r$//' removes such ends"
@@ -124,7 +124,7 @@ pub(super) fn windows_line(program: &str, dir: &Path, path: &OsStr) -> Option<St
 
 /// The file is there, so what is missing is what runs it.
 fn missing_interpreter(program: &str, file: &Path) -> String {
-    let Some(named) = first_line(file) else {
+    let Some(named) = read_shebang(file) else {
         return format!(
             "{program:?} cannot be started: the loader or a library that it needs is missing on this worker"
         );
@@ -141,7 +141,7 @@ fn missing_interpreter(program: &str, file: &Path) -> String {
 }
 
 /// Finds the file as the system does: by `PATH` unless the name has a slash.
-fn find(program: &str, dir: &Path, path: &OsStr) -> Option<PathBuf> {
+fn find_program(program: &str, dir: &Path, path: &OsStr) -> Option<PathBuf> {
     if program.contains('/') {
         return Some(dir.join(program)).filter(|file| file.exists());
     }
@@ -155,11 +155,11 @@ mod tests {
     use rustix::fs::{CWD, FileType, Mode, mknodat};
 
     #[test]
-    fn a_script_that_has_become_a_named_pipe_is_not_waited_for() {
+    fn reading_shebang_of_named_pipe_does_not_block() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("script"), "#!/bin/sh\r\nexit 2\r\n").unwrap();
         mknodat(CWD, dir.path().join("pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
-        let line = |program| windows_line(program, dir.path(), OsStr::new(""));
+        let line = |program| crlf_shebang_hint(program, dir.path(), OsStr::new(""));
         assert!(line("./script").is_some());
         assert_eq!(line("./pipe"), None);
     }

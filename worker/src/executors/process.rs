@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 ///
 /// The group's number is the process's own. While the process has not been *reaped*, no other group can get that number, so signals are
 /// sent only before: the end is seen through a pidfd, which reaps nothing; then the group is killed; then the process is reaped.
-pub(super) struct Grouped {
+pub(super) struct ProcessGroup {
     child: Child,
     group: Pid,
     /// Becomes readable when the process has ended. Absent where the kernel has none; then the end is seen by reaping.
@@ -21,7 +21,7 @@ pub(super) struct Grouped {
     reaped: bool,
 }
 
-impl Grouped {
+impl ProcessGroup {
     /// Starts it; its birth gives it a group of its own.
     ///
     /// # Errors
@@ -50,7 +50,7 @@ impl Grouped {
     }
 
     /// Waits until the process has ended. Forgetting the wait loses nothing.
-    pub(super) async fn ended(&mut self) {
+    pub(super) async fn wait_for_exit(&mut self) {
         match &self.ended {
             Some(fd) => {
                 if let Err(e) = fd.readable().await {
@@ -100,7 +100,7 @@ fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
-impl Drop for Grouped {
+impl Drop for ProcessGroup {
     /// On every path on which the run was given up half-way; the runtime then reaps the process.
     fn drop(&mut self) {
         self.signal(Signal::KILL);

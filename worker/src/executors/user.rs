@@ -15,15 +15,15 @@ const HOME_DEFAULT: &str = "/";
 const NOBODY: (&str, &str) = ("nobody", "65534");
 
 /// Time until a user is looked up again. Changes of its groups have no effect before.
-const KNOWN_FOR: Duration = Duration::from_secs(10);
+const USER_CACHE_TTL: Duration = Duration::from_secs(10);
 /// Users that are remembered. Their names come from tasks, so there could be any number.
-const KNOWN_MAX: usize = 64;
+const CACHED_USERS_MAX: usize = 64;
 
 /// Users that tasks have named lately. Each lookup reads several files, or asks a directory service.
 #[derive(Debug, Default)]
-pub(crate) struct Users(Mutex<BTreeMap<String, (Duration, User)>>);
+pub(crate) struct UserCache(Mutex<BTreeMap<String, (Duration, User)>>);
 
-impl Users {
+impl UserCache {
     /// Like [`find`], but often without a lookup.
     ///
     /// # Errors
@@ -45,10 +45,10 @@ impl Users {
         // Others do not wait for a slow directory service.
         let user = look_up(name)?;
         let mut known = self.lock();
-        if known.len() >= KNOWN_MAX {
+        if known.len() >= CACHED_USERS_MAX {
             known.clear();
         }
-        known.insert(name.to_owned(), (now + KNOWN_FOR, user.clone()));
+        known.insert(name.to_owned(), (now + USER_CACHE_TTL, user.clone()));
         Ok(user)
     }
 
@@ -114,7 +114,7 @@ fn look_up(name: &str) -> Result<User, String> {
 }
 
 /// Returns the name of the user that this process runs as, or its number.
-pub(crate) fn own_name() -> String {
+pub(crate) fn current_user_name() -> String {
     let uid = Uid::effective();
     let known = unistd::User::from_uid(uid).ok().flatten();
     known.map_or_else(|| uid.to_string(), |user| user.name)
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn a_user_is_looked_up_again_after_some_seconds() {
-        let users = Users::default();
+        let users = UserCache::default();
         let with_uid = |uid| {
             move |name: &str| {
                 Ok(User {
@@ -160,15 +160,15 @@ mod tests {
         for (name, after, uid, expected) in [
             ("a", Duration::ZERO, 1, 1),
             ("b", Duration::ZERO, 2, 2),
-            ("a", KNOWN_FOR - Duration::from_millis(1), 3, 1),
-            ("a", KNOWN_FOR, 4, 4),
+            ("a", USER_CACHE_TTL - Duration::from_millis(1), 3, 1),
+            ("a", USER_CACHE_TTL, 4, 4),
         ] {
             let user = users.find_with(name, now + after, with_uid(uid)).unwrap();
             assert_eq!(user.credentials.uid, expected, "{name} after {after:?}");
         }
         for number in 0..1000 {
             users.find_with(&number.to_string(), now, with_uid(number)).unwrap();
-            assert!(users.lock().len() <= KNOWN_MAX);
+            assert!(users.lock().len() <= CACHED_USERS_MAX);
         }
     }
 }

@@ -5,12 +5,12 @@ pub(super) const STREAMS: usize = 2;
 
 /// How much of each stream of a log is written.
 #[derive(Default)]
-pub(super) struct Written([u64; STREAMS]);
+pub(super) struct WrittenOffsets([u64; STREAMS]);
 
-impl Written {
+impl WrittenOffsets {
     /// Returns the part that was not written before. `seen` is how much of each stream this reading had so far. If the beginning of the log was
     /// deleted meanwhile, that can be less than there is.
-    pub(super) fn take<'a>(&mut self, stream: usize, seen: &mut [u64; STREAMS], part: &'a [u8]) -> &'a [u8] {
+    pub(super) fn skip_written<'a>(&mut self, stream: usize, seen: &mut [u64; STREAMS], part: &'a [u8]) -> &'a [u8] {
         let known = self.0[stream].saturating_sub(seen[stream]);
         let known = usize::try_from(known).unwrap_or(usize::MAX).min(part.len());
         let new = &part[known..];
@@ -26,12 +26,12 @@ mod tests {
 
     #[test]
     fn each_byte_of_each_stream_is_written_once() {
-        let mut written = Written::default();
+        let mut written = WrittenOffsets::default();
         let mut read = |parts: &[(usize, &str)]| {
             let mut seen = [0; STREAMS];
             let new = parts
                 .iter()
-                .map(|(stream, part)| written.take(*stream, &mut seen, part.as_bytes()).to_vec());
+                .map(|(stream, part)| written.skip_written(*stream, &mut seen, part.as_bytes()).to_vec());
             String::from_utf8(new.flatten().collect()).unwrap()
         };
         assert_eq!(read(&[(0, "one\n"), (1, "bad\n"), (0, "tw")]), "one\nbad\ntw");

@@ -2,7 +2,7 @@
 
 use super::record::{BLOCK_BYTES, Block, Head, extend_chain, read, size};
 use super::state::JournalState;
-use super::{JournalError, Sync};
+use super::{JournalError, SyncFn};
 use sched_core::session::JournalPosition;
 use sched_engine::{Journal, Record, SyncMark};
 use std::fs::{self, File, OpenOptions};
@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 
 /// A file is written anew when it is larger than this and more than half of it is no longer needed.
 const REWRITE_BYTES: u64 = 8 * 1024 * 1024;
-const NAME: &str = "journal";
-const NEW: &str = "journal.new";
+const FILE_NAME: &str = "journal";
+const TEMP_FILE_NAME: &str = "journal.new";
 
 /// See the module.
 pub(super) struct JournalFile {
     dir: PathBuf,
-    sync: Sync,
+    sync: SyncFn,
     file: File,
     bytes: u64,
     /// When it is written anew.
@@ -30,8 +30,8 @@ pub(super) struct JournalFile {
 
 impl JournalFile {
     /// Opens the journal of a folder, or makes one: the first time, or when the file was copied here.
-    pub(super) fn open(dir: &Path, sync: Sync) -> Result<Self, JournalError> {
-        let path = dir.join(NAME);
+    pub(super) fn open(dir: &Path, sync: SyncFn) -> Result<Self, JournalError> {
+        let path = dir.join(FILE_NAME);
         let io = |source| JournalError::Io {
             path: path.clone(),
             source,
@@ -49,7 +49,7 @@ impl JournalFile {
                 path = %path.display(),
                 "the worker's journal was copied or restored: what it holds belongs to another worker; this one joins as a new one"
             );
-            set_aside(dir).map_err(io)?;
+            archive_refused_journal(dir).map_err(io)?;
             return Self::create(dir, sync).map_err(io);
         }
         if contents.end < bytes.len() as u64 {
@@ -78,7 +78,7 @@ impl JournalFile {
         })
     }
 
-    fn create(dir: &Path, sync: Sync) -> io::Result<Self> {
+    fn create(dir: &Path, sync: SyncFn) -> io::Result<Self> {
         let journal: u128 = rand::random();
         let position = JournalPosition {
             length: 0,
@@ -109,7 +109,7 @@ impl JournalFile {
 
     /// Begins a journal of another worker in place of this one, which is kept under another name.
     pub(super) fn renew(&mut self) -> io::Result<()> {
-        set_aside(&self.dir)?;
+        archive_refused_journal(&self.dir)?;
         *self = Self::create(&self.dir, self.sync.clone())?;
         Ok(())
     }
@@ -117,7 +117,7 @@ impl JournalFile {
     /// Makes records durable: with one sync as long as they fit into one block. Returns those with a waiting caller.
     pub(super) fn append(&mut self, records: Vec<Record>) -> io::Result<Vec<SyncMark>> {
         let marks = records.iter().filter_map(Record::mark).collect();
-        for records in in_blocks(records.into_iter()) {
+        for records in split_into_blocks(records.into_iter()) {
             let position = extend_chain(self.position, &records);
             records.iter().for_each(|record| self.book.apply(record));
             let block = Block::Records {
@@ -149,18 +149,18 @@ impl JournalFile {
 /// Writes a whole file, and gives it its name once it is on disk.
 fn write_new(
     dir: &Path,
-    sync: &Sync,
+    sync: &SyncFn,
     journal: u128,
     position: JournalPosition,
     book: &JournalState,
 ) -> io::Result<(File, u64)> {
-    let (path, new) = (dir.join(NAME), dir.join(NEW));
+    let (path, new) = (dir.join(FILE_NAME), dir.join(TEMP_FILE_NAME));
     match fs::remove_file(&new) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
     let mut file = OpenOptions::new().append(true).create_new(true).open(&new)?;
-    let carried: Vec<Vec<u8>> = in_blocks(book.carried())
+    let carried: Vec<Vec<u8>> = split_into_blocks(book.records_to_carry_over())
         .map(|records| Block::Carried(records).encode())
         .collect();
     let head = Block::Head(Head {
@@ -184,12 +184,12 @@ fn write_new(
 }
 
 /// Keeps a file that is no longer used, for an investigation, and only the newest of them.
-fn set_aside(dir: &Path) -> io::Result<()> {
-    fs::rename(dir.join(NAME), dir.join("journal.refused"))
+fn archive_refused_journal(dir: &Path) -> io::Result<()> {
+    fs::rename(dir.join(FILE_NAME), dir.join("journal.refused"))
 }
 
 /// Cuts records into blocks.
-fn in_blocks(records: impl Iterator<Item = Record>) -> impl Iterator<Item = Vec<Record>> {
+fn split_into_blocks(records: impl Iterator<Item = Record>) -> impl Iterator<Item = Vec<Record>> {
     let mut records = records.peekable();
     std::iter::from_fn(move || {
         records.peek()?;

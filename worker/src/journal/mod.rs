@@ -30,11 +30,11 @@ use tokio::sync::mpsc;
 use writer::{Order, Writer};
 
 /// Makes what was written to a file durable. Tests let it fail.
-pub(crate) type Sync = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
+pub(crate) type SyncFn = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
 
-const LOCK: &str = "journal.lock";
+const LOCK_FILE: &str = "journal.lock";
 /// For another process to let go of the journal: one that is being stopped.
-const LOCK_PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why there is no journal.
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +76,7 @@ pub enum JournalError {
 
 /// How the journal is opened.
 pub(crate) struct JournalOptions {
-    pub(crate) sync: Sync,
+    pub(crate) sync: SyncFn,
     /// Write at once, in the caller's own thread: for tests whose time stands still while threads run.
     pub(crate) inline: bool,
 }
@@ -147,17 +147,17 @@ impl Journal {
     /// Hands a record to the thread that writes.
     pub(crate) fn write(&self, record: Record) {
         let order = Order::Write(record);
-        let patience = order.patience();
-        self.writer.give(order, patience);
+        let patience = order.max_delay();
+        self.writer.submit(order, patience);
     }
 
     /// Like [`write`](Self::write), but the record waits for the next sync, or for `patience`.
     pub(crate) fn write_within(&self, record: Record, patience: Duration) {
-        self.writer.give(Order::Write(record), patience);
+        self.writer.submit(Order::Write(record), patience);
     }
 
     /// A session was opened under the newest number. The next opening gets another one.
-    pub(crate) fn opened(&self) {
+    pub(crate) fn on_session_opened(&self) {
         let Some(number) = self.state.openings.last().copied() else {
             return;
         };
@@ -167,7 +167,7 @@ impl Journal {
 
     /// Begins the journal of a new worker in place of this one.
     pub(crate) fn renew(&self) {
-        self.writer.give(Order::Renew, Duration::ZERO);
+        self.writer.submit(Order::Renew, Duration::ZERO);
     }
 
     /// Waits for the next event. Cancel-safe.
@@ -176,11 +176,11 @@ impl Journal {
             // The thread has ended. It said why before.
             return std::future::pending().await;
         };
-        self.note(&event);
+        self.apply_event(&event);
         event
     }
 
-    fn note(&mut self, event: &Event) {
+    fn apply_event(&mut self, event: &Event) {
         match event {
             Event::Written(_, state) | Event::Renewed(state) => self.state = state.clone(),
             Event::JournalFailed(reason) => self.failed = Some(reason.clone()),
@@ -196,7 +196,7 @@ impl Journal {
 
 /// Locks the journal of a folder against other processes, until the file is closed everywhere.
 fn lock(dir: &Path) -> Result<File, JournalError> {
-    let path = dir.join(LOCK);
+    let path = dir.join(LOCK_FILE);
     let io = |source| JournalError::Io {
         path: path.clone(),
         source,
@@ -222,7 +222,7 @@ fn lock(dir: &Path) -> Result<File, JournalError> {
             let _ = tx.send(locked);
         })
         .map_err(io)?;
-    match rx.recv_timeout(LOCK_PATIENCE) {
+    match rx.recv_timeout(LOCK_TIMEOUT) {
         Ok(Ok(())) => Ok(file),
         Ok(Err(e)) => Err(io(e)),
         Err(_) => Err(JournalError::InUse { path }),

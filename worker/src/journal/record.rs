@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use std::path::Path;
 
 const MAGIC: [u8; 4] = *b"SJN2";
-const HEADER: usize = 12;
+const HEADER_BYTES: usize = 12;
 /// About how large a block gets: a result has up to 16 KiB of output.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
 /// No block is larger: it ends with the first record that fills it.
@@ -68,7 +68,7 @@ impl Block {
         let envelope = codec::encode(Kind::JournalBlock, self);
         // A block ends with the first record that fills it, far below 4 GiB.
         let length = u32::try_from(envelope.len()).unwrap_or(u32::MAX);
-        let mut bytes = Vec::with_capacity(HEADER + envelope.len());
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + envelope.len());
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&length.to_le_bytes());
         bytes.extend_from_slice(&(!length).to_le_bytes());
@@ -78,7 +78,7 @@ impl Block {
 
     /// Reads the block at the beginning of `bytes`, and how long it is.
     fn decode(bytes: &[u8]) -> Result<(Self, usize), String> {
-        let header = bytes.get(..HEADER).ok_or("is cut short")?;
+        let header = bytes.get(..HEADER_BYTES).ok_or("is cut short")?;
         let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         if header[..4] != MAGIC || number(4) != !number(8) {
             return Err("does not begin as one".to_owned());
@@ -89,14 +89,14 @@ impl Block {
                 "says that it has {length} bytes, and at most {BLOCK_BYTES_MAX} are written"
             ));
         }
-        let envelope = bytes.get(HEADER..HEADER + length).ok_or("is cut short")?;
+        let envelope = bytes.get(HEADER_BYTES..HEADER_BYTES + length).ok_or("is cut short")?;
         let block = codec::decode(Kind::JournalBlock, envelope).map_err(|e| e.to_string())?;
-        Ok((block, HEADER + length))
+        Ok((block, HEADER_BYTES + length))
     }
 }
 
 /// Returns the hash over a chain that a record is added to.
-fn link(head: [u8; 16], record: &Record) -> [u8; 16] {
+fn chain_hash(head: [u8; 16], record: &Record) -> [u8; 16] {
     let mut hash = Sha256::new();
     hash.update(head);
     hash.update(codec::encode(Kind::JournalBlock, record));
@@ -110,7 +110,7 @@ pub fn extend_chain(mut position: JournalPosition, records: &[Record]) -> Journa
     for record in records {
         position = JournalPosition {
             length: position.length.saturating_add(1),
-            head: link(position.head, record),
+            head: chain_hash(position.head, record),
         };
     }
     position
@@ -188,7 +188,7 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
 
 /// Whether bytes that do not begin with a block can be what is left of one: no block follows in them, and they are no more than one.
 fn is_torn(rest: &[u8]) -> bool {
-    if rest.len() > HEADER + BLOCK_BYTES_MAX {
+    if rest.len() > HEADER_BYTES + BLOCK_BYTES_MAX {
         return false;
     }
     let mut starts = rest.windows(MAGIC.len()).enumerate().skip(1);

@@ -7,7 +7,7 @@ use sched_engine::{Record, RecoveredState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Recorded attempts that are remembered one by one across files; what lies below the others cannot be told from new any more.
-const SETTLED_MAX: usize = 4096;
+const COMPLETED_TOKENS_MAX: usize = 4096;
 
 /// The attempts that are not recorded, each with its last record, and what is known of the others.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl JournalState {
                 let old = self.open.remove(token);
                 self.bytes -= old.as_ref().map_or(0, size);
                 self.settled.insert(*token);
-                if self.settled.len() > SETTLED_MAX {
+                if self.settled.len() > COMPLETED_TOKENS_MAX {
                     self.forgotten = self.forgotten.max(self.settled.pop_first());
                 }
             }
@@ -67,7 +67,7 @@ impl JournalState {
     }
 
     /// Returns what the next file takes over.
-    pub(super) fn carried(&self) -> impl Iterator<Item = Record> + '_ {
+    pub(super) fn records_to_carry_over(&self) -> impl Iterator<Item = Record> + '_ {
         let settled = self.settled.iter().map(|token| Record::Recorded { token: *token });
         let openings = self.openings.iter().map(|number| Record::Opening { number: *number });
         self.open.values().cloned().chain(settled).chain(openings)

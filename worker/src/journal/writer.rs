@@ -20,7 +20,7 @@ pub(super) enum Order {
 
 impl Order {
     /// Returns how long it may wait for others to share a sync with.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn max_delay(&self) -> Duration {
         match self {
             // The next Hello needs the opening.
             Order::Write(record) if record.mark().is_none() && !matches!(record, Record::Opening { .. }) => LINGER,
@@ -57,18 +57,18 @@ pub(super) enum Writer {
         thread: Option<JoinHandle<()>>,
     },
     /// Carried out by the thread that gives them.
-    Inline(Mutex<Option<Box<Scribe>>>),
+    Inline(Mutex<Option<Box<FileWriter>>>),
 }
 
 /// Carries orders out until the first error.
-pub(super) struct Scribe {
+pub(super) struct FileWriter {
     file: Option<JournalFile>,
     events: UnboundedSender<Event>,
 }
 
 impl Writer {
     pub(super) fn start(file: JournalFile, events: UnboundedSender<Event>, inline: bool) -> io::Result<Self> {
-        let mut scribe = Scribe {
+        let mut scribe = FileWriter {
             file: Some(file),
             events,
         };
@@ -78,8 +78,8 @@ impl Writer {
         let queue = Arc::new(Queue::default());
         let orders = queue.clone();
         let thread = std::thread::Builder::new().name("journal".to_owned()).spawn(move || {
-            while let Some(orders) = next(&orders) {
-                scribe.carry_out(orders);
+            while let Some(orders) = wait_for_orders(&orders) {
+                scribe.execute(orders);
             }
         })?;
         Ok(Writer::Thread {
@@ -89,7 +89,7 @@ impl Writer {
     }
 
     /// Has an order carried out after `patience` at the latest.
-    pub(super) fn give(&self, order: Order, patience: Duration) {
+    pub(super) fn submit(&self, order: Order, patience: Duration) {
         match self {
             Writer::Thread { queue, .. } => {
                 let mut state = queue.lock();
@@ -104,7 +104,7 @@ impl Writer {
             Writer::Inline(scribe) => {
                 let mut scribe = scribe.lock();
                 if let Some(scribe) = scribe.as_mut() {
-                    scribe.carry_out(vec![order]);
+                    scribe.execute(vec![order]);
                 }
             }
         }
@@ -134,7 +134,7 @@ impl Drop for Writer {
 }
 
 /// Waits for orders; `None` when there are no more.
-fn next(queue: &Queue) -> Option<Vec<Order>> {
+fn wait_for_orders(queue: &Queue) -> Option<Vec<Order>> {
     let mut state = queue.lock();
     loop {
         let left = state.due.map(|due| due.saturating_duration_since(Instant::now()));
@@ -152,8 +152,8 @@ fn next(queue: &Queue) -> Option<Vec<Order>> {
     }
 }
 
-impl Scribe {
-    fn carry_out(&mut self, orders: Vec<Order>) {
+impl FileWriter {
+    fn execute(&mut self, orders: Vec<Order>) {
         let mut records = Vec::with_capacity(orders.len());
         for order in orders {
             match order {
@@ -174,7 +174,7 @@ impl Scribe {
         match file.append(records) {
             Ok(marks) => {
                 let written = Event::Written(marks, file.state());
-                self.tell(written);
+                self.notify(written);
             }
             Err(e) => self.fail(&e),
         }
@@ -188,7 +188,7 @@ impl Scribe {
                 self.append(vec![Record::Opening { number: rand::random() }]);
                 if let Some(file) = &self.file {
                     let renewed = Event::Renewed(file.state());
-                    self.tell(renewed);
+                    self.notify(renewed);
                 }
             }
             Err(e) => self.fail(&e),
@@ -199,10 +199,10 @@ impl Scribe {
     fn fail(&mut self, error: &io::Error) {
         self.file = None;
         tracing::error!(error = %error, "the worker's journal cannot be written: the worker takes no more work");
-        self.tell(Event::JournalFailed(error.to_string()));
+        self.notify(Event::JournalFailed(error.to_string()));
     }
 
-    fn tell(&self, event: Event) {
+    fn notify(&self, event: Event) {
         // A worker that has ended acts on nothing any more.
         let _ = self.events.send(event);
     }

@@ -11,14 +11,14 @@ use std::time::{Duration, UNIX_EPOCH};
 /// The output of ended attempts, by name and by age.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    by_id: BTreeMap<OutputId, Kept>,
+    by_id: BTreeMap<OutputId, IndexEntry>,
     by_age: BTreeSet<(Timestamp, OutputId)>,
     bytes: u64,
 }
 
 /// One of them.
 #[derive(Clone, Copy, Debug)]
-struct Kept {
+struct IndexEntry {
     ended: Timestamp,
     bytes: u64,
 }
@@ -27,7 +27,7 @@ impl Index {
     /// Adds what ended then; an earlier entry of the same name is replaced.
     pub(super) fn insert(&mut self, id: OutputId, bytes: u64, ended: Timestamp) {
         self.remove(id);
-        self.by_id.insert(id, Kept { ended, bytes });
+        self.by_id.insert(id, IndexEntry { ended, bytes });
         self.by_age.insert((ended, id));
         self.bytes += bytes;
     }
@@ -67,7 +67,7 @@ impl Index {
     }
 
     /// Returns how long until the oldest is too old.
-    pub(super) fn until_too_old(&self, limits: &OutputLimits, now: Timestamp) -> Option<Duration> {
+    pub(super) fn time_to_next_expiry(&self, limits: &OutputLimits, now: Timestamp) -> Option<Duration> {
         let (ended, _) = self.by_age.first()?;
         Some(limits.age_max.saturating_sub(age(*ended, now)))
     }
@@ -97,11 +97,11 @@ pub(super) fn scan(root: &Path) -> io::Result<Vec<(OutputId, u64, Timestamp)>> {
             };
             let Ok(meta) = entry.metadata() else { continue };
             let mut bytes = meta.len();
-            let mut ended = modified(&meta);
-            for piece in entries(&id.more_dir(root)).unwrap_or_default() {
+            let mut ended = modified_at(&meta);
+            for piece in entries(&id.pieces_dir(root)).unwrap_or_default() {
                 if let Ok(meta) = piece.metadata() {
                     bytes += meta.len();
-                    ended = ended.max(modified(&meta));
+                    ended = ended.max(modified_at(&meta));
                 }
             }
             found.push((id, bytes, ended));
@@ -115,7 +115,7 @@ fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
 }
 
 /// When a file was last written; files whose age is not known are the first to go.
-fn modified(meta: &Metadata) -> Timestamp {
+fn modified_at(meta: &Metadata) -> Timestamp {
     let since = meta
         .modified()
         .ok()
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_first_by_bytes_by_number_and_by_age() {
+    fn oldest_output_is_evicted_at_byte_count_and_age_limits() {
         let limits = OutputLimits {
             total_bytes_max: 100,
             attempts_max: 3,
@@ -173,14 +173,17 @@ mod tests {
             [id(3, 1)],
             "replaced, and too many bytes"
         );
-        assert_eq!(index.until_too_old(&limits, at(10)), Some(Duration::from_secs(994)));
+        assert_eq!(
+            index.time_to_next_expiry(&limits, at(10)),
+            Some(Duration::from_secs(994))
+        );
         assert_eq!(
             index.take_excess(&limits, at(2000), 1),
             [id(4, 1)],
             "too old, one at a time"
         );
         assert_eq!(index.take_excess(&limits, at(2000), 1), [id(2, 1)]);
-        assert_eq!((index.bytes(), index.until_too_old(&limits, at(0))), (0, None));
+        assert_eq!((index.bytes(), index.time_to_next_expiry(&limits, at(0))), (0, None));
     }
 
     #[test]
@@ -194,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_not_ours_are_left_alone() {
+    fn unrelated_file_names_are_ignored() {
         assert_eq!(parse(TaskId(1), "2.3.log"), Some(id(2, 3)));
         for name in ["2.log", "2.3", "2.3.more", ".3.log", "a.b.log", "-1.2.log"] {
             assert_eq!(parse(TaskId(1), name), None, "{name}");

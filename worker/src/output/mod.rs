@@ -73,17 +73,17 @@ impl OutputId {
         root.join(self.run.task.to_string())
     }
 
-    fn head(self, root: &Path) -> PathBuf {
+    fn head_path(self, root: &Path) -> PathBuf {
         self.task_dir(root)
             .join(format!("{}.{}.log", self.run.number, self.attempt))
     }
 
-    fn more_dir(self, root: &Path) -> PathBuf {
+    fn pieces_dir(self, root: &Path) -> PathBuf {
         self.task_dir(root)
             .join(format!("{}.{}.more", self.run.number, self.attempt))
     }
 
-    fn more(self, root: &Path, start: u64) -> PathBuf {
-        self.more_dir(root).join(format!("{start:020}"))
+    fn piece_path(self, root: &Path, start: u64) -> PathBuf {
+        self.pieces_dir(root).join(format!("{start:020}"))
     }
 }

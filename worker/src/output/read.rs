@@ -34,8 +34,8 @@ pub enum ReadError {
 
 /// The files of an attempt, by the offset they begin at, ascending.
 fn files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut files = vec![(0, id.head(root))];
-    match std::fs::read_dir(id.more_dir(root)) {
+    let mut files = vec![(0, id.head_path(root))];
+    match std::fs::read_dir(id.pieces_dir(root)) {
         Ok(entries) => {
             for entry in entries {
                 let entry = entry?;
@@ -52,7 +52,7 @@ fn files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 /// What was read.
-pub(super) struct Found {
+pub(super) struct FileChunk {
     pub(super) from: u64,
     pub(super) data: Vec<u8>,
     /// Nothing on disk follows.
@@ -69,7 +69,7 @@ pub(super) fn read(
     offset: u64,
     limit: usize,
     len: Option<u64>,
-) -> io::Result<Option<Found>> {
+) -> io::Result<Option<FileChunk>> {
     let mut files = files(root, id)?.into_iter().peekable();
     while let Some((start, path)) = files.next() {
         let mut file = match File::open(&path) {
@@ -88,7 +88,7 @@ pub(super) fn read(
         let mut data = Vec::with_capacity(usize::try_from(take).unwrap_or(0));
         file.take(take).read_to_end(&mut data)?;
         let last = from + take == end && files.peek().is_none();
-        return Ok(Some(Found { from, data, last }));
+        return Ok(Some(FileChunk { from, data, last }));
     }
     Ok(None)
 }
@@ -100,8 +100,8 @@ pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
         other => other,
     };
     // The head last: what has no head is not found again by the next start.
-    absent_is_fine(std::fs::remove_dir_all(id.more_dir(root)))?;
-    absent_is_fine(std::fs::remove_file(id.head(root)))?;
+    absent_is_fine(std::fs::remove_dir_all(id.pieces_dir(root)))?;
+    absent_is_fine(std::fs::remove_file(id.head_path(root)))?;
     // Fails while others are in it, as it should.
     let _ = std::fs::remove_dir(id.task_dir(root));
     Ok(())

@@ -22,9 +22,9 @@ const PIECE_BYTES_MAX: usize = 256 * 1024;
 /// Longest wait for more output.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Files deleted in one round, between which the lock is free.
-const PRUNE_ROUND: usize = 256;
+const PRUNE_BATCH_FILES: usize = 256;
 /// Between looks at the age of the oldest output, at least and at most.
-const PRUNE_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+const PRUNE_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
 
 /// All output of a worker.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl OutputStore {
             scanned: watch::Sender::new(false),
         });
         // Ends by itself once the store is dropped.
-        tokio::spawn(keep_bounded(Arc::downgrade(&store)));
+        tokio::spawn(run_pruner(Arc::downgrade(&store)));
         Ok(store)
     }
 
@@ -77,17 +77,17 @@ impl OutputStore {
         &self.limits
     }
 
-    pub(super) fn began(&self, id: OutputId, progress: watch::Receiver<Progress>) {
+    pub(super) fn on_attempt_started(&self, id: OutputId, progress: watch::Receiver<Progress>) {
         let mut state = self.lock();
         state.kept.remove(id);
         state.live.insert(id, progress);
     }
 
-    pub(super) fn detached(&self, progress: watch::Sender<Progress>) {
+    pub(super) fn on_attempt_detached(&self, progress: watch::Sender<Progress>) {
         self.lock().detached.push(progress);
     }
 
-    pub(super) fn ended(&self, id: OutputId, bytes: u64) {
+    pub(super) fn on_attempt_ended(&self, id: OutputId, bytes: u64) {
         let mut state = self.lock();
         state.live.remove(&id);
         if bytes > 0 {
@@ -114,7 +114,7 @@ impl OutputStore {
         let (id, live) = self.find(run, attempt).ok_or(ReadError::NotFound)?;
         let is_kept = live.is_none();
         let progress = match live {
-            Some(live) => Some(follow(live, offset, wait.min(WAIT_MAX)).await),
+            Some(live) => Some(wait_for_output(live, offset, wait.min(WAIT_MAX)).await),
             None => None,
         };
         let len = progress.filter(|progress| !progress.ended).map(|progress| progress.len);
@@ -131,7 +131,7 @@ impl OutputStore {
             return Err(ReadError::NotFound);
         }
         // Without anything: not yet written, or nothing left.
-        let found = found.unwrap_or(read::Found {
+        let found = found.unwrap_or(read::FileChunk {
             from: offset,
             data: Vec::new(),
             last: true,
@@ -187,7 +187,7 @@ impl OutputStore {
             let excess = self
                 .lock()
                 .kept
-                .take_excess(&self.limits, self.clock.wall(), PRUNE_ROUND);
+                .take_excess(&self.limits, self.clock.wall(), PRUNE_BATCH_FILES);
             if excess.is_empty() {
                 return;
             }
@@ -205,9 +205,9 @@ impl OutputStore {
         }
     }
 
-    fn until_too_old(&self) -> Duration {
-        let (least, most) = PRUNE_EVERY;
-        let until = self.lock().kept.until_too_old(&self.limits, self.clock.wall());
+    fn time_to_next_prune(&self) -> Duration {
+        let (least, most) = PRUNE_INTERVAL_RANGE;
+        let until = self.lock().kept.time_to_next_expiry(&self.limits, self.clock.wall());
         until.unwrap_or(most).clamp(least, most)
     }
 
@@ -224,7 +224,7 @@ impl Drop for OutputStore {
 }
 
 /// Waits until there is something at `offset`, the attempt has ended, or the time is over.
-async fn follow(mut live: watch::Receiver<Progress>, offset: u64, wait: Duration) -> Progress {
+async fn wait_for_output(mut live: watch::Receiver<Progress>, offset: u64, wait: Duration) -> Progress {
     let deadline = Instant::now() + wait;
     loop {
         let progress = *live.borrow_and_update();
@@ -245,7 +245,7 @@ async fn follow(mut live: watch::Receiver<Progress>, offset: u64, wait: Duration
     }
 }
 
-async fn keep_bounded(weak: Weak<OutputStore>) {
+async fn run_pruner(weak: Weak<OutputStore>) {
     let Some(grown) = weak.upgrade().map(|store| store.grown.clone()) else {
         return;
     };
@@ -262,7 +262,7 @@ async fn keep_bounded(weak: Weak<OutputStore>) {
     // Between rounds nothing keeps the store alive.
     while let Some(store) = weak.upgrade() {
         store.prune().await;
-        let wait = store.until_too_old();
+        let wait = store.time_to_next_prune();
         drop(store);
         let _ = timeout(wait, grown.notified()).await;
     }

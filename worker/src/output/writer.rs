@@ -48,7 +48,7 @@ impl OutputWriter {
     pub fn new(store: &Arc<OutputStore>, run: RunId, attempt: u32) -> Self {
         let id = OutputId { run, attempt };
         let progress = watch::Sender::new(Progress::default());
-        store.began(id, progress.subscribe());
+        store.on_attempt_started(id, progress.subscribe());
         Self {
             id,
             store: store.clone(),
@@ -65,12 +65,12 @@ impl OutputWriter {
     }
 
     /// Replaces secrets in everything that is written from now on.
-    pub(crate) fn hide(&mut self, secrets: Mask) {
+    pub(crate) fn set_mask(&mut self, secrets: Mask) {
         self.mask = Some(secrets);
     }
 
     /// Deletes what an earlier life of the worker has written of this attempt, because all of it comes again.
-    pub(crate) async fn begin_again(&self) {
+    pub(crate) async fn delete_previous_output(&self) {
         let (store, id) = (self.store.clone(), self.id);
         let deleted = tokio::task::spawn_blocking(move || super::read::delete(store.root(), id)).await;
         if let Ok(Err(e)) = deleted {
@@ -106,13 +106,13 @@ impl OutputWriter {
         match &mut self.mask {
             Some(mask) => {
                 let shown = mask.redact_chunk(bytes);
-                self.write_shown(&shown).await;
+                self.write_masked(&shown).await;
             }
-            None => self.write_shown(bytes).await,
+            None => self.write_masked(bytes).await,
         }
     }
 
-    async fn write_shown(&mut self, bytes: &[u8]) {
+    async fn write_masked(&mut self, bytes: &[u8]) {
         self.tail.push(bytes);
         if self.failed {
             return;
@@ -128,7 +128,7 @@ impl OutputWriter {
     /// Ends the output and returns what is reported of it.
     pub async fn finish(mut self) -> Vec<u8> {
         if let Some(mut mask) = self.mask.take() {
-            self.write_shown(&mask.finish()).await;
+            self.write_masked(&mask.finish()).await;
         }
         if let Some((mut file, _)) = self.file.take()
             && let Err(e) = file.flush().await
@@ -167,15 +167,15 @@ impl OutputWriter {
         let root = self.store.root();
         let limits: &OutputLimits = self.store.limits();
         if self.len == 0 {
-            return Ok((create(self.id.head(root)).await?, limits.head_bytes()));
+            return Ok((create(self.id.head_path(root)).await?, limits.head_bytes()));
         }
         if self.pieces.len() == 2
             && let Some((start, size)) = self.pieces.pop_front()
         {
-            tokio::fs::remove_file(self.id.more(root, start)).await?;
+            tokio::fs::remove_file(self.id.piece_path(root, start)).await?;
             self.kept -= size;
         }
-        let file = create(self.id.more(root, self.len)).await?;
+        let file = create(self.id.piece_path(root, self.len)).await?;
         self.pieces.push_back((self.len, 0));
         Ok((file, self.len + limits.piece_bytes()))
     }
@@ -185,9 +185,9 @@ impl Drop for OutputWriter {
     /// Also on a path without a call of `finish`, so that a reader that follows never waits for ever.
     fn drop(&mut self) {
         if self.is_detached {
-            return self.store.detached(self.progress.clone());
+            return self.store.on_attempt_detached(self.progress.clone());
         }
-        self.store.ended(self.id, self.kept);
+        self.store.on_attempt_ended(self.id, self.kept);
         self.progress.send_modify(|progress| progress.ended = true);
     }
 }
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tail_is_the_end_or_on_request_the_start() {
+    fn tail_keeps_last_bytes_or_first_bytes_on_request() {
         let max = OUTPUT_TAIL_BYTES_MAX;
         let all: Vec<u8> = (0..max * 2 + 77).map(|i| (i % 251) as u8).collect();
         for step in [1, 7, 4096, max, max + 1, all.len()] {

@@ -1,6 +1,6 @@
 //! A command that an earlier worker has started. Its attempt file is the only connection to its supervisor.
 
-use super::{End, Ended, Next, Supervision};
+use super::{NextAction, ProcessEnd, ProcessOutcome, Supervision};
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, Urgency};
 use crate::wire::Job;
@@ -16,12 +16,12 @@ use tokio::time::sleep;
 
 /// What the worker has for the supervisor.
 #[derive(Clone, Copy, PartialEq, Default)]
-struct Mail {
+struct SupervisorUpdate {
     contact: Option<Duration>,
     order: Option<Order>,
 }
 
-impl Mail {
+impl SupervisorUpdate {
     fn write(self, file: &AttemptFile) -> io::Result<()> {
         self.contact.map_or(Ok(()), |since| file.set_contact(since))?;
         self.order.map_or(Ok(()), |order| file.set_order(order))
@@ -37,13 +37,13 @@ impl Supervision {
         file: Arc<AttemptFile>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
-    ) -> (Ended, Option<Duration>) {
-        output.begin_again().await;
-        let (mut mail, mut written) = (Mail::default(), Mail::default());
+    ) -> (ProcessOutcome, Option<Duration>) {
+        output.delete_previous_output().await;
+        let (mut mail, mut written) = (SupervisorUpdate::default(), SupervisorUpdate::default());
         let (mut told, mut offset) = (Urgency::None, 0);
         let mut was_supervised = false;
         loop {
-            mail.contact = self.lease_of(job).map(|lease| lease.since);
+            mail.contact = self.attempt_lease(job).map(|lease| lease.since);
             let shared = file.clone();
             let look = spawn_blocking(move || {
                 // What the disk refuses is written again at the next look.
@@ -53,7 +53,7 @@ impl Supervision {
             });
             let Ok((is_written, is_supervised, part)) = look.await else {
                 // The runtime is ending.
-                return (End::Detached.into(), None);
+                return (ProcessEnd::Detached.into(), None);
             };
             // Right after the death of the supervisor, because the id of the group can be used again later.
             let has_just_ended = std::mem::replace(&mut was_supervised, is_supervised) && !is_supervised;
@@ -83,9 +83,9 @@ impl Supervision {
             };
             tokio::select! {
                 biased;
-                next = self.next(stop, &mut told) => match next {
-                    Next::Order(order) => mail.order = Some(order),
-                    Next::Detach => return (End::Detached.into(), None),
+                next = self.next_action(stop, &mut told) => match next {
+                    NextAction::Order(order) => mail.order = Some(order),
+                    NextAction::Detach => return (ProcessEnd::Detached.into(), None),
                 },
                 () = sleep(pause) => {}
             }
@@ -96,15 +96,17 @@ impl Supervision {
         }
         let (end, at) = file.end().unzip();
         let end = match end {
-            Some(supervisor::End::Exited(status)) => End::Exited(ExitStatus::from_raw(status)),
-            Some(supervisor::End::NotStarted(error)) => End::NotStarted(io::Error::from_raw_os_error(error)),
+            Some(supervisor::ProcessEnd::Exited(status)) => ProcessEnd::Exited(ExitStatus::from_raw(status)),
+            Some(supervisor::ProcessEnd::NotStarted(error)) => {
+                ProcessEnd::NotStarted(io::Error::from_raw_os_error(error))
+            }
             None => {
-                self.kill_cgroup(self.leaf(job)).await;
-                End::Unknown
+                self.kill_cgroup(self.run_cgroup(job)).await;
+                ProcessEnd::Unknown
             }
         };
         (
-            Ended {
+            ProcessOutcome {
                 end,
                 why: file.stop_reason(),
             },

@@ -45,7 +45,7 @@ impl Cgroups {
         let name = format!("sched-{:016x}", folder_hash(worker_dir));
         let mut reasons = Vec::new();
         for version in versions {
-            match usable(*version, &name) {
+            match create_and_check_cgroup(*version, &name) {
                 Ok(dir) => return Ok(Some(Self { version: *version, dir })),
                 Err(reason) => reasons.push(format!("{}: {reason}", version.name())),
             }
@@ -67,7 +67,7 @@ impl Cgroups {
     }
 
     /// Returns the cgroup of one run; its supervisor makes it.
-    pub(super) fn leaf(&self, name: &str) -> RunCgroup {
+    pub(super) fn run_cgroup(&self, name: &str) -> RunCgroup {
         RunCgroup::new(self.version, self.dir.join(name))
     }
 
@@ -99,9 +99,9 @@ fn folder_hash(dir: &Path) -> u64 {
 }
 
 /// Makes the cgroup and looks whether it has what is needed.
-fn usable(version: CgroupVersion, name: &str) -> Result<PathBuf, String> {
+fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf, String> {
     let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
-    let own = own_dir(version, &read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?)?;
+    let own = own_cgroup_dir(version, &read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?)?;
     let dir = own.join(name);
     let failed = |path: &Path, e: io::Error| format!("{}: {e}", path.display());
     match fs::create_dir(&dir) {
@@ -120,7 +120,7 @@ fn usable(version: CgroupVersion, name: &str) -> Result<PathBuf, String> {
 }
 
 /// Returns the folder of the cgroup this process is in.
-fn own_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Result<PathBuf, String> {
+fn own_cgroup_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Result<PathBuf, String> {
     let path = memberships
         .lines()
         .filter_map(|line| {
@@ -135,7 +135,7 @@ fn own_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Result<Pa
         .ok_or("this process is in none")?;
     let (root, mounted) = mounts
         .lines()
-        .find_map(|line| mount_of(version, line))
+        .find_map(|line| parse_mount_line(version, line))
         .ok_or("none is mounted")?;
     let outside = || format!("the cgroup {path} of this process is not below the mount {mounted}");
     let below = path.strip_prefix(root.trim_end_matches('/')).ok_or_else(outside)?;
@@ -146,7 +146,7 @@ fn own_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Result<Pa
 }
 
 /// Reads `id parent device root mountpoint options … - type source options`.
-fn mount_of(version: CgroupVersion, line: &str) -> Option<(String, String)> {
+fn parse_mount_line(version: CgroupVersion, line: &str) -> Option<(String, String)> {
     let (front, back) = line.split_once(" - ")?;
     let mut back = back.split(' ');
     let fits = match version {
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn the_cgroup_of_this_process_is_found_below_its_mount() {
         let member = "9:name=systemd:/\n6:cpu,freezer:/a/b\n0::/box/c.service\n";
-        let found = |version, memberships| own_dir(version, MOUNTS, memberships);
+        let found = |version, memberships| own_cgroup_dir(version, MOUNTS, memberships);
         assert_eq!(
             found(CgroupVersion::V1, member).unwrap(),
             Path::new("/sys/fs/cgroup/freezer/a/b")
@@ -190,7 +190,7 @@ mod tests {
             assert!(found(CgroupVersion::V2, memberships).is_err(), "{memberships:?}");
         }
         assert!(
-            own_dir(CgroupVersion::V2, "", member)
+            own_cgroup_dir(CgroupVersion::V2, "", member)
                 .unwrap_err()
                 .contains("none is mounted")
         );

@@ -21,9 +21,9 @@ pub(super) struct Supervisor {
 
 /// Idle supervisors, the longest idle first. Some may have exited.
 #[derive(Debug, Default)]
-pub(super) struct Idle(VecDeque<Supervisor>);
+pub(super) struct IdleSupervisors(VecDeque<Supervisor>);
 
-impl Idle {
+impl IdleSupervisors {
     pub(super) fn add(&mut self, supervisor: Supervisor) {
         if self.0.len() == IDLE_MAX {
             self.0.pop_front();
@@ -43,9 +43,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_latest_supervisors_are_kept_for_runs_with_their_view() {
+    async fn idle_pool_keeps_newest_supervisors_and_matches_by_view() {
         let view = MountView::default();
-        let mut idle = Idle::default();
+        let mut idle = IdleSupervisors::default();
         let count = i32::try_from(IDLE_MAX).unwrap() + 2;
         for number in 1..=count {
             idle.add(Supervisor {

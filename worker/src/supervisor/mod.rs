@@ -9,13 +9,13 @@ mod supervised;
 pub use cgroup::Containment;
 pub use program::program;
 pub use sched_supervisor::Lease;
-pub(super) use supervised::{End, Ended, Supervised};
+pub(super) use supervised::{ProcessEnd, ProcessOutcome, SupervisedProcess};
 
-use crate::detached::name;
+use crate::detached::format_token;
 use crate::stop::{StopCause, StopSignal, Urgency};
 use crate::wire::Job;
 use cgroup::Cgroups;
-use idle::{Idle, Supervisor};
+use idle::{IdleSupervisors, Supervisor};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Signal, kill_process};
@@ -43,16 +43,16 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Time for short runs to end before the worker detaches them. The cluster learns their result at once, also if the worker never returns.
-const LINGER: Duration = Duration::from_secs(1);
+const DETACH_DELAY: Duration = Duration::from_secs(1);
 /// Processes that are being started at once, for each processor: one waits for the disk or the kernel while another is worked on.
-const BIRTHS_PER_CORE: usize = 2;
+const CONCURRENT_STARTS_PER_CORE: usize = 2;
 /// For a supervisor to read a description that is longer than the buffer of its socket.
-const READING: Duration = Duration::from_secs(10);
+const SPEC_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the processes of runs cannot be held as the settings say.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct NotHeld(String);
+pub struct ContainmentError(String);
 
 /// Starts supervisors. Clones are the same.
 #[derive(Clone, Debug)]
@@ -67,23 +67,23 @@ struct Inner {
     cgroups: Option<Cgroups>,
     /// The lease of the worker's session.
     lease: watch::Sender<Option<Lease>>,
-    departure: watch::Sender<Departure>,
+    departure: watch::Sender<ShutdownStage>,
     births: Arc<Semaphore>,
     /// Started with the first process, and again when it has died.
     server: Mutex<Option<ForkServer>>,
-    idle: Mutex<Idle>,
+    idle: Mutex<IdleSupervisors>,
 }
 
 /// Leave to start one process, until it has started. Without it hundreds of due commands would share the processors for so long
 /// that none is there before its lease is too old for a start.
 #[derive(Debug)]
-pub(super) struct Leave {
+pub(super) struct StartPermit {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// How far a worker has come that stops, and whose commands and containers can survive that.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Departure {
+enum ShutdownStage {
     None,
     /// It waits for its other runs, and still renews the leases of these.
     Announced,
@@ -92,7 +92,7 @@ enum Departure {
 }
 
 /// What is to be done with a running attempt.
-pub(crate) enum Next {
+pub(crate) enum NextAction {
     Order(Order),
     /// The attempt continues without this worker.
     Detach,
@@ -103,8 +103,13 @@ impl Supervision {
     ///
     /// # Errors
     /// The cgroups that are asked for cannot be used.
-    pub fn new(program: PathBuf, dir: &Path, grace: Duration, containment: Containment) -> Result<Self, NotHeld> {
-        let cgroups = Cgroups::find(containment, dir).map_err(NotHeld)?;
+    pub fn new(
+        program: PathBuf,
+        dir: &Path,
+        grace: Duration,
+        containment: Containment,
+    ) -> Result<Self, ContainmentError> {
+        let cgroups = Cgroups::find(containment, dir).map_err(ContainmentError)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         match &cgroups {
             Some(cgroups) => tracing::info!(cgroup = %cgroups.dir().display(), "processes of runs are held by cgroups"),
@@ -116,28 +121,28 @@ impl Supervision {
             grace,
             cgroups,
             lease: watch::Sender::new(None),
-            departure: watch::Sender::new(Departure::None),
-            births: Arc::new(Semaphore::new(BIRTHS_PER_CORE * cores)),
+            departure: watch::Sender::new(ShutdownStage::None),
+            births: Arc::new(Semaphore::new(CONCURRENT_STARTS_PER_CORE * cores)),
             server: Mutex::default(),
             idle: Mutex::default(),
         })))
     }
 
     /// Waits until few others are being started. Who waited the longest is next.
-    pub(super) async fn leave(&self) -> Leave {
-        Leave {
+    pub(super) async fn acquire_start_permit(&self) -> StartPermit {
+        StartPermit {
             // It is never closed.
             _permit: self.0.births.clone().acquire_owned().await.ok(),
         }
     }
 
-    /// Whether another command would have to wait for its [`leave`](Self::leave).
+    /// Whether another command would have to wait for its [`leave`](Self::acquire_start_permit).
     pub(super) fn is_saturated(&self) -> bool {
         self.0.births.available_permits() == 0
     }
 
     /// Tells every supervisor of runs that need contact that there is a newer lease.
-    pub fn extend(&self, lease: Lease) {
+    pub fn extend_lease(&self, lease: Lease) {
         self.0.lease.send_if_modified(|known| {
             let newer = known.is_none_or(|known| known != lease);
             *known = Some(lease);
@@ -146,7 +151,7 @@ impl Supervision {
     }
 
     /// Returns the lease, now and from now on.
-    pub(super) fn leases(&self) -> watch::Receiver<Option<Lease>> {
+    pub(super) fn watch_lease(&self) -> watch::Receiver<Option<Lease>> {
         self.0.lease.subscribe()
     }
 
@@ -156,39 +161,41 @@ impl Supervision {
     }
 
     /// Returns the lease of an attempt, if it has to end without contact and the worker has had some.
-    pub(super) fn lease_of(&self, job: &Job) -> Option<Lease> {
+    pub(super) fn attempt_lease(&self, job: &Job) -> Option<Lease> {
         let Lease { since, .. } = (*self.0.lease.borrow())?;
         let length = job.lease;
         (job.delivery == Delivery::AtLeastOnce).then_some(Lease { since, length })
     }
 
     /// Notes that the worker stops, and that commands and containers continue without it.
-    pub(super) fn announce_departure(&self) {
-        self.0.departure.send_replace(Departure::Announced);
+    pub(super) fn announce_shutdown(&self) {
+        self.0.departure.send_replace(ShutdownStage::Announced);
     }
 
     /// Detaches all commands and containers soon, if the worker stops and `waits_for_others` says that it has no other runs.
-    pub(super) fn depart(&self, waits_for_others: impl FnOnce() -> bool) {
-        let is_announced = *self.0.departure.borrow() == Departure::Announced;
+    pub(super) fn schedule_detach(&self, waits_for_others: impl FnOnce() -> bool) {
+        let is_announced = *self.0.departure.borrow() == ShutdownStage::Announced;
         if is_announced && !waits_for_others() {
-            self.0.departure.send_replace(Departure::At(Instant::now() + LINGER));
+            self.0
+                .departure
+                .send_replace(ShutdownStage::At(Instant::now() + DETACH_DELAY));
         }
     }
 
     /// Whether an attempt that is told to stop is detached instead.
-    pub(super) fn spares(&self, stop: &StopSignal) -> bool {
-        stop.cause() == Some(StopCause::Leaving) && *self.0.departure.borrow() != Departure::None
+    pub(super) fn should_detach(&self, stop: &StopSignal) -> bool {
+        stop.cause() == Some(StopCause::Leaving) && *self.0.departure.borrow() != ShutdownStage::None
     }
 
     /// Waits for what is next for a running attempt. `told` is how urgently it was told to end so far. Cancel-safe.
-    pub(super) async fn next(&self, stop: &mut StopSignal, told: &mut Urgency) -> Next {
+    pub(super) async fn next_action(&self, stop: &mut StopSignal, told: &mut Urgency) -> NextAction {
         let is_untold = *told == Urgency::None;
         let detached = async {
             let mut departure = self.0.departure.subscribe();
             loop {
                 let known = *departure.borrow_and_update();
                 match known {
-                    Departure::At(at) => return sleep_until(at).await,
+                    ShutdownStage::At(at) => return sleep_until(at).await,
                     // The sender lives as long as `self`.
                     _ => drop(departure.changed().await),
                 }
@@ -197,12 +204,12 @@ impl Supervision {
         tokio::select! {
             biased;
             () = stop.wait_for_urgency_above(*told) => {}
-            () = detached, if is_untold => return Next::Detach,
+            () = detached, if is_untold => return NextAction::Detach,
         }
-        if is_untold && self.spares(stop) {
-            return Next::Detach;
+        if is_untold && self.should_detach(stop) {
+            return NextAction::Detach;
         }
-        Next::Order(order(stop, told))
+        NextAction::Order(order_from_stop_signal(stop, told))
     }
 
     /// Starts the supervisor of a container, with its locked attempt file.
@@ -225,17 +232,17 @@ impl Supervision {
     /// Kills what is left in the cgroups of an earlier worker, except in those of adopted attempts. Must be called before the first start, and
     /// before the other attempts are reported as over.
     pub(super) async fn clear_cgroups(&self, adopted: impl Iterator<Item = AttemptToken>) {
-        let (inner, adopted): (_, Vec<String>) = (self.0.clone(), adopted.map(name).collect());
+        let (inner, adopted): (_, Vec<String>) = (self.0.clone(), adopted.map(format_token).collect());
         let clear = move || inner.cgroups.iter().for_each(|cgroups| cgroups.clear_except(&adopted));
         // Fails only while the runtime ends.
         let _ = spawn_blocking(clear).await;
     }
 
     /// Returns the cgroup of a command. Processes that may stay must not be in one, because it is cleared.
-    fn leaf(&self, job: &Job) -> Option<RunCgroup> {
+    fn run_cgroup(&self, job: &Job) -> Option<RunCgroup> {
         let may_stay = matches!(&job.action, Action::Command(command) if command.keep_processes);
         let cgroups = self.0.cgroups.as_ref().filter(|_| !may_stay)?;
-        Some(cgroups.leaf(&name(job.token)))
+        Some(cgroups.run_cgroup(&format_token(job.token)))
     }
 
     /// Kills the processes in the cgroup of a supervisor that was killed, even if the caller no longer waits.
@@ -249,19 +256,19 @@ impl Supervision {
     /// supervisor useless often concerns all of them.
     ///
     /// # Errors
-    /// As the system says. What goes wrong later is [told](Supervised::ended) by the supervisor.
+    /// As the system says. What goes wrong later is [told](SupervisedProcess::ended) by the supervisor.
     pub(super) async fn start(
         &self,
         job: &Job,
-        birth: Birth,
+        birth: ProcessLaunch,
         (attempt, record): (&AttemptFile, &[u8]),
-        leave: Leave,
+        leave: StartPermit,
         is_repeated: bool,
-    ) -> io::Result<Supervised> {
+    ) -> io::Result<SupervisedProcess> {
         let inner = &*self.0;
         let mut renewals = inner.lease.subscribe();
         let session = *renewals.borrow_and_update();
-        let leaf = self.leaf(job);
+        let leaf = self.run_cgroup(job);
         let secrets = job.secrets.values().map(<[u8]>::to_vec);
         let spec = Spec {
             argv: birth.argv,
@@ -276,7 +283,7 @@ impl Supervision {
             time_limit: job.time_limit,
             grace: inner.grace,
             starts_by: session.map(Lease::start_deadline),
-            lease: self.lease_of(job),
+            lease: self.attempt_lease(job),
             leaf: leaf.clone(),
             record: record.to_vec(),
             secrets: secrets.collect(),
@@ -288,11 +295,11 @@ impl Supervision {
             input: birth.stdin.as_ref().map(AsFd::as_fd),
             rules: birth.rules.as_deref().map(AsFd::as_fd),
         };
-        let idle = (!is_repeated).then(|| inner.ask_idle(spec.view(), &description, &files));
+        let idle = (!is_repeated).then(|| inner.send_to_idle_supervisor(spec.view(), &description, &files));
         let (supervisor, taken) = match idle.flatten() {
             Some(asked) => asked,
             None => {
-                let (socket, taken) = inner.supervise(&description, &files)?;
+                let (socket, taken) = inner.fork_supervisor(&description, &files)?;
                 let supervisor = Supervisor {
                     socket: Arc::new(socket),
                     pid: None,
@@ -302,18 +309,18 @@ impl Supervision {
             }
         };
         if supervisor.pid.is_none() || taken < description.len() {
-            self.wake(&supervisor);
+            self.resume_if_stopped(&supervisor);
         }
         // Without its whole description, a supervisor starts nothing. One that does not read has ended, and the socket says why.
-        let written = timeout(READING, write_all(&supervisor.socket, &description[taken..])).await;
+        let written = timeout(SPEC_WRITE_TIMEOUT, write_all(&supervisor.socket, &description[taken..])).await;
         let _ = written.map_err(|_| Errno::AGAIN)?;
         let renewals = spec.lease.map(|_| renewals);
-        Ok(Supervised::new(self.clone(), supervisor, renewals, leaf, leave))
+        Ok(SupervisedProcess::new(self.clone(), supervisor, renewals, leaf, leave))
     }
 
     /// Continues a supervisor and the fork server if they were stopped. Otherwise the worker would keep its lease and its runs, and start none
     /// of them. The supervisor's socket must be open: until it closes, the process id is its own.
-    fn wake(&self, supervisor: &Supervisor) {
+    fn resume_if_stopped(&self, supervisor: &Supervisor) {
         // The server may not have forked the supervisor yet, or may still have its end of the socket.
         let server = self.0.server().as_ref().and_then(ForkServer::pid);
         for pid in supervisor.pid.into_iter().chain(server) {
@@ -328,13 +335,13 @@ impl Inner {
         self.server.lock()
     }
 
-    fn idle(&self) -> MutexGuard<'_, Idle> {
+    fn idle(&self) -> MutexGuard<'_, IdleSupervisors> {
         // Each change is a single step.
         self.idle.lock()
     }
 
-    /// Sends a [`request`] to an idle supervisor with this view, if there is one. Drops those that have exited.
-    fn ask_idle(
+    /// Sends a [`send_request`] to an idle supervisor with this view, if there is one. Drops those that have exited.
+    fn send_to_idle_supervisor(
         &self,
         view: Option<&MountView>,
         description: &[u8],
@@ -349,11 +356,11 @@ impl Inner {
     }
 
     /// Has a supervisor forked. See [`ForkServer::supervise`]. Replaces a server that has died; its supervisors do not need it.
-    fn supervise(&self, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<(UnixStream, usize)> {
+    fn fork_supervisor(&self, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<(UnixStream, usize)> {
         let mut server = self.server();
         if let Some(running) = &*server {
             match running.supervise(description, files, UnixStream::from_std) {
-                Err(e) if is_lost(&e) => {
+                Err(e) if is_connection_lost(&e) => {
                     tracing::warn!("the process that starts commands was killed; starting another one");
                 }
                 done => return done,
@@ -376,12 +383,12 @@ async fn write_all(socket: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Whether a request has failed because the fork server or the supervisor ended before or after it was sent.
-fn is_lost(error: &io::Error) -> bool {
+fn is_connection_lost(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 
 /// What a process is born with.
-pub(super) struct Birth {
+pub(super) struct ProcessLaunch {
     pub(super) argv: Vec<String>,
     pub(super) env: Vec<(OsString, OsString)>,
     /// Working directory: the last of these that the process may enter.
@@ -402,7 +409,7 @@ pub(super) struct Birth {
 }
 
 /// Returns the order for an attempt that is told to stop, and notes its urgency in `told`.
-pub(crate) fn order(stop: &StopSignal, told: &mut Urgency) -> Order {
+pub(crate) fn order_from_stop_signal(stop: &StopSignal, told: &mut Urgency) -> Order {
     *told = stop.urgency();
     let why = match stop.cause() {
         Some(StopCause::Leaving) => StopReason::Leaving,
@@ -417,7 +424,7 @@ pub(crate) fn order(stop: &StopSignal, told: &mut Urgency) -> Order {
 }
 
 /// Returns the cause for which a supervisor has ended an attempt.
-pub(crate) fn cause(why: StopReason, job: &Job) -> StopCause {
+pub(crate) fn cause_from_stop_reason(why: StopReason, job: &Job) -> StopCause {
     match why {
         StopReason::Cancelled => StopCause::Cancelled,
         StopReason::Leaving => StopCause::Leaving,
@@ -432,7 +439,7 @@ mod tests {
     use sched_engine::{Contact, Phase, stop_times};
 
     #[test]
-    fn a_supervisor_counts_a_lease_as_the_engine_does() {
+    fn supervisor_and_engine_compute_same_lease_deadlines() {
         let lease = Lease {
             since: Duration::from_secs(100),
             length: Duration::from_secs(10),

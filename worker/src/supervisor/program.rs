@@ -7,19 +7,19 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 /// This program itself, which can do it too. It is larger, so each fork takes longer. Not by its name: that may be a newer one's.
-const THIS_ONE: &str = "/proc/self/exe";
+const CURRENT_EXE: &str = "/proc/self/exe";
 
 /// Returns the program of supervisors: the small one, when it lies beside this one, else this one. It is looked for once and held open, so that
 /// an upgrade of the files does not change the program of a daemon that runs.
 pub fn program() -> PathBuf {
-    static BESIDE: OnceLock<Option<File>> = OnceLock::new();
-    match BESIDE.get_or_init(beside) {
+    static SIBLING_PROGRAM: OnceLock<Option<File>> = OnceLock::new();
+    match SIBLING_PROGRAM.get_or_init(open_sibling_program) {
         Some(file) => PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())),
-        None => THIS_ONE.into(),
+        None => CURRENT_EXE.into(),
     }
 }
 
-fn beside() -> Option<File> {
+fn open_sibling_program() -> Option<File> {
     let path = std::env::current_exe().ok()?.with_file_name(PROGRAM);
     match File::open(&path) {
         Ok(file) => Some(file),

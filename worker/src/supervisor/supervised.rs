@@ -1,6 +1,6 @@
 //! The worker's end: a process with its supervisor.
 
-use super::{Lease, Leave, Supervision, Supervisor, is_lost};
+use super::{Lease, StartPermit, Supervision, Supervisor, is_connection_lost};
 use rustix::net::{SendFlags, send};
 use rustix::process::{Pid, Signal, kill_process_group};
 use sched_supervisor::{Order, RunCgroup, StopReason};
@@ -14,13 +14,13 @@ use tokio::time::sleep;
 /// Longer than any message of a supervisor.
 const INBOX_BYTES_MAX: usize = 4096;
 /// What cannot be killed is waited for, with a line in the log this often: a process in the middle of a broken disk or mount.
-const SAID_AGAIN: Duration = Duration::from_secs(10);
+const UNKILLABLE_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Until the process has started, its supervisor and the fork server are continued this often: they can be stopped at any moment.
-const WAKE_AGAIN: Duration = Duration::from_millis(100);
+const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a process ended.
 #[derive(Debug)]
-pub(crate) enum End {
+pub(crate) enum ProcessEnd {
     /// It did, with this status.
     Exited(ExitStatus),
     /// It could not be started.
@@ -33,28 +33,28 @@ pub(crate) enum End {
 
 /// What became of a process and of those that it started.
 #[derive(Debug)]
-pub(crate) struct Ended {
-    pub(crate) end: End,
+pub(crate) struct ProcessOutcome {
+    pub(crate) end: ProcessEnd,
     /// Why it was ended, unless it has ended by itself.
     pub(crate) why: Option<StopReason>,
 }
 
-impl From<End> for Ended {
-    fn from(end: End) -> Self {
+impl From<ProcessEnd> for ProcessOutcome {
+    fn from(end: ProcessEnd) -> Self {
         Self { end, why: None }
     }
 }
 
-impl Ended {
+impl ProcessOutcome {
     /// Whether no supervisor has taken the request. Then nothing was started, and the request can be repeated.
     pub(crate) fn is_request_lost(&self) -> bool {
-        matches!(&self.end, End::NotStarted(e) if is_lost(e))
+        matches!(&self.end, ProcessEnd::NotStarted(e) if is_connection_lost(e))
     }
 }
 
 /// See the module. Dropping it leaves the process to its supervisor.
 #[derive(Debug)]
-pub(crate) struct Supervised {
+pub(crate) struct SupervisedProcess {
     supervision: Supervision,
     supervisor: Supervisor,
     inbox: Vec<u8>,
@@ -62,11 +62,11 @@ pub(crate) struct Supervised {
     renewals: Option<watch::Receiver<Option<Lease>>>,
     leaf: Option<RunCgroup>,
     /// Until the process has started, or never will.
-    leave: Option<Leave>,
+    leave: Option<StartPermit>,
     main: Option<Pid>,
     /// Orders for after the start. Before it, only the description is in the socket, so unread bytes prove that nothing was started.
     orders: String,
-    end: Option<End>,
+    end: Option<ProcessEnd>,
     why: Option<StopReason>,
     /// Whether the supervisor was told to kill.
     is_killed: bool,
@@ -74,14 +74,14 @@ pub(crate) struct Supervised {
     closed: bool,
 }
 
-impl Supervised {
+impl SupervisedProcess {
     /// Returns a process whose supervisor reads the description from its socket, or will.
     pub(super) fn new(
         supervision: Supervision,
         supervisor: Supervisor,
         renewals: Option<watch::Receiver<Option<Lease>>>,
         leaf: Option<RunCgroup>,
-        leave: Leave,
+        leave: StartPermit,
     ) -> Self {
         Self {
             supervision,
@@ -100,7 +100,7 @@ impl Supervised {
     }
 
     /// Waits until the process and those that must not outlive it have ended, or it could not be started. Cancel-safe.
-    pub(crate) async fn ended(&mut self) {
+    pub(crate) async fn wait_for_exit(&mut self) {
         while self.end.is_none() && !self.closed {
             self.step().await;
         }
@@ -130,8 +130,8 @@ impl Supervised {
             since = renewed => self.send(&format!("contact {}", since.as_millis())),
             // An error shows in the reading.
             _ = self.supervisor.socket.readable() => self.read(),
-            () = sleep(WAKE_AGAIN), if !has_started => self.supervision.wake(&self.supervisor),
-            () = sleep(SAID_AGAIN), if self.is_killed => {
+            () = sleep(SIGCONT_INTERVAL), if !has_started => self.supervision.resume_if_stopped(&self.supervisor),
+            () = sleep(UNKILLABLE_WARN_INTERVAL), if self.is_killed => {
                 tracing::warn!(process = ?self.main, "processes of a run do not die; waiting for them");
             }
         }
@@ -143,7 +143,7 @@ impl Supervised {
         self.is_killed = matches!(order, Order::Kill(_));
         // One that was stopped hears nothing.
         if !self.closed {
-            self.supervision.wake(&self.supervisor);
+            self.supervision.resume_if_stopped(&self.supervisor);
         }
     }
 
@@ -181,13 +181,13 @@ impl Supervised {
                 self.closed = true;
                 // Something was not read. Before the start, that is the description.
                 if e.kind() == ErrorKind::ConnectionReset && self.main.is_none() && self.end.is_none() {
-                    self.end = Some(End::NotStarted(e));
+                    self.end = Some(ProcessEnd::NotStarted(e));
                 }
             }
         }
         while let Some(at) = self.inbox.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.inbox.drain(..=at).collect();
-            self.hear(String::from_utf8_lossy(&line).trim());
+            self.handle_message(String::from_utf8_lossy(&line).trim());
         }
         if self.inbox.len() > INBOX_BYTES_MAX {
             tracing::warn!("a supervisor talks nonsense and is not listened to any more");
@@ -195,7 +195,7 @@ impl Supervised {
         }
     }
 
-    fn hear(&mut self, line: &str) {
+    fn handle_message(&mut self, line: &str) {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         if matches!(word, "started" | "failed") {
             self.leave = None;
@@ -209,7 +209,10 @@ impl Supervised {
             }
             "ended" => {
                 let (status, why) = rest.split_once(' ').unwrap_or((rest, ""));
-                self.end = status.parse().ok().map(|raw| End::Exited(ExitStatus::from_raw(raw)));
+                self.end = status
+                    .parse()
+                    .ok()
+                    .map(|raw| ProcessEnd::Exited(ExitStatus::from_raw(raw)));
                 self.why = why.parse().ok().and_then(StopReason::from_code);
             }
             "idle" => {
@@ -218,15 +221,15 @@ impl Supervised {
             }
             "failed" => {
                 let error = number().map_or_else(|| io::Error::other(rest.to_owned()), io::Error::from_raw_os_error);
-                self.end = Some(End::NotStarted(error));
+                self.end = Some(ProcessEnd::NotStarted(error));
             }
             // Written by the supervisor with the name of a file or an error of the system in it.
             _ => tracing::warn!(process = ?self.main, said = line, "supervisor"),
         }
     }
 
-    /// Returns the end, after [`ended`](Self::ended).
-    pub(crate) async fn reap(mut self) -> Ended {
+    /// Returns the end, after [`wait_for_exit`](Self::wait_for_exit).
+    pub(crate) async fn reap(mut self) -> ProcessOutcome {
         if self.end.is_none() {
             // Its process died with it, others perhaps not.
             tracing::warn!(process = ?self.main, "the supervisor of a process was killed; killing what it held");
@@ -235,8 +238,8 @@ impl Supervised {
             }
             self.supervision.kill_cgroup(self.leaf.take()).await;
         }
-        Ended {
-            end: self.end.unwrap_or(End::Unknown),
+        ProcessOutcome {
+            end: self.end.unwrap_or(ProcessEnd::Unknown),
             why: self.why,
         }
     }
@@ -250,57 +253,60 @@ mod tests {
     use std::os::unix::net::UnixStream as Socket;
 
     /// Returns a process, and the supervisor's end of its socket, in which there is a description.
-    async fn supervised(dir: &tempfile::TempDir) -> (Supervised, Socket) {
+    async fn supervised(dir: &tempfile::TempDir) -> (SupervisedProcess, Socket) {
         let (mut ours, theirs) = Socket::pair().unwrap();
         ours.write_all(b"description").unwrap();
         ours.set_nonblocking(true).unwrap();
         let program = "/no/such/program".into();
         let supervision = Supervision::new(program, dir.path(), Duration::ZERO, Containment::Subreaper).unwrap();
-        let leave = supervision.leave().await;
+        let leave = supervision.acquire_start_permit().await;
         let supervisor = Supervisor {
             socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
             pid: None,
             view: None,
         };
-        (Supervised::new(supervision, supervisor, None, None, leave), theirs)
+        (
+            SupervisedProcess::new(supervision, supervisor, None, None, leave),
+            theirs,
+        )
     }
 
     #[tokio::test]
-    async fn only_a_process_whose_description_nobody_has_read_counts_as_not_started() {
+    async fn process_counts_as_not_started_only_if_spec_was_unread() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, supervisor) = supervised(&dir).await;
         drop(supervisor);
-        process.ended().await;
+        process.wait_for_exit().await;
         let ended = process.reap().await;
-        assert!(matches!(ended.end, End::NotStarted(_)), "{ended:?}");
+        assert!(matches!(ended.end, ProcessEnd::NotStarted(_)), "{ended:?}");
 
         // The same for a process that was told to end before its start.
         let (mut process, supervisor) = supervised(&dir).await;
         process.order(Order::Terminate(StopReason::Cancelled));
         drop(supervisor);
-        process.ended().await;
+        process.wait_for_exit().await;
         let ended = process.reap().await;
         assert!(ended.is_request_lost(), "{ended:?}");
 
         let (mut process, mut supervisor) = supervised(&dir).await;
         supervisor.read_exact(&mut [0; 11]).unwrap();
         drop(supervisor);
-        process.ended().await;
+        process.wait_for_exit().await;
         let ended = process.reap().await;
-        assert!(matches!(ended.end, End::Unknown), "{ended:?}");
+        assert!(matches!(ended.end, ProcessEnd::Unknown), "{ended:?}");
 
         // The supervisor has read the description, but not the order.
         let (mut process, mut supervisor) = supervised(&dir).await;
         supervisor.read_exact(&mut [0; 11]).unwrap();
         process.order(Order::Terminate(StopReason::Cancelled));
         drop(supervisor);
-        process.ended().await;
+        process.wait_for_exit().await;
         let ended = process.reap().await;
-        assert!(matches!(ended.end, End::Unknown), "{ended:?}");
+        assert!(matches!(ended.end, ProcessEnd::Unknown), "{ended:?}");
     }
 
     #[tokio::test]
-    async fn orders_wait_for_the_start_and_a_detached_process_gets_no_others() {
+    async fn orders_are_sent_after_start_and_detach_sends_none() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
         process.order(Order::Terminate(StopReason::Cancelled));
@@ -314,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_run_that_is_over_leaves_the_next_run_of_its_supervisor_alone() {
+    async fn finished_run_does_not_use_socket_of_reused_supervisor() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
         let supervision = process.supervision.clone();
@@ -322,14 +328,14 @@ mod tests {
         supervisor
             .write_all(format!("{started}ended 0\nidle\n").as_bytes())
             .unwrap();
-        process.ended().await;
+        process.wait_for_exit().await;
         let next = supervision.0.idle().take(None).expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();
         next.socket.readable().await.unwrap();
         process.order(Order::Terminate(StopReason::Cancelled));
         process.order(Order::Kill(StopReason::Cancelled));
         let ended = process.reap().await;
-        assert!(matches!(ended.end, End::Exited(_)), "{ended:?}");
+        assert!(matches!(ended.end, ProcessEnd::Exited(_)), "{ended:?}");
         assert_eq!(next.socket.try_read(&mut [0; 512]).unwrap(), started.len());
         drop(next);
         let mut received = String::new();
@@ -338,24 +344,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_supervisor_that_has_not_said_that_it_is_idle_gets_no_other_run() {
+    async fn supervisor_is_not_reused_without_idle_message() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
         let supervision = process.supervision.clone();
         supervisor.write_all(b"ended 0\n").unwrap();
-        process.ended().await;
+        process.wait_for_exit().await;
         drop(process);
         assert!(supervision.0.idle().take(None).is_none());
     }
 
     #[tokio::test]
-    async fn the_reason_of_a_start_that_failed_is_heard() {
+    async fn failed_start_reports_os_error() {
         let dir = tempfile::tempdir().unwrap();
         let (mut process, mut supervisor) = supervised(&dir).await;
         supervisor.write_all(b"failed 11\n").unwrap();
         drop(supervisor);
-        process.ended().await;
-        let End::NotStarted(error) = process.reap().await.end else {
+        process.wait_for_exit().await;
+        let ProcessEnd::NotStarted(error) = process.reap().await.end else {
             panic!("it counts as started")
         };
         assert_eq!(error.raw_os_error(), Some(11));

@@ -1,5 +1,5 @@
 use super::*;
-use crate::tests::{Bench, job, sample};
+use crate::tests::{RunnerHarness, job, sample};
 use sched_proto::action::{Action, SampleAction};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -8,16 +8,16 @@ const SECOND: Duration = Duration::from_secs(1);
 async fn the_time_limit_ends_an_attempt_as_a_failure() {
     let mut long = sample(1, 100 * SECOND);
     long.time_limit = Some(2 * SECOND);
-    let finished = Bench::new().run(&long).await;
+    let finished = RunnerHarness::new().run(&long).await;
     let reason = "killed: it ran longer than its time limit of 2s".to_owned();
     assert_eq!(finished.verdict, Verdict::Failure { reason });
     assert_eq!(finished.ended_at.millis_since(finished.started_at), 2000);
     long.time_limit = Some(101 * SECOND);
-    assert_eq!(Bench::new().run(&long).await.verdict, Verdict::Success);
+    assert_eq!(RunnerHarness::new().run(&long).await.verdict, Verdict::Success);
 }
 
 #[tokio::test(start_paused = true)]
-async fn samples_succeed_and_fail_as_told() {
+async fn sample_action_fails_when_configured_to_fail() {
     let fails = job(
         1,
         Action::Sample(SampleAction {
@@ -26,7 +26,7 @@ async fn samples_succeed_and_fail_as_told() {
             payload: vec![0; 100].into(),
         }),
     );
-    let finished = Bench::new().run(&fails).await;
+    let finished = RunnerHarness::new().run(&fails).await;
     assert_eq!(
         finished.verdict,
         Verdict::Failure {
@@ -37,8 +37,8 @@ async fn samples_succeed_and_fail_as_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_that_is_cancelled_says_so() {
-    let (bench, stopper) = (Bench::new(), Stopper::new());
+async fn cancelled_attempt_has_cancelled_verdict() {
+    let (bench, stopper) = (RunnerHarness::new(), Stopper::new());
     stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
     let finished = bench.runner.run(&sample(1, SECOND), &stopper).await.unwrap();
     assert_eq!(finished.verdict, Verdict::Cancelled);

@@ -1,9 +1,9 @@
-use super::{CommandExecutor, Surroundings};
+use super::{BaseEnvironment, CommandExecutor};
 use crate::confinement::Confinement;
 use crate::output::{OutputLimits, OutputWriter};
 use crate::stop::{StopCause, Stopper, Urgency};
 use crate::supervisor::{Containment, Supervision};
-use crate::tests::{Bench, command, job};
+use crate::tests::{RunnerHarness, command, job};
 use crate::wire::Job;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use sched_core::access::AllowList;
@@ -15,7 +15,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-fn edited(argv: &[&str], edit: impl FnOnce(&mut Action)) -> Job {
+fn command_job_with(argv: &[&str], edit: impl FnOnce(&mut Action)) -> Job {
     let mut action = command(argv);
     edit(&mut action);
     job(1, action)
@@ -32,13 +32,13 @@ fn tail(finished: &RunResult) -> String {
 }
 
 /// Watches a process that is not our child; its end is an event.
-fn watch(pid: &str) -> OwnedFd {
+fn open_pidfd(pid: &str) -> OwnedFd {
     let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
     pidfd_open(pid, PidfdFlags::empty()).unwrap()
 }
 
 /// Waits for the end of a watched process.
-async fn ended(pidfd: OwnedFd) {
+async fn wait_for_exit(pidfd: OwnedFd) {
     #[expect(deprecated, reason = "its successor is unsafe; an `OwnedFd` owns its descriptor")]
     let fd = tokio::io::unix::AsyncFd::with_interest(pidfd, tokio::io::Interest::READABLE).unwrap();
     let _ = tokio::time::timeout(Duration::from_secs(30), fd.readable())
@@ -48,7 +48,7 @@ async fn ended(pidfd: OwnedFd) {
 }
 
 #[tokio::test]
-async fn exit_codes_are_judged() {
+async fn exit_codes_map_to_verdicts() {
     let delay = Verdict::Snooze {
         delay_ms: 60_000,
         reason: "exit code 75".to_owned(),
@@ -63,9 +63,9 @@ async fn exit_codes_are_judged() {
         ("kill -9 $$", &[], failure("ended by signal 9"), 137),
         ("kill -9 $$", &[137], failure("ended by signal 9"), 137),
     ];
-    let bench = Bench::new();
+    let bench = RunnerHarness::new();
     for (script, codes, verdict, code) in table {
-        let job = edited(&["/bin/sh", "-c", script], |action| {
+        let job = command_job_with(&["/bin/sh", "-c", script], |action| {
             let Action::Command(CommandAction { success_codes, .. }) = action else {
                 return;
             };
@@ -81,8 +81,8 @@ async fn exit_codes_are_judged() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_started_says_why() {
-    let bench = Bench::new();
+async fn unstartable_command_fails_with_reason() {
+    let bench = RunnerHarness::new();
     let missing = bench.run(&job(1, command(&["no-such-program", "x"]))).await.verdict;
     assert_eq!(
         missing,
@@ -92,7 +92,7 @@ async fn what_cannot_be_started_says_why() {
     assert_eq!(nothing, failure("\"\" cannot be started: no program is named"));
     let zero = bench.run(&job(1, command(&["/bin/echo", "a\0b"]))).await;
     assert!(matches!(zero.verdict, Verdict::Failure { reason } if reason.contains("cannot be started")));
-    let lost = edited(&["/bin/true"], |action| {
+    let lost = command_job_with(&["/bin/true"], |action| {
         let Action::Command(CommandAction { dir, .. }) = action else {
             return;
         };
@@ -106,8 +106,8 @@ async fn what_cannot_be_started_says_why() {
 }
 
 #[tokio::test]
-async fn output_and_errors_keep_their_order_in_the_tail_and_in_the_file() {
-    let bench = Bench::new();
+async fn stdout_and_stderr_keep_their_order_in_tail_and_file() {
+    let bench = RunnerHarness::new();
     let finished = bench
         .shell("for i in 1 2 3; do echo out $i; echo err $i >&2; done")
         .await;
@@ -122,7 +122,7 @@ async fn huge_binary_output_is_bounded() {
         attempt_bytes_max: 1024 * 1024,
         ..OutputLimits::default()
     };
-    let bench = Bench::with(limits, Duration::from_secs(5));
+    let bench = RunnerHarness::with_limits(limits, Duration::from_secs(5));
     let finished = bench
         .shell("head -c 50000000 /dev/zero; printf '\\377\\000\\376'")
         .await;
@@ -139,11 +139,11 @@ async fn huge_binary_output_is_bounded() {
 }
 
 #[tokio::test]
-async fn input_is_given_and_need_not_be_read() {
-    let bench = Bench::new();
+async fn stdin_is_passed_and_may_stay_unread() {
+    let bench = RunnerHarness::new();
     let bytes: Vec<u8> = (0..200_000u32).map(|i| i as u8).collect();
     for (script, expected) in [("wc -c", "200000\n"), ("true", "")] {
-        let job = edited(&["/bin/sh", "-c", script], |action| {
+        let job = command_job_with(&["/bin/sh", "-c", script], |action| {
             let Action::Command(CommandAction { stdin, .. }) = action else {
                 return;
             };
@@ -164,7 +164,7 @@ async fn input_is_given_and_need_not_be_read() {
 
 /// The time is paused, so that waits for a server that does nothing end at once.
 #[tokio::test(start_paused = true)]
-async fn a_request_that_a_fork_server_does_not_take_goes_to_another_one_or_is_postponed() {
+async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
     // More than the socket's buffer holds.
     let long = "x".repeat(1024 * 1024);
     let killed = "the process that starts commands was killed";
@@ -174,21 +174,21 @@ async fn a_request_that_a_fork_server_does_not_take_goes_to_another_one_or_is_po
         ("kill -STOP $$; kill -STOP $$", "", killed, true),
         ("exec sleep 1000", long.as_str(), "temporarily unavailable", false),
     ] {
-        let bench = Bench::new();
+        let bench = RunnerHarness::new();
         let dir = bench.dir.path();
         // A shell takes the first argument of a fork server for a script.
         std::fs::write(dir.join(SUPERVISOR_ARG), format!("echo >> servers; {server}\n")).unwrap();
         let grace = Duration::from_secs(5);
         let supervision = Supervision::new("/bin/sh".into(), dir, grace, Containment::Subreaper).unwrap();
-        let confinement = Confinement::open(dir, "/nowhere/x", "me");
+        let confinement = Confinement::unconfined(dir, "/nowhere/x", "me");
         let executor = CommandExecutor::new(
-            Surroundings::from_environment(),
+            BaseEnvironment::from_environment(),
             confinement,
             Some(supervision),
             bench.runner.outside.clone(),
             crate::tests::clock(),
         );
-        let job = edited(&["/bin/true"], |action| {
+        let job = command_job_with(&["/bin/true"], |action| {
             if let Action::Command(CommandAction { env, .. }) = action {
                 env.insert("LONG".to_owned(), variable.to_owned());
             }
@@ -208,9 +208,9 @@ async fn a_request_that_a_fork_server_does_not_take_goes_to_another_one_or_is_po
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 #[tokio::test]
-async fn the_environment_is_small_and_says_who_the_process_is() {
-    let bench = Bench::new();
-    let mut job = edited(&["/usr/bin/env"], |action| {
+async fn environment_has_only_base_task_and_run_variables() {
+    let bench = RunnerHarness::new();
+    let mut job = command_job_with(&["/usr/bin/env"], |action| {
         let Action::Command(CommandAction { env, .. }) = action else {
             return;
         };
@@ -250,7 +250,7 @@ async fn secrets_reach_the_process_and_not_its_output() {
         prefix: prefix.to_owned(),
     };
     let script = "cat > input; echo \"$KEY\" > env; echo \"given: $KEY\"; printf %s \"$KEY\" | base64";
-    let mut job = edited(&["/bin/sh", "-c", script], |action| {
+    let mut job = command_job_with(&["/bin/sh", "-c", script], |action| {
         if let Action::Command(CommandAction {
             secret_env,
             secret_input,
@@ -266,7 +266,7 @@ async fn secrets_reach_the_process_and_not_its_output() {
         .map(|(name, value)| (name.to_owned(), value.into()))
         .into_iter()
         .collect();
-    let bench = Bench::new();
+    let bench = RunnerHarness::new();
     let finished = bench.run(&job).await;
     let read = |file: &str| std::fs::read_to_string(bench.dir.path().join(file)).unwrap();
     assert_eq!(
@@ -288,14 +288,14 @@ async fn secrets_reach_the_process_and_not_its_output() {
 }
 
 #[tokio::test]
-async fn rules_that_are_newer_than_the_task_hold_at_the_start() {
-    let bench = Bench::new();
+async fn current_namespace_rules_are_checked_at_start() {
+    let bench = RunnerHarness::new();
     for (program, user, expected) in [
         ("/bin/echo", None, "the program \"/bin/echo\", only /bin/true"),
         ("/bin/true", Some("www"), "the user \"www\", only none"),
         ("/bin/true", Some("root"), "commands never run as root"),
     ] {
-        let mut job = edited(&[program], |action| {
+        let mut job = command_job_with(&[program], |action| {
             if let Action::Command(command) = action {
                 command.user = user.map(str::to_owned);
             }
@@ -310,8 +310,8 @@ async fn rules_that_are_newer_than_the_task_hold_at_the_start() {
 }
 
 #[tokio::test]
-async fn a_process_runs_in_the_workers_folder_or_where_the_task_says() {
-    let bench = Bench::new();
+async fn working_directory_is_work_folder_unless_task_sets_one() {
+    let bench = RunnerHarness::new();
     let work = bench.dir.path().canonicalize().unwrap();
     std::fs::create_dir(work.join("sub")).unwrap();
     for (given, expected) in [
@@ -319,7 +319,7 @@ async fn a_process_runs_in_the_workers_folder_or_where_the_task_says() {
         (Some("sub"), work.join("sub")),
         (Some("/"), "/".into()),
     ] {
-        let job = edited(&["/bin/sh", "-c", "pwd -P"], |action| {
+        let job = command_job_with(&["/bin/sh", "-c", "pwd -P"], |action| {
             let Action::Command(CommandAction { dir, .. }) = action else {
                 return;
             };
@@ -330,8 +330,8 @@ async fn a_process_runs_in_the_workers_folder_or_where_the_task_says() {
 }
 
 #[tokio::test]
-async fn the_time_limit_kills_the_whole_group_even_when_it_ignores_being_asked() {
-    let bench = Bench::with(OutputLimits::default(), Duration::from_millis(200));
+async fn time_limit_kills_process_group_that_ignores_sigterm() {
+    let bench = RunnerHarness::with_limits(OutputLimits::default(), Duration::from_millis(200));
     let mut job = job(
         1,
         command(&["/bin/sh", "-c", "trap '' TERM; sleep 1000 & echo $!; wait; wait"]),
@@ -341,18 +341,18 @@ async fn the_time_limit_kills_the_whole_group_even_when_it_ignores_being_asked()
         let (runner, job) = (bench.runner.clone(), job.clone());
         async move { runner.run(&job, &Stopper::new()).await.unwrap() }
     });
-    let grandchild = watch(&String::from_utf8(bench_output(&bench).await).unwrap());
+    let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
     let finished = running.await.unwrap();
     assert_eq!(
         finished.verdict,
         failure("killed: it ran longer than its time limit of 3s")
     );
     assert_eq!(finished.exit_code, Some(137));
-    ended(grandchild).await;
+    wait_for_exit(grandchild).await;
 }
 
 /// The first line of run 1, once its attempt has begun.
-async fn bench_output(bench: &Bench) -> Vec<u8> {
+async fn read_first_line(bench: &RunnerHarness) -> Vec<u8> {
     let run = sched_core::RunId {
         task: sched_core::TaskId(7),
         number: 1,
@@ -366,8 +366,8 @@ async fn bench_output(bench: &Bench) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_cancelled_process_may_end_by_itself_and_its_code_is_kept() {
-    let (bench, stopper) = (Bench::new(), Stopper::new());
+async fn cancelled_process_that_handles_sigterm_keeps_its_exit_code() {
+    let (bench, stopper) = (RunnerHarness::new(), Stopper::new());
     let job = job(
         1,
         command(&[
@@ -380,7 +380,7 @@ async fn a_cancelled_process_may_end_by_itself_and_its_code_is_kept() {
         let (runner, stopper) = (bench.runner.clone(), stopper.clone());
         async move { runner.run(&job, &stopper).await.unwrap() }
     });
-    assert_eq!(bench_output(&bench).await, b"ready\n");
+    assert_eq!(read_first_line(&bench).await, b"ready\n");
     stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
     let finished = running.await.unwrap();
     assert_eq!((&finished.verdict, finished.exit_code), (&Verdict::Cancelled, Some(9)));
@@ -389,21 +389,21 @@ async fn a_cancelled_process_may_end_by_itself_and_its_code_is_kept() {
 }
 
 #[tokio::test]
-async fn what_a_process_leaves_behind_in_its_group_neither_hangs_the_run_nor_survives_it() {
-    let bench = Bench::new();
+async fn leftover_group_processes_are_killed_without_blocking_the_run() {
+    let bench = RunnerHarness::new();
     let begin = Instant::now();
     let finished = bench.shell("sleep 1000 & echo $!").await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert!(begin.elapsed() < Duration::from_secs(10), "{:?}", begin.elapsed());
     let pid = Pid::from_raw(tail(&finished).trim().parse().unwrap()).unwrap();
     if let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) {
-        ended(pidfd).await;
+        wait_for_exit(pidfd).await;
     }
 }
 
 #[tokio::test]
-async fn one_that_left_the_group_and_holds_the_output_is_not_waited_for() {
-    let bench = Bench::new();
+async fn process_outside_group_holding_stdout_does_not_block_the_run() {
+    let bench = RunnerHarness::new();
     let begin = Instant::now();
     let finished = bench.shell("setsid sleep 1000 & echo $!").await;
     assert_eq!(finished.verdict, Verdict::Success);
@@ -413,33 +413,33 @@ async fn one_that_left_the_group_and_holds_the_output_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_process_that_closes_its_output_runs_on() {
-    let bench = Bench::new();
+async fn process_keeps_running_after_closing_its_output() {
+    let bench = RunnerHarness::new();
     let finished = bench.shell("echo before; exec >&- 2>&-; sleep 0.3; exit 4").await;
     assert_eq!((tail(&finished).as_str(), finished.exit_code), ("before\n", Some(4)));
 }
 
 #[tokio::test]
 async fn an_attempt_that_is_dropped_is_killed_with_its_group() {
-    let bench = Bench::new();
+    let bench = RunnerHarness::new();
     let job = job(1, command(&["/bin/sh", "-c", "sleep 1000 & echo $!; wait"]));
     let running = tokio::spawn({
         let runner = bench.runner.clone();
         async move { runner.run(&job, &Stopper::new()).await.unwrap() }
     });
-    let grandchild = watch(&String::from_utf8(bench_output(&bench).await).unwrap());
+    let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
     running.abort();
-    ended(grandchild).await;
+    wait_for_exit(grandchild).await;
 }
 
 /// Runs a script under limits.
-async fn limited(script: &str, limits: ProcessLimits) -> RunResult {
-    let job = edited(&["/bin/sh", "-c", script], |action| {
+async fn run_with_limits(script: &str, limits: ProcessLimits) -> RunResult {
+    let job = command_job_with(&["/bin/sh", "-c", script], |action| {
         if let Action::Command(CommandAction { limits: given, .. }) = action {
             *given = Some(limits);
         }
     });
-    Bench::new().run(&job).await
+    RunnerHarness::new().run(&job).await
 }
 
 #[tokio::test]
@@ -448,10 +448,10 @@ async fn processor_time_is_limited() {
         cpu_s: Some(1),
         ..ProcessLimits::default()
     };
-    let finished = limited("while :; do :; done", limits).await;
+    let finished = run_with_limits("while :; do :; done", limits).await;
     assert_eq!(finished.verdict, failure("used up its 1 s of processor time"));
     // A process that will not hear of it is ended by force.
-    let finished = limited("trap : XCPU; while :; do :; done", limits).await;
+    let finished = run_with_limits("trap : XCPU; while :; do :; done", limits).await;
     assert_eq!(finished.verdict, failure("ended by signal 9"));
 }
 
@@ -462,10 +462,10 @@ async fn memory_is_limited() {
         memory_bytes: Some(64 * 1024 * 1024),
         ..ProcessLimits::default()
     };
-    let finished = limited(script, limits).await;
+    let finished = run_with_limits(script, limits).await;
     assert_eq!(finished.verdict, failure("exit code 1"), "{}", tail(&finished));
     assert!(tail(&finished).contains("memory exhausted"), "{}", tail(&finished));
-    let finished = limited(script, ProcessLimits::default()).await;
+    let finished = run_with_limits(script, ProcessLimits::default()).await;
     assert_eq!(finished.verdict, Verdict::Success, "{}", tail(&finished));
 }
 
@@ -476,27 +476,27 @@ async fn open_files_are_limited() {
         files: Some(5),
         ..ProcessLimits::default()
     };
-    let finished = limited(script, limits).await;
+    let finished = run_with_limits(script, limits).await;
     assert!(
         matches!(finished.verdict, Verdict::Failure { .. }),
         "{}",
         tail(&finished)
     );
     assert!(!tail(&finished).contains("open\n"), "{}", tail(&finished));
-    let finished = limited(script, ProcessLimits::default()).await;
+    let finished = run_with_limits(script, ProcessLimits::default()).await;
     assert_eq!(finished.verdict, Verdict::Success, "{}", tail(&finished));
 }
 
 #[tokio::test]
-async fn a_process_runs_as_the_user_it_is_to_run_as() {
+async fn process_runs_as_requested_user() {
     let as_user = |name: &str| {
-        edited(&["/bin/sh", "-c", "id -un; id -Gn; echo $HOME $USER; pwd"], |action| {
+        command_job_with(&["/bin/sh", "-c", "id -un; id -Gn; echo $HOME $USER; pwd"], |action| {
             if let Action::Command(CommandAction { user, dir, .. }) = action {
                 (*user, *dir) = (Some(name.to_owned()), Some("/".to_owned()));
             }
         })
     };
-    let finished = Bench::new().run(&as_user("daemon")).await;
+    let finished = RunnerHarness::new().run(&as_user("daemon")).await;
     if !rustix::process::geteuid().is_root() {
         let Verdict::Failure { reason } = finished.verdict else {
             panic!("ran as another user without the right to")
@@ -507,7 +507,7 @@ async fn a_process_runs_as_the_user_it_is_to_run_as() {
     assert_eq!(finished.verdict, Verdict::Success, "{}", tail(&finished));
     assert_eq!(tail(&finished), "daemon\ndaemon\n/usr/sbin daemon\n/\n");
     for name in ["nobody-of-that-name", "4294967295", "4294967296"] {
-        let finished = Bench::new().run(&as_user(name)).await;
+        let finished = RunnerHarness::new().run(&as_user(name)).await;
         assert_eq!(
             finished.verdict,
             failure(&format!("there is no user {name:?} on this worker"))
@@ -516,7 +516,7 @@ async fn a_process_runs_as_the_user_it_is_to_run_as() {
 }
 
 #[tokio::test]
-async fn a_user_needs_neither_a_home_nor_a_name() {
+async fn command_runs_as_user_without_home_or_passwd_entry() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
@@ -526,18 +526,18 @@ async fn a_user_needs_neither_a_home_nor_a_name() {
         ("65534", "65534 65534 nobody /\n"),
         ("4711", "4711 4711 4711 /\n"),
     ] {
-        let job = edited(&["/bin/sh", "-c", "echo $(id -u) $(id -G) $USER $(pwd)"], |action| {
+        let job = command_job_with(&["/bin/sh", "-c", "echo $(id -u) $(id -G) $USER $(pwd)"], |action| {
             if let Action::Command(CommandAction { user, .. }) = action {
                 *user = Some(name.to_owned());
             }
         });
-        let finished = Bench::new().run(&job).await;
+        let finished = RunnerHarness::new().run(&job).await;
         assert_eq!(tail(&finished), expected, "{name}: {:?}", finished.verdict);
     }
 }
 
 #[tokio::test]
-async fn a_working_directory_that_the_user_may_not_enter_is_named() {
+async fn inaccessible_working_directory_is_named_in_failure() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
@@ -545,30 +545,32 @@ async fn a_working_directory_that_the_user_may_not_enter_is_named() {
     let hidden = tempfile::tempdir().unwrap();
     std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
     let hidden = hidden.path().display().to_string();
-    let job = edited(&["/bin/sh", "-c", "pwd"], |action| {
+    let job = command_job_with(&["/bin/sh", "-c", "pwd"], |action| {
         if let Action::Command(CommandAction { user, dir, .. }) = action {
             (*user, *dir) = (Some("nobody".to_owned()), Some(hidden.clone()));
         }
     });
-    let Verdict::Failure { reason } = Bench::new().run(&job).await.verdict else {
+    let Verdict::Failure { reason } = RunnerHarness::new().run(&job).await.verdict else {
         panic!("it runs in {hidden}")
     };
     assert!(reason.contains(&hidden) && !reason.contains("chmod"), "{reason}");
 }
 
 #[tokio::test]
-async fn a_process_has_no_terminal_to_wait_at() {
+async fn process_has_own_session_and_no_terminal() {
     // Session, terminal and group of its own: fields 6, 7 and 5.
-    let finished = Bench::new().shell("cut -d' ' -f5-7 /proc/$$/stat; echo $$").await;
+    let finished = RunnerHarness::new()
+        .shell("cut -d' ' -f5-7 /proc/$$/stat; echo $$")
+        .await;
     let said = tail(&finished);
     let (fields, pid) = said.trim().split_once('\n').unwrap();
     assert_eq!(fields, format!("{pid} {pid} 0"));
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_program_is_said() {
+async fn broken_program_fails_with_specific_hint() {
     use std::os::unix::fs::PermissionsExt;
-    let bench = Bench::new();
+    let bench = RunnerHarness::new();
     let script = |name: &str, text: &str, mode: u32| {
         let path = bench.dir.path().join(name);
         std::fs::write(&path, text).unwrap();
@@ -599,7 +601,7 @@ async fn what_is_wrong_with_a_program_is_said() {
 }
 
 #[test]
-fn closed_folders_of_the_path_do_not_hide_that_a_program_is_missing() {
+fn missing_program_is_reported_despite_inaccessible_path_entries() {
     let error = std::io::Error::from(rustix::io::Errno::ACCESS);
     let (dir, path) = (Path::new("/"), OsStr::new("/usr/bin"));
     let outcome = super::not_started::outcome("no-such-program", dir, path, None, &error);

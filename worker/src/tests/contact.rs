@@ -1,6 +1,6 @@
 //! Loss of contact: nothing new after 4 s, SIGTERM after 6 s, SIGKILL after 8 s, everything given up after 10 s.
 
-use super::support::{Play, Said, command, job, sample};
+use super::support::{WorkerHarness, WorkerReport, command, job, sample};
 use sched_core::task::Delivery;
 use sched_proto::worker as pb;
 use std::time::Duration;
@@ -9,51 +9,57 @@ use tokio::time::{Instant, advance, sleep};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// As precise as heartbeats and timers are.
-fn about(at: Duration, seconds: u64) -> bool {
+fn is_near_seconds(at: Duration, seconds: u64) -> bool {
     at.abs_diff(Duration::from_secs(seconds)) < Duration::from_millis(200)
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeats_keep_what_runs_alive() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
-    stream.run(&sample(1, 60 * SECOND)).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
+async fn acknowledged_heartbeats_keep_attempts_running() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, 60 * SECOND)).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
     assert!((30..=32).contains(&stream.heartbeats.len()), "{:?}", stream.heartbeats);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_acknowledgements_nothing_starts_after_4_s_and_what_runs_is_ended_after_6_s() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
+async fn without_acks_starts_stop_after_4_s_and_attempts_end_after_6_s() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
     let begin = Instant::now();
     stream.confirm = false;
-    stream.run(&sample(1, 1000 * SECOND)).await;
-    play.until(|s| s.engine.running == 1).await;
+    stream.send_run(&sample(1, 1000 * SECOND)).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     advance(4 * SECOND).await;
-    stream.run(&sample(2, SECOND)).await;
-    assert_eq!(play.until(|s| s.engine.waiting == 1).await.started, 1);
+    stream.send_run(&sample(2, SECOND)).await;
+    assert_eq!(play.wait_for_status(|s| s.engine.waiting == 1).await.started, 1);
     // The stream is of no use any more: the worker ends it and dials again.
-    while stream.reports().await.is_some() {}
-    assert!(about(begin.elapsed(), 6), "{:?}", begin.elapsed());
-    play.until(|s| s.engine.running == 0).await;
-    assert!(about(begin.elapsed(), 6), "{:?}", begin.elapsed());
-    let mut stream = play.welcomed().await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Abandoned));
+    while stream.next_reports().await.is_some() {}
+    assert!(is_near_seconds(begin.elapsed(), 6), "{:?}", begin.elapsed());
+    play.wait_for_status(|s| s.engine.running == 0).await;
+    assert!(is_near_seconds(begin.elapsed(), 6), "{:?}", begin.elapsed());
+    let mut stream = play.accept_and_welcome().await;
     assert_eq!(
-        stream.report().await,
-        Said::Completed(2, pb::Verdict::Success),
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Abandoned)
+    );
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(2, pb::Verdict::Success),
         "contact is back"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_acknowledgement_counts_from_when_its_heartbeat_was_sent() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
+async fn late_ack_renews_lease_from_heartbeat_send_time() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
     let begin = Instant::now();
     stream.confirm = false;
-    stream.run(&sample(1, 1000 * SECOND)).await;
+    stream.send_run(&sample(1, 1000 * SECOND)).await;
     // The heartbeat of the second second is answered in the fifth.
     while begin.elapsed() < 2 * SECOND {
         let batch = stream.rx.recv().await.unwrap();
@@ -61,14 +67,14 @@ async fn an_acknowledgement_counts_from_when_its_heartbeat_was_sent() {
     }
     sleep(3 * SECOND).await;
     stream.acknowledge(*stream.heartbeats.last().unwrap()).await;
-    play.until(|s| s.engine.running == 0).await;
-    assert!(about(begin.elapsed(), 8), "2 + 6: {:?}", begin.elapsed());
+    play.wait_for_status(|s| s.engine.running == 0).await;
+    assert!(is_near_seconds(begin.elapsed(), 8), "2 + 6: {:?}", begin.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_ignores_the_request_to_end_is_killed_after_8_s_before_its_own_grace_is_over() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
+async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
     let begin = Instant::now();
     stream.confirm = false;
     let ready = play.dir.path().join("ready");
@@ -77,53 +83,59 @@ async fn what_ignores_the_request_to_end_is_killed_after_8_s_before_its_own_grac
         "trap '' TERM; echo ready > {}; while :; do sleep 1000; done",
         ready.display()
     );
-    stream.run(&job(1, command(&["/bin/sh", "-c", &stubborn]))).await;
+    stream.send_run(&job(1, command(&["/bin/sh", "-c", &stubborn]))).await;
     // Time stands still meanwhile.
     tokio::fs::read(ready).await.unwrap();
     play.leader.send_replace(vec!["nobody:1".to_owned()]);
-    play.until(|s| s.engine.running == 0).await;
+    play.wait_for_status(|s| s.engine.running == 0).await;
     assert!(begin.elapsed() >= 8 * SECOND, "{:?}", begin.elapsed());
-    let mut stream = play.stream_at("b:1").await;
+    let mut stream = play.switch_leader("b:1").await;
     stream.welcome(pb::ToWorker::default()).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Abandoned));
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Abandoned)
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_10_s_what_never_started_is_refused_and_what_may_go_on_does() {
-    let mut play = Play::new(2);
-    let mut stream = play.welcomed().await;
+async fn lease_expiry_refuses_unstarted_attempts_and_keeps_at_most_once_running() {
+    let mut play = WorkerHarness::new(2);
+    let mut stream = play.accept_and_welcome().await;
     stream.confirm = false;
     let mut lasting = sample(1, 100 * SECOND);
     lasting.delivery = Delivery::AtMostOnce;
     let mut granted = sample(2, SECOND);
     granted.delivery = Delivery::AtMostOnce;
-    stream.runs(&[lasting]).await;
-    assert_eq!(stream.report().await, Said::WantsGrant(1));
+    stream.send_runs(&[lasting]).await;
+    assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
     stream.grant(1).await;
-    stream.runs(&[granted, sample(3, SECOND)]).await;
-    assert_eq!(stream.report().await, Said::WantsGrant(2));
+    stream.send_runs(&[granted, sample(3, SECOND)]).await;
+    assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(2));
     drop(stream);
     let begin = Instant::now();
     play.leader.send_replace(vec!["nobody:1".to_owned()]);
-    play.until(|s| s.engine.session.is_none()).await;
-    assert!(about(begin.elapsed(), 10), "{:?}", begin.elapsed());
-    let mut stream = play.stream_at("b:1").await;
+    play.wait_for_status(|s| s.engine.session.is_none()).await;
+    assert!(is_near_seconds(begin.elapsed(), 10), "{:?}", begin.elapsed());
+    let mut stream = play.switch_leader("b:1").await;
     assert_eq!(stream.held(), [1, 2, 3]);
     stream.welcome(pb::ToWorker::default()).await;
     let refused = [
-        Said::Nack(2, "contact was lost before the start".into()),
-        Said::Nack(3, "contact was lost before the start".into()),
+        WorkerReport::Nack(2, "contact was lost before the start".into()),
+        WorkerReport::Nack(3, "contact was lost before the start".into()),
     ];
-    assert_eq!(stream.reports().await.unwrap(), refused);
+    assert_eq!(stream.next_reports().await.unwrap(), refused);
     stream.grant(2).await;
     assert_eq!(
-        stream.report().await,
-        Said::Nack(2, "contact was lost before the start".into()),
+        stream.next_report().await,
+        WorkerReport::Nack(2, "contact was lost before the start".into()),
         "a late grant starts nothing"
     );
-    stream.recorded(2).await;
-    stream.recorded(3).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
+    stream.send_recorded(2).await;
+    stream.send_recorded(3).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
     assert!(begin.elapsed() > 99 * SECOND);
-    assert_eq!(play.until(|_| true).await.started, 1);
+    assert_eq!(play.wait_for_status(|_| true).await.started, 1);
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::stop::Stopper;
-use crate::tests::engine::{CODE, FakeEngine};
-use crate::tests::{Bench, job, token};
+use crate::tests::engine::{EXIT_CODE, FakeEngine};
+use crate::tests::{RunnerHarness, job, token};
 use sched_core::run::Verdict;
 use sched_proto::action::{ContainerLimits, SecretRef};
 
@@ -18,9 +18,9 @@ fn action() -> ContainerAction {
 }
 
 #[test]
-fn a_container_gets_what_its_task_says() {
+fn create_request_has_labels_environment_and_limits_of_task() {
     let attempt = job(3, Action::Container(action()));
-    let found = body(&attempt, &action(), "c1").unwrap();
+    let found = build_create_body(&attempt, &action(), "c1").unwrap();
     assert_eq!((found.cmd, found.entrypoint), (None, None), "those of the image");
     let labels = found.labels.unwrap();
     assert_eq!(
@@ -42,7 +42,7 @@ fn a_container_gets_what_its_task_says() {
 }
 
 #[test]
-fn what_is_missing_on_the_worker_is_named() {
+fn missing_volume_path_or_secret_is_named_in_error() {
     let dir = tempfile::tempdir().unwrap();
     let with = |source: String| ContainerAction {
         volumes: vec![Volume {
@@ -52,7 +52,7 @@ fn what_is_missing_on_the_worker_is_named() {
         }],
         ..action()
     };
-    let bound = |action: &ContainerAction| body(&job(1, Action::Container(action.clone())), action, "c");
+    let bound = |action: &ContainerAction| build_create_body(&job(1, Action::Container(action.clone())), action, "c");
     let there = dir.path().display().to_string();
     let binds = bound(&with(there.clone())).unwrap().host_config.unwrap().binds.unwrap();
     assert_eq!(binds, [format!("{there}:/x:ro")]);
@@ -73,7 +73,7 @@ fn what_is_missing_on_the_worker_is_named() {
 }
 
 #[test]
-fn exit_codes_decide() {
+fn container_exit_codes_map_to_verdicts() {
     let failure = |reason: &str| Verdict::Failure {
         reason: reason.to_owned(),
     };
@@ -87,15 +87,18 @@ fn exit_codes_decide() {
             failure("exit code 137, after the container had used up its memory"),
         ),
     ] {
-        let outcome = judge(code, out_of_memory, &[0, 3]);
+        let outcome = outcome_from_exit_code(code, out_of_memory, &[0, 3]);
         assert_eq!((outcome.verdict, outcome.exit_code), (Some(expected), Some(code)));
     }
-    assert!(matches!(judge(75, false, &[]).verdict, Some(Verdict::Snooze { .. })));
+    assert!(matches!(
+        outcome_from_exit_code(75, false, &[]).verdict,
+        Some(Verdict::Snooze { .. })
+    ));
 }
 
 /// An attempt whose exit code is a success.
 fn attempt() -> Job {
-    let success_codes = vec![CODE];
+    let success_codes = vec![EXIT_CODE];
     job(
         1,
         Action::Container(ContainerAction {
@@ -106,7 +109,7 @@ fn attempt() -> Job {
 }
 
 #[tokio::test]
-async fn a_container_starts_once_whatever_answers_are_lost() {
+async fn container_starts_once_despite_lost_engine_responses() {
     for lost in [
         None,
         Some("/create"),
@@ -118,37 +121,37 @@ async fn a_container_starts_once_whatever_answers_are_lost() {
         let folder = tempfile::tempdir().unwrap();
         let engine = FakeEngine::start(folder.path(), true);
         if let Some(call) = lost {
-            engine.lose(call);
+            engine.drop_next_response(call);
         }
-        let bench = Bench::with_engine(&engine.socket);
+        let bench = RunnerHarness::with_engine(&engine.socket);
         let result = bench.runner.run(&attempt(), &Stopper::new()).await.unwrap();
         assert_eq!(
             (&result.verdict, result.exit_code),
-            (&Verdict::Success, Some(CODE)),
+            (&Verdict::Success, Some(EXIT_CODE)),
             "{lost:?}"
         );
-        assert_eq!(engine.counts(), (1, 0), "{lost:?}");
+        assert_eq!(engine.start_and_stop_counts(), (1, 0), "{lost:?}");
         assert_eq!(bench.output(1, 0).await, b"out\nerr\n", "{lost:?}");
 
         // It goes once its end is recorded.
         assert!(engine.has_container() && bench.runner.outside.file(token(1)).is_some());
-        bench.runner.forget(token(1)).await;
+        bench.runner.clean_up_attempt(token(1)).await;
         assert!(!engine.has_container() && bench.runner.outside.tokens().is_empty());
     }
 }
 
 #[tokio::test]
-async fn a_container_is_stopped_when_told() {
+async fn container_is_stopped_at_time_limit() {
     let folder = tempfile::tempdir().unwrap();
     let engine = FakeEngine::start(folder.path(), false);
-    let (bench, stopper) = (Bench::with_engine(&engine.socket), Stopper::new());
+    let (bench, stopper) = (RunnerHarness::with_engine(&engine.socket), Stopper::new());
     let limited = Job {
         time_limit: Some(Duration::from_millis(300)),
         ..attempt()
     };
     let result = bench.runner.run(&limited, &stopper).await.unwrap();
     assert!(matches!(result.verdict, Verdict::Failure { reason } if reason.contains("time limit")));
-    assert_eq!(engine.counts(), (1, 1));
+    assert_eq!(engine.start_and_stop_counts(), (1, 1));
     let why = bench.runner.outside.file(token(1)).unwrap().stop_reason();
     assert_eq!(why, Some(sched_supervisor::StopReason::Limit), "for a later worker");
 }
@@ -157,34 +160,41 @@ async fn a_container_is_stopped_when_told() {
 async fn a_container_is_found_again_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let engine = FakeEngine::start(folder.path(), false);
-    let bench = Bench::with_engine(&engine.socket);
+    let bench = RunnerHarness::with_engine(&engine.socket);
     let (attempt, stopper) = (attempt(), Stopper::new());
     {
         let mut first = pin!(bench.runner.run(&attempt, &stopper));
         tokio::select! {
             result = &mut first => panic!("{result:?}"),
-            () = engine.started() => {}
+            () = engine.wait_for_start() => {}
         }
         // Dropped here, like all of the worker when it crashes.
     }
-    engine.end();
-    let record = bench.runner.outside.live(token(1)).unwrap();
+    engine.end_container();
+    let record = bench.runner.outside.adoptable_record(token(1)).unwrap();
     let result = bench
         .runner
-        .run_since(record.started, &record.job, &stopper)
+        .run_with_start_time(record.started, &record.job, &stopper)
         .await
         .unwrap();
-    assert_eq!((result.verdict, engine.counts()), (Verdict::Success, (1, 0)));
+    assert_eq!(
+        (result.verdict, engine.start_and_stop_counts()),
+        (Verdict::Success, (1, 0))
+    );
     assert_eq!(bench.output(1, 0).await, b"out\nerr\n");
 }
 
 #[tokio::test]
-async fn an_adopted_container_waits_for_its_engine_and_is_never_called_not_started() {
+async fn adopted_container_cancelled_without_engine_is_reported_lost() {
     let folder = tempfile::tempdir().unwrap();
-    let bench = Bench::with_engine(&folder.path().join("missing.sock"));
-    let (started, stopper) = (crate::detached::Started::now(&bench.runner.clock), Stopper::new());
-    bench.runner.outside.note(&attempt(), "c1", started).unwrap();
+    let bench = RunnerHarness::with_engine(&folder.path().join("missing.sock"));
+    let (started, stopper) = (crate::detached::StartTime::now(&bench.runner.clock), Stopper::new());
+    bench.runner.outside.write_record(&attempt(), "c1", started).unwrap();
     stopper.escalate(crate::stop::Urgency::Terminate, crate::stop::StopCause::Cancelled);
-    let result = bench.runner.run_since(started, &attempt(), &stopper).await.unwrap();
+    let result = bench
+        .runner
+        .run_with_start_time(started, &attempt(), &stopper)
+        .await
+        .unwrap();
     assert!(matches!(result.verdict, Verdict::Lost { .. }), "{result:?}");
 }

@@ -43,7 +43,7 @@ async fn no_spelling_of_a_forbidden_address_is_dialled() {
 }
 
 #[tokio::test]
-async fn a_redirect_is_an_answer_and_is_not_followed() {
+async fn redirect_is_returned_and_not_followed() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let served = tokio::spawn(async move {
@@ -67,15 +67,15 @@ async fn a_redirect_is_an_answer_and_is_not_followed() {
 }
 
 #[test]
-fn of_several_addresses_only_the_allowed_ones_are_dialled() {
+fn resolved_addresses_are_filtered_to_allowed_ones() {
     let found = |addresses: &[&str]| -> Vec<SocketAddr> {
         let address = |text: &&str| (text.parse::<IpAddr>().unwrap(), 0).into();
         addresses.iter().map(address).collect()
     };
     let mixed = found(&["10.0.0.1", "8.8.8.8", "169.254.169.254", "2001:4860:4860::8888"]);
     let public = found(&["8.8.8.8", "2001:4860:4860::8888"]);
-    assert_eq!(allowed(&EgressRule::PUBLIC, mixed.into_iter()).unwrap(), public);
-    let refused = allowed(&EgressRule::PUBLIC, found(&["10.0.0.1", "::1"]).into_iter());
+    assert_eq!(filter_allowed(&EgressRule::PUBLIC, mixed.into_iter()).unwrap(), public);
+    let refused = filter_allowed(&EgressRule::PUBLIC, found(&["10.0.0.1", "::1"]).into_iter());
     let reason = refused.unwrap_err().to_string();
     assert!(reason.contains("10.0.0.1, which is private"), "{reason}");
 }

@@ -9,7 +9,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
 
 /// Exit code of the container.
-pub(crate) const CODE: i32 = 3;
+pub(crate) const EXIT_CODE: i32 = 3;
 
 #[derive(Default)]
 struct State {
@@ -53,21 +53,21 @@ impl FakeEngine {
         Self { socket, shared }
     }
 
-    pub(crate) fn lose(&self, call: &'static str) {
+    pub(crate) fn drop_next_response(&self, call: &'static str) {
         self.shared.state().lost = Some(call);
     }
 
     /// Waits until the container is started.
-    pub(crate) async fn started(&self) {
+    pub(crate) async fn wait_for_start(&self) {
         self.shared.started.notified().await;
     }
 
-    pub(crate) fn end(&self) {
+    pub(crate) fn end_container(&self) {
         self.shared.ended.send_replace(true);
     }
 
     /// Returns how often the container was started and stopped.
-    pub(crate) fn counts(&self) -> (usize, usize) {
+    pub(crate) fn start_and_stop_counts(&self) -> (usize, usize) {
         let state = self.shared.state();
         (state.starts, state.stops)
     }
@@ -147,7 +147,7 @@ fn answer(line: &str, body: &[u8], shared: &Shared) -> (u16, Vec<u8>) {
             shared.ended.send_replace(true);
             (204, Vec::new())
         }
-        ("POST", _) => text(200, json!({ "StatusCode": CODE })),
+        ("POST", _) => text(200, json!({ "StatusCode": EXIT_CODE })),
         // One frame of the standard output, and one of the errors.
         _ if path.contains("/logs") => (200, b"\x01\0\0\0\0\0\0\x04out\n\x02\0\0\0\0\0\0\x04err\n".to_vec()),
         (_, Some(container)) => {
@@ -156,7 +156,7 @@ fn answer(line: &str, body: &[u8], shared: &Shared) -> (u16, Vec<u8>) {
                 (_, false) => ("running", "2027-01-01T00:00:00Z"),
                 (_, true) => ("exited", "2027-01-01T00:00:00Z"),
             };
-            let about = json!({ "Status": status, "StartedAt": at, "ExitCode": CODE });
+            let about = json!({ "Status": status, "StartedAt": at, "ExitCode": EXIT_CODE });
             let config = json!({ "Labels": container["Labels"], "Env": container["Env"] });
             text(200, json!({ "Id": "c1", "State": about, "Config": config }))
         }

@@ -16,12 +16,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// A stream that the server has taken.
-struct Taken {
+struct AcceptedStream {
     rx: Streaming<pb::FromWorker>,
     tx: mpsc::Sender<Result<pb::ToWorker, Status>>,
 }
 
-struct Gateway(mpsc::Sender<Taken>);
+struct Gateway(mpsc::Sender<AcceptedStream>);
 
 #[tonic::async_trait]
 impl WorkerGateway for Gateway {
@@ -32,7 +32,7 @@ impl WorkerGateway for Gateway {
         request: Request<Streaming<pb::FromWorker>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
         let (tx, rx) = mpsc::channel(16);
-        let taken = Taken {
+        let taken = AcceptedStream {
             rx: request.into_inner(),
             tx,
         };
@@ -47,7 +47,7 @@ impl WorkerGateway for Gateway {
 /// A server on a port of its own; it dies when it is dropped.
 struct Server {
     address: String,
-    taken: mpsc::Receiver<Taken>,
+    taken: mpsc::Receiver<AcceptedStream>,
     task: JoinHandle<()>,
 }
 
@@ -68,7 +68,7 @@ impl Server {
     }
 
     /// The next stream after its Hello, welcomed.
-    async fn welcomed(&mut self) -> (Taken, pb::Hello) {
+    async fn accept_and_welcome(&mut self) -> (AcceptedStream, pb::Hello) {
         let mut taken = timeout(Duration::from_secs(30), self.taken.recv())
             .await
             .unwrap()
@@ -118,7 +118,7 @@ fn worker(nodes: watch::Receiver<Vec<String>>) -> (WorkerHandle, TempDir) {
 }
 
 /// Reads until so many completions have come.
-async fn completed(taken: &mut Taken, count: usize) -> Vec<pb::Completed> {
+async fn read_completions(taken: &mut AcceptedStream, count: usize) -> Vec<pb::Completed> {
     let mut all = Vec::new();
     while all.len() < count {
         let message = timeout(Duration::from_secs(30), taken.rx.message())
@@ -147,7 +147,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     let mut first = Server::start().await;
     let (leader, follows) = watch::channel(vec![first.address.clone()]);
     let (worker, dir) = worker(follows);
-    let (mut taken, hello) = first.welcomed().await;
+    let (mut taken, hello) = first.accept_and_welcome().await;
     let fifo = dir.path().join("go");
     rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
     let waits = job(
@@ -170,23 +170,23 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
         }))
         .await
         .unwrap();
-    let one = completed(&mut taken, 1).await.remove(0);
+    let one = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(&one.result.unwrap().output_tail[..], b"hello\n");
 
     // The leader dies without having recorded the first run; the second goes on meanwhile.
     let mut second = Server::start().await;
     drop((taken, first));
     leader.send_replace(vec![second.address.clone()]);
-    let (mut taken, again) = second.welcomed().await;
+    let (mut taken, again) = second.accept_and_welcome().await;
     assert_eq!(
         (again.journal_high, again.journal_low),
         (hello.journal_high, hello.journal_low)
     );
     assert_eq!(again.held.len(), 2);
-    let one = completed(&mut taken, 1).await.remove(0);
+    let one = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(one.attempt.unwrap().token.unwrap().index, 1, "told again");
     tokio::fs::write(&fifo, "word\n").await.unwrap();
-    let two = completed(&mut taken, 1).await.remove(0);
+    let two = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(&two.result.unwrap().output_tail[..], b"got word\n");
 
     let recorded = [1, 2].map(|n| attempt_to_wire(job(n, command(&[])).run, super::support::token(n)));
@@ -218,7 +218,7 @@ async fn thousands_of_runs_pass_through_one_stream() {
     let mut server = Server::start().await;
     let (_leader, follows) = watch::channel(vec![server.address.clone()]);
     let (_worker, _dir) = worker(follows);
-    let (mut taken, _) = server.welcomed().await;
+    let (mut taken, _) = server.accept_and_welcome().await;
     let begin = std::time::Instant::now();
     let mut next = 1;
     // As many as there are slots, then as many as have ended, as a leader does.
@@ -237,7 +237,7 @@ async fn thousands_of_runs_pass_through_one_stream() {
             }))
             .await
             .unwrap();
-        let ended = completed(&mut taken, 1).await;
+        let ended = read_completions(&mut taken, 1).await;
         let recorded = ended.iter().filter_map(|completed| completed.attempt).collect();
         taken
             .tx

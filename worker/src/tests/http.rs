@@ -1,6 +1,6 @@
 use super::*;
 use crate::stop::{StopCause, Stopper};
-use crate::tests::{Bench, job};
+use crate::tests::{RunnerHarness, job};
 use crate::wire;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::trace::TraceContext;
@@ -58,7 +58,7 @@ fn header(name: &str, value: &str) -> Header {
 }
 
 async fn run(action: Action) -> RunResult {
-    Bench::new().run(&job(3, action)).await
+    RunnerHarness::new().run(&job(3, action)).await
 }
 
 fn failure(reason: &str) -> Verdict {
@@ -68,7 +68,7 @@ fn failure(reason: &str) -> Verdict {
 }
 
 #[tokio::test]
-async fn statuses_are_judged_and_the_answer_is_reported() {
+async fn statuses_map_to_verdicts_and_body_is_reported() {
     let delayed = |delay_ms, status: &str| Verdict::Snooze {
         delay_ms,
         reason: format!("answered {status} with Retry-After"),
@@ -167,7 +167,7 @@ fn retry_after_reads_seconds_and_dates() {
 }
 
 #[tokio::test]
-async fn the_request_is_as_asked_and_names_its_run() {
+async fn request_matches_action_and_has_idempotency_key() {
     let (url, served) = server("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
     let headers = [("X-A", "1"), ("X-A", "2"), ("Content-Type", "text/plain")];
     let action = Action::Http(HttpAction {
@@ -202,7 +202,7 @@ async fn a_request_belongs_to_the_trace_of_its_run_unless_the_task_names_another
         }
         let mut job = job(3, action);
         job.trace = of_run.parse().ok();
-        Bench::new().run(&job).await;
+        RunnerHarness::new().run(&job).await;
         let request = served.await.unwrap();
         assert_eq!(request.matches("traceparent: ").count(), 1, "{request}");
         assert!(request.contains(&format!("traceparent: {expected}\r\n")), "{request}");
@@ -210,7 +210,7 @@ async fn a_request_belongs_to_the_trace_of_its_run_unless_the_task_names_another
 }
 
 #[tokio::test]
-async fn a_key_of_the_tasks_own_stands_alone() {
+async fn idempotency_key_of_task_replaces_default_key() {
     let (url, served) = server("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
     let mut action = get(&url);
     if let Action::Http(HttpAction { headers, .. }) = &mut action {
@@ -229,7 +229,7 @@ async fn a_large_answer_is_cut_and_its_beginning_reported() {
     let body = [b"begin".to_vec(), vec![b'x'; 3 * 1024 * 1024]].concat();
     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len()).into_bytes();
     let (url, _served) = server([head, body].concat()).await;
-    let bench = Bench::new();
+    let bench = RunnerHarness::new();
     let finished = bench.run(&job(1, get(&url))).await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert!(finished.output_tail.starts_with(b"begin"));
@@ -239,7 +239,7 @@ async fn a_large_answer_is_cut_and_its_beginning_reported() {
 }
 
 #[tokio::test]
-async fn what_does_not_work_says_why() {
+async fn failed_request_reports_reason_without_url_path() {
     let broken = server("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nonly this")
         .await
         .0;
@@ -271,7 +271,7 @@ async fn what_does_not_work_says_why() {
 }
 
 #[tokio::test]
-async fn a_server_that_never_answers_is_left_after_the_timeout_or_when_told() {
+async fn request_to_unresponsive_server_ends_on_timeout_or_cancel() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let mut action = get(&url);
@@ -279,7 +279,7 @@ async fn a_server_that_never_answers_is_left_after_the_timeout_or_when_told() {
         *timeout_ms = Some(150);
     }
     assert_eq!(run(action).await.verdict, failure("no full answer within 150ms"));
-    let (bench, stopper, begin) = (Bench::new(), Stopper::new(), Instant::now());
+    let (bench, stopper, begin) = (RunnerHarness::new(), Stopper::new(), Instant::now());
     let (runner, signalled) = (bench.runner.clone(), stopper.clone());
     let running = tokio::spawn(async move { runner.run(&job(1, get(&url)), &signalled).await.unwrap() });
     let _first = listener.accept().await.unwrap();
@@ -290,7 +290,7 @@ async fn a_server_that_never_answers_is_left_after_the_timeout_or_when_told() {
 }
 
 #[tokio::test]
-async fn the_body_of_a_success_must_be_as_expected() {
+async fn success_requires_body_to_match_expected_pattern() {
     for (status, body, expect, verdict) in [
         (
             "200 OK",
@@ -318,7 +318,7 @@ async fn the_body_of_a_success_must_be_as_expected() {
 }
 
 #[tokio::test]
-async fn the_headers_of_a_success_must_be_as_expected() {
+async fn success_requires_headers_to_match_expected_patterns() {
     let json = header("Content-Type", "^application/json");
     for (head, expect, verdict) in [
         (
@@ -359,7 +359,7 @@ async fn the_headers_of_a_success_must_be_as_expected() {
 }
 
 #[tokio::test]
-async fn a_date_of_retry_after_is_honoured_as_a_delay() {
+async fn retry_after_date_snoozes_the_run() {
     // The clock of the test begins a minute before this instant.
     for date in [
         "Tue, 14 Nov 2023 22:14:20 GMT",
@@ -380,7 +380,7 @@ async fn a_date_of_retry_after_is_honoured_as_a_delay() {
 }
 
 #[tokio::test]
-async fn a_name_and_password_in_the_address_are_sent_as_curl_does() {
+async fn url_credentials_are_sent_as_basic_auth() {
     for (user, own, expected) in [
         ("ann:secret@", None, Some("Basic YW5uOnNlY3JldA==")),
         ("ann:secret@", Some("Bearer x"), Some("Bearer x")),
@@ -402,7 +402,7 @@ async fn a_name_and_password_in_the_address_are_sent_as_curl_does() {
 }
 
 #[tokio::test]
-async fn each_request_looks_its_host_up_anew() {
+async fn each_request_opens_a_new_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let served = tokio::spawn(async move {
@@ -417,7 +417,7 @@ async fn each_request_looks_its_host_up_anew() {
             tokio::spawn(async move { stream.read_u8().await });
         }
     });
-    let bench = Bench::new();
+    let bench = RunnerHarness::new();
     for number in 1..=2 {
         assert_eq!(bench.run(&job(number, get(&url))).await.verdict, Verdict::Success);
     }
@@ -472,7 +472,7 @@ async fn a_damaged_compressed_answer_fails_and_an_empty_one_does_not() {
 }
 
 #[tokio::test]
-async fn secrets_are_sent_and_hidden_in_what_comes_back() {
+async fn secrets_are_sent_and_masked_in_response() {
     let echo = "HTTP/1.1 403 Forbidden\r\nContent-Length: 28\r\n\r\nunknown key: correct horse!\n";
     let (url, served) = server(echo).await;
     let secret = |name: &str, prefix: &str| SecretRef {
@@ -494,7 +494,7 @@ async fn secrets_are_sent_and_hidden_in_what_comes_back() {
         .map(|(name, value)| (name.to_owned(), value.into()))
         .into_iter()
         .collect();
-    let finished = Bench::new().run(&job).await;
+    let finished = RunnerHarness::new().run(&job).await;
     assert_eq!(finished.verdict, failure("answered 403 Forbidden"));
     assert_eq!(finished.output_tail, b"unknown key: ***!\n");
     let request = served.await.unwrap();
@@ -502,21 +502,21 @@ async fn secrets_are_sent_and_hidden_in_what_comes_back() {
     assert!(request.ends_with("\r\n\r\ntwo batteries"), "{request}");
 
     job.secrets = wire::Secrets::default();
-    let Verdict::Failure { reason } = Bench::new().run(&job).await.verdict else {
+    let Verdict::Failure { reason } = RunnerHarness::new().run(&job).await.verdict else {
         panic!("sent without its secret")
     };
     assert!(reason.contains("secret \"api\" does not exist"), "{reason}");
 }
 
 #[tokio::test]
-async fn addresses_outside_of_the_namespace_are_not_dialled() {
+async fn addresses_forbidden_by_namespace_rules_are_not_dialled() {
     for (url, expected) in [
         ("http://127.1:9/secret", "127.0.0.1, which is loopback"),
         ("http://localhost:9/secret", "which is loopback"),
     ] {
         let mut job = job(3, get(url));
         job.rules.http = Some("public".parse().unwrap());
-        let Verdict::Failure { reason } = Bench::new().run(&job).await.verdict else {
+        let Verdict::Failure { reason } = RunnerHarness::new().run(&job).await.verdict else {
             panic!("reached {url}")
         };
         assert!(

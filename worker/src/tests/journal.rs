@@ -1,7 +1,7 @@
 //! The file: what survives a crash, what is cut off, what is refused; and a worker that is killed at each step.
 
 use super::*;
-use crate::tests::{Play, Said, sample, token};
+use crate::tests::{WorkerHarness, WorkerReport, sample, token};
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::JournalPosition;
 use sched_core::task::Delivery;
@@ -15,14 +15,14 @@ fn run(number: u64) -> RunId {
     RunId::new(TaskId(7), number)
 }
 
-fn started(n: u64) -> Record {
+fn started_record(n: u64) -> Record {
     Record::Started {
         run: run(n),
         token: token(n),
     }
 }
 
-fn ended(n: u64, output: usize) -> Record {
+fn ended_record(n: u64, output: usize) -> Record {
     let result = RunResult {
         output_tail: vec![b'x'; output],
         ..RunResult::new(Verdict::Success, Timestamp::EPOCH, Timestamp::EPOCH)
@@ -34,43 +34,43 @@ fn ended(n: u64, output: usize) -> Record {
     }
 }
 
-fn inline() -> JournalOptions {
-    crate::tests::inline()
+fn inline_options() -> JournalOptions {
+    crate::tests::inline_journal_options()
 }
 
 fn open(dir: &TempDir) -> (Journal, RecoveredState) {
-    Journal::open(dir.path(), inline(), Timestamp::EPOCH).unwrap()
+    Journal::open(dir.path(), inline_options(), Timestamp::EPOCH).unwrap()
 }
 
 fn path(dir: &TempDir) -> PathBuf {
     dir.path().join("journal")
 }
 
-fn end(journal: &Journal) -> JournalPosition {
+fn end_position(journal: &Journal) -> JournalPosition {
     journal.state().position.unwrap()
 }
 
 fn write(journal: &mut Journal, records: impl IntoIterator<Item = Record>) {
     records.into_iter().for_each(|record| journal.write(record));
     while let Ok(event) = journal.events.try_recv() {
-        journal.note(&event);
+        journal.apply_event(&event);
     }
 }
 
 #[tokio::test]
-async fn a_patient_record_shares_the_next_sync_or_gets_its_own_in_time() {
+async fn delayed_record_is_synced_with_next_write_or_at_its_deadline() {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, _) = Journal::open(dir.path(), JournalOptions::default(), Timestamp::EPOCH).unwrap();
-    journal.write_within(started(1), Duration::from_secs(3600));
-    journal.write(started(2));
+    journal.write_within(started_record(1), Duration::from_secs(3600));
+    journal.write(started_record(2));
     assert!(matches!(journal.next().await, Event::Written(marks, _) if marks.len() == 2));
-    journal.write_within(ended(1, 0), Duration::from_secs(3600));
-    journal.write_within(ended(2, 0), Duration::from_millis(1));
+    journal.write_within(ended_record(1, 0), Duration::from_secs(3600));
+    journal.write_within(ended_record(2, 0), Duration::from_millis(1));
     assert!(matches!(journal.next().await, Event::Written(marks, _) if marks.len() == 2));
 }
 
 #[test]
-fn what_was_written_is_there_after_a_restart_and_the_chain_goes_on() {
+fn records_survive_restart_and_hash_chain_continues() {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, recovered) = open(&dir);
     assert!(recovered.open.is_empty());
@@ -79,23 +79,23 @@ fn what_was_written_is_there_after_a_restart_and_the_chain_goes_on() {
     write(
         &mut journal,
         [
-            started(1),
-            started(2),
-            ended(1, 10),
-            started(3),
+            started_record(1),
+            started_record(2),
+            ended_record(1, 10),
+            started_record(3),
             Record::Recorded { token: token(3) },
         ],
     );
-    let position = end(&journal);
+    let position = end_position(&journal);
     assert_eq!(position.length, 6);
     drop(journal);
     let (mut journal, recovered) = open(&dir);
     assert_eq!(journal.state().id, id);
-    assert_eq!(recovered.open, [ended(1, 10), started(2)]);
+    assert_eq!(recovered.open, [ended_record(1, 10), started_record(2)]);
     assert_eq!(recovered.settled, [token(3)].into());
-    assert_eq!(end(&journal).length, 7, "and the new opening");
+    assert_eq!(end_position(&journal).length, 7, "and the new opening");
     assert_eq!(journal.state().openings[..1], first, "it was not answered");
-    journal.opened();
+    journal.on_session_opened();
     write(&mut journal, []);
     assert_eq!(
         journal.state().openings.len(),
@@ -107,12 +107,12 @@ fn what_was_written_is_there_after_a_restart_and_the_chain_goes_on() {
 }
 
 #[test]
-fn every_torn_end_is_cut_off_and_every_damage_before_it_stops_the_worker() {
+fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, _) = open(&dir);
-    write(&mut journal, [started(1)]);
+    write(&mut journal, [started_record(1)]);
     let before = fs::metadata(path(&dir)).unwrap().len() as usize;
-    write(&mut journal, [started(2)]);
+    write(&mut journal, [started_record(2)]);
     drop(journal);
     let whole = fs::read(path(&dir)).unwrap();
     let position = read(&whole).unwrap().position.length;
@@ -170,24 +170,24 @@ fn read(bytes: &[u8]) -> Result<record::Contents, JournalError> {
 }
 
 #[test]
-fn a_torn_file_is_written_on_and_a_damaged_one_says_what_to_do() {
+fn torn_journal_accepts_appends_and_corrupt_journal_error_has_advice() {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, _) = open(&dir);
-    write(&mut journal, [started(1), started(2)]);
+    write(&mut journal, [started_record(1), started_record(2)]);
     drop(journal);
     let mut bytes = fs::read(path(&dir)).unwrap();
     let file = OpenOptions::new().write(true).open(path(&dir)).unwrap();
     file.set_len(bytes.len() as u64 - 3).unwrap();
     let (mut journal, recovered) = open(&dir);
-    assert_eq!(recovered.open, [started(1)]);
-    write(&mut journal, [started(3)]);
+    assert_eq!(recovered.open, [started_record(1)]);
+    write(&mut journal, [started_record(3)]);
     drop(journal);
-    assert_eq!(open(&dir).1.open, [started(1), started(3)]);
+    assert_eq!(open(&dir).1.open, [started_record(1), started_record(3)]);
     bytes = fs::read(path(&dir)).unwrap();
     bytes[100] ^= 1;
     let file = OpenOptions::new().write(true).open(path(&dir)).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&file, &bytes, 0).unwrap();
-    let error = Journal::open(dir.path(), inline(), Timestamp::EPOCH)
+    let error = Journal::open(dir.path(), inline_options(), Timestamp::EPOCH)
         .err()
         .unwrap()
         .to_string();
@@ -197,32 +197,42 @@ fn a_torn_file_is_written_on_and_a_damaged_one_says_what_to_do() {
 }
 
 #[test]
-fn recorded_attempts_are_forgotten_the_file_stays_small_and_the_chain_unbroken() {
+fn rewrite_drops_recorded_attempts_and_keeps_hash_chain() {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, _) = open(&dir);
     let id = journal.state().id;
-    write(&mut journal, [started(1), started(2), ended(2, 100)]);
+    write(
+        &mut journal,
+        [started_record(1), started_record(2), ended_record(2, 100)],
+    );
     for n in 10..2000 {
         write(
             &mut journal,
-            [started(n), ended(n, 16 * 1024), Record::Recorded { token: token(n) }],
+            [
+                started_record(n),
+                ended_record(n, 16 * 1024),
+                Record::Recorded { token: token(n) },
+            ],
         );
     }
-    let position = end(&journal);
+    let position = end_position(&journal);
     drop(journal);
     let size = fs::metadata(path(&dir)).unwrap().len();
     assert!(size < 10 * 1024 * 1024, "{size} bytes, of 32 MiB written");
     let (journal, recovered) = open(&dir);
-    assert_eq!((journal.state().id, end(&journal).length), (id, position.length + 1));
-    assert_eq!(recovered.open, [started(1), ended(2, 100)]);
+    assert_eq!(
+        (journal.state().id, end_position(&journal).length),
+        (id, position.length + 1)
+    );
+    assert_eq!(recovered.open, [started_record(1), ended_record(2, 100)]);
     assert!(recovered.settled.contains(&token(1999)) && recovered.forgotten.is_none());
 }
 
 #[test]
-fn a_copied_folder_is_a_new_worker() {
+fn copied_journal_is_replaced_by_a_new_one() {
     let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut journal, _) = open(&dir);
-    write(&mut journal, [started(1)]);
+    write(&mut journal, [started_record(1)]);
     fs::copy(path(&dir), path(&copy)).unwrap();
     let (other, recovered) = open(&copy);
     assert_ne!(other.state().id, journal.state().id);
@@ -239,18 +249,20 @@ fn two_workers_cannot_have_one_journal() {
     let (journal, _) = open(&dir);
     let second = std::thread::spawn({
         let dir = dir.path().to_owned();
-        move || Journal::open(&dir, inline(), Timestamp::EPOCH).map(|_| ())
+        move || Journal::open(&dir, inline_options(), Timestamp::EPOCH).map(|_| ())
     });
     assert!(!second.is_finished(), "the first one still has it");
     drop(journal);
     second.join().unwrap().unwrap();
     let _held = open(&dir);
-    let error = Journal::open(dir.path(), inline(), Timestamp::EPOCH).err().unwrap();
+    let error = Journal::open(dir.path(), inline_options(), Timestamp::EPOCH)
+        .err()
+        .unwrap();
     assert!(matches!(error, JournalError::InUse { .. }) && error.to_string().contains("in use by another process"));
 }
 
 #[test]
-fn the_first_error_of_a_sync_is_the_last_write() {
+fn journal_stops_writing_after_first_sync_error() {
     let dir = tempfile::tempdir().unwrap();
     let (broken, syncs) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let sync = {
@@ -268,15 +280,15 @@ fn the_first_error_of_a_sync_is_the_last_write() {
         inline: true,
     };
     let (mut journal, _) = Journal::open(dir.path(), options, Timestamp::EPOCH).unwrap();
-    write(&mut journal, [started(1)]);
-    let (position, before) = (end(&journal), syncs.load(Ordering::Relaxed));
+    write(&mut journal, [started_record(1)]);
+    let (position, before) = (end_position(&journal), syncs.load(Ordering::Relaxed));
     broken.store(true, Ordering::Relaxed);
-    write(&mut journal, [started(2)]);
+    write(&mut journal, [started_record(2)]);
     assert_eq!(journal.failure(), Some("no space left on device"));
     broken.store(false, Ordering::Relaxed);
-    write(&mut journal, [started(3)]);
+    write(&mut journal, [started_record(3)]);
     assert_eq!(syncs.load(Ordering::Relaxed), before + 1, "not one more");
-    assert_eq!(end(&journal), position);
+    assert_eq!(end_position(&journal), position);
 }
 
 #[tokio::test]
@@ -298,7 +310,7 @@ async fn runs_that_start_together_share_a_sync() {
     let (mut journal, _) = Journal::open(dir.path(), options, Timestamp::EPOCH).unwrap();
     let before = syncs.load(Ordering::Relaxed);
     let closed = gate.lock();
-    (1..=1000).for_each(|n| journal.write(started(n)));
+    (1..=1000).for_each(|n| journal.write(started_record(n)));
     drop(closed);
     let mut durable = 0;
     while durable < 1000 {
@@ -316,7 +328,7 @@ async fn runs_that_start_together_share_a_sync() {
 }
 
 /// A journal whose sync fails from the moment it is told to.
-fn breakable() -> (JournalOptions, Arc<AtomicBool>) {
+fn options_with_failing_sync() -> (JournalOptions, Arc<AtomicBool>) {
     let broken = Arc::new(AtomicBool::new(false));
     let fails = broken.clone();
     let sync = move |file: &File| match fails.load(Ordering::Relaxed) {
@@ -331,138 +343,142 @@ fn breakable() -> (JournalOptions, Arc<AtomicBool>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_whose_journal_fails_takes_no_more_work_and_says_so() {
-    let (options, broken) = breakable();
-    let mut play = Play::in_folder(4, tempfile::tempdir().unwrap(), options).ok().unwrap();
-    let mut stream = play.welcomed().await;
-    stream.run(&sample(1, Duration::from_secs(2))).await;
-    play.until(|s| s.engine.running == 1).await;
+async fn worker_refuses_new_runs_after_journal_failure() {
+    let (options, broken) = options_with_failing_sync();
+    let mut play = WorkerHarness::in_folder(4, tempfile::tempdir().unwrap(), options)
+        .ok()
+        .unwrap();
+    let mut stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, Duration::from_secs(2))).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     broken.store(true, Ordering::Relaxed);
-    stream.run(&sample(2, Duration::from_secs(1))).await;
+    stream.send_run(&sample(2, Duration::from_secs(1))).await;
     assert_eq!(
-        stream.report().await,
-        Said::Nack(2, "the worker cannot write its journal".into()),
+        stream.next_report().await,
+        WorkerReport::Nack(2, "the worker cannot write its journal".into()),
         "its start is not on disk"
     );
-    let status = play.until(|s| s.journal_failure.is_some()).await;
+    let status = play.wait_for_status(|s| s.journal_failure.is_some()).await;
     assert_eq!((status.started, status.engine.running), (1, 1));
     broken.store(false, Ordering::Relaxed);
-    stream.run(&sample(3, Duration::from_secs(1))).await;
+    stream.send_run(&sample(3, Duration::from_secs(1))).await;
     assert_eq!(
-        stream.report().await,
-        Said::Nack(3, "the worker cannot write its journal".into()),
+        stream.next_report().await,
+        WorkerReport::Nack(3, "the worker cannot write its journal".into()),
         "for good"
     );
     assert_eq!(
-        stream.report().await,
-        Said::Completed(1, pb::Verdict::Success),
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success),
         "what ran is still told"
     );
     drop(stream);
-    assert!(play.stream().await.hello.draining);
+    assert!(play.next_stream().await.hello.draining);
 }
 
 /// The process is killed between `S` and the start, while it runs, after its end and before `X`, after `X` and before the report:
 /// the worker that follows never starts the attempt again, and says as much as the journal does.
 #[tokio::test(start_paused = true)]
 async fn a_worker_killed_at_any_step_starts_nothing_twice() {
-    let ends = |n, verdict| vec![Said::Completed(n, verdict)];
+    let ends = |n, verdict| vec![WorkerReport::Completed(n, verdict)];
     for delivery in [Delivery::AtLeastOnce, Delivery::AtMostOnce] {
         // Between S and the start (or the grant): the record is there, and nothing else of it.
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = open(&dir);
-        write(&mut journal, [started(1)]);
+        write(&mut journal, [started_record(1)]);
         drop(journal);
-        let mut play = Play::in_folder(4, dir, inline()).ok().unwrap();
-        let mut stream = play.stream().await;
+        let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+        let mut stream = play.next_stream().await;
         assert_eq!(stream.hello.held.len(), 1);
         let mut job = sample(1, Duration::from_secs(1));
         job.delivery = delivery;
         stream.welcome(pb::ToWorker::default()).await;
-        stream.run(&job).await;
-        assert_eq!(stream.reports().await.unwrap(), ends(1, pb::Verdict::Lost));
-        assert_eq!(play.until(|_| true).await.started, 0);
+        stream.send_run(&job).await;
+        assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Lost));
+        assert_eq!(play.wait_for_status(|_| true).await.started, 0);
 
         // While it runs.
-        let mut play = Play::new(4);
-        let mut stream = play.welcomed().await;
+        let mut play = WorkerHarness::new(4);
+        let mut stream = play.accept_and_welcome().await;
         job = sample(1, Duration::from_secs(1000));
         job.delivery = delivery;
-        stream.run(&job).await;
+        stream.send_run(&job).await;
         if delivery == Delivery::AtMostOnce {
-            assert_eq!(stream.report().await, Said::WantsGrant(1));
+            assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
             stream.grant(1).await;
         }
-        play.until(|s| s.engine.running == 1).await;
+        play.wait_for_status(|s| s.engine.running == 1).await;
         let journal = (stream.hello.journal_high, stream.hello.journal_low);
         let dir = play.crash().await;
-        let mut play = Play::in_folder(4, dir, inline()).ok().unwrap();
-        let mut stream = play.stream().await;
+        let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+        let mut stream = play.next_stream().await;
         assert_eq!(
             (stream.hello.journal_high, stream.hello.journal_low),
             journal,
             "the same worker"
         );
         stream.welcome(pb::ToWorker::default()).await;
-        stream.run(&job).await;
-        assert_eq!(stream.reports().await.unwrap(), ends(1, pb::Verdict::Lost));
-        assert_eq!(play.until(|_| true).await.started, 0);
+        stream.send_run(&job).await;
+        assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Lost));
+        assert_eq!(play.wait_for_status(|_| true).await.started, 0);
     }
 
     // After its end and before X is on disk.
-    let (options, broken) = breakable();
-    let mut play = Play::in_folder(4, tempfile::tempdir().unwrap(), options).ok().unwrap();
-    let stream = play.welcomed().await;
-    stream.run(&sample(1, Duration::from_secs(1))).await;
-    play.until(|s| s.engine.running == 1).await;
+    let (options, broken) = options_with_failing_sync();
+    let mut play = WorkerHarness::in_folder(4, tempfile::tempdir().unwrap(), options)
+        .ok()
+        .unwrap();
+    let stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, Duration::from_secs(1))).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     broken.store(true, Ordering::Relaxed);
-    play.until(|s| s.engine.running == 0).await;
+    play.wait_for_status(|s| s.engine.running == 0).await;
     let dir = play.crash().await;
     // The block reached the file, and was never synced: a loss of power takes it.
     let bytes = fs::read(path(&dir)).unwrap();
     let file = OpenOptions::new().write(true).open(path(&dir)).unwrap();
     file.set_len(bytes.len() as u64 - 1).unwrap();
-    let mut play = Play::in_folder(4, dir, inline()).ok().unwrap();
-    let mut stream = play.welcomed().await;
-    assert_eq!(stream.reports().await.unwrap(), ends(1, pb::Verdict::Lost));
+    let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+    let mut stream = play.accept_and_welcome().await;
+    assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Lost));
 
     // After X and before the report, or before its record arrives.
-    let mut play = Play::new(4);
-    let stream = play.welcomed().await;
-    stream.run(&sample(1, Duration::from_secs(1))).await;
-    play.until(|s| s.engine.unrecorded == 1).await;
+    let mut play = WorkerHarness::new(4);
+    let stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, Duration::from_secs(1))).await;
+    play.wait_for_status(|s| s.engine.unrecorded == 1).await;
     let dir = play.crash().await;
-    let mut play = Play::in_folder(4, dir, inline()).ok().unwrap();
-    let mut stream = play.welcomed().await;
+    let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+    let mut stream = play.accept_and_welcome().await;
     assert_eq!(stream.held(), [1]);
-    assert_eq!(stream.reports().await.unwrap(), ends(1, pb::Verdict::Success));
-    stream.recorded(1).await;
-    play.until(|s| s.engine.unrecorded == 0).await;
+    assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Success));
+    stream.send_recorded(1).await;
+    play.wait_for_status(|s| s.engine.unrecorded == 0).await;
     let dir = play.crash().await;
-    let mut play = Play::in_folder(4, dir, inline()).ok().unwrap();
-    let mut stream = play.stream().await;
+    let mut play = WorkerHarness::in_folder(4, dir, inline_options()).ok().unwrap();
+    let mut stream = play.next_stream().await;
     assert!(stream.hello.held.is_empty(), "recorded and forgotten");
     stream.welcome(pb::ToWorker::default()).await;
     stream
-        .runs(&[sample(1, Duration::from_secs(1)), sample(2, Duration::from_secs(1))])
+        .send_runs(&[sample(1, Duration::from_secs(1)), sample(2, Duration::from_secs(1))])
         .await;
     assert_eq!(
-        stream.report().await,
-        Said::Completed(2, pb::Verdict::Success),
+        stream.next_report().await,
+        WorkerReport::Completed(2, pb::Verdict::Success),
         "the first is not new"
     );
-    assert_eq!(play.until(|_| true).await.started, 1);
+    assert_eq!(play.wait_for_status(|_| true).await.started, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_whose_journal_is_refused_ends_what_runs_and_joins_as_a_new_one() {
-    let mut play = Play::new(4);
-    let stream = play.welcomed().await;
+async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
+    let mut play = WorkerHarness::new(4);
+    let stream = play.accept_and_welcome().await;
     let old = (stream.hello.journal_high, stream.hello.journal_low);
-    stream.run(&sample(1, Duration::from_secs(1000))).await;
-    play.until(|s| s.engine.running == 1).await;
+    stream.send_run(&sample(1, Duration::from_secs(1000))).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     drop(stream);
-    let stream = play.stream().await;
+    let stream = play.next_stream().await;
     let refused = Some(pb::Refused {
         reason: "the journal went backwards".to_owned(),
         retry_after_ms: 1,
@@ -474,13 +490,19 @@ async fn a_worker_whose_journal_is_refused_ends_what_runs_and_joins_as_a_new_one
             ..Default::default()
         })
         .await;
-    let mut stream = play.stream().await;
+    let mut stream = play.next_stream().await;
     assert_ne!((stream.hello.journal_high, stream.hello.journal_low), old);
     assert!(stream.hello.held.is_empty(), "it claims nothing");
-    assert_eq!(play.until(|s| s.engine.running == 0).await.engine.unrecorded, 0);
+    assert_eq!(
+        play.wait_for_status(|s| s.engine.running == 0).await.engine.unrecorded,
+        0
+    );
     stream.welcome(pb::ToWorker::default()).await;
-    stream.run(&sample(2, Duration::from_secs(1))).await;
-    assert_eq!(stream.report().await, Said::Completed(2, pb::Verdict::Success));
+    stream.send_run(&sample(2, Duration::from_secs(1))).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(2, pb::Verdict::Success)
+    );
 }
 
 /// Whatever stands in the file is read, cut off as torn, or refused.
@@ -512,8 +534,8 @@ fn fuzz_journal() {
         length,
         head: [0; 16],
         records: vec![
-            started(3),
-            ended(3, 2),
+            started_record(3),
+            ended_record(3, 2),
             Record::Refused {
                 run: run(4),
                 token: token(4),
@@ -524,7 +546,7 @@ fn fuzz_journal() {
             Record::Opened { number: 5 },
         ],
     };
-    let carried = Block::Carried(vec![started(2)]);
+    let carried = Block::Carried(vec![started_record(2)]);
     let block = carried.encode();
     let kind_and_version = &block[12..14];
     let seeds = [

@@ -1,6 +1,6 @@
 //! How a worker leaves.
 
-use super::support::{Play, Said, sample};
+use super::support::{WorkerHarness, WorkerReport, sample};
 use sched_proto::worker as pb;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -8,78 +8,87 @@ use tokio::time::Instant;
 const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_that_leaves_takes_nothing_new_ends_what_runs_and_says_goodbye() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
-    stream.run(&sample(1, 20 * SECOND)).await;
-    play.until(|s| s.engine.running == 1).await;
+async fn draining_worker_refuses_new_runs_finishes_others_and_sends_goodbye() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, 20 * SECOND)).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     play.worker.begin_drain(60 * SECOND);
-    assert_eq!(stream.report().await, Said::Goodbye { empty: false });
-    stream.run(&sample(2, SECOND)).await;
-    assert_eq!(stream.report().await, Said::Nack(2, "the worker is leaving".into()));
-    stream.recorded(2).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
-    stream.recorded(1).await;
-    assert_eq!(stream.report().await, Said::Goodbye { empty: true });
-    assert_eq!(stream.reports().await, None, "and ends the stream");
+    assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: false });
+    stream.send_run(&sample(2, SECOND)).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Nack(2, "the worker is leaving".into())
+    );
+    stream.send_recorded(2).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
+    stream.send_recorded(1).await;
+    assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: true });
+    assert_eq!(stream.next_reports().await, None, "and ends the stream");
     drop(stream);
     play.worker.drain(Duration::ZERO).await;
-    let status = play.until(|_| true).await;
+    let status = play.wait_for_status(|_| true).await;
     assert!(status.gone && status.engine.leader.is_none(), "{status:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_runs_longer_than_the_patience_is_ended_and_reported() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
-    stream.run(&sample(1, 1000 * SECOND)).await;
-    play.until(|s| s.engine.running == 1).await;
+async fn attempt_exceeding_drain_timeout_is_stopped_and_reported() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, 1000 * SECOND)).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     let begin = Instant::now();
     play.worker.begin_drain(100 * SECOND);
     play.worker.begin_drain(10 * SECOND);
-    assert_eq!(stream.report().await, Said::Goodbye { empty: false });
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Stopped));
+    assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: false });
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Stopped)
+    );
     assert_eq!(begin.elapsed().as_secs(), 10, "the shorter patience counts");
-    stream.recorded(1).await;
-    assert_eq!(stream.report().await, Said::Goodbye { empty: true });
+    stream.send_recorded(1).await;
+    assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: true });
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_leaving_takes_some_seconds_not_for_ever() {
-    let mut play = Play::new(4);
-    let stream = play.welcomed().await;
-    stream.run(&sample(1, 1000 * SECOND)).await;
-    play.until(|s| s.engine.running == 1).await;
+async fn shutdown_without_leader_finishes_within_seconds() {
+    let mut play = WorkerHarness::new(4);
+    let stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, 1000 * SECOND)).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     play.leader.send_replace(vec!["nobody:1".to_owned()]);
     drop(stream);
     let begin = Instant::now();
     play.worker.shutdown().await;
     assert!(begin.elapsed() <= 4 * SECOND, "{:?}", begin.elapsed());
-    assert_eq!(play.until(|s| s.gone).await.engine.unrecorded, 1);
+    assert_eq!(play.wait_for_status(|s| s.gone).await.engine.unrecorded, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_says_in_its_hello_that_it_is_leaving() {
-    let mut play = Play::new(4);
-    let stream = play.welcomed().await;
-    stream.run(&sample(1, 20 * SECOND)).await;
-    play.until(|s| s.engine.running == 1).await;
+async fn draining_worker_sets_draining_flag_in_hello() {
+    let mut play = WorkerHarness::new(4);
+    let stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, 20 * SECOND)).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     play.worker.begin_drain(60 * SECOND);
-    play.until(|s| s.engine.draining).await;
+    play.wait_for_status(|s| s.engine.draining).await;
     drop(stream);
-    let mut stream = play.welcomed().await;
+    let mut stream = play.accept_and_welcome().await;
     assert!(stream.hello.draining);
-    assert_eq!(stream.report().await, Said::Goodbye { empty: false });
+    assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: false });
 }
 
 #[tokio::test(start_paused = true)]
 async fn dropping_the_handle_ends_the_worker() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
-    stream.run(&sample(1, 1000 * SECOND)).await;
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, 1000 * SECOND)).await;
     let mut status = play.worker.status();
-    play.until(|s| s.engine.running == 1).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     drop(play);
     status.wait_for(|s| s.gone).await.unwrap();
-    assert_eq!(stream.reports().await, None);
+    assert_eq!(stream.next_reports().await, None);
 }

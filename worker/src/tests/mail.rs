@@ -1,6 +1,6 @@
 use super::*;
 use crate::stop::{StopCause, Stopper};
-use crate::tests::{Bench, job};
+use crate::tests::{RunnerHarness, job};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -11,17 +11,17 @@ use tokio::task::JoinHandle;
 
 /// What the server does when it has the message.
 #[derive(Clone, Copy)]
-enum Manner {
+enum RelayBehavior {
     /// Answers the line that begins so with this, everything else well.
     Answers(&'static str, &'static str),
     /// Takes everything, and never answers the end of the message.
     Hangs,
 }
 
-const WELL: Manner = Manner::Answers("?", "");
+const ACCEPT_ALL: RelayBehavior = RelayBehavior::Answers("?", "");
 
 /// A relay for one connection. Returns every line it was told, the message with them.
-async fn relay(manner: Manner) -> (Relay, JoinHandle<Vec<String>>) {
+async fn relay(manner: RelayBehavior) -> (Relay, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let served = tokio::spawn(async move {
@@ -39,7 +39,7 @@ async fn relay(manner: Manner) -> (Relay, JoinHandle<Vec<String>>) {
 }
 
 /// Like [`relay`], with TLS from the first byte or after STARTTLS, under a certificate of the authority in `tests/tls`.
-async fn guarded_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
+async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -67,7 +67,7 @@ async fn guarded_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
             }
         }
         match acceptor.accept(stream).await {
-            Ok(stream) => converse(stream, WELL, tls == SmtpTls::Tls).await,
+            Ok(stream) => serve_smtp(stream, ACCEPT_ALL, tls == SmtpTls::Tls).await,
             // The other side does not trust the certificate.
             Err(_) => Vec::new(),
         }
@@ -82,12 +82,12 @@ async fn guarded_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
     (relay, served)
 }
 
-async fn serve(stream: TcpStream, manner: Manner) -> Vec<String> {
-    converse(stream, manner, true).await
+async fn serve(stream: TcpStream, manner: RelayBehavior) -> Vec<String> {
+    serve_smtp(stream, manner, true).await
 }
 
 /// Serves one connection in which some lines are answered as told and all others well.
-async fn converse_with(stream: TcpStream, answer: impl Fn(&str) -> Option<&'static str>) -> Vec<String> {
+async fn serve_smtp_with_replies(stream: TcpStream, answer: impl Fn(&str) -> Option<&'static str>) -> Vec<String> {
     let mut stream = BufReader::new(stream);
     let (mut told, mut in_data) = (Vec::new(), false);
     stream.write_all(b"220 relay.test ESMTP\r\n").await.unwrap();
@@ -111,7 +111,7 @@ async fn converse_with(stream: TcpStream, answer: impl Fn(&str) -> Option<&'stat
     told
 }
 
-async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin, manner: Manner, greets: bool) -> Vec<String> {
+async fn serve_smtp(stream: impl AsyncRead + AsyncWrite + Unpin, manner: RelayBehavior, greets: bool) -> Vec<String> {
     let mut stream = BufReader::new(stream);
     let (mut told, mut in_data) = (Vec::new(), false);
     if greets {
@@ -132,8 +132,8 @@ async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin, manner: Manner, g
         }
         in_data = text == "DATA";
         let answer = match manner {
-            Manner::Answers(begin, answer) if text.starts_with(begin) => answer,
-            Manner::Hangs if is_end => continue,
+            RelayBehavior::Answers(begin, answer) if text.starts_with(begin) => answer,
+            RelayBehavior::Hangs if is_end => continue,
             _ if text.starts_with("EHLO") => "250-relay.test\r\n250 AUTH PLAIN",
             _ if text.starts_with("AUTH") => "235 welcome",
             _ if text == "DATA" => "354 go on",
@@ -165,7 +165,7 @@ fn options(relay: Relay) -> MailOptions {
 }
 
 async fn run(options: MailOptions, action: Action) -> RunResult {
-    Bench::mailing(options).run(&job(3, action)).await
+    RunnerHarness::with_mail(options).run(&job(3, action)).await
 }
 
 fn reason(finished: &RunResult) -> &str {
@@ -176,8 +176,8 @@ fn reason(finished: &RunResult) -> &str {
 }
 
 #[tokio::test]
-async fn a_mail_arrives_with_everything_in_it() {
-    let (relay, served) = relay(WELL).await;
+async fn mail_is_delivered_with_envelope_headers_and_body() {
+    let (relay, served) = relay(ACCEPT_ALL).await;
     let finished = run(options(relay), mail()).await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert_eq!(finished.exit_code, Some(250));
@@ -208,7 +208,7 @@ async fn a_mail_arrives_with_everything_in_it() {
 }
 
 #[tokio::test]
-async fn what_the_relay_refuses_for_good_fails_and_what_it_puts_off_is_delayed() {
+async fn smtp_5xx_fails_and_4xx_snoozes() {
     for (line, answer, code, delayed) in [
         ("MAIL", "550 not you", 550, false),
         ("RCPT", "550 nobody here", 550, false),
@@ -217,7 +217,7 @@ async fn what_the_relay_refuses_for_good_fails_and_what_it_puts_off_is_delayed()
         ("RCPT", "450 greylisted", 450, true),
         (".", "452 disk full", 452, true),
     ] {
-        let (relay, served) = relay(Manner::Answers(line, answer)).await;
+        let (relay, served) = relay(RelayBehavior::Answers(line, answer)).await;
         let finished = run(options(relay), mail()).await;
         assert_eq!(finished.exit_code, Some(code), "{answer}");
         let is_delayed = matches!(finished.verdict, Verdict::Snooze { delay_ms: 300_000, .. });
@@ -228,7 +228,9 @@ async fn what_the_relay_refuses_for_good_fails_and_what_it_puts_off_is_delayed()
 }
 
 /// A relay for any number of connections that refuses recipients; returns who got a mail.
-async fn choosy_relay(refused: &'static [(&'static str, &'static str)]) -> (Relay, Arc<Mutex<Vec<String>>>) {
+async fn relay_refusing_recipients(
+    refused: &'static [(&'static str, &'static str)],
+) -> (Relay, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let taken = Arc::new(Mutex::new(Vec::new()));
@@ -241,7 +243,7 @@ async fn choosy_relay(refused: &'static [(&'static str, &'static str)]) -> (Rela
     };
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let told = converse_with(stream, answer).await;
+            let told = serve_smtp_with_replies(stream, answer).await;
             if told.contains(&"DATA".to_owned()) {
                 let accepted = told.iter().filter(|line| answer(line).is_none());
                 let to = accepted.filter_map(|line| line.strip_prefix("RCPT TO:"));
@@ -260,7 +262,7 @@ async fn choosy_relay(refused: &'static [(&'static str, &'static str)]) -> (Rela
 }
 
 /// Returns who got a mail, once there are as many as expected: the relay counts a mail when its connection has ended.
-async fn who_got_it(taken: &Mutex<Vec<String>>, expected: usize) -> Vec<String> {
+async fn wait_for_recipients(taken: &Mutex<Vec<String>>, expected: usize) -> Vec<String> {
     let all = tokio::time::timeout(Duration::from_secs(20), async {
         loop {
             let now = taken.lock().clone();
@@ -274,7 +276,7 @@ async fn who_got_it(taken: &Mutex<Vec<String>>, expected: usize) -> Vec<String> 
 }
 
 #[tokio::test]
-async fn a_refused_recipient_keeps_nobody_else_from_the_mail() {
+async fn refused_recipient_does_not_block_other_recipients() {
     for (refused, code, delayed, others, named) in [
         (
             &[("ann@", "550 no such user")][..],
@@ -292,14 +294,14 @@ async fn a_refused_recipient_keeps_nobody_else_from_the_mail() {
             &["ann@example.org", "bob@example.org"],
         ),
     ] {
-        let (relay, taken) = choosy_relay(refused).await;
+        let (relay, taken) = relay_refusing_recipients(refused).await;
         let finished = run(options(relay), mail()).await;
         assert_eq!(finished.exit_code, Some(code), "{refused:?}");
         let is_delayed = matches!(finished.verdict, Verdict::Snooze { .. });
         assert_eq!(is_delayed, delayed, "{refused:?}");
         let reason = reason(&finished);
         assert!(reason.contains("the others have it"), "{reason}");
-        let taken = who_got_it(&taken, others).await;
+        let taken = wait_for_recipients(&taken, others).await;
         assert_eq!(taken.len(), others, "{taken:?}");
         for name in named {
             assert!(
@@ -311,23 +313,28 @@ async fn a_refused_recipient_keeps_nobody_else_from_the_mail() {
 }
 
 #[tokio::test]
-async fn later_attempts_leave_out_those_who_have_the_mail() {
-    let (choosy, first) = choosy_relay(&[("bob@", "550 no such user")]).await;
+async fn later_attempts_skip_delivered_recipients() {
+    let (choosy, first) = relay_refusing_recipients(&[("bob@", "550 no such user")]).await;
     let failed = run(options(choosy.clone()), mail()).await;
-    assert_eq!(who_got_it(&first, 2).await, ["<ann@example.org>", "<cy@example.org>"]);
+    assert_eq!(
+        wait_for_recipients(&first, 2).await,
+        ["<ann@example.org>", "<cy@example.org>"]
+    );
     let again = |last_result| Job {
         last_result,
         ..job(3, mail())
     };
-    let refused = Bench::mailing(options(choosy)).run(&again(failed.result)).await;
+    let refused = RunnerHarness::with_mail(options(choosy))
+        .run(&again(failed.result))
+        .await;
     assert!(reason(&refused).contains("bob@example.org"), "{:?}", refused.verdict);
-    let (willing, second) = choosy_relay(&[]).await;
-    let bench = Bench::mailing(options(willing));
+    let (willing, second) = relay_refusing_recipients(&[]).await;
+    let bench = RunnerHarness::with_mail(options(willing));
     let done = bench.run(&again(refused.result)).await;
     assert_eq!((done.verdict, done.result), (Verdict::Success, Vec::new()));
-    assert_eq!(who_got_it(&second, 1).await, ["<bob@example.org>"]);
+    assert_eq!(wait_for_recipients(&second, 1).await, ["<bob@example.org>"]);
     assert_eq!(
-        who_got_it(&first, 2).await.len(),
+        wait_for_recipients(&first, 2).await.len(),
         2,
         "the second attempt reached nobody"
     );
@@ -335,12 +342,12 @@ async fn later_attempts_leave_out_those_who_have_the_mail() {
     let everybody = br#"{"delivered":["ann@example.org","bob@example.org","cy@example.org"]}"#;
     let done = bench.run(&again(everybody.to_vec())).await;
     assert_eq!(done.verdict, Verdict::Success);
-    assert_eq!(who_got_it(&second, 1).await.len(), 1);
+    assert_eq!(wait_for_recipients(&second, 1).await.len(), 1);
 }
 
 #[tokio::test]
-async fn a_relay_that_closes_the_connection_is_asked_again_for_all() {
-    let (relay, taken) = choosy_relay(&[("bob@", "421 closing")]).await;
+async fn smtp_421_snoozes_mail_for_all_recipients() {
+    let (relay, taken) = relay_refusing_recipients(&[("bob@", "421 closing")]).await;
     let finished = run(options(relay), mail()).await;
     assert!(
         matches!(finished.verdict, Verdict::Snooze { .. }),
@@ -351,22 +358,22 @@ async fn a_relay_that_closes_the_connection_is_asked_again_for_all() {
 }
 
 #[test]
-fn the_list_of_those_who_have_a_mail_is_bounded() {
+fn delivered_recipient_list_is_bounded() {
     let delivered: Vec<String> = (0..100)
         .map(|n| format!("{n}{}@example.org", "x".repeat(200)))
         .collect();
-    let result = Delivered {
+    let result = DeliveredRecipients {
         delivered: delivered.clone(),
     }
-    .write();
-    let read = Delivered::read(&result);
+    .encode();
+    let read = DeliveredRecipients::decode(&result);
     assert!(result.len() <= RESULT_BYTES_MAX && read.len() > 50 && delivered.starts_with(&read));
-    assert!(Delivered::read(b"").is_empty() && Delivered::read(b"no JSON").is_empty());
+    assert!(DeliveredRecipients::decode(b"").is_empty() && DeliveredRecipients::decode(b"no JSON").is_empty());
 }
 
 #[tokio::test]
-async fn a_relay_that_hangs_or_is_not_there_is_a_failure_that_says_so() {
-    let (relay, _served) = relay(Manner::Hangs).await;
+async fn hanging_or_unreachable_relay_fails_with_reason() {
+    let (relay, _served) = relay(RelayBehavior::Hangs).await;
     let finished = run(
         MailOptions {
             timeout: Duration::from_millis(700),
@@ -390,8 +397,8 @@ async fn a_relay_that_hangs_or_is_not_there_is_a_failure_that_says_so() {
 
 #[tokio::test]
 async fn a_cancelled_mail_ends_at_once() {
-    let (relay, _served) = relay(Manner::Hangs).await;
-    let bench = Bench::mailing(options(relay));
+    let (relay, _served) = relay(RelayBehavior::Hangs).await;
+    let bench = RunnerHarness::with_mail(options(relay));
     let stopper = Stopper::new();
     stopper.escalate(Urgency::Terminate, StopCause::Cancelled);
     let finished = bench.runner.run(&job(1, mail()), &stopper).await.unwrap();
@@ -399,10 +406,10 @@ async fn a_cancelled_mail_ends_at_once() {
 }
 
 #[tokio::test]
-async fn what_is_not_set_up_is_named() {
+async fn missing_mail_setting_is_named_in_failure() {
     let finished = run(MailOptions::default(), mail()).await;
     assert!(reason(&finished).contains("--smtp-relay"), "{:?}", finished.verdict);
-    let (relay, _served) = relay(WELL).await;
+    let (relay, _served) = relay(ACCEPT_ALL).await;
     let mut nameless = mail();
     if let Action::Mail(MailAction { from, .. }) = &mut nameless {
         *from = None;
@@ -434,7 +441,7 @@ async fn what_is_not_set_up_is_named() {
 
 #[tokio::test]
 async fn the_default_sender_and_the_password_file_are_used() {
-    let (relay, served) = relay(WELL).await;
+    let (relay, served) = relay(ACCEPT_ALL).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("password");
     std::fs::write(&file, "secret\n").unwrap();
@@ -458,9 +465,9 @@ async fn the_default_sender_and_the_password_file_are_used() {
 }
 
 #[tokio::test]
-async fn a_mail_goes_through_tls_to_a_relay_whose_authority_is_named() {
+async fn mail_is_sent_over_tls_with_configured_ca() {
     for tls in [SmtpTls::StartTls, SmtpTls::Tls] {
-        let (relay, served) = guarded_relay(tls).await;
+        let (relay, served) = tls_relay(tls).await;
         let finished = run(options(relay), mail()).await;
         assert_eq!(finished.verdict, Verdict::Success, "{tls:?}");
         let told = served.await.unwrap();
@@ -474,9 +481,9 @@ async fn a_mail_goes_through_tls_to_a_relay_whose_authority_is_named() {
 }
 
 #[tokio::test]
-async fn nothing_is_told_to_a_relay_that_cannot_be_trusted() {
+async fn nothing_is_sent_to_relay_with_untrusted_certificate() {
     for (ca, host) in [(false, "127.0.0.1"), (true, "localhost")] {
-        let (relay, served) = guarded_relay(SmtpTls::StartTls).await;
+        let (relay, served) = tls_relay(SmtpTls::StartTls).await;
         let distrusted = Relay {
             ca: relay.ca.filter(|_| ca),
             // Its certificate is not for this name.

@@ -8,4 +8,6 @@ mod output;
 mod streams;
 mod support;
 
-pub(super) use support::{Bench, Play, Said, attempt, clock, command, inline, job, sample, token};
+pub(super) use support::{
+    RunnerHarness, WorkerHarness, WorkerReport, attempt, clock, command, inline_journal_options, job, sample, token,
+};

@@ -91,7 +91,7 @@ async fn too_much_output_keeps_its_beginning_and_its_end() {
 }
 
 #[tokio::test]
-async fn silence_makes_no_file() {
+async fn empty_output_creates_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), limits(8000));
     assert!(write(&store, run(1, 1), 1, b"").await.is_empty());
@@ -103,7 +103,7 @@ async fn silence_makes_no_file() {
 }
 
 #[tokio::test]
-async fn output_whose_files_are_deleted_is_lost_not_silent() {
+async fn reading_deleted_output_returns_not_found() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), limits(8000));
     write(&store, run(1, 1), 1, b"hello").await;
@@ -147,7 +147,7 @@ async fn output_is_followed_while_it_is_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_for_more_ends_with_what_there_is() {
+async fn read_returns_empty_piece_when_wait_times_out() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), limits(8000));
     let mut writer = OutputWriter::new(&store, run(1, 1), 1);
@@ -188,7 +188,7 @@ async fn the_newest_attempt_is_read_unless_another_is_asked_for() {
 }
 
 #[tokio::test]
-async fn output_is_found_again_after_a_restart_and_the_oldest_goes_first() {
+async fn output_survives_restart_and_oldest_is_pruned_first() {
     let dir = tempfile::tempdir().unwrap();
     let first = store(dir.path(), limits(8000));
     for n in 1..=5 {
@@ -216,19 +216,19 @@ async fn output_is_found_again_after_a_restart_and_the_oldest_goes_first() {
     // Waits for the scan; what is over the limit goes right after it.
     let left = read_all(&second, run(5, 1)).await;
     assert_eq!(left.len(), 3);
-    until(|| files(dir.path()).len() == 3 * 3 + 1).await;
+    wait_until(|| files(dir.path()).len() == 3 * 3 + 1).await;
     let names = files(dir.path()).join(" ");
     assert!(
         names.contains("/output/3/1.1.log") && !names.contains("/output/2"),
         "{names}"
     );
     // The folder of a task goes with its last output, after the files.
-    until(|| !dir.path().join("output/1").exists()).await;
+    wait_until(|| !dir.path().join("output/1").exists()).await;
     assert_eq!(second.bytes_kept(), 3 * 8_000);
 }
 
 #[tokio::test]
-async fn old_output_goes_by_itself() {
+async fn expired_output_is_pruned_in_background() {
     let dir = tempfile::tempdir().unwrap();
     let limits = OutputLimits {
         age_max: Duration::ZERO,
@@ -236,11 +236,11 @@ async fn old_output_goes_by_itself() {
     };
     let store = OutputStore::open(dir.path().join("output"), limits, clock()).unwrap();
     write(&store, run(1, 1), 1, b"x").await;
-    until(|| files(dir.path()).is_empty()).await;
+    wait_until(|| files(dir.path()).is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_disk_that_refuses_costs_the_files_not_the_run() {
+async fn output_tail_is_reported_despite_disk_error() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), limits(8000));
     // A file where the folder of the task should be.
@@ -250,7 +250,7 @@ async fn a_disk_that_refuses_costs_the_files_not_the_run() {
 }
 
 /// Waits for what the background does to files, of which no event tells.
-async fn until(mut done: impl FnMut() -> bool) {
+async fn wait_until(mut done: impl FnMut() -> bool) {
     let patience = async {
         while !done() {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -1,19 +1,19 @@
 //! Streams, leaders and attempts: what is started once, reported until recorded, and survives a reconnect.
 
-use super::support::{Play, Said, job, sample};
+use super::support::{WorkerHarness, WorkerReport, job, sample};
 use crate::wire::job_to_wire;
 use sched_core::task::Delivery;
 use sched_proto::worker as pb;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const SOON: Duration = Duration::from_millis(10);
+const SHORT_DURATION: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
 async fn an_attempt_is_run_reported_and_forgotten_once_recorded() {
-    let mut play = Play::new(4);
-    let mut stream = play.stream().await;
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.next_stream().await;
     assert_eq!(
         (
             stream.hello.worker.as_str(),
@@ -24,84 +24,99 @@ async fn an_attempt_is_run_reported_and_forgotten_once_recorded() {
     );
     assert_eq!(stream.hello.labels.get("zone").map(String::as_str), Some("x"));
     stream.welcome(pb::ToWorker::default()).await;
-    stream.run(&sample(1, SECOND)).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
-    assert_eq!(play.until(|s| s.engine.unrecorded == 1).await.started, 1);
-    stream.recorded(1).await;
-    play.until(|s| s.engine.unrecorded == 0).await;
+    stream.send_run(&sample(1, SECOND)).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
+    assert_eq!(play.wait_for_status(|s| s.engine.unrecorded == 1).await.started, 1);
+    stream.send_recorded(1).await;
+    play.wait_for_status(|s| s.engine.unrecorded == 0).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_run_that_comes_again_starts_nothing() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
+async fn duplicate_run_message_starts_nothing() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
     let first = sample(1, SECOND);
-    stream.runs(&[first.clone(), first.clone()]).await;
-    stream.run(&first).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
-    stream.run(&first).await;
+    stream.send_runs(&[first.clone(), first.clone()]).await;
+    stream.send_run(&first).await;
     assert_eq!(
-        stream.report().await,
-        Said::Completed(1, pb::Verdict::Success),
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
+    stream.send_run(&first).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success),
         "over: its report is repeated"
     );
-    stream.recorded(1).await;
-    stream.run(&first).await;
-    stream.run(&sample(2, SECOND)).await;
+    stream.send_recorded(1).await;
+    stream.send_run(&first).await;
+    stream.send_run(&sample(2, SECOND)).await;
     assert_eq!(
-        stream.report().await,
-        Said::Completed(2, pb::Verdict::Success),
+        stream.next_report().await,
+        WorkerReport::Completed(2, pb::Verdict::Success),
         "recorded: not a word"
     );
-    assert_eq!(play.until(|_| true).await.started, 2);
+    assert_eq!(play.wait_for_status(|_| true).await.started, 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_runs_goes_on_across_streams_and_leaders() {
-    let mut play = Play::new(4);
-    let stream = play.welcomed().await;
+async fn attempts_continue_across_reconnects_and_leader_changes() {
+    let mut play = WorkerHarness::new(4);
+    let stream = play.accept_and_welcome().await;
     let journal = (stream.hello.journal_high, stream.hello.journal_low);
-    stream.runs(&[sample(1, 3 * SECOND), sample(2, 2 * SECOND)]).await;
-    play.until(|s| s.engine.running == 2).await;
+    stream.send_runs(&[sample(1, 3 * SECOND), sample(2, 2 * SECOND)]).await;
+    play.wait_for_status(|s| s.engine.running == 2).await;
     drop(stream);
-    let broken = play.stream().await;
+    let broken = play.next_stream().await;
     assert_eq!((broken.hello.journal_high, broken.hello.journal_low), journal);
     assert_eq!(broken.held(), [1, 2]);
     play.leader.send_replace(vec!["b:1".to_owned()]);
-    let mut stream = play.stream().await;
+    let mut stream = play.next_stream().await;
     assert_eq!(stream.address, "b:1");
     stream.welcome(pb::ToWorker::default()).await;
-    assert_eq!(stream.report().await, Said::Completed(2, pb::Verdict::Success));
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(2, pb::Verdict::Success)
+    );
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
     drop(stream);
-    let mut stream = play.stream().await;
+    let mut stream = play.next_stream().await;
     assert_eq!(stream.held(), [1, 2]);
     stream.welcome(pb::ToWorker::default()).await;
-    let again = stream.reports().await.unwrap();
+    let again = stream.next_reports().await.unwrap();
     let expected = [
-        Said::Completed(1, pb::Verdict::Success),
-        Said::Completed(2, pb::Verdict::Success),
+        WorkerReport::Completed(1, pb::Verdict::Success),
+        WorkerReport::Completed(2, pb::Verdict::Success),
     ];
     assert_eq!(again, expected, "not recorded: told again");
-    assert_eq!(play.until(|_| true).await.started, 2);
+    assert_eq!(play.wait_for_status(|_| true).await.started, 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_report_without_an_answer_is_repeated_on_the_same_stream() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
-    stream.run(&sample(1, SOON)).await;
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, SHORT_DURATION)).await;
     let begin = Instant::now();
     for _ in 0..3 {
-        assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
+        assert_eq!(
+            stream.next_report().await,
+            WorkerReport::Completed(1, pb::Verdict::Success)
+        );
     }
     assert!((10..=22).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_sends_the_worker_on_and_a_refusal_makes_it_wait() {
-    let mut play = Play::new(4);
-    let stream = play.stream().await;
+async fn worker_follows_redirect_and_backs_off_after_refusal() {
+    let mut play = WorkerHarness::new(4);
+    let stream = play.next_stream().await;
     let redirect = Some(pb::Redirect {
         leader: "c:1".to_owned(),
     });
@@ -111,7 +126,7 @@ async fn a_follower_sends_the_worker_on_and_a_refusal_makes_it_wait() {
             ..Default::default()
         })
         .await;
-    let stream = play.stream().await;
+    let stream = play.next_stream().await;
     assert_eq!(stream.address, "c:1");
     let refused = Some(pb::Refused {
         reason: "not now".to_owned(),
@@ -125,14 +140,14 @@ async fn a_follower_sends_the_worker_on_and_a_refusal_makes_it_wait() {
         })
         .await;
     let begin = Instant::now();
-    let stream = play.welcomed().await;
+    let stream = play.accept_and_welcome().await;
     assert_eq!(
         (stream.address.as_str(), begin.elapsed().as_secs()),
         ("a:1", 7),
         "back to what the node believes"
     );
     assert_eq!(
-        play.until(|s| s.engine.session.is_some())
+        play.wait_for_status(|s| s.engine.session.is_some())
             .await
             .engine
             .leader
@@ -142,11 +157,11 @@ async fn a_follower_sends_the_worker_on_and_a_refusal_makes_it_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_not_there_or_says_nothing_is_dialled_again() {
-    let mut play = Play::new(4);
-    let silent = play.stream().await;
+async fn worker_redials_when_leader_is_unreachable_or_silent() {
+    let mut play = WorkerHarness::new(4);
+    let silent = play.next_stream().await;
     let begin = Instant::now();
-    let _next = play.stream().await;
+    let _next = play.next_stream().await;
     assert!(
         (6..=9).contains(&begin.elapsed().as_secs()),
         "no welcome: {:?}",
@@ -157,97 +172,115 @@ async fn a_leader_that_is_not_there_or_says_nothing_is_dialled_again() {
     tokio::time::advance(Duration::from_secs(30)).await;
     play.leader.send_replace(Vec::new());
     play.leader.send_replace(vec!["b:1".to_owned()]);
-    assert_eq!(play.stream().await.address, "b:1");
+    assert_eq!(play.next_stream().await.address, "b:1");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_kill_ends_what_runs_and_forbids_what_has_not_come() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
-    stream.run(&sample(1, 1000 * SECOND)).await;
-    play.until(|s| s.engine.running == 1).await;
+async fn kill_cancels_running_attempt_and_blocks_late_run_message() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, 1000 * SECOND)).await;
+    play.wait_for_status(|s| s.engine.running == 1).await;
     stream.kill(1).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Cancelled));
-    stream.kill(9).await;
-    assert_eq!(stream.report().await, Said::Nack(9, "killed before it arrived".into()));
-    stream.run(&sample(9, SOON)).await;
     assert_eq!(
-        stream.report().await,
-        Said::Nack(9, "killed before it arrived".into()),
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Cancelled)
+    );
+    stream.kill(9).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Nack(9, "killed before it arrived".into())
+    );
+    stream.send_run(&sample(9, SHORT_DURATION)).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Nack(9, "killed before it arrived".into()),
         "late, and not started"
     );
     drop(stream);
-    let mut stream = play.welcomed().await;
-    let again = stream.reports().await.unwrap();
+    let mut stream = play.accept_and_welcome().await;
+    let again = stream.next_reports().await.unwrap();
     assert_eq!(
         again,
         [
-            Said::Completed(1, pb::Verdict::Cancelled),
-            Said::Nack(9, "killed before it arrived".into())
+            WorkerReport::Completed(1, pb::Verdict::Cancelled),
+            WorkerReport::Nack(9, "killed before it arrived".into())
         ]
     );
-    stream.recorded(9).await;
+    stream.send_recorded(9).await;
     stream.kill(9).await;
-    stream.run(&sample(9, SOON)).await;
-    stream.run(&sample(10, SOON)).await;
-    assert_eq!(stream.report().await, Said::Completed(10, pb::Verdict::Success));
-    assert_eq!(play.until(|_| true).await.started, 2);
+    stream.send_run(&sample(9, SHORT_DURATION)).await;
+    stream.send_run(&sample(10, SHORT_DURATION)).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(10, pb::Verdict::Success)
+    );
+    assert_eq!(play.wait_for_status(|_| true).await.started, 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn attempts_wait_for_a_slot_in_order_and_are_refused_when_too_many_wait() {
-    let mut play = Play::new(2);
-    let mut stream = play.welcomed().await;
+    let mut play = WorkerHarness::new(2);
+    let mut stream = play.accept_and_welcome().await;
     let jobs: Vec<_> = (1..=5).map(|n| sample(n, n as u32 * SECOND)).collect();
-    stream.runs(&jobs).await;
-    assert_eq!(stream.report().await, Said::Nack(5, "no slot is free".into()));
-    assert_eq!(play.until(|s| s.engine.running == 2).await.engine.waiting, 2);
+    stream.send_runs(&jobs).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Nack(5, "no slot is free".into())
+    );
+    assert_eq!(play.wait_for_status(|s| s.engine.running == 2).await.engine.waiting, 2);
     let begin = Instant::now();
     for (n, at) in [(1, 1), (2, 2), (3, 4), (4, 6)] {
-        assert_eq!(stream.report().await, Said::Completed(n, pb::Verdict::Success));
+        assert_eq!(
+            stream.next_report().await,
+            WorkerReport::Completed(n, pb::Verdict::Success)
+        );
         assert_eq!(begin.elapsed().as_secs(), at, "run {n}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_at_most_once_attempt_starts_only_when_granted_and_once() {
-    let mut play = Play::new(1);
-    let mut stream = play.welcomed().await;
+    let mut play = WorkerHarness::new(1);
+    let mut stream = play.accept_and_welcome().await;
     let mut job = sample(1, SECOND);
     job.delivery = Delivery::AtMostOnce;
-    stream.run(&job).await;
-    assert_eq!(stream.report().await, Said::WantsGrant(1));
+    stream.send_run(&job).await;
+    assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1));
     drop(stream);
-    let mut stream = play.stream().await;
+    let mut stream = play.next_stream().await;
     assert_eq!(stream.held(), [1]);
     stream.welcome(pb::ToWorker::default()).await;
-    assert_eq!(stream.report().await, Said::WantsGrant(1), "asked again");
+    assert_eq!(stream.next_report().await, WorkerReport::WantsGrant(1), "asked again");
     stream.grant(1).await;
-    stream.grant(1).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
     stream.grant(1).await;
     assert_eq!(
-        stream.report().await,
-        Said::Completed(1, pb::Verdict::Success),
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
+    stream.grant(1).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success),
         "repeated, not run again"
     );
-    assert_eq!(play.until(|_| true).await.started, 1);
+    assert_eq!(play.wait_for_status(|_| true).await.started, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn attempts_that_the_leader_kills_at_the_welcome_are_still_reported() {
-    let mut play = Play::new(4);
-    let stream = play.welcomed().await;
+    let mut play = WorkerHarness::new(4);
+    let stream = play.accept_and_welcome().await;
     stream
-        .runs(&[
+        .send_runs(&[
             sample(1, 1000 * SECOND),
             sample(2, 1000 * SECOND),
             sample(3, 1000 * SECOND),
         ])
         .await;
-    play.until(|s| s.engine.running == 3).await;
+    play.wait_for_status(|s| s.engine.running == 3).await;
     drop(stream);
-    let mut stream = play.stream().await;
+    let mut stream = play.next_stream().await;
     let kills = [1, 3].map(super::attempt).into();
     stream
         .welcome(pb::ToWorker {
@@ -255,25 +288,31 @@ async fn attempts_that_the_leader_kills_at_the_welcome_are_still_reported() {
             ..Default::default()
         })
         .await;
-    let reports = stream.several(2).await;
+    let reports = stream.collect_reports(2).await;
     assert_eq!(
         reports,
         [
-            Said::Completed(1, pb::Verdict::Cancelled),
-            Said::Completed(3, pb::Verdict::Cancelled)
+            WorkerReport::Completed(1, pb::Verdict::Cancelled),
+            WorkerReport::Completed(3, pb::Verdict::Cancelled)
         ]
     );
-    assert_eq!(play.until(|s| s.engine.running == 1).await.engine.unrecorded, 2);
+    assert_eq!(
+        play.wait_for_status(|s| s.engine.running == 1).await.engine.unrecorded,
+        2
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_result_that_is_recorded_already_is_forgotten_at_the_welcome() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
-    stream.run(&sample(1, SOON)).await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
+    stream.send_run(&sample(1, SHORT_DURATION)).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
     drop(stream);
-    let mut stream = play.stream().await;
+    let mut stream = play.next_stream().await;
     let recorded = vec![super::attempt(1)];
     stream
         .welcome(pb::ToWorker {
@@ -281,18 +320,21 @@ async fn a_result_that_is_recorded_already_is_forgotten_at_the_welcome() {
             ..Default::default()
         })
         .await;
-    play.until(|s| s.engine.session.is_some() && s.engine.unrecorded == 0)
+    play.wait_for_status(|s| s.engine.session.is_some() && s.engine.unrecorded == 0)
         .await;
-    stream.run(&sample(1, SOON)).await;
-    stream.run(&sample(2, SOON)).await;
-    assert_eq!(stream.report().await, Said::Completed(2, pb::Verdict::Success));
+    stream.send_run(&sample(1, SHORT_DURATION)).await;
+    stream.send_run(&sample(2, SHORT_DURATION)).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(2, pb::Verdict::Success)
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_run_that_is_not_understood_fails_visibly_and_nonsense_changes_nothing() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
-    let mut strange = job_to_wire(&sample(1, SOON));
+async fn undecodable_run_fails_and_invalid_messages_are_ignored() {
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
+    let mut strange = job_to_wire(&sample(1, SHORT_DURATION));
     strange.action = Default::default();
     let nameless = pb::Run {
         attempt: None,
@@ -305,7 +347,10 @@ async fn a_run_that_is_not_understood_fails_visibly_and_nonsense_changes_nothing
             ..Default::default()
         })
         .await;
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Failure));
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Failure)
+    );
     stream.acknowledge(u64::MAX).await;
     let (granted, kills, recorded) = (vec![empty], vec![empty], vec![empty]);
     stream
@@ -317,39 +362,42 @@ async fn a_run_that_is_not_understood_fails_visibly_and_nonsense_changes_nothing
         })
         .await;
     stream.welcome(pb::ToWorker::default()).await;
-    stream.run(&sample(2, SOON)).await;
-    assert_eq!(stream.report().await, Said::Completed(2, pb::Verdict::Success));
+    stream.send_run(&sample(2, SHORT_DURATION)).await;
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(2, pb::Verdict::Success)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_of_runs_is_reported_in_few_batches() {
-    let mut play = Play::new(10_000);
-    let mut stream = play.welcomed().await;
+    let mut play = WorkerHarness::new(10_000);
+    let mut stream = play.accept_and_welcome().await;
     let jobs: Vec<_> = (1..=5_000).map(|n| sample(n, Duration::ZERO)).collect();
     for jobs in jobs.chunks(500) {
-        stream.runs(jobs).await;
+        stream.send_runs(jobs).await;
     }
     let (mut batches, mut reports) = (0, 0);
     while reports < 5_000 {
-        let said = stream.reports().await.unwrap();
+        let said = stream.next_reports().await.unwrap();
         (batches, reports) = (batches + 1, reports + said.len());
     }
     assert!(batches < 200, "{batches} batches");
 }
 
 #[tokio::test(start_paused = true)]
-async fn reports_with_long_tails_are_spread_over_batches_the_leader_can_take() {
+async fn large_reports_are_split_into_bounded_batches() {
     use prost::Message;
-    let mut play = Play::new(200);
-    let mut stream = play.welcomed().await;
+    let mut play = WorkerHarness::new(200);
+    let mut stream = play.accept_and_welcome().await;
     stream.confirm = false;
     // Over a megabyte of tails, gathered while the stream is not read.
     let script = "head -c 16384 /dev/zero";
     let jobs: Vec<_> = (1..=150)
         .map(|n| job(n, super::command(&["/bin/sh", "-c", script])))
         .collect();
-    stream.runs(&jobs).await;
-    play.until(|s| s.engine.unrecorded == 150).await;
+    stream.send_runs(&jobs).await;
+    play.wait_for_status(|s| s.engine.unrecorded == 150).await;
     let (mut largest, mut reports) = (0, 0);
     while reports < 150 {
         let batch = stream.rx.recv().await.unwrap();
@@ -361,10 +409,10 @@ async fn reports_with_long_tails_are_spread_over_batches_the_leader_can_take() {
 
 #[tokio::test(start_paused = true)]
 async fn output_is_read_through_the_stream() {
-    let mut play = Play::new(4);
-    let mut stream = play.welcomed().await;
+    let mut play = WorkerHarness::new(4);
+    let mut stream = play.accept_and_welcome().await;
     stream
-        .run(&job(
+        .send_run(&job(
             1,
             super::command(&["/bin/sh", "-c", "echo first; read line; echo never"]),
         ))
@@ -377,7 +425,10 @@ async fn output_is_read_through_the_stream() {
         limit: 0,
         wait_ms,
     };
-    assert_eq!(stream.report().await, Said::Completed(1, pb::Verdict::Success));
+    assert_eq!(
+        stream.next_report().await,
+        WorkerReport::Completed(1, pb::Verdict::Success)
+    );
     let output_requests = vec![request(1, 0, 0), request(2, 6, 1000), request(3, 12, 0)];
     stream
         .send(pb::ToWorker {
@@ -387,8 +438,8 @@ async fn output_is_read_through_the_stream() {
         .await;
     let mut chunks = Vec::new();
     while chunks.len() < 3 {
-        for said in stream.reports().await.unwrap() {
-            let Said::Output(chunk) = said else { continue };
+        for said in stream.next_reports().await.unwrap() {
+            let WorkerReport::Output(chunk) = said else { continue };
             chunks.push((
                 chunk.request,
                 chunk.status(),
@@ -414,7 +465,7 @@ async fn output_is_read_through_the_stream() {
             ..Default::default()
         })
         .await;
-    let Said::Output(chunk) = stream.report().await else {
+    let WorkerReport::Output(chunk) = stream.next_report().await else {
         panic!("no output")
     };
     assert_eq!((chunk.request, chunk.status()), (4, pb::OutputStatus::NotFound));

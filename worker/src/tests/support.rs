@@ -3,10 +3,10 @@
 use crate::attempt::Runner;
 use crate::config::{EngineChoice, OwnerRules};
 use crate::confinement::{Confinement, TaskOptions};
-use crate::detached::Outside;
+use crate::detached::DetachedAttempts;
 use crate::executors::{
-    CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor, MailOptions,
-    SampleExecutor, Surroundings,
+    BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
+    MailOptions, SampleExecutor,
 };
 use crate::journal::JournalOptions;
 use crate::output::{OutputLimits, OutputStore};
@@ -44,7 +44,7 @@ pub(crate) fn token(index: u64) -> AttemptToken {
 }
 
 /// A journal that writes at once: paused time would run ahead of a thread.
-pub(crate) fn inline() -> JournalOptions {
+pub(crate) fn inline_journal_options() -> JournalOptions {
     JournalOptions {
         inline: true,
         ..JournalOptions::default()
@@ -100,17 +100,17 @@ pub(crate) fn store(dir: &Path, limits: OutputLimits) -> Arc<OutputStore> {
 }
 
 /// A place to run single attempts.
-pub(crate) struct Bench {
+pub(crate) struct RunnerHarness {
     pub(crate) dir: TempDir,
     pub(crate) runner: Arc<Runner>,
 }
 
-impl Bench {
+impl RunnerHarness {
     pub(crate) fn new() -> Self {
-        Self::with(OutputLimits::default(), Duration::from_secs(5))
+        Self::with_limits(OutputLimits::default(), Duration::from_secs(5))
     }
 
-    pub(crate) fn mailing(mail: MailOptions) -> Self {
+    pub(crate) fn with_mail(mail: MailOptions) -> Self {
         Self::set_up(
             OutputLimits::default(),
             Duration::from_secs(5),
@@ -119,7 +119,7 @@ impl Bench {
         )
     }
 
-    pub(crate) fn with(limits: OutputLimits, grace: Duration) -> Self {
+    pub(crate) fn with_limits(limits: OutputLimits, grace: Duration) -> Self {
         Self::set_up(limits, grace, MailOptions::default(), EngineChoice::None)
     }
 
@@ -138,12 +138,12 @@ impl Bench {
         // The first of many tests installs it for all.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = tempfile::tempdir().unwrap();
-        let surroundings = Surroundings {
+        let surroundings = BaseEnvironment {
             path: "/usr/bin:/bin".into(),
             lang: "C".into(),
         };
-        let confinement = Confinement::open(dir.path(), "/nowhere/x", "me");
-        let outside = Arc::new(Outside::open(dir.path()).unwrap());
+        let confinement = Confinement::unconfined(dir.path(), "/nowhere/x", "me");
+        let outside = Arc::new(DetachedAttempts::open(dir.path()).unwrap());
         let (_, cluster) = watch::channel("c1".to_owned());
         let executors = Executors {
             command: CommandExecutor::new(surroundings, confinement, None, outside.clone(), clock()),
@@ -197,7 +197,7 @@ pub(crate) struct Stream {
     pub(crate) hello: pb::Hello,
     pub(crate) tx: mpsc::Sender<Result<pb::ToWorker, String>>,
     pub(crate) rx: mpsc::Receiver<pb::FromWorker>,
-    /// The heartbeats seen by [`reports`](Self::reports), not acknowledged.
+    /// The heartbeats seen by [`reports`](Self::next_reports), not acknowledged.
     pub(crate) heartbeats: Vec<u64>,
     /// Acknowledge heartbeats as they come.
     pub(crate) confirm: bool,
@@ -205,11 +205,11 @@ pub(crate) struct Stream {
 
 struct Network(mpsc::Sender<Stream>);
 
-struct Dialed(String, mpsc::Sender<Stream>);
+struct FakeConnection(String, mpsc::Sender<Stream>);
 
 impl Dialer for Network {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
-        let dialed = Dialed(address.to_owned(), self.0.clone());
+        let dialed = FakeConnection(address.to_owned(), self.0.clone());
         async move {
             match dialed.0.as_str() {
                 "nobody:1" => Err("connection refused".to_owned()),
@@ -220,7 +220,7 @@ impl Dialer for Network {
     }
 }
 
-impl Connection for Dialed {
+impl Connection for FakeConnection {
     fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
         async move {
             let (to_leader, from_worker) = mpsc::channel(2);
@@ -244,16 +244,16 @@ impl Connection for Dialed {
 }
 
 /// A worker whose leader is the test.
-pub(crate) struct Play {
+pub(crate) struct WorkerHarness {
     pub(crate) worker: WorkerHandle,
     pub(crate) leader: watch::Sender<Vec<String>>,
     streams: mpsc::Receiver<Stream>,
     pub(crate) dir: TempDir,
 }
 
-impl Play {
+impl WorkerHarness {
     pub(crate) fn new(slots: u32) -> Self {
-        Self::in_folder(slots, tempfile::tempdir().unwrap(), inline()).unwrap()
+        Self::in_folder(slots, tempfile::tempdir().unwrap(), inline_journal_options()).unwrap()
     }
 
     pub(crate) fn in_folder(slots: u32, dir: TempDir, journal: JournalOptions) -> Result<Self, (WorkerError, TempDir)> {
@@ -298,15 +298,15 @@ impl Play {
     }
 
     /// The next stream that the worker opens.
-    pub(crate) async fn stream(&mut self) -> Stream {
+    pub(crate) async fn next_stream(&mut self) -> Stream {
         self.streams.recv().await.unwrap()
     }
 
     /// Names another leader and returns the stream that the worker opens to it.
-    pub(crate) async fn stream_at(&mut self, address: &str) -> Stream {
+    pub(crate) async fn switch_leader(&mut self, address: &str) -> Stream {
         self.leader.send_replace(vec![address.to_owned()]);
         loop {
-            let stream = self.stream().await;
+            let stream = self.next_stream().await;
             if stream.address == address {
                 return stream;
             }
@@ -314,21 +314,21 @@ impl Play {
     }
 
     /// The next stream, welcomed. Every held attempt continues.
-    pub(crate) async fn welcomed(&mut self) -> Stream {
-        let stream = self.stream().await;
+    pub(crate) async fn accept_and_welcome(&mut self) -> Stream {
+        let stream = self.next_stream().await;
         stream.welcome(pb::ToWorker::default()).await;
         stream
     }
 
     /// Waits for a status.
-    pub(crate) async fn until(&self, what: impl FnMut(&WorkerStatus) -> bool) -> WorkerStatus {
+    pub(crate) async fn wait_for_status(&self, what: impl FnMut(&WorkerStatus) -> bool) -> WorkerStatus {
         self.worker.status().wait_for(what).await.unwrap().clone()
     }
 }
 
 /// What a worker reports about an attempt.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Said {
+pub(crate) enum WorkerReport {
     Completed(u64, pb::Verdict),
     Nack(u64, String),
     WantsGrant(u64),
@@ -363,11 +363,11 @@ impl Stream {
         held.collect()
     }
 
-    pub(crate) async fn run(&self, job: &Job) {
-        self.runs(std::slice::from_ref(job)).await;
+    pub(crate) async fn send_run(&self, job: &Job) {
+        self.send_runs(std::slice::from_ref(job)).await;
     }
 
-    pub(crate) async fn runs(&self, jobs: &[Job]) {
+    pub(crate) async fn send_runs(&self, jobs: &[Job]) {
         self.send(pb::ToWorker {
             runs: jobs.iter().map(job_to_wire).collect(),
             ..Default::default()
@@ -391,7 +391,7 @@ impl Stream {
         .await;
     }
 
-    pub(crate) async fn recorded(&self, n: u64) {
+    pub(crate) async fn send_recorded(&self, n: u64) {
         self.send(pb::ToWorker {
             recorded: vec![attempt(n)],
             ..Default::default()
@@ -412,7 +412,7 @@ impl Stream {
     }
 
     /// Waits for a batch that says more than a heartbeat; `None` when the worker has ended the stream.
-    pub(crate) async fn reports(&mut self) -> Option<Vec<Said>> {
+    pub(crate) async fn next_reports(&mut self) -> Option<Vec<WorkerReport>> {
         loop {
             let batch = self.rx.recv().await?;
             if let Some(heartbeat) = &batch.heartbeat {
@@ -421,7 +421,7 @@ impl Stream {
                     self.acknowledge(heartbeat.seq).await;
                 }
             }
-            let said = said(batch);
+            let said = reports_from_batch(batch);
             if !said.is_empty() {
                 return Some(said);
             }
@@ -429,18 +429,18 @@ impl Stream {
     }
 
     /// Waits for so many reports, in however many batches.
-    pub(crate) async fn several(&mut self, count: usize) -> Vec<Said> {
+    pub(crate) async fn collect_reports(&mut self, count: usize) -> Vec<WorkerReport> {
         let mut all = Vec::new();
         while all.len() < count {
-            all.extend(self.reports().await.unwrap());
+            all.extend(self.next_reports().await.unwrap());
         }
         all.sort_by_key(|said| format!("{said:?}"));
         all
     }
 
     /// Waits for exactly one report.
-    pub(crate) async fn report(&mut self) -> Said {
-        let mut said = self.reports().await.unwrap();
+    pub(crate) async fn next_report(&mut self) -> WorkerReport {
+        let mut said = self.next_reports().await.unwrap();
         assert_eq!(said.len(), 1, "{said:?}");
         said.remove(0)
     }
@@ -450,22 +450,26 @@ pub(crate) fn attempt(n: u64) -> pb::Attempt {
     attempt_to_wire(RunId::new(TaskId(7), n), token(n))
 }
 
-fn said(batch: pb::FromWorker) -> Vec<Said> {
+fn reports_from_batch(batch: pb::FromWorker) -> Vec<WorkerReport> {
     let index = |attempt: Option<pb::Attempt>| attempt.unwrap().token.unwrap().index;
     let mut said = Vec::new();
     for request in batch.grant_requests {
-        said.push(Said::WantsGrant(index(Some(request))));
+        said.push(WorkerReport::WantsGrant(index(Some(request))));
     }
     for completed in batch.completed {
-        said.push(Said::Completed(
+        said.push(WorkerReport::Completed(
             index(completed.attempt),
             completed.result.unwrap().verdict(),
         ));
     }
     for nack in batch.nacks {
-        said.push(Said::Nack(index(nack.attempt), nack.reason));
+        said.push(WorkerReport::Nack(index(nack.attempt), nack.reason));
     }
-    said.extend(batch.output.into_iter().map(Said::Output));
-    said.extend(batch.goodbye.map(|goodbye| Said::Goodbye { empty: goodbye.empty }));
+    said.extend(batch.output.into_iter().map(WorkerReport::Output));
+    said.extend(
+        batch
+            .goodbye
+            .map(|goodbye| WorkerReport::Goodbye { empty: goodbye.empty }),
+    );
     said
 }

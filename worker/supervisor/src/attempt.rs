@@ -25,9 +25,9 @@ use std::time::Duration;
 const MAGIC: &[u8; CELL_BYTES] = b"sched-attempt-1\n";
 const CELL_BYTES: usize = 16;
 /// All cells are in the first sector, which a power failure cannot tear.
-const RECORD_AT: usize = 256;
+const RECORD_OFFSET: usize = 256;
 /// Leaves room for the largest record. The gap takes no disk space.
-const OUTPUT_AT: u64 = 16 * 1024 * 1024;
+const OUTPUT_OFFSET: u64 = 16 * 1024 * 1024;
 /// Beginning of the output that is kept: as much as a worker keeps.
 const HEAD_BYTES: u64 = 8 * 1024 * 1024;
 /// Largest single write or read of output.
@@ -35,7 +35,7 @@ pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 /// Holds as much of the end as a worker keeps, and the chunk that is being overwritten.
 const RING_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
 /// Reads of a cell that meet a write, before it counts as absent.
-const READS_MAX: usize = 8;
+const CELL_READ_TRIES_MAX: usize = 8;
 
 /// Positions of the cells. The worker writes `Contact` and `Order`; the supervisor writes those after them.
 #[derive(Clone, Copy)]
@@ -57,7 +57,7 @@ enum Cell {
 
 /// How a process has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum ProcessEnd {
     /// With this status, as `wait` returns it.
     Exited(i32),
     /// It was not started, because of this error of the system.
@@ -92,12 +92,12 @@ impl AttemptFile {
     /// # Errors
     /// The record is too long, or the disk refuses it.
     pub fn begin(&self, record: &[u8]) -> io::Result<()> {
-        if (RECORD_AT + record.len()) as u64 > OUTPUT_AT {
+        if (RECORD_OFFSET + record.len()) as u64 > OUTPUT_OFFSET {
             return Err(ErrorKind::FileTooLarge.into());
         }
         let description = (record.len() as u64) << 32 | u64::from(crc32c::crc32c(record));
         let mut bytes = [*MAGIC, encode(description)].concat();
-        bytes.resize(RECORD_AT, 0);
+        bytes.resize(RECORD_OFFSET, 0);
         bytes.extend_from_slice(record);
         self.0.write_all_at(&bytes, 0)
     }
@@ -111,11 +111,11 @@ impl AttemptFile {
         if self.0.read_at(&mut magic, 0)? < CELL_BYTES || magic != *MAGIC {
             return Ok(None);
         }
-        let Some(description) = self.get(Cell::Record).filter(|cell| cell >> 32 < OUTPUT_AT) else {
+        let Some(description) = self.get(Cell::Record).filter(|cell| cell >> 32 < OUTPUT_OFFSET) else {
             return Ok(None);
         };
         let mut record = vec![0; (description >> 32) as usize];
-        match self.0.read_exact_at(&mut record, RECORD_AT as u64) {
+        match self.0.read_exact_at(&mut record, RECORD_OFFSET as u64) {
             Err(e) if e.kind() == ErrorKind::UnexpectedEof => Ok(None),
             read => read.map(|()| (crc32c::crc32c(&record) == description as u32).then_some(record)),
         }
@@ -150,7 +150,7 @@ impl AttemptFile {
         self.set(Cell::Contact, millis(since))
     }
 
-    pub(crate) fn contact(&self) -> Option<Duration> {
+    pub(crate) fn last_contact(&self) -> Option<Duration> {
         self.get(Cell::Contact).map(Duration::from_millis)
     }
 
@@ -189,22 +189,22 @@ impl AttemptFile {
     }
 
     /// Records the end, at a time since boot.
-    pub(crate) fn set_end(&self, end: End, at: Duration) -> io::Result<()> {
+    pub(crate) fn set_end(&self, end: ProcessEnd, at: Duration) -> io::Result<()> {
         let end = match end {
-            End::Exited(status) => u64::from(status.cast_unsigned()),
-            End::NotStarted(error) => 1 << 32 | u64::from(error.cast_unsigned()),
+            ProcessEnd::Exited(status) => u64::from(status.cast_unsigned()),
+            ProcessEnd::NotStarted(error) => 1 << 32 | u64::from(error.cast_unsigned()),
         };
         let cells = [encode(millis(at)), encode(end)];
         self.0.write_all_at(cells.as_flattened(), position(Cell::EndedAt))
     }
 
     /// Returns how the process has ended, and when, as time since boot.
-    pub fn end(&self) -> Option<(End, Duration)> {
+    pub fn end(&self) -> Option<(ProcessEnd, Duration)> {
         let cell = self.get(Cell::End)?;
         let number = (cell as u32).cast_signed();
         let end = match cell >> 32 {
-            0 => End::Exited(number),
-            _ => End::NotStarted(number),
+            0 => ProcessEnd::Exited(number),
+            _ => ProcessEnd::NotStarted(number),
         };
         Some((end, Duration::from_millis(self.get(Cell::EndedAt)?)))
     }
@@ -225,7 +225,7 @@ impl AttemptFile {
             if from >= length {
                 return Ok(None);
             }
-            let (at, room) = place(from);
+            let (at, room) = locate_output(from);
             let mut part = vec![0; (length - from).min(room) as usize];
             self.0.read_exact_at(&mut part, at)?;
             if self
@@ -249,7 +249,7 @@ impl AttemptFile {
     }
 
     fn get(&self, cell: Cell) -> Option<u64> {
-        for _ in 0..READS_MAX {
+        for _ in 0..CELL_READ_TRIES_MAX {
             let mut halves = [[0; 8]; 2];
             self.0.read_exact_at(halves.as_flattened_mut(), position(cell)).ok()?;
             match halves.map(u64::from_le_bytes) {
@@ -273,7 +273,7 @@ impl Appender {
     /// Appends bytes. Those that the disk refuses are counted.
     pub(crate) fn append(&mut self, file: &AttemptFile, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let (at, room) = place(self.length);
+            let (at, room) = locate_output(self.length);
             let (part, rest) = bytes.split_at(bytes.len().min(room as usize));
             bytes = rest;
             // Both cells are in a block that exists, so a full disk takes them.
@@ -289,12 +289,12 @@ impl Appender {
 }
 
 /// Returns the position of an offset of the output in the file, and how many bytes one call may take there.
-fn place(offset: u64) -> (u64, u64) {
+fn locate_output(offset: u64) -> (u64, u64) {
     let (at, end) = match offset.checked_sub(HEAD_BYTES) {
         None => (offset, HEAD_BYTES),
         Some(later) => (HEAD_BYTES + later % RING_BYTES, HEAD_BYTES + RING_BYTES),
     };
-    (OUTPUT_AT + at, (end - at).min(CHUNK_BYTES as u64))
+    (OUTPUT_OFFSET + at, (end - at).min(CHUNK_BYTES as u64))
 }
 
 fn position(cell: Cell) -> u64 {
@@ -340,7 +340,8 @@ mod tests {
         file.set_order(Order::Kill(StopReason::Leaving)).unwrap();
         Appender::default().append(&file, b"four");
         file.set_stop_reason(StopReason::Limit).unwrap();
-        file.set_end(End::NotStarted(8), Duration::from_millis(7)).unwrap();
+        file.set_end(ProcessEnd::NotStarted(8), Duration::from_millis(7))
+            .unwrap();
         file.set_process(Pid::from_raw(9).unwrap()).unwrap();
         let mut bytes = vec![0; (16 << 20) + 4];
         file.0.read_exact_at(&mut bytes, 0).unwrap();
@@ -355,11 +356,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_attempt_finds_nothing_of_the_one_before() {
+    fn reused_attempt_file_has_no_state_of_previous_attempt() {
         let file = file();
-        file.set_end(End::Exited(-3), Duration::from_secs(1)).unwrap();
+        file.set_end(ProcessEnd::Exited(-3), Duration::from_secs(1)).unwrap();
         file.set_stop_reason(StopReason::Contact).unwrap();
-        assert_eq!(file.end(), Some((End::Exited(-3), Duration::from_secs(1))));
+        assert_eq!(file.end(), Some((ProcessEnd::Exited(-3), Duration::from_secs(1))));
         file.begin(b"new").unwrap();
         assert_eq!(file.record().unwrap().unwrap(), b"new");
         assert_eq!((file.end(), file.stop_reason(), file.order()), (None, None, None));
@@ -367,12 +368,12 @@ mod tests {
 
     #[test]
     fn a_damaged_file_has_no_record() {
-        for (at, byte) in [(14, b'2'), (17, 0xff), (31, 0), (RECORD_AT as u64 + 5, b'x')] {
+        for (at, byte) in [(14, b'2'), (17, 0xff), (31, 0), (RECORD_OFFSET as u64 + 5, b'x')] {
             let file = file();
             file.0.write_all_at(&[byte], at).unwrap();
             assert_eq!(file.record().unwrap(), None, "at {at}");
         }
-        for length in [0, 10, 20, RECORD_AT as u64 + 5] {
+        for length in [0, 10, 20, RECORD_OFFSET as u64 + 5] {
             let file = file();
             file.0.set_len(length).unwrap();
             assert_eq!(file.record().unwrap(), None, "{length} bytes");
@@ -390,11 +391,14 @@ mod tests {
         late.chunks(100_003).for_each(|part| appender.append(&file, part));
         let end = text.len() - 8 * MIB;
         assert!(all_output(&file) == [(0, text[..8 * MIB].to_vec()), (end as u64, text[end..].to_vec())]);
-        assert_eq!(file.0.metadata().unwrap().len(), OUTPUT_AT + HEAD_BYTES + RING_BYTES);
+        assert_eq!(
+            file.0.metadata().unwrap().len(),
+            OUTPUT_OFFSET + HEAD_BYTES + RING_BYTES
+        );
     }
 
     #[test]
-    fn the_lock_of_another_opening_means_supervised() {
+    fn attempt_file_locked_by_other_handle_counts_as_supervised() {
         let named = tempfile::NamedTempFile::new().unwrap();
         let (worker, supervisor) = (AttemptFile::from(named.reopen().unwrap()), named.reopen().unwrap());
         assert!(!worker.is_supervised() && !worker.is_deleted());

@@ -91,7 +91,7 @@ impl RunCgroup {
     /// Returns whether the cgroup has no processes.
     fn is_empty(&self) -> bool {
         let mut any = false;
-        self.each(&mut |_| any = true);
+        self.for_each_process(&mut |_| any = true);
         !any
     }
 
@@ -117,7 +117,7 @@ impl RunCgroup {
             }
             std::thread::sleep(CHECK_INTERVAL);
         }
-        self.each(&mut |pid| {
+        self.for_each_process(&mut |pid| {
             // The process may have ended already.
             let _ = kill_process(pid, Signal::KILL);
         });
@@ -126,7 +126,7 @@ impl RunCgroup {
     }
 
     /// Calls `action` with every process in the cgroup and its descendants.
-    fn each(&self, action: &mut impl FnMut(Pid)) {
+    fn for_each_process(&self, action: &mut impl FnMut(Pid)) {
         let mut dirs = vec![self.dir.clone()];
         while let Some(dir) = dirs.pop() {
             let list = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();

@@ -18,7 +18,7 @@ use std::time::Duration;
 /// First argument after [`SUPERVISOR_ARG`](crate::SUPERVISOR_ARG).
 const CONTAINER_ARG: &str = "container";
 /// Pause before an engine that did not do what it should is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for an answer, in addition to the time that the container has to end.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// More than an engine says about one container.
@@ -87,7 +87,7 @@ impl ContainerSpec {
     }
 
     /// Returns the reason to end the container now, and the time that it has left.
-    fn due(&self, now: Duration) -> Option<(StopReason, Duration)> {
+    fn due_stop(&self, now: Duration) -> Option<(StopReason, Duration)> {
         let lease = self.lease.filter(|lease| lease.terminate_at() <= now);
         let lease = lease.map(|lease| (StopReason::Contact, lease.kill_at().saturating_sub(now)));
         let limit = self.until.filter(|until| *until <= now);
@@ -96,7 +96,7 @@ impl ContainerSpec {
 }
 
 /// Whether the arguments of a supervisor are those for a container.
-pub(crate) fn is_meant(first: Option<&OsString>) -> bool {
+pub(crate) fn is_container_arg(first: Option<&OsString>) -> bool {
     first.is_some_and(|first| first == CONTAINER_ARG)
 }
 
@@ -115,13 +115,13 @@ pub(crate) fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
 fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
     while file.order() != Some(Order::Release) {
         let now = clock::time_since_boot();
-        if let (Some(lease), Some(since)) = (&mut spec.lease, file.contact()) {
+        if let (Some(lease), Some(since)) = (&mut spec.lease, file.last_contact()) {
             lease.renew(since);
         }
         // The container is removed before its file. If it is there, the worker's folder was deleted.
         let abandoned = file.is_deleted().then_some((StopReason::Cancelled, spec.grace));
-        if let Some((why, left)) = spec.due(now).or(abandoned) {
-            return end(&spec, file, why, left);
+        if let Some((why, left)) = spec.due_stop(now).or(abandoned) {
+            return stop_container(&spec, file, why, left);
         }
         thread::sleep(ATTEMPT_FILE_POLL_INTERVAL);
     }
@@ -137,7 +137,7 @@ enum State {
 }
 
 /// Ends the container, and returns when it is over. An engine that does not answer is asked again, because nothing else can end it.
-fn end(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut left: Duration) {
+fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut left: Duration) {
     let path = format!("/containers/{}", spec.container);
     loop {
         match state(&spec.engine, &path) {
@@ -147,30 +147,35 @@ fn end(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut left: Dura
                 let _ = file.set_stop_reason(why);
                 let stop = format!("{path}/stop?t={}", left.as_secs());
                 // The next look shows whether it has worked.
-                let _ = ask(&spec.engine, "POST", &stop, left + ANSWER_TIMEOUT);
+                let _ = call_engine(&spec.engine, "POST", &stop, left + ANSWER_TIMEOUT);
                 left = Duration::ZERO;
             }
             // A start that is still under way fails once the container is gone.
-            Ok(State::Created) => drop(ask(&spec.engine, "DELETE", &format!("{path}?force=1"), ANSWER_TIMEOUT)),
+            Ok(State::Created) => drop(call_engine(
+                &spec.engine,
+                "DELETE",
+                &format!("{path}?force=1"),
+                ANSWER_TIMEOUT,
+            )),
             // Neither engine nor worker are there any more.
             Err(_) if file.is_deleted() => return,
             Err(_) => {}
         }
-        thread::sleep(ASK_AGAIN);
+        thread::sleep(RETRY_INTERVAL);
     }
 }
 
 fn state(engine: &Path, path: &str) -> io::Result<State> {
-    let (status, answer) = ask(engine, "GET", &format!("{path}/json"), ANSWER_TIMEOUT)?;
+    let (status, answer) = call_engine(engine, "GET", &format!("{path}/json"), ANSWER_TIMEOUT)?;
     match status {
         404 => Ok(State::Over),
-        200 => Ok(read_state(&answer)),
+        200 => Ok(parse_state(&answer)),
         _ => Err(io::Error::other(format!("status {status}"))),
     }
 }
 
 /// Finds the state in the description of a container. In the texts of others, quotes are escaped, so that the first match is the right one.
-fn read_state(description: &str) -> State {
+fn parse_state(description: &str) -> State {
     let state = description.split_once("\"State\":{").map_or("", |(_, state)| state);
     let status = state.split_once("\"Status\":\"").map_or("", |(_, status)| status);
     match status.split('"').next() {
@@ -181,7 +186,7 @@ fn read_state(description: &str) -> State {
 }
 
 /// Sends a request to the engine, and returns status and answer. HTTP/1.0 has neither chunks nor further requests.
-fn ask(engine: &Path, method: &str, path: &str, patience: Duration) -> io::Result<(u16, String)> {
+fn call_engine(engine: &Path, method: &str, path: &str, patience: Duration) -> io::Result<(u16, String)> {
     let mut stream = UnixStream::connect(engine)?;
     stream.set_read_timeout(Some(patience))?;
     stream.set_write_timeout(Some(patience))?;
@@ -200,7 +205,7 @@ mod tests {
     use std::os::unix::net::UnixListener;
     use std::sync::mpsc;
 
-    fn s(seconds: u64) -> Duration {
+    fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
@@ -208,11 +213,11 @@ mod tests {
         ContainerSpec {
             engine: "/run/a=b.sock".into(),
             container: "c1".to_owned(),
-            until: Some(s(200)),
-            grace: s(5),
+            until: Some(secs(200)),
+            grace: secs(5),
             lease: Some(Lease {
-                since: s(100),
-                length: s(10),
+                since: secs(100),
+                length: secs(10),
             }),
         }
     }
@@ -226,7 +231,7 @@ mod tests {
         };
         for spec in [spec(), without] {
             let args = spec.encode();
-            assert!(is_meant(args.first()));
+            assert!(is_container_arg(args.first()));
             assert_eq!(ContainerSpec::decode(args.into_iter().skip(1)), Some(spec));
         }
         for invalid in [&["x"][..], &["what=1"], &["until_ms=x", "container=c"], &[]] {
@@ -239,15 +244,15 @@ mod tests {
     }
 
     #[test]
-    fn the_first_deadline_counts_and_a_later_contact_moves_it() {
+    fn earliest_deadline_applies_and_lease_renewal_postpones_it() {
         let mut spec = spec();
-        assert_eq!(spec.due(s(105)), None);
-        assert_eq!(spec.due(s(107)), Some((StopReason::Contact, s(1))));
+        assert_eq!(spec.due_stop(secs(105)), None);
+        assert_eq!(spec.due_stop(secs(107)), Some((StopReason::Contact, secs(1))));
         for since in [196, 100] {
-            spec.lease.as_mut().unwrap().renew(s(since));
+            spec.lease.as_mut().unwrap().renew(secs(since));
         }
-        assert_eq!(spec.due(s(199)), None, "an earlier contact changes nothing");
-        assert_eq!(spec.due(s(200)), Some((StopReason::Limit, s(5))));
+        assert_eq!(spec.due_stop(secs(199)), None, "an earlier contact changes nothing");
+        assert_eq!(spec.due_stop(secs(200)), Some((StopReason::Limit, secs(5))));
     }
 
     #[test]
@@ -267,7 +272,7 @@ mod tests {
             ),
             ("", State::Running),
         ] {
-            assert_eq!(read_state(description), state, "{description}");
+            assert_eq!(parse_state(description), state, "{description}");
         }
     }
 
@@ -303,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_stopped_and_one_whose_start_is_under_way_removed() {
+    fn running_container_is_stopped_and_created_container_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let file = AttemptFile::from(tempfile::tempfile().unwrap());
         for (number, states, expected) in [
@@ -313,7 +318,7 @@ mod tests {
             let path = dir.path().join(format!("{number}.sock"));
             let asked = engine(&path, states);
             let spec = ContainerSpec { engine: path, ..spec() };
-            end(&spec, &file, StopReason::Contact, s(2));
+            stop_container(&spec, &file, StopReason::Contact, secs(2));
             let asked: Vec<String> = asked.try_iter().collect();
             assert_eq!(asked.len(), 3, "{asked:?}");
             assert_eq!(asked[1], expected);

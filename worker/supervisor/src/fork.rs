@@ -80,7 +80,7 @@ fn signal_set(signals: &[c_int]) -> libc::sigset_t {
 
 /// Gives up the daemon's advantages, for this process and all commands: they get the nice value and the protection against a lack of memory
 /// that cron gives, and the disk after all others. A daemon that was started with less passes that on. Failures change nothing that matters.
-pub(crate) fn give_way_to_the_daemon() {
+pub(crate) fn lower_priorities() {
     if getpriority_process(None).is_ok_and(|nice| nice < 0) {
         let _ = setpriority_process(None, 0);
     }
@@ -105,7 +105,7 @@ pub(crate) fn close_inherited_files() {
 }
 
 /// Redirects standard input of this process to `/dev/null`, so that forked processes do not have it.
-pub(crate) fn let_go_of_input() -> io::Result<()> {
+pub(crate) fn redirect_stdin_to_null() -> io::Result<()> {
     let nothing = File::open("/dev/null")?;
     // SAFETY: the standard library ensures that standard input is open before `main`. No other value owns it, and `ManuallyDrop` keeps
     // this one from closing it. `dup2` replaces it atomically.

@@ -30,12 +30,12 @@ const GET_VERSION: u32 = 1;
 const PATH_BENEATH: libc::c_int = 1;
 
 /// All rights of [`VERSION_MIN`].
-const ALL: u64 = (1 << 14) - 1;
+const ALL_RIGHTS: u64 = (1 << 14) - 1;
 const LIST_FOLDERS: u64 = 1 << 3;
 const RENAME_TO_OTHER_FOLDERS: u64 = 1 << 13;
 const TRUNCATE: u64 = 1 << 14;
 /// Rights that exist for files: execute, write, read, truncate.
-const OF_FILES: u64 = 0b111 | TRUNCATE;
+const FILE_RIGHTS: u64 = 0b111 | TRUNCATE;
 /// No signals to processes without these rules, and no connections to their abstract sockets.
 const SCOPES: u64 = 0b11;
 
@@ -84,9 +84,9 @@ impl Ruleset {
     pub fn with_hidden_paths(hidden: &[PathBuf], shown: &Path) -> io::Result<Self> {
         let version = version()?;
         let all = if version >= VERSION_TRUNCATE {
-            ALL | TRUNCATE
+            ALL_RIGHTS | TRUNCATE
         } else {
-            ALL
+            ALL_RIGHTS
         };
         let rules = Self::new(all, if version >= VERSION_SCOPES { SCOPES } else { 0 })?;
         let mut count = 0;
@@ -125,7 +125,7 @@ impl Ruleset {
             scopes,
         };
         // SAFETY: the kernel reads as many bytes as the structure has. Older kernels accept those that they do not know if they are zero.
-        let rules = checked(unsafe {
+        let rules = check_syscall(unsafe {
             libc::syscall(
                 libc::SYS_landlock_create_ruleset,
                 &raw const attributes,
@@ -148,11 +148,11 @@ impl Ruleset {
         };
         let is_folder = place.metadata()?.is_dir();
         let rule = PathBeneath {
-            access: if is_folder { access } else { access & OF_FILES },
+            access: if is_folder { access } else { access & FILE_RIGHTS },
             parent: place.as_raw_fd(),
         };
         // SAFETY: the kernel reads the structure that belongs to this kind of rule. Both descriptors are open.
-        checked(unsafe {
+        check_syscall(unsafe {
             libc::syscall(
                 libc::SYS_landlock_add_rule,
                 self.0.as_raw_fd(),
@@ -168,7 +168,7 @@ impl Ruleset {
     /// first. Makes one system call and allocates nothing.
     pub(crate) fn apply(&self) -> io::Result<()> {
         // SAFETY: the call takes two numbers.
-        checked(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, self.0.as_raw_fd(), 0_u32) })?;
+        check_syscall(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, self.0.as_raw_fd(), 0_u32) })?;
         Ok(())
     }
 }
@@ -189,7 +189,7 @@ impl From<OwnedFd> for Ruleset {
 /// Returns the kernel's version of Landlock.
 fn version() -> io::Result<libc::c_long> {
     // SAFETY: with this flag the kernel reads nothing.
-    let version = checked(unsafe {
+    let version = check_syscall(unsafe {
         libc::syscall(
             libc::SYS_landlock_create_ruleset,
             std::ptr::null::<Attributes>(),
@@ -203,7 +203,7 @@ fn version() -> io::Result<libc::c_long> {
     Ok(version)
 }
 
-fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
+fn check_syscall(result: libc::c_long) -> io::Result<libc::c_long> {
     if result < 0 {
         Err(io::Error::last_os_error())
     } else {

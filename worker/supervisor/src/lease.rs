@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Longest time from SIGTERM to SIGKILL, and from SIGKILL to the end of the lease.
-const MARGIN_MAX: Duration = Duration::from_secs(10);
+const STOP_MARGIN_MAX: Duration = Duration::from_secs(10);
 
 /// A lease, counted from the time when the worker sent the last acknowledged heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,6 +36,6 @@ impl Lease {
     }
 
     fn margin(self) -> Duration {
-        (self.length / 5).min(MARGIN_MAX)
+        (self.length / 5).min(STOP_MARGIN_MAX)
     }
 }

@@ -49,14 +49,14 @@ mod supervisor;
 mod tree;
 mod view;
 
-pub use attempt::{AttemptFile, End};
+pub use attempt::{AttemptFile, ProcessEnd};
 pub use cgroup::{CgroupVersion, RunCgroup};
 pub use clock::time_since_boot;
 pub use landlock::Ruleset;
 pub use lease::Lease;
 pub use mask::Mask;
 pub use order::{Order, StopReason};
-pub use probe::{TRIED, probe_confinement};
+pub use probe::{PROBE_SUCCESS_ERRNO, probe_confinement};
 pub use procs::{Stat, processes};
 pub use request::{Files, send_request};
 pub use server::{ForkServer, main};

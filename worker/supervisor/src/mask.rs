@@ -4,9 +4,9 @@ use data_encoding::{BASE64_NOPAD, BASE64URL_NOPAD, Encoding};
 use std::collections::BTreeSet;
 
 /// Shorter values occur by chance, and replacing them would show where they do.
-const BYTES_MIN: usize = 8;
+const SECRET_BYTES_MIN: usize = 8;
 /// Takes the place of a secret.
-const MASKED: &[u8] = b"***";
+const PLACEHOLDER: &[u8] = b"***";
 
 /// Replaces secrets in a text that arrives in parts.
 #[derive(Default)]
@@ -28,10 +28,10 @@ impl Mask {
         for value in values.into_iter().map(<[u8]>::trim_ascii_end) {
             texts.insert(value.to_vec());
             for encoding in [&BASE64_NOPAD, &BASE64URL_NOPAD] {
-                texts.extend((0..3).map(|before| encoded(encoding, value, before)));
+                texts.extend((0..3).map(|before| base64_fragment(encoding, value, before)));
             }
         }
-        let texts = texts.into_iter().filter(|text| text.len() >= BYTES_MIN);
+        let texts = texts.into_iter().filter(|text| text.len() >= SECRET_BYTES_MIN);
         Self {
             patterns: texts.map(Pattern::new).collect(),
             ..Self::default()
@@ -45,19 +45,19 @@ impl Mask {
         self.is_secret.resize(self.held.len(), false);
         for pattern in &mut self.patterns {
             for (at, byte) in part.iter().enumerate() {
-                if pattern.matches_with(*byte) {
+                if pattern.feed_byte(*byte) {
                     let end = begin + at + 1;
                     self.is_secret[end - pattern.text.len()..end].fill(true);
                 }
             }
         }
         let open = self.patterns.iter().map(|pattern| pattern.matched).max();
-        self.show(self.held.len() - open.unwrap_or(0))
+        self.drain_redacted(self.held.len() - open.unwrap_or(0))
     }
 
     /// Returns the rest of the text.
     pub fn finish(&mut self) -> Vec<u8> {
-        self.show(self.held.len())
+        self.drain_redacted(self.held.len())
     }
 
     /// Returns a whole text without secrets.
@@ -68,13 +68,13 @@ impl Mask {
     }
 
     /// Returns the first `count` bytes, with each secret replaced.
-    fn show(&mut self, count: usize) -> Vec<u8> {
+    fn drain_redacted(&mut self, count: usize) -> Vec<u8> {
         let mut shown = Vec::with_capacity(count);
         for (byte, is_secret) in self.held.drain(..count).zip(self.is_secret.drain(..count)) {
             if !is_secret {
                 shown.push(byte);
             } else if !self.after_secret {
-                shown.extend_from_slice(MASKED);
+                shown.extend_from_slice(PLACEHOLDER);
             }
             self.after_secret = is_secret;
         }
@@ -83,7 +83,7 @@ impl Mask {
 }
 
 /// Returns the part of an encoded text that depends only on `value`, when so many other bytes are encoded before it, as in `user:password`.
-fn encoded(encoding: &Encoding, value: &[u8], before: usize) -> Vec<u8> {
+fn base64_fragment(encoding: &Encoding, value: &[u8], before: usize) -> Vec<u8> {
     let text = encoding.encode(&[&vec![0; before], value].concat());
     // Each character stands for six bits.
     let (first, last) = ((before * 8).div_ceil(6), (before + value.len()) * 8 / 6);
@@ -119,7 +119,7 @@ impl Pattern {
     }
 
     /// Takes the next byte, and returns whether the text is complete with it.
-    fn matches_with(&mut self, byte: u8) -> bool {
+    fn feed_byte(&mut self, byte: u8) -> bool {
         while self.matched > 0 && self.text[self.matched] != byte {
             self.matched = self.shorter[self.matched];
         }
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
     use data_encoding::{BASE64, BASE64URL};
 
-    fn masked(secrets: &[&str], text: &[u8], step: usize) -> String {
+    fn redact_in_chunks(secrets: &[&str], text: &[u8], step: usize) -> String {
         let mut mask = Mask::new(secrets.iter().map(|secret| secret.as_bytes()));
         let mut shown: Vec<u8> = text.chunks(step).flat_map(|part| mask.redact_chunk(part)).collect();
         shown.extend(mask.finish());
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_replaced_wherever_parts_begin() {
+    fn secrets_are_masked_across_chunk_boundaries() {
         let table: [(&[&str], &str, &str); 9] = [
             (&["correct horse"], "a correct horse b", "a *** b"),
             (&["correct horse\n"], "correct horse", "***"),
@@ -162,7 +162,7 @@ mod tests {
         for (secrets, text, expected) in table {
             for step in 1..=text.len() {
                 assert_eq!(
-                    masked(secrets, text.as_bytes(), step),
+                    redact_in_chunks(secrets, text.as_bytes(), step),
                     expected,
                     "{secrets:?} by {step}"
                 );
@@ -177,7 +177,7 @@ mod tests {
             for after in ["", "x", "xy"] {
                 let text = format!("{before}{secret}{after}");
                 for encoded in [BASE64.encode(text.as_bytes()), BASE64URL.encode(text.as_bytes())] {
-                    let shown = masked(&[secret], encoded.as_bytes(), 5);
+                    let shown = redact_in_chunks(&[secret], encoded.as_bytes(), 5);
                     assert!(
                         shown.contains("***") && shown.len() <= encoded.len() - 12,
                         "{text}: {shown}"
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_held_without_need() {
+    fn mask_buffers_only_a_possible_secret_prefix() {
         let mut mask = Mask::new([&b"0123456789"[..]]);
         assert_eq!(mask.redact_chunk(b"Password: "), b"Password: ");
         assert_eq!(mask.redact_chunk(b"x012"), b"x");

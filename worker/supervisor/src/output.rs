@@ -17,7 +17,7 @@ use std::io::{self, PipeReader, PipeWriter, Write};
 use std::os::fd::OwnedFd;
 
 /// Reads after the end of a run. They empty the largest pipe that a process can ask for without privileges; processes that stay may write on.
-const LAST_READS_MAX: usize = 32;
+const FINAL_READS_MAX: usize = 32;
 
 /// See the [module](self).
 pub(crate) struct Output<'a> {
@@ -54,7 +54,7 @@ impl<'a> Output<'a> {
     }
 
     /// Returns the event that [`advance`](Self::advance) needs.
-    pub(crate) fn event(&self) -> Option<PollFd<'_>> {
+    pub(crate) fn poll_fd(&self) -> Option<PollFd<'_>> {
         match &self.worker {
             Some(worker) if !self.pending.is_empty() => Some(PollFd::new(worker, PollFlags::OUT)),
             _ => self.source.as_ref().map(|source| PollFd::new(source, PollFlags::IN)),
@@ -97,8 +97,8 @@ impl<'a> Output<'a> {
     }
 
     /// Completes the attempt file with what is in the pipe, and a note of the supervisor.
-    pub(crate) fn complete(&mut self, note: &str) {
-        for _ in 0..LAST_READS_MAX {
+    pub(crate) fn copy_remaining(&mut self, note: &str) {
+        for _ in 0..FINAL_READS_MAX {
             let is_ready = |source| poll(&mut [PollFd::new(source, PollFlags::IN)], Some(&Timespec::default()));
             if self.source.as_ref().is_none_or(|source| is_ready(source) != Ok(1)) {
                 break;

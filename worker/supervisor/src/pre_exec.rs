@@ -3,7 +3,7 @@
 
 use crate::fork;
 use crate::landlock::Ruleset;
-use crate::probe::TRIED;
+use crate::probe::PROBE_SUCCESS_ERRNO;
 use crate::spec::Confinement;
 use rustix::fs::Mode;
 use rustix::process::{
@@ -104,7 +104,7 @@ impl<'a> PreExec<'a> {
     ///
     /// # Errors
     /// The name of a folder contains a zero byte.
-    pub(crate) fn confined(self, confinement: &Confinement, rules: Option<&'a Ruleset>) -> io::Result<Self> {
+    pub(crate) fn with_confinement(self, confinement: &Confinement, rules: Option<&'a Ruleset>) -> io::Result<Self> {
         let entry = confinement.entry.as_ref();
         let entry = entry.map(|folder| CString::new(folder.as_os_str().as_bytes()));
         Ok(Self {
@@ -115,16 +115,16 @@ impl<'a> PreExec<'a> {
         })
     }
 
-    /// Ends the process when everything is set up, with the error [`TRIED`].
+    /// Ends the process when everything is set up, with the error [`PROBE_SUCCESS_ERRNO`].
     #[must_use]
-    pub(crate) fn on_trial(self, is_trial: bool) -> Self {
+    pub(crate) fn with_probe(self, is_trial: bool) -> Self {
         Self { is_trial, ..self }
     }
 
     /// Ties the new process to this one. This process must start it from its main thread, because the kernel kills it when the thread that
     /// started it ends.
     #[must_use]
-    pub fn supervised(self, cgroup: Option<OwnedFd>) -> Self {
+    pub fn with_supervisor(self, cgroup: Option<OwnedFd>) -> Self {
         Self {
             parent: Some(getpid()),
             cgroup,
@@ -157,9 +157,9 @@ impl<'a> PreExec<'a> {
             clear_ambient_capability_set()?;
         }
         // After the change of user, so that the user's access rights apply.
-        enter(&self.dirs)?;
+        enter_working_dir(&self.dirs)?;
         if self.is_confined {
-            give_up_rights()?;
+            drop_privileges()?;
         }
         if let Some(rules) = &self.rules {
             rules.apply()?;
@@ -172,16 +172,16 @@ impl<'a> PreExec<'a> {
                 return Err(rustix::io::Errno::SRCH.into());
             }
         }
-        limit(self.limits)?;
+        apply_limits(self.limits)?;
         if self.is_trial {
-            return Err(TRIED.into());
+            return Err(PROBE_SUCCESS_ERRNO.into());
         }
         Ok(())
     }
 }
 
 /// Drops all capabilities and the means to get others, such as setuid programs. Forbids core dumps, which can contain secrets.
-fn give_up_rights() -> io::Result<()> {
+fn drop_privileges() -> io::Result<()> {
     set_no_new_privs(true)?;
     clear_ambient_capability_set()?;
     let none = CapabilitySet::empty();
@@ -193,11 +193,11 @@ fn give_up_rights() -> io::Result<()> {
             inheritable: none,
         },
     )?;
-    set(Resource::Core, 0, 0)
+    set_capped_rlimit(Resource::Core, 0, 0)
 }
 
 /// Changes to the last of the folders that this process may enter.
-fn enter(dirs: &[CString]) -> io::Result<()> {
+fn enter_working_dir(dirs: &[CString]) -> io::Result<()> {
     let mut entered = Ok(());
     for dir in dirs.iter().rev() {
         entered = chdir(dir);
@@ -217,21 +217,21 @@ pub fn set_pre_exec(command: &mut Command, birth: PreExec<'static>) {
     }
 }
 
-fn limit(limits: Limits) -> io::Result<()> {
+fn apply_limits(limits: Limits) -> io::Result<()> {
     if let Some(seconds) = limits.cpu_s {
-        set(Resource::Cpu, seconds, seconds.saturating_add(CPU_GRACE_S))?;
+        set_capped_rlimit(Resource::Cpu, seconds, seconds.saturating_add(CPU_GRACE_S))?;
     }
     if let Some(bytes) = limits.memory_bytes {
-        set(Resource::As, bytes, bytes)?;
+        set_capped_rlimit(Resource::As, bytes, bytes)?;
     }
     if let Some(files) = limits.files {
-        set(Resource::Nofile, files.into(), files.into())?;
+        set_capped_rlimit(Resource::Nofile, files.into(), files.into())?;
     }
     Ok(())
 }
 
 /// Sets a resource limit, capped at this process's own hard limit. Only root could exceed that, and should not.
-fn set(resource: Resource, soft: u64, hard: u64) -> io::Result<()> {
+fn set_capped_rlimit(resource: Resource, soft: u64, hard: u64) -> io::Result<()> {
     let max = getrlimit(resource).maximum.unwrap_or(u64::MAX);
     let limit = Rlimit {
         current: Some(soft.min(max)),

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// The error with which a trial ends when everything but the start of the program has worked.
-pub const TRIED: Errno = Errno::CANCELED;
+pub const PROBE_SUCCESS_ERRNO: Errno = Errno::CANCELED;
 /// A trial takes milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,7 +36,7 @@ pub fn probe_confinement(program: &Path, spec: &Spec, rules: Option<&Ruleset>) -
         .lines()
         .find_map(|line| line.strip_prefix("failed ")?.parse().ok());
     match error.map(io::Error::from_raw_os_error) {
-        Some(error) if Errno::from_io_error(&error) == Some(TRIED) => Ok(()),
+        Some(error) if Errno::from_io_error(&error) == Some(PROBE_SUCCESS_ERRNO) => Ok(()),
         Some(error) => Err(error),
         None => Err(io::Error::other("the supervisor has ended without an answer")),
     }

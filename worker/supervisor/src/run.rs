@@ -6,7 +6,7 @@
 //!
 //! When the worker's socket closes, the run continues, and the supervisor takes its orders from the [attempt file](crate::AttemptFile).
 
-use crate::attempt::{AttemptFile, End};
+use crate::attempt::{AttemptFile, ProcessEnd};
 use crate::landlock::Ruleset;
 use crate::order::{Order, StopReason};
 use crate::output::Output;
@@ -14,7 +14,7 @@ use crate::pre_exec::PreExec;
 use crate::request::Files;
 use crate::spawn::spawn;
 use crate::spec::Spec;
-use crate::tree::Tree;
+use crate::tree::ProcessTree;
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, Lease, clock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -26,7 +26,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// After the end of the run's own process, others that hold its output have this long to write their last words.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time between two checks of the deadlines. Timers stop while the machine is suspended, so deadlines may pass unnoticed.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// First and maximum time between two rounds of killing.
@@ -34,7 +34,7 @@ const KILL_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration
 /// Orders that are read at a time. After a long stall, the newest renewal of the lease must be among them.
 const ORDERS_BYTES_MAX: usize = 8 * 1024;
 /// Processes whose status is collected at a time. Processes that end faster than that must not keep the supervisor from killing.
-const COLLECT_MAX: usize = 1000;
+const REAP_BATCH_MAX: usize = 1000;
 /// Size of what a signal file returns for one signal.
 const SIGNAL_BYTES: usize = 128;
 
@@ -55,7 +55,7 @@ pub(crate) fn supervise(
     worker: &UnixStream,
     ends: BorrowedFd<'_>,
 ) -> io::Result<bool> {
-    let tree = Tree::below_this_process(spec.leaf.clone());
+    let tree = ProcessTree::new(spec.leaf.clone());
     let file = AttemptFile::from(files.attempt);
     file.begin(&spec.record)?;
     let started = clock::time_since_boot();
@@ -63,8 +63,8 @@ pub(crate) fn supervise(
         .and_then(|(output, sink)| Ok((output, start(spec, files.input, sink, rules, worker, &tree)?)));
     let (output, main) = begun.inspect_err(|e| {
         let error = e.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
-        let _ = file.set_end(End::NotStarted(error), started);
-        if let Some(leaf) = tree.leaf() {
+        let _ = file.set_end(ProcessEnd::NotStarted(error), started);
+        if let Some(leaf) = tree.cgroup() {
             leaf.remove();
         }
     })?;
@@ -74,7 +74,7 @@ pub(crate) fn supervise(
         worker,
         &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()),
     );
-    let watch = Watch {
+    let watch = TreeMonitor {
         tree,
         file: &file,
         output,
@@ -106,7 +106,7 @@ fn start(
     output: PipeWriter,
     rules: Option<&Ruleset>,
     worker: &UnixStream,
-    tree: &Tree,
+    tree: &ProcessTree,
 ) -> io::Result<Pid> {
     if spec.starts_by.is_some_and(|by| by <= clock::time_since_boot()) {
         // The worker was suspended between its decision to start and now.
@@ -116,7 +116,7 @@ fn start(
     if poll(&mut [PollFd::new(worker, PollFlags::RDHUP)], Some(&Timespec::default()))? > 0 {
         return Err(Errno::PIPE.into());
     }
-    let cgroup = match tree.leaf().map(crate::cgroup::RunCgroup::create) {
+    let cgroup = match tree.cgroup().map(crate::cgroup::RunCgroup::create) {
         Some(Ok(file)) => Some(file),
         Some(Err(e)) => {
             send(worker, &format!("warning no cgroup: {e}"));
@@ -126,9 +126,9 @@ fn start(
     };
     let mut birth = PreExec::new(&spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
     if let Some(confinement) = &spec.confinement {
-        birth = birth.confined(confinement, rules)?;
+        birth = birth.with_confinement(confinement, rules)?;
     }
-    let birth = birth.supervised(cgroup.map(Into::into)).on_trial(spec.is_trial);
+    let birth = birth.with_supervisor(cgroup.map(Into::into)).with_probe(spec.is_trial);
     let input = match input {
         Some(input) => input,
         None => File::open("/dev/null")?.into(),
@@ -157,14 +157,14 @@ impl Deadlines {
         lease.chain(self.limit.map(|at| (at, Order::Terminate(StopReason::Limit))))
     }
 
-    fn due(self, now: Duration) -> Option<Order> {
+    fn due_order(self, now: Duration) -> Option<Order> {
         self.all().find(|(at, _)| *at <= now).map(|(_, order)| order)
     }
 }
 
 /// Watches over a process tree.
-struct Watch<'a> {
-    tree: Tree,
+struct TreeMonitor<'a> {
+    tree: ProcessTree,
     file: &'a AttemptFile,
     output: Output<'a>,
     worker: &'a UnixStream,
@@ -194,14 +194,14 @@ struct Watch<'a> {
     has_failed: bool,
 }
 
-impl Watch<'_> {
+impl TreeMonitor<'_> {
     /// Returns `true` when no process is left, or `false` when the remaining ones may stay.
     fn run(mut self) -> bool {
         loop {
-            let is_empty = self.collect();
+            let is_empty = self.reap_children();
             let now = clock::time_since_boot();
             if let Some((status, at)) = self.ended {
-                let is_quiet = self.output.is_closed() || at + LAST_WORDS <= now;
+                let is_quiet = self.output.is_closed() || at + OUTPUT_DRAIN_TIMEOUT <= now;
                 if is_empty || (is_quiet && self.keep_processes && self.kill_at.is_none()) {
                     self.finish(status, at, is_empty);
                     return is_empty;
@@ -213,14 +213,14 @@ impl Watch<'_> {
             if self.is_orphan {
                 self.read_file();
             }
-            self.act(now);
+            self.enforce_deadlines(now);
             self.wait(now);
         }
     }
 
     /// Collects the status of processes that have ended. Returns whether none is left.
-    fn collect(&mut self) -> bool {
-        for _ in 0..COLLECT_MAX {
+    fn reap_children(&mut self) -> bool {
+        for _ in 0..REAP_BATCH_MAX {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == self.main => {
                     self.ended.get_or_insert((status.as_raw(), clock::time_since_boot()));
@@ -236,10 +236,10 @@ impl Watch<'_> {
 
     /// Records the end in the attempt file, and then tells the worker, which may die before it has read that.
     fn finish(mut self, status: i32, at: Duration, is_empty: bool) {
-        if let Some(leaf) = self.tree.leaf() {
+        if let Some(leaf) = self.tree.cgroup() {
             leaf.kill_all();
         }
-        self.output.complete(&match self.left.is_empty() {
+        self.output.copy_remaining(&match self.left.is_empty() {
             true => String::new(),
             false => format!(
                 "sched: the command has ended; processes that it left behind were killed: {}. --keep-processes lets them live\n",
@@ -248,7 +248,7 @@ impl Watch<'_> {
         });
         // If these fail, a later worker reports an unknown outcome.
         let noted = self.why.map_or(Ok(()), |why| self.file.set_stop_reason(why));
-        let _ = noted.and_then(|()| self.file.set_end(End::Exited(status), at));
+        let _ = noted.and_then(|()| self.file.set_end(ProcessEnd::Exited(status), at));
         if self.is_orphan {
             // No journal has the result yet, and the machine may be about to go down.
             let _ = self.file.sync();
@@ -261,8 +261,8 @@ impl Watch<'_> {
     }
 
     /// Does what is due.
-    fn act(&mut self, now: Duration) {
-        if let Some(order) = self.deadlines.due(now) {
+    fn enforce_deadlines(&mut self, now: Duration) {
+        if let Some(order) = self.deadlines.due_order(now) {
             self.execute_order(order);
         }
         let kill_at = self.killing.map(|(again, _)| again).or(self.kill_at);
@@ -272,7 +272,7 @@ impl Watch<'_> {
     }
 
     fn next_deadline(&self, now: Duration) -> Duration {
-        let last_words = self.ended.map(|(_, at)| at + LAST_WORDS);
+        let last_words = self.ended.map(|(_, at)| at + OUTPUT_DRAIN_TIMEOUT);
         let others = [last_words, self.kill_at, self.killing.map(|(again, _)| again)];
         let all = self.deadlines.all().map(|(at, _)| at);
         let later = all.chain(others.into_iter().flatten()).filter(|at| *at > now);
@@ -294,7 +294,7 @@ impl Watch<'_> {
         let never = || PollFd::from_borrowed_fd(self.ends, PollFlags::empty());
         let mut files = [
             PollFd::from_borrowed_fd(self.ends, PollFlags::IN),
-            self.output.event().unwrap_or_else(never),
+            self.output.poll_fd().unwrap_or_else(never),
             // The socket of a dead worker is always readable.
             match self.is_orphan {
                 true => never(),
@@ -330,8 +330,8 @@ impl Watch<'_> {
             let line = String::from_utf8_lossy(&line);
             let (word, number) = line.trim_end().split_once(' ').unwrap_or_default();
             match (word, number.parse().ok()) {
-                ("contact", Some(since)) => self.take(Some(Duration::from_millis(since)), None),
-                ("order", Some(code)) => self.take(None, Order::from_code(code)),
+                ("contact", Some(since)) => self.apply_update(Some(Duration::from_millis(since)), None),
+                ("order", Some(code)) => self.apply_update(None, Order::from_code(code)),
                 _ => {}
             }
         }
@@ -342,10 +342,10 @@ impl Watch<'_> {
             .file
             .is_deleted()
             .then_some(Order::Terminate(StopReason::Cancelled));
-        self.take(self.file.contact(), self.file.order().or(abandoned));
+        self.apply_update(self.file.last_contact(), self.file.order().or(abandoned));
     }
 
-    fn take(&mut self, contact: Option<Duration>, order: Option<Order>) {
+    fn apply_update(&mut self, contact: Option<Duration>, order: Option<Order>) {
         if let (Some(lease), Some(since)) = (&mut self.deadlines.lease, contact) {
             lease.renew(since);
         }
@@ -362,7 +362,7 @@ impl Watch<'_> {
         let is_first = self.kill_at.is_none();
         if is_first {
             // A process that has ended by itself keeps its result.
-            self.collect();
+            self.reap_children();
             self.why = self.ended.is_none().then_some(why);
             self.kill_at = Some(clock::time_since_boot() + self.grace);
         }
@@ -382,7 +382,7 @@ impl Watch<'_> {
             Some((_, pause)) => (pause * 2).min(KILL_INTERVALS.1),
             None => {
                 if self.why.is_none() {
-                    self.left = self.tree.names();
+                    self.left = self.tree.leftover_process_names();
                 }
                 KILL_INTERVALS.0
             }
@@ -426,7 +426,7 @@ mod tests {
             });
             let limit = limit.map(s);
             assert_eq!(
-                Deadlines { lease, limit }.due(s(now)),
+                Deadlines { lease, limit }.due_order(s(now)),
                 due,
                 "{lease:?} {limit:?} at {now}"
             );

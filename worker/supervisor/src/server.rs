@@ -50,7 +50,7 @@ impl ForkServer {
         Ok(Self { requests, process })
     }
 
-    /// Has a supervisor forked, and sends it its first [`request()`]. Returns the supervisor's socket, which does not block, and how much of the
+    /// Has a supervisor forked, and sends it its first [`send_request()`]. Returns the supervisor's socket, which does not block, and how much of the
     /// description fitted into it: the caller writes the rest. `prepare` gets the socket before the server does, so that nothing can fail
     /// afterwards.
     ///
@@ -94,7 +94,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     if fork::block_signals().is_err() {
         return ExitCode::FAILURE;
     }
-    if container::is_meant(args.peek()) {
+    if container::is_container_arg(args.peek()) {
         return container::main(args);
     }
     match serve() {
@@ -111,9 +111,9 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// supervisor needs: its socket, and the file of [`fork::watch_children`].
 fn serve() -> io::Result<Option<(UnixStream, OwnedFd)>> {
     fork::close_inherited_files();
-    fork::give_way_to_the_daemon();
+    fork::lower_priorities();
     let requests = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    fork::let_go_of_input()?;
+    fork::redirect_stdin_to_null()?;
     let ends = fork::watch_children()?;
     while let Some((_, mut files)) = receive(&requests)? {
         // The worker of an invalid message sees that its description was not read.
@@ -123,7 +123,7 @@ fn serve() -> io::Result<Option<(UnixStream, OwnedFd)>> {
         match fork::fork() {
             Ok(true) => return Ok(Some((worker, ends))),
             Ok(false) => {}
-            Err(e) => supervisor::refuse(&worker, &e),
+            Err(e) => supervisor::report_start_failure(&worker, &e),
         }
     }
     Ok(None)

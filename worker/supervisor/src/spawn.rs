@@ -29,7 +29,7 @@ unsafe extern "C" {
 }
 
 /// Everything that the new process needs, because it must not allocate.
-struct Start<'a> {
+struct SpawnContext<'a> {
     /// Program and arguments, and a null pointer.
     argv: &'a [*const c_char],
     input: BorrowedFd<'a>,
@@ -53,7 +53,7 @@ pub(crate) fn spawn(
     let args = args.collect::<Result<Vec<_>, _>>()?;
     let variables = variables(spec)?;
     let (argv, env) = (pointers(&args), pointers(&variables));
-    let mut start = Start {
+    let mut start = SpawnContext {
         argv: &argv,
         input,
         output,
@@ -98,13 +98,13 @@ fn pointers(texts: &[CString]) -> Vec<*const c_char> {
 /// memory.
 extern "C" fn begin(start: *mut c_void) -> c_int {
     // SAFETY: `spawn` passes its `Start`, and does not run while this process uses it.
-    let start = unsafe { &mut *start.cast::<Start<'_>>() };
+    let start = unsafe { &mut *start.cast::<SpawnContext<'_>>() };
     let Err(error) = start.execute();
     start.error = Some(Errno::from_io_error(&error).unwrap_or(Errno::IO));
     libc::EXIT_FAILURE
 }
 
-impl Start<'_> {
+impl SpawnContext<'_> {
     fn execute(&self) -> io::Result<Infallible> {
         for (file, number) in [(self.input, 0), (self.output, 1), (self.output, 2)] {
             // SAFETY: the table of files is a copy, and nothing in this process uses the standard files that are replaced.

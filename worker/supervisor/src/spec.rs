@@ -36,7 +36,7 @@ pub enum LandlockMode {
     /// None.
     #[default]
     None,
-    /// Those of [`Ruleset::separate`](crate::Ruleset::separate).
+    /// Those of [`Ruleset::for_process_isolation`](crate::Ruleset::for_process_isolation).
     Separate,
     /// Those that the worker sends with the request.
     Sent,
@@ -69,7 +69,7 @@ pub struct Spec {
     pub umask: Option<u32>,
     /// What is kept from the process. `None`: nothing but what its user may not do.
     pub confinement: Option<Confinement>,
-    /// Whether to end instead of starting the program, with the error [`TRIED`](crate::TRIED).
+    /// Whether to end instead of starting the program, with the error [`PROBE_SUCCESS_ERRNO`](crate::PROBE_SUCCESS_ERRNO).
     pub is_trial: bool,
     /// Resource limits.
     pub limits: Limits,
@@ -103,7 +103,7 @@ impl Spec {
     /// A text contains a zero byte, or the description is too long.
     pub fn encode(&self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; LENGTH_BYTES];
-        for text in self.texts() {
+        for text in self.to_args() {
             if text.as_bytes().contains(&0) {
                 let problem = "an argument, a variable or a path contains a zero byte";
                 return Err(io::Error::new(ErrorKind::InvalidInput, problem));
@@ -131,7 +131,7 @@ impl Spec {
     }
 
     /// Returns the settings, the separator, and the arguments of the process.
-    fn texts(&self) -> Vec<OsString> {
+    fn to_args(&self) -> Vec<OsString> {
         let mut args = Vec::new();
         let mut number = |name: &str, value: Option<u64>| {
             args.extend(value.map(|value| OsString::from(format!("{name}={value}"))));
@@ -208,7 +208,7 @@ impl Spec {
             if text == ARGV_SEPARATOR.as_bytes() {
                 break;
             }
-            let (name, value) = assignment(text)?;
+            let (name, value) = split_assignment(text)?;
             let name = name.to_str()?;
             let number = || value.to_str()?.parse::<u64>().ok();
             let millis = || Some(Duration::from_millis(number()?));
@@ -242,7 +242,7 @@ impl Spec {
                 "secret" => spec.secrets.push(BASE64.decode(value.as_bytes()).ok()?),
                 "dir" => spec.dirs.push(value.into()),
                 "env" => {
-                    let (name, value) = assignment(value.as_bytes())?;
+                    let (name, value) = split_assignment(value.as_bytes())?;
                     spec.env.push((name.to_owned(), value.to_owned()));
                 }
                 name => spec.leaf = Some(RunCgroup::new(CgroupVersion::from_name(name)?, value.into())),
@@ -263,7 +263,7 @@ impl Spec {
 }
 
 /// Splits a text of the form `name=value`.
-fn assignment(text: &[u8]) -> Option<(&OsStr, &OsStr)> {
+fn split_assignment(text: &[u8]) -> Option<(&OsStr, &OsStr)> {
     let at = text.iter().position(|byte| *byte == b'=')?;
     Some((OsStr::from_bytes(&text[..at]), OsStr::from_bytes(&text[at + 1..])))
 }
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptions_survive_a_round_trip() {
+    fn specs_survive_a_round_trip() {
         let full = Spec {
             argv: vec!["/bin/sh".into(), "--".into(), "a=b".into(), String::new()],
             env: vec![("A".into(), "b=c\n".into()), ("EMPTY".into(), OsString::new())],
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_descriptions_are_refused() {
+    fn invalid_specs_are_refused() {
         for invalid in [
             "",
             "x",

@@ -12,7 +12,7 @@ use crate::landlock::Ruleset;
 use crate::request::{Files, is_order, receive};
 use crate::run::{self, send};
 use crate::spec::{LandlockMode, Spec};
-use crate::view::{Entered, MountView};
+use crate::view::{ActiveView, MountView};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{DumpableBehavior, getpid, set_child_subreaper, set_dumpable_behavior, setpgid};
@@ -21,19 +21,19 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 /// Time for which an idle supervisor waits. Runs that come less often can afford a new one, and a view keeps file systems busy.
-const IDLE_MAX: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
+const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 /// The error of a declined request. It is that of a lost one, because the worker does the same about both.
-const DECLINED: Errno = Errno::CONNRESET;
+const DECLINED_ERRNO: Errno = Errno::CONNRESET;
 
 /// Serves a worker. `ends` is readable when a child has ended.
 pub(crate) fn main(worker: &UnixStream, ends: &OwnedFd) {
     if let Err(e) = serve(worker, ends) {
-        refuse(worker, &e);
+        report_start_failure(worker, &e);
     }
 }
 
 /// Tells the worker that its process was not started.
-pub(crate) fn refuse(worker: &UnixStream, error: &io::Error) {
+pub(crate) fn report_start_failure(worker: &UnixStream, error: &io::Error) {
     let error = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
     send(worker, &format!("failed {error}"));
 }
@@ -43,11 +43,11 @@ fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
     set_child_subreaper(Some(getpid()))?;
     // When the worker dies, the kernel sends SIGHUP to each group with a stopped process. That must not reach other supervisors.
     setpgid(None, None)?;
-    let mut kept = Kept::default();
+    let mut kept = ConfinementCache::default();
     while let Some(mut files) = next_request(worker) {
         let spec = Spec::read(worker)?;
-        if !kept.fits(spec.view()) {
-            return Err(DECLINED.into());
+        if !kept.is_reusable_for(spec.view()) {
+            return Err(DECLINED_ERRNO.into());
         }
         let sent = files.rules.take().map(Ruleset::from);
         let rules = kept
@@ -67,7 +67,7 @@ fn serve(worker: &UnixStream, ends: &OwnedFd) -> io::Result<()> {
 fn next_request(worker: &UnixStream) -> Option<Files<OwnedFd>> {
     loop {
         let mut socket = [PollFd::new(worker, PollFlags::IN)];
-        if retry_on_intr(|| poll(&mut socket, Some(&IDLE_MAX))).ok()? == 0 {
+        if retry_on_intr(|| poll(&mut socket, Some(&IDLE_TIMEOUT))).ok()? == 0 {
             return None;
         }
         let (what, files) = receive(worker).ok()??;
@@ -79,18 +79,18 @@ fn next_request(worker: &UnixStream) -> Option<Files<OwnedFd>> {
 
 /// What a supervisor keeps from one run to the next.
 #[derive(Default)]
-struct Kept {
+struct ConfinementCache {
     has_served: bool,
-    view: Option<Entered>,
+    view: Option<ActiveView>,
     /// Each process that accepts these rules is separate from all others that do.
     separate: Option<Ruleset>,
 }
 
-impl Kept {
+impl ConfinementCache {
     /// Whether a process would see what it sees under a new supervisor.
-    fn fits(&self, view: Option<&MountView>) -> bool {
+    fn is_reusable_for(&self, view: Option<&MountView>) -> bool {
         match (&self.view, view) {
-            (Some(entered), Some(view)) => entered.equals_new(view),
+            (Some(entered), Some(view)) => entered.is_equivalent_to(view),
             (Some(_), None) => false,
             (None, Some(_)) => !self.has_served,
             (None, None) => true,

@@ -12,21 +12,21 @@ const NAMES_MAX: usize = 8;
 
 /// The process tree of a run.
 #[derive(Debug)]
-pub(crate) struct Tree {
+pub(crate) struct ProcessTree {
     supervisor: Pid,
     leaf: Option<RunCgroup>,
 }
 
-impl Tree {
+impl ProcessTree {
     /// Returns the tree below this process, which must be a subreaper.
-    pub(crate) fn below_this_process(leaf: Option<RunCgroup>) -> Self {
+    pub(crate) fn new(leaf: Option<RunCgroup>) -> Self {
         Self {
             supervisor: getpid(),
             leaf,
         }
     }
 
-    pub(crate) fn leaf(&self) -> Option<&RunCgroup> {
+    pub(crate) fn cgroup(&self) -> Option<&RunCgroup> {
         self.leaf.as_ref()
     }
 
@@ -42,7 +42,7 @@ impl Tree {
     }
 
     /// Returns the names of processes whose parents have ended, which makes them children of the supervisor. Limited to [`NAMES_MAX`].
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub(crate) fn leftover_process_names(&self) -> Vec<String> {
         let root = self.supervisor.as_raw_pid();
         let all = processes(Path::new("/proc")).into_iter().flatten();
         let children = all.filter(|stat| stat.parent == root && !stat.ended);

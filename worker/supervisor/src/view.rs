@@ -48,7 +48,7 @@ impl MountView {
     }
 
     /// Gives this process the view, and all processes that it starts. It must have only one thread.
-    pub(crate) fn enter(&self) -> io::Result<Entered> {
+    pub(crate) fn enter(&self) -> io::Result<ActiveView> {
         let mounts = File::open("/proc/self/mounts")?;
         let mut namespaces = UnshareFlags::NEWNS;
         if self.in_user_namespace {
@@ -65,7 +65,7 @@ impl MountView {
         }
         // Later mounts of the system appear in this namespace, but not the other way round.
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
-        self.cover()?;
+        self.mount_cover()?;
         for file in &self.emptied {
             let emptied = match file.is_dir() {
                 true => mount("tmpfs", file, "tmpfs", MountFlags::RDONLY, COVER_OPTIONS),
@@ -81,14 +81,14 @@ impl MountView {
         }
         // A process could begin in `/proc/self/cwd`, which is the worker's folder, below the cover.
         chdir("/")?;
-        Ok(Entered {
+        Ok(ActiveView {
             view: self.clone(),
-            cover: id(&self.covered)?,
+            cover: device_and_inode(&self.covered)?,
             mounts,
         })
     }
 
-    fn cover(&self) -> io::Result<()> {
+    fn mount_cover(&self) -> io::Result<()> {
         let flags = (OFlags::PATH | OFlags::DIRECTORY).bits().cast_signed();
         let shown = File::options().read(true).custom_flags(flags).open(&self.shown)?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
@@ -107,7 +107,7 @@ impl MountView {
 /// The view that this process has.
 ///
 /// It holds no folder outside of the view open, because a new process could enter that through `/proc`.
-pub(crate) struct Entered {
+pub(crate) struct ActiveView {
     view: MountView,
     /// Device and inode of the covering folder.
     cover: (u64, u64),
@@ -115,25 +115,25 @@ pub(crate) struct Entered {
     mounts: File,
 }
 
-impl Entered {
+impl ActiveView {
     /// Whether entering `view` now would have the same result. It would not if a file to hide has appeared or was replaced, if a folder was
     /// replaced, or if the system's mounts have changed. The last is reported only once.
-    pub(crate) fn equals_new(&self, view: &MountView) -> bool {
+    pub(crate) fn is_equivalent_to(&self, view: &MountView) -> bool {
         let mut mounts = [PollFd::new(&self.mounts, PollFlags::PRI)];
         self.view == *view
             && poll(&mut mounts, Some(&Timespec::default())) == Ok(0)
-            && id(&view.covered).is_ok_and(|id| id == self.cover)
-            && id(&view.shown).is_ok_and(|id| id == view.shown_id)
-            && view.emptied.iter().all(|file| is_emptied(file))
+            && device_and_inode(&view.covered).is_ok_and(|id| id == self.cover)
+            && device_and_inode(&view.shown).is_ok_and(|id| id == view.shown_id)
+            && view.emptied.iter().all(|file| is_hidden_or_absent(file))
     }
 }
 
-fn id(path: &Path) -> io::Result<(u64, u64)> {
+fn device_and_inode(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|meta| (meta.dev(), meta.ino()))
 }
 
 /// Whether [`MountView::enter`] would find nothing to hide at a path.
-fn is_emptied(file: &Path) -> bool {
+fn is_hidden_or_absent(file: &Path) -> bool {
     match stat(file) {
         Ok(found) => match FileType::from_raw_mode(found.st_mode) {
             FileType::CharacterDevice => found.st_rdev == makedev(NULL_DEVICE.0, NULL_DEVICE.1),

@@ -6,8 +6,8 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use sched_supervisor::pre_exec::Credentials;
 use sched_supervisor::{
-    ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Confinement, End, Files, ForkServer, LandlockMode, Lease, MountView,
-    Order, Ruleset, SUPERVISOR_ARG, Spec, StopReason, probe_confinement, send_request, time_since_boot,
+    ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Confinement, Files, ForkServer, LandlockMode, Lease, MountView, Order,
+    ProcessEnd, Ruleset, SUPERVISOR_ARG, Spec, StopReason, probe_confinement, send_request, time_since_boot,
 };
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -27,7 +27,7 @@ fn the_program_has_the_name_that_the_daemon_looks_for() {
 }
 
 #[test]
-fn a_start_by_hand_prints_advice() {
+fn manual_start_prints_advice() {
     for args in [&[][..], &["--help"], &["run"]] {
         let output = Command::new(PROGRAM).args(args).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{args:?}");
@@ -66,19 +66,19 @@ fn supervise_with(
 }
 
 /// Returns everything that a supervisor sends until it is idle or ends.
-fn lines(supervisor: &UnixStream) -> Vec<String> {
+fn read_messages(supervisor: &UnixStream) -> Vec<String> {
     let lines = BufReader::new(supervisor).lines().map(Result::unwrap);
     lines.take_while(|line| line != "idle").collect()
 }
 
 /// Has a process supervised and returns everything that the supervisor sends to the worker.
-fn messages(spec: &Spec) -> Vec<String> {
-    messages_under(None, spec)
+fn run_and_read_messages(spec: &Spec) -> Vec<String> {
+    run_with_rules(None, spec)
 }
 
-/// Like [`messages`], with rules.
-fn messages_under(rules: Option<&Ruleset>, spec: &Spec) -> Vec<String> {
-    lines(&supervise(&server(), &spec.encode().unwrap(), rules))
+/// Like [`run_and_read_messages`], with rules.
+fn run_with_rules(rules: Option<&Ruleset>, spec: &Spec) -> Vec<String> {
+    read_messages(&supervise(&server(), &spec.encode().unwrap(), rules))
 }
 
 /// Returns the description of a shell script that starts in a folder.
@@ -91,11 +91,11 @@ fn script(text: &str, dir: &Path) -> Spec {
 }
 
 #[test]
-fn it_reports_start_and_end_and_is_idle_after_the_last_process() {
+fn supervisor_reports_start_and_end_and_idles_after_last_process() {
     let dir = tempfile::tempdir().unwrap();
     let marker = dir.path().join("late");
     // The background process outlives its parent. The run ends with the last process, not the first.
-    let lines = messages(&script("(sleep 0.3; : > late) & exit 3", dir.path()));
+    let lines = run_and_read_messages(&script("(sleep 0.3; : > late) & exit 3", dir.path()));
     assert!(lines[0].starts_with("started "), "{lines:?}");
     assert_eq!(lines[1], format!("ended {}", 3 << 8), "{lines:?}");
     assert_eq!(lines.len(), 2, "{lines:?}");
@@ -103,10 +103,10 @@ fn it_reports_start_and_end_and_is_idle_after_the_last_process() {
 }
 
 #[test]
-fn invalid_descriptions_are_refused_and_start_nothing() {
+fn invalid_specs_are_refused_and_start_nothing() {
     for text in ["--\0", "what=1\0--\0/bin/true\0", ""] {
         let length = u32::try_from(text.len()).unwrap().to_le_bytes();
-        let lines = lines(&supervise(&server(), &[&length[..], text.as_bytes()].concat(), None));
+        let lines = read_messages(&supervise(&server(), &[&length[..], text.as_bytes()].concat(), None));
         assert_eq!(
             lines,
             [format!("failed {}", rustix::io::Errno::INVAL.raw_os_error())],
@@ -116,7 +116,7 @@ fn invalid_descriptions_are_refused_and_start_nothing() {
 }
 
 #[test]
-fn a_server_ignores_what_is_no_request_and_ends_with_its_worker() {
+fn fork_server_ignores_invalid_input_and_exits_with_worker() {
     let (mut ours, theirs) = UnixStream::pair().unwrap();
     let mut command = Command::new(PROGRAM);
     command.arg(SUPERVISOR_ARG).stdin(OwnedFd::from(theirs));
@@ -129,7 +129,7 @@ fn a_server_ignores_what_is_no_request_and_ends_with_its_worker() {
 }
 
 #[test]
-fn many_starts_at_once_are_told_apart_and_leave_nothing_open() {
+fn concurrent_starts_get_own_results_and_leak_no_descriptors() {
     let dir = tempfile::tempdir().unwrap();
     let server = server();
     let open_files = || {
@@ -138,7 +138,7 @@ fn many_starts_at_once_are_told_apart_and_leave_nothing_open() {
     };
     let run = |code: i32| {
         let spec = script(&format!("exit {code}"), dir.path());
-        let lines = lines(&supervise(&server, &spec.encode().unwrap(), None));
+        let lines = read_messages(&supervise(&server, &spec.encode().unwrap(), None));
         assert_eq!(lines.last(), Some(&format!("ended {}", code << 8)), "{lines:?}");
     };
     run(0);
@@ -169,7 +169,7 @@ fn a_process_inherits_neither_files_nor_blocked_signals() {
 }
 
 #[test]
-fn an_environment_of_any_size_arrives() {
+fn large_environment_reaches_the_process() {
     let value = "x".repeat(100_000);
     let (lines, out) = run("echo ${#V0} ${#V9} $HOME > out", |spec| {
         let long = (0..10).map(|number| (format!("V{number}").into(), value.clone().into()));
@@ -179,7 +179,7 @@ fn an_environment_of_any_size_arrives() {
 }
 
 #[test]
-fn a_request_that_dies_with_the_server_starts_nothing_and_is_told_from_a_lost_supervisor() {
+fn fork_server_death_starts_nothing_and_differs_from_supervisor_death() {
     let dir = tempfile::tempdir().unwrap();
     let server = server();
     let pid = server.pid().unwrap();
@@ -203,7 +203,7 @@ fn a_request_that_dies_with_the_server_starts_nothing_and_is_told_from_a_lost_su
     );
 
     // The supervisor kills itself with its process. What it has read may have been started.
-    let killed = messages(&script("kill -9 $PPID; sleep 60", dir.path()));
+    let killed = run_and_read_messages(&script("kill -9 $PPID; sleep 60", dir.path()));
     assert!(killed.iter().all(|line| line.starts_with("started ")), "{killed:?}");
 }
 
@@ -225,7 +225,7 @@ fn orders_are_obeyed_and_the_first_reason_is_reported() {
         for part in orders {
             supervisor.write_all(part.as_bytes()).unwrap();
         }
-        let lines = lines(&supervisor);
+        let lines = read_messages(&supervisor);
         assert_eq!(lines.last().unwrap(), expected, "{lines:?}");
     }
 }
@@ -253,7 +253,7 @@ impl Orphan {
         let (server, (_unread, output)) = (server(), std::io::pipe().unwrap());
         let socket = supervise_with(&server, &spec.encode().unwrap(), None, (&locked, output.as_fd()));
         let started = BufReader::new(&socket).lines().next().unwrap().unwrap();
-        until("ready", || dir.path().join("ready").exists());
+        wait_until("ready", || dir.path().join("ready").exists());
         Self {
             file: File::options().read(true).write(true).open(&path).unwrap().into(),
             supervisor: Pid::from_raw(started.split(' ').nth(2).unwrap().parse().unwrap()).unwrap(),
@@ -261,13 +261,13 @@ impl Orphan {
         }
     }
 
-    fn go(&self) {
+    fn release_script(&self) {
         std::fs::write(self.dir.path().join("go"), "").unwrap();
     }
 
     /// Waits for the end of the supervisor. Returns the end of the process, the reason, and the output.
-    fn result(&self) -> (Option<End>, Option<StopReason>, String) {
-        until("the end of the supervisor", || !self.file.is_supervised());
+    fn result(&self) -> (Option<ProcessEnd>, Option<StopReason>, String) {
+        wait_until("the end of the supervisor", || !self.file.is_supervised());
         let mut output = Vec::new();
         while let Some((_, part)) = self.file.output(output.len() as u64).unwrap() {
             output.extend(part);
@@ -277,7 +277,7 @@ impl Orphan {
     }
 }
 
-fn until(what: &str, has_happened: impl Fn() -> bool) {
+fn wait_until(what: &str, has_happened: impl Fn() -> bool) {
     let give_up = Instant::now() + Duration::from_secs(60);
     while !has_happened() {
         assert!(Instant::now() < give_up, "waited for {what}");
@@ -285,21 +285,22 @@ fn until(what: &str, has_happened: impl Fn() -> bool) {
     }
 }
 
-const AWAIT_GO: &str = ": > ready; until [ -e go ]; do sleep 0.05; done";
+const WAIT_FOR_RELEASE_SCRIPT: &str = ": > ready; until [ -e go ]; do sleep 0.05; done";
 
 #[test]
 fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() {
     // More than two pipes hold, so that the dead worker must not hold it up.
-    let text = format!("echo before; {AWAIT_GO}; seq 100000; echo correct horse >&2; printf correct; exit 4");
+    let text =
+        format!("echo before; {WAIT_FOR_RELEASE_SCRIPT}; seq 100000; echo correct horse >&2; printf correct; exit 4");
     let orphan = Orphan::new(&text, |spec| spec.secrets = vec![b"correct horse".to_vec()]);
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
         kill_process(orphan.supervisor, signal).unwrap();
     }
     assert!(orphan.file.is_supervised() && orphan.file.end().is_none());
     assert_eq!(orphan.file.record().unwrap().unwrap(), b"record");
-    orphan.go();
+    orphan.release_script();
     let (end, why, output) = orphan.result();
-    assert_eq!((end, why), (Some(End::Exited(4 << 8)), None));
+    assert_eq!((end, why), (Some(ProcessEnd::Exited(4 << 8)), None));
     let numbers: String = (1..=100_000).map(|number| format!("{number}\n")).collect();
     assert!(
         output == format!("before\n{numbers}***\ncorrect"),
@@ -309,36 +310,42 @@ fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() 
 }
 
 #[test]
-fn an_orphan_obeys_its_file_and_its_deadlines() {
+fn orphaned_supervisor_follows_attempt_file_orders_and_deadlines() {
     let stubborn = "trap '' TERM; : > ready; exec sleep 100";
     let orphan = Orphan::new(stubborn, |_| {});
     orphan.file.set_order(Order::Terminate(StopReason::Leaving)).unwrap();
     assert_eq!(
         orphan.result(),
-        (Some(End::Exited(9)), Some(StopReason::Leaving), String::new())
+        (Some(ProcessEnd::Exited(9)), Some(StopReason::Leaving), String::new())
     );
 
-    let orphan = Orphan::new(AWAIT_GO, |_| {});
+    let orphan = Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |_| {});
     std::fs::remove_file(orphan.dir.path().join("attempt")).unwrap();
     assert_eq!(orphan.result().1, Some(StopReason::Cancelled));
 
-    let orphan = Orphan::new(AWAIT_GO, |spec| spec.time_limit = Some(Duration::from_secs(5)));
+    let orphan = Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| {
+        spec.time_limit = Some(Duration::from_secs(5))
+    });
     assert_eq!(orphan.result().1, Some(StopReason::Limit));
 }
 
 #[test]
-fn an_orphan_ends_with_its_lease_unless_the_next_worker_renews_it() {
+fn orphaned_run_ends_at_lease_expiry_unless_next_worker_renews() {
     let (since, length) = (time_since_boot(), Duration::from_secs(10));
-    let [renewed, expired] = [(); 2].map(|()| Orphan::new(AWAIT_GO, |spec| spec.lease = Some(Lease { since, length })));
+    let [renewed, expired] = [(); 2].map(|()| {
+        Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| {
+            spec.lease = Some(Lease { since, length })
+        })
+    });
     renewed.file.set_contact(since + Duration::from_secs(3600)).unwrap();
     assert_eq!(expired.result().1, Some(StopReason::Contact));
-    renewed.go();
-    assert_eq!(renewed.result(), (Some(End::Exited(0)), None, String::new()));
+    renewed.release_script();
+    assert_eq!(renewed.result(), (Some(ProcessEnd::Exited(0)), None, String::new()));
 }
 
 #[test]
-fn a_killed_supervisor_leaves_no_end() {
-    let orphan = Orphan::new(AWAIT_GO, |_| {});
+fn killed_supervisor_records_no_exit_status() {
+    let orphan = Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |_| {});
     kill_process(orphan.supervisor, Signal::KILL).unwrap();
     assert_eq!(orphan.result().0, None);
 }
@@ -355,8 +362,8 @@ fn a_request_of_a_worker_that_has_died_starts_nothing() {
     socket.shutdown(std::net::Shutdown::Both).unwrap();
     kill_process(server.pid().unwrap(), Signal::CONT).unwrap();
     let file = AttemptFile::from(attempt);
-    until("the end", || file.end().is_some());
-    assert!(matches!(file.end(), Some((End::NotStarted(_), _))));
+    wait_until("the end", || file.end().is_some());
+    assert!(matches!(file.end(), Some((ProcessEnd::NotStarted(_), _))));
     assert!(!dir.path().join("started").exists());
 }
 
@@ -364,7 +371,7 @@ fn a_request_of_a_worker_that_has_died_starts_nothing() {
 fn processes_that_are_left_behind_are_killed_and_named_in_the_output() {
     let orphan = Orphan::new("sleep 100 & : > ready", |_| {});
     let (end, why, output) = orphan.result();
-    assert_eq!((end, why), (Some(End::Exited(0)), None));
+    assert_eq!((end, why), (Some(ProcessEnd::Exited(0)), None));
     assert!(output.contains("left behind were killed: sleep."), "{output}");
 }
 
@@ -376,7 +383,7 @@ fn a_process_gets_none_of_the_priorities_of_its_daemon() {
     let favoured = format!("#!/bin/sh\nexec /usr/bin/nice -n -40 /usr/bin/ionice -c 2 -n 0 {PROGRAM} $1");
     write_program(&program, &favoured);
     let server = ForkServer::start(&program, Path::new("/")).unwrap();
-    after_one_run(&server, &script("nice > out; ionice >> out", dir.path()));
+    supervisor_after_one_run(&server, &script("nice > out; ionice >> out", dir.path()));
     let out = std::fs::read_to_string(dir.path().join("out")).unwrap();
     assert!(!out.starts_with('-') && out.ends_with("best-effort: prio 7\n"), "{out}");
 }
@@ -394,7 +401,7 @@ fn run(text: &str, edit: impl FnOnce(&mut Spec)) -> (Vec<String>, String) {
     std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
     let mut spec = script(text, dir.path());
     edit(&mut spec);
-    let lines = messages(&spec);
+    let lines = run_and_read_messages(&spec);
     (
         lines,
         std::fs::read_to_string(dir.path().join("out")).unwrap_or_default(),
@@ -418,7 +425,7 @@ fn a_process_gets_all_groups_of_its_user_and_the_configured_umask() {
 }
 
 #[test]
-fn a_process_begins_in_the_last_folder_that_it_may_enter() {
+fn working_directory_is_last_accessible_candidate() {
     let hidden = tempfile::tempdir().unwrap();
     std::fs::set_permissions(hidden.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
     let home = hidden.path().join("home");
@@ -461,7 +468,7 @@ fn no_process_stays_when_the_run_is_ended() {
 }
 
 /// A folder as a worker has it: with a secret, and with one folder for a command.
-struct Data {
+struct DataFolder {
     _dir: tempfile::TempDir,
     data: PathBuf,
     work: PathBuf,
@@ -469,7 +476,7 @@ struct Data {
     token: PathBuf,
 }
 
-impl Data {
+impl DataFolder {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let top = dir.path().canonicalize().unwrap();
@@ -509,12 +516,12 @@ impl Data {
     /// Runs a shell script and returns what it has written, including its errors.
     fn run(&self, script: &str, confinement: Confinement, rules: Option<&Ruleset>) -> String {
         let script = format!("exec > out 2>&1; {script}");
-        let lines = messages_under(rules, &self.spec(&script, confinement));
+        let lines = run_with_rules(rules, &self.spec(&script, confinement));
         std::fs::read_to_string(self.work.join("out")).unwrap_or_else(|e| panic!("{e}: {lines:?}"))
     }
 
     /// Whether this machine can do it. A test that cannot run says so, and fails in CI.
-    fn can(&self, what: &str, confinement: Confinement, rules: Option<&Ruleset>) -> bool {
+    fn is_supported(&self, what: &str, confinement: Confinement, rules: Option<&Ruleset>) -> bool {
         let spec = Spec {
             is_trial: true,
             ..self.spec("", confinement)
@@ -531,7 +538,7 @@ impl Data {
 
 #[test]
 fn a_confined_process_has_no_capabilities_and_cannot_get_any() {
-    let data = Data::new();
+    let data = DataFolder::new();
     let script = "grep -E '^(CapPrm|CapEff|CapAmb|NoNewPrivs):' /proc/self/status; ulimit -c";
     let out = data.run(script, Confinement::default(), None);
     let none = "0000000000000000";
@@ -542,11 +549,11 @@ fn a_confined_process_has_no_capabilities_and_cannot_get_any() {
 }
 
 #[test]
-fn a_view_hides_everything_but_the_work_folder() {
-    let data = Data::new();
+fn mount_view_hides_data_folder_except_work_folder() {
+    let data = DataFolder::new();
     let is_root = rustix::process::geteuid().is_root();
     for in_user_namespace in [true, false] {
-        if !(in_user_namespace || is_root) || !data.can("a view", data.view(in_user_namespace), None) {
+        if !(in_user_namespace || is_root) || !data.is_supported("a view", data.view(in_user_namespace), None) {
             continue;
         }
         let (folder, token) = (data.data.display(), data.token.display());
@@ -563,8 +570,8 @@ fn a_view_hides_everything_but_the_work_folder() {
 }
 
 #[test]
-fn rules_hide_contents_where_no_view_is_possible() {
-    let data = Data::new();
+fn landlock_rules_hide_file_contents_without_mount_view() {
+    let data = DataFolder::new();
     let hidden = [data.data.clone(), data.token.clone()];
     let rules = match Ruleset::with_hidden_paths(&hidden, &data.work) {
         Ok(rules) => rules,
@@ -588,13 +595,13 @@ fn rules_hide_contents_where_no_view_is_possible() {
 }
 
 #[test]
-fn separate_processes_cannot_trace_others() {
-    let data = Data::new();
+fn landlock_isolated_process_cannot_trace_others() {
+    let data = DataFolder::new();
     let separate = Confinement {
         rules: LandlockMode::Separate,
         ..Confinement::default()
     };
-    if !data.can("Landlock", separate.clone(), None) {
+    if !data.is_supported("Landlock", separate.clone(), None) {
         return;
     }
     let mut other = Command::new("/bin/sleep").arg("60").spawn().unwrap();
@@ -609,8 +616,8 @@ fn separate_processes_cannot_trace_others() {
 }
 
 #[test]
-fn a_trial_starts_nothing_and_says_what_fails() {
-    let data = Data::new();
+fn probe_starts_no_program_and_reports_setup_error() {
+    let data = DataFolder::new();
     let mut spec = Spec {
         is_trial: true,
         ..data.spec("touch started", Confinement::default())
@@ -623,12 +630,12 @@ fn a_trial_starts_nothing_and_says_what_fails() {
 }
 
 #[test]
-fn a_process_begins_in_a_folder_that_its_user_cannot_reach() {
+fn process_starts_in_work_folder_below_inaccessible_parent() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: only root can change the user");
         return;
     }
-    let data = Data::new();
+    let data = DataFolder::new();
     std::os::unix::fs::chown(&data.work, Some(65534), Some(65534)).unwrap();
     let entry = Confinement {
         entry: Some(data.work.clone()),
@@ -641,13 +648,13 @@ fn a_process_begins_in_a_folder_that_its_user_cannot_reach() {
         gid: 65534,
         groups: vec![65534],
     });
-    let lines = messages(&spec);
+    let lines = run_and_read_messages(&spec);
     let out = std::fs::read_to_string(data.work.join("out")).unwrap();
     assert_eq!(out, format!("65534\n{}\n", data.work.display()), "{lines:?}");
 }
 
 /// Sends an idle supervisor its next request, and returns its messages.
-fn again(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Vec<String>> {
+fn send_next_request(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Vec<String>> {
     let nothing = File::options().write(true).open("/dev/null").unwrap();
     let files = Files {
         attempt: nothing.as_fd(),
@@ -663,25 +670,25 @@ fn again(supervisor: &UnixStream, spec: &Spec) -> std::io::Result<Vec<String>> {
 }
 
 /// Has a new supervisor serve one run. Returns its socket and its process id.
-fn after_one_run(server: &ForkServer, spec: &Spec) -> (UnixStream, Pid) {
+fn supervisor_after_one_run(server: &ForkServer, spec: &Spec) -> (UnixStream, Pid) {
     let supervisor = supervise(server, &spec.encode().unwrap(), None);
-    let lines = lines(&supervisor);
+    let lines = read_messages(&supervisor);
     assert_eq!(lines.last().unwrap(), "ended 0", "{lines:?}");
     let pid = lines[0].split(' ').nth(2).unwrap().parse().unwrap();
     (supervisor, Pid::from_raw(pid).unwrap())
 }
 
-fn declined() -> [String; 1] {
+fn declined_messages() -> [String; 1] {
     [format!("failed {}", rustix::io::Errno::CONNRESET.raw_os_error())]
 }
 
 #[test]
-fn a_run_gets_nothing_of_the_run_before_it() {
-    let data = Data::new();
+fn reused_supervisor_leaks_no_state_between_runs() {
+    let data = DataFolder::new();
     let state = "exec > state; echo $PPID; env; umask; ulimit -a; id; ls /proc/self/fd; grep -E '^(Sig[BI]|Cap|NoNew)' /proc/self/status";
     let state = script(state, &data.work);
     let read = || std::fs::read_to_string(data.work.join("state")).unwrap();
-    let (mut supervisor, _) = after_one_run(&server(), &state);
+    let (mut supervisor, _) = supervisor_after_one_run(&server(), &state);
     let first = read();
     let mut other = Spec {
         env: vec![("SECRET".into(), "x".into())],
@@ -691,11 +698,11 @@ fn a_run_gets_nothing_of_the_run_before_it() {
         ..data.spec("true", Confinement::default())
     };
     other.limits.files = Some(20);
-    assert_eq!(again(&supervisor, &other).unwrap()[1..], ["ended 0"]);
+    assert_eq!(send_next_request(&supervisor, &other).unwrap()[1..], ["ended 0"]);
     // Orders that are too late for their run.
     supervisor.write_all(b"contact 1\norder 257\norder 513\n").unwrap();
     std::fs::remove_file(data.work.join("state")).unwrap();
-    assert_eq!(again(&supervisor, &state).unwrap()[1..], ["ended 0"]);
+    assert_eq!(send_next_request(&supervisor, &state).unwrap()[1..], ["ended 0"]);
     assert_eq!(read(), first);
 }
 
@@ -736,7 +743,7 @@ fn a_program_is_found_and_started_as_by_a_shell() {
 }
 
 #[test]
-fn a_process_of_another_user_keeps_nothing_of_root() {
+fn process_of_another_user_keeps_no_root_ids_or_capabilities() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: only root can change the user");
         return;
@@ -752,7 +759,7 @@ fn a_process_of_another_user_keeps_nothing_of_root() {
 }
 
 #[test]
-fn the_memory_of_a_supervisor_is_closed_to_processes_with_the_same_rights() {
+fn supervisor_memory_is_unreadable_for_processes_of_same_user() {
     // Root without capabilities stands for a user. Its supervisor has none either.
     let dir = tempfile::tempdir().unwrap();
     let mut program = PathBuf::from(PROGRAM);
@@ -765,31 +772,31 @@ fn the_memory_of_a_supervisor_is_closed_to_processes_with_the_same_rights() {
     }
     let server = ForkServer::start(&program, Path::new("/")).unwrap();
     let text = "cat /proc/$$/environ && ! cat /proc/$PPID/environ";
-    after_one_run(&server, &script(text, dir.path()));
+    supervisor_after_one_run(&server, &script(text, dir.path()));
 }
 
 #[test]
-fn a_supervisor_whose_processes_stay_takes_no_other_run() {
+fn supervisor_with_leftover_processes_is_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let keeping = |text| Spec {
         keep_processes: true,
         ..script(text, dir.path())
     };
-    let (supervisor, _) = after_one_run(&server(), &keeping("true"));
+    let (supervisor, _) = supervisor_after_one_run(&server(), &keeping("true"));
     assert_eq!(
-        again(&supervisor, &keeping("sleep 60 & echo $! > out")).unwrap()[1..],
+        send_next_request(&supervisor, &keeping("sleep 60 & echo $! > out")).unwrap()[1..],
         ["ended 0"]
     );
-    let refused = again(&supervisor, &keeping("true"));
+    let refused = send_next_request(&supervisor, &keeping("true"));
     let pid = std::fs::read_to_string(dir.path().join("out")).unwrap();
     kill_process(Pid::from_raw(pid.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::BrokenPipe);
 }
 
 #[test]
-fn a_request_that_dies_with_an_idle_supervisor_starts_nothing() {
+fn request_to_killed_idle_supervisor_starts_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut supervisor, pid) = after_one_run(&server(), &script("true", dir.path()));
+    let (mut supervisor, pid) = supervisor_after_one_run(&server(), &script("true", dir.path()));
     kill_process(pid, Signal::STOP).unwrap();
     let nothing = File::open("/dev/null").unwrap();
     let files = Files {
@@ -813,10 +820,10 @@ fn a_request_that_dies_with_an_idle_supervisor_starts_nothing() {
 }
 
 #[test]
-fn a_view_is_used_again_only_while_a_new_one_would_be_the_same() {
+fn mount_view_is_reused_only_while_paths_are_unchanged() {
     let is_root = rustix::process::geteuid().is_root();
     let server = server();
-    type Change = fn(&Data, &mut Spec);
+    type Change = fn(&DataFolder, &mut Spec);
     fn view(spec: &mut Spec) -> &mut MountView {
         spec.confinement.as_mut().unwrap().view.as_mut().unwrap()
     }
@@ -846,31 +853,39 @@ fn a_view_is_used_again_only_while_a_new_one_would_be_the_same() {
     ];
     for in_user_namespace in [true, false] {
         for (what, change) in changes {
-            let data = Data::new();
-            if !(in_user_namespace || is_root) || !data.can("a view", data.view(in_user_namespace), None) {
+            let data = DataFolder::new();
+            if !(in_user_namespace || is_root) || !data.is_supported("a view", data.view(in_user_namespace), None) {
                 continue;
             }
             let text = format!("! grep -rs secret {}", data.token.parent().unwrap().display());
             let mut spec = data.spec(&text, data.view(in_user_namespace));
             view(&mut spec).emptied.push(data.token.with_file_name("later"));
-            let (supervisor, _) = after_one_run(&server, &spec);
-            assert_eq!(again(&supervisor, &spec).unwrap()[1..], ["ended 0"], "{what}");
+            let (supervisor, _) = supervisor_after_one_run(&server, &spec);
+            assert_eq!(
+                send_next_request(&supervisor, &spec).unwrap()[1..],
+                ["ended 0"],
+                "{what}"
+            );
             change(&data, &mut spec);
-            assert_eq!(again(&supervisor, &spec).unwrap(), declined(), "{what}");
+            assert_eq!(
+                send_next_request(&supervisor, &spec).unwrap(),
+                declined_messages(),
+                "{what}"
+            );
         }
     }
-    let data = Data::new();
-    let (supervisor, _) = after_one_run(&server, &script("true", &data.work));
+    let data = DataFolder::new();
+    let (supervisor, _) = supervisor_after_one_run(&server, &script("true", &data.work));
     assert_eq!(
-        again(&supervisor, &data.spec("true", data.view(true))).unwrap(),
-        declined()
+        send_next_request(&supervisor, &data.spec("true", data.view(true))).unwrap(),
+        declined_messages()
     );
 }
 
 #[test]
-fn a_view_is_not_used_again_after_a_mount() {
-    let data = Data::new();
-    if !rustix::process::geteuid().is_root() || !data.can("a view", data.view(false), None) {
+fn mount_view_is_not_reused_after_new_mount() {
+    let data = DataFolder::new();
+    if !rustix::process::geteuid().is_root() || !data.is_supported("a view", data.view(false), None) {
         println!("skipped: only root can mount");
         return;
     }
@@ -882,15 +897,15 @@ fn a_view_is_not_used_again_after_a_mount() {
     );
     let server = ForkServer::start(&program, Path::new("/")).unwrap();
     let spec = data.spec("true", data.view(false));
-    let (supervisor, _) = after_one_run(&server, &spec);
-    after_one_run(&server, &script("/bin/mount -t tmpfs new .", &data.data));
-    assert_eq!(again(&supervisor, &spec).unwrap(), declined());
+    let (supervisor, _) = supervisor_after_one_run(&server, &spec);
+    supervisor_after_one_run(&server, &script("/bin/mount -t tmpfs new .", &data.data));
+    assert_eq!(send_next_request(&supervisor, &spec).unwrap(), declined_messages());
 }
 
 #[test]
-fn a_process_cannot_begin_in_the_hidden_folder_of_its_supervisor() {
-    let data = Data::new();
-    if !data.can("a view", data.view(true), None) {
+fn process_cannot_reach_hidden_folder_through_proc_cwd() {
+    let data = DataFolder::new();
+    if !data.is_supported("a view", data.view(true), None) {
         return;
     }
     let server = ForkServer::start(Path::new(PROGRAM), &data.data).unwrap();
@@ -898,5 +913,5 @@ fn a_process_cannot_begin_in_the_hidden_folder_of_its_supervisor() {
         dirs: vec!["/proc/self/cwd".into()],
         ..data.spec("! grep secret key", data.view(true))
     };
-    after_one_run(&server, &spec);
+    supervisor_after_one_run(&server, &spec);
 }

@@ -21,13 +21,13 @@ use tokio::time::{Instant, sleep};
 /// Time for an answer. On a busy machine, an engine needs seconds to create a container.
 const ANSWER_TIMEOUT_S: u64 = 60;
 /// Pause before an engine is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long an engine that does not answer is asked again before something has started.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why an engine has not done something.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Problem {
+pub(super) enum EngineError {
     /// There is none for this worker.
     Absent(&'static str),
     /// It says why.
@@ -36,7 +36,7 @@ pub(super) enum Problem {
     Silent(String),
 }
 
-impl From<Error> for Problem {
+impl From<Error> for EngineError {
     fn from(error: Error) -> Self {
         match error {
             Error::DockerResponseServerError { message, .. } => Self::Refused(message.trim().to_owned()),
@@ -48,7 +48,7 @@ impl From<Error> for Problem {
 
 /// A container as the engine describes it.
 #[derive(Debug)]
-pub(super) struct Description {
+pub(super) struct ContainerInfo {
     pub(super) id: String,
     pub(super) state: State,
     pub(super) labels: HashMap<String, String>,
@@ -71,8 +71,8 @@ pub(super) enum State {
     },
 }
 
-impl Description {
-    fn of(found: ContainerInspectResponse) -> Self {
+impl ContainerInfo {
+    fn from_inspect_response(found: ContainerInspectResponse) -> Self {
         let state = found.state.unwrap_or_default();
         let config = found.config.unwrap_or_default();
         // The time is that of the year 1 before the start.
@@ -107,10 +107,10 @@ pub(super) struct Engine {
 
 impl Engine {
     /// Returns the engine with this socket.
-    pub(super) fn at(socket: &Path) -> Result<Self, Problem> {
+    pub(super) fn connect(socket: &Path) -> Result<Self, EngineError> {
         let path = socket
             .to_str()
-            .ok_or_else(|| Problem::Refused("the path of its socket is not UTF-8".to_owned()))?;
+            .ok_or_else(|| EngineError::Refused("the path of its socket is not UTF-8".to_owned()))?;
         Ok(Self {
             docker: Docker::connect_with_unix(path, ANSWER_TIMEOUT_S, API_DEFAULT_VERSION)?,
             socket: socket.to_owned(),
@@ -123,26 +123,26 @@ impl Engine {
     }
 
     /// Whether the machine has an image.
-    pub(super) async fn has_image(&self, image: &str) -> Result<bool, Problem> {
-        let give_up = Instant::now() + PATIENCE;
+    pub(super) async fn has_image(&self, image: &str) -> Result<bool, EngineError> {
+        let give_up = Instant::now() + RETRY_TIMEOUT;
         loop {
             let problem = match self.docker.inspect_image(image).await {
                 Err(Error::DockerResponseServerError { status_code: 404, .. }) => return Ok(false),
                 // It is there, whatever else the answer says.
                 Ok(_) | Err(Error::JsonDataError { .. }) => return Ok(true),
-                Err(error) => Problem::from(error),
+                Err(error) => EngineError::from(error),
             };
             match problem {
-                Problem::Silent(_) if Instant::now() < give_up => sleep(ASK_AGAIN).await,
+                EngineError::Silent(_) if Instant::now() < give_up => sleep(RETRY_INTERVAL).await,
                 problem => return Err(problem),
             }
         }
     }
 
     /// Gets an image from its registry, with the login of this process's user.
-    pub(super) async fn pull(&self, image: &str) -> Result<(), Problem> {
+    pub(super) async fn pull(&self, image: &str) -> Result<(), EngineError> {
         let options = CreateImageOptionsBuilder::default()
-            .from_image(&with_tag(image))
+            .from_image(&with_default_tag(image))
             .build();
         let mut progress = pin!(self.docker.create_image(Some(options), None, credentials(image)));
         while let Some(step) = progress.next().await {
@@ -152,73 +152,73 @@ impl Engine {
     }
 
     /// Describes a container by its name or id, if it exists.
-    pub(super) async fn describe(&self, container: &str) -> Result<Option<Description>, Problem> {
+    pub(super) async fn inspect(&self, container: &str) -> Result<Option<ContainerInfo>, EngineError> {
         match self
             .docker
             .inspect_container(container, None::<InspectContainerOptions>)
             .await
         {
-            Ok(found) => Ok(Some(Description::of(found))),
+            Ok(found) => Ok(Some(ContainerInfo::from_inspect_response(found))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
             // Podman answers more than a missing container with its errors.
-            Err(error) => Err(Problem::Silent(format_error_chain(&error))),
+            Err(error) => Err(EngineError::Silent(format_error_chain(&error))),
         }
     }
 
     /// Creates a container, and returns its id. A container with this name and these labels is the same one, whose answer was lost.
-    pub(super) async fn create(&self, name: &str, body: &ContainerCreateBody) -> Result<String, Problem> {
-        let give_up = Instant::now() + PATIENCE;
+    pub(super) async fn create(&self, name: &str, body: &ContainerCreateBody) -> Result<String, EngineError> {
+        let give_up = Instant::now() + RETRY_TIMEOUT;
         loop {
             let options = CreateContainerOptionsBuilder::default().name(name).build();
             let problem = match self.docker.create_container(Some(options), body.clone()).await {
                 Ok(created) => return Ok(created.id),
-                Err(error) => Problem::from(error),
+                Err(error) => EngineError::from(error),
             };
-            match self.describe(name).await {
-                Ok(Some(found)) if is_same(body, &found) => return Ok(found.id),
-                Ok(Some(_)) => return Err(Problem::Refused(format!("another container has the name {name}"))),
-                Ok(None) if matches!(problem, Problem::Refused(_)) => return Err(problem),
+            match self.inspect(name).await {
+                Ok(Some(found)) if labels_match(body, &found) => return Ok(found.id),
+                Ok(Some(_)) => return Err(EngineError::Refused(format!("another container has the name {name}"))),
+                Ok(None) if matches!(problem, EngineError::Refused(_)) => return Err(problem),
                 _ if Instant::now() >= give_up => return Err(problem),
-                _ => sleep(ASK_AGAIN).await,
+                _ => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Starts a container, once, because a second start runs a container again that has ended. Returns `false` if it is not known whether it
     /// has started or still will.
-    pub(super) async fn start(&self, id: &str) -> Result<bool, Problem> {
+    pub(super) async fn start(&self, id: &str) -> Result<bool, EngineError> {
         let problem = match self.docker.start_container(id, None::<StartContainerOptions>).await {
             Ok(()) => return Ok(true),
-            Err(error) => Problem::from(error),
+            Err(error) => EngineError::from(error),
         };
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + RETRY_TIMEOUT;
         loop {
-            match self.describe(id).await {
+            match self.inspect(id).await {
                 Ok(Some(found)) if found.state != State::Created => return Ok(true),
                 Ok(found) => {
                     return match problem {
-                        Problem::Refused(_) if found.is_some() => Err(problem),
+                        EngineError::Refused(_) if found.is_some() => Err(problem),
                         _ => Ok(false),
                     };
                 }
                 Err(_) if Instant::now() >= give_up => return Ok(false),
-                Err(_) => sleep(ASK_AGAIN).await,
+                Err(_) => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Waits until a container has ended, also while the engine is restarted. `None`: it was removed.
-    pub(super) async fn ended(&self, id: &str) -> Option<State> {
+    pub(super) async fn wait_for_exit(&self, id: &str) -> Option<State> {
         loop {
             {
                 // The engines differ in the answer, so only its arrival counts.
                 let mut waiting = pin!(self.docker.wait_container(id, None::<WaitContainerOptions>));
                 while waiting.next().await.is_some() {}
             }
-            match self.describe(id).await {
+            match self.inspect(id).await {
                 Ok(Some(found)) if matches!(found.state, State::Ended { .. }) => return Some(found.state),
                 Ok(None) => return None,
-                _ => sleep(ASK_AGAIN).await,
+                _ => sleep(RETRY_INTERVAL).await,
             }
         }
     }
@@ -232,38 +232,38 @@ impl Engine {
                 Ok(()) | Err(Error::DockerResponseServerError { status_code: 404, .. }) => return,
                 Err(error) => {
                     tracing::warn!(container = id, error = %error, "a container was not stopped; trying again");
-                    sleep(ASK_AGAIN).await;
+                    sleep(RETRY_INTERVAL).await;
                 }
             }
         }
     }
 
     /// Removes a container with its anonymous volumes, killing it if it runs. A start that is still under way fails after that.
-    pub(super) async fn remove(&self, container: &str) -> Result<(), Problem> {
-        let give_up = Instant::now() + PATIENCE;
+    pub(super) async fn remove(&self, container: &str) -> Result<(), EngineError> {
+        let give_up = Instant::now() + RETRY_TIMEOUT;
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         loop {
             let problem = match self.docker.remove_container(container, Some(options.clone())).await {
                 Ok(()) => return Ok(()),
-                Err(error) => Problem::from(error),
+                Err(error) => EngineError::from(error),
             };
-            match self.describe(container).await {
+            match self.inspect(container).await {
                 Ok(None) => return Ok(()),
                 _ if Instant::now() >= give_up => return Err(problem),
-                _ => sleep(ASK_AGAIN).await,
+                _ => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 }
 
 /// Whether a container is the one that was to be created.
-fn is_same(body: &ContainerCreateBody, found: &Description) -> bool {
+fn labels_match(body: &ContainerCreateBody, found: &ContainerInfo) -> bool {
     let mut labels = body.labels.iter().flatten();
     labels.all(|(name, value)| found.labels.get(name) == Some(value))
 }
 
 /// Adds the default tag. Without one, Docker gets all tags of an image.
-fn with_tag(image: &str) -> String {
+fn with_default_tag(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     match last.contains([':', '@']) {
         true => image.to_owned(),
@@ -277,7 +277,7 @@ mod tests {
     use bollard::models::ContainerState;
 
     #[test]
-    fn only_what_has_started_runs_or_has_ended() {
+    fn container_without_start_time_counts_as_created() {
         let at = "2027-01-01T00:00:00Z";
         let never = "0001-01-01T00:00:00Z";
         let ended = |code| State::Ended {
@@ -302,19 +302,23 @@ mod tests {
                 state: Some(state),
                 ..ContainerInspectResponse::default()
             };
-            assert_eq!(Description::of(found).state, expected, "{status:?} {started_at}");
+            assert_eq!(
+                ContainerInfo::from_inspect_response(found).state,
+                expected,
+                "{status:?} {started_at}"
+            );
         }
     }
 
     #[test]
-    fn an_image_without_a_tag_gets_one() {
+    fn image_without_tag_defaults_to_latest() {
         for (image, expected) in [
             ("alpine", "alpine:latest"),
             ("localhost:5000/a", "localhost:5000/a:latest"),
             ("a/b:1", "a/b:1"),
             ("a@sha256:0a", "a@sha256:0a"),
         ] {
-            assert_eq!(with_tag(image), expected);
+            assert_eq!(with_default_tag(image), expected);
         }
     }
 }

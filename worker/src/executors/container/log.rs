@@ -3,7 +3,7 @@
 //! Both engines sometimes drop the end of a log that is followed. So it is read again after the end of the container, and what is new is
 //! appended. `attach` would not need that, but stops the container while its output is not read.
 
-use crate::executors::written::{STREAMS, Written};
+use crate::executors::written::{STREAMS, WrittenOffsets};
 use crate::output::OutputWriter;
 use bollard::Docker;
 use bollard::container::LogOutput;
@@ -15,12 +15,12 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::sleep;
 
 /// Pause before a log that has ended too early is followed again.
-const FOLLOW_AGAIN: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much of a container's output is written: its standard output, and its errors.
 #[derive(Default)]
 pub(super) struct Log {
-    written: Written,
+    written: WrittenOffsets,
 }
 
 impl Log {
@@ -36,23 +36,23 @@ impl Log {
         let reading = async move {
             tokio::select! {
                 ended = end => ended,
-                never = self.read_on(docker, id, &parts) => never,
+                never = self.follow_forever(docker, id, &parts) => never,
             }
         };
         write_parts(output, new, reading).await
     }
 
     /// Writes what is new in the log.
-    pub(super) async fn complete(&mut self, docker: &Docker, id: &str, output: &mut OutputWriter) {
+    pub(super) async fn copy_remaining(&mut self, docker: &Docker, id: &str, output: &mut OutputWriter) {
         let (parts, new) = mpsc::channel(1);
         let reading = async move { self.read(docker, id, false, &parts).await };
         write_parts(output, new, reading).await;
     }
 
-    async fn read_on<T>(&mut self, docker: &Docker, id: &str, parts: &Sender<Vec<u8>>) -> T {
+    async fn follow_forever<T>(&mut self, docker: &Docker, id: &str, parts: &Sender<Vec<u8>>) -> T {
         loop {
             self.read(docker, id, true, parts).await;
-            sleep(FOLLOW_AGAIN).await;
+            sleep(RECONNECT_INTERVAL).await;
         }
     }
 
@@ -68,7 +68,7 @@ impl Log {
             // Before it counts as written: reading may be given up here.
             let Ok(place) = parts.reserve().await else { return };
             let stream = usize::from(matches!(part, LogOutput::StdErr { .. }));
-            let new = self.written.take(stream, &mut seen, part.as_ref());
+            let new = self.written.skip_written(stream, &mut seen, part.as_ref());
             if !new.is_empty() {
                 place.send(new.to_vec());
             }

@@ -25,10 +25,10 @@ struct Login {
 pub(super) fn credentials(image: &str) -> Option<DockerCredentials> {
     let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
     let folder = folder.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")))?;
-    find(&std::fs::read_to_string(folder.join("config.json")).ok()?, image)
+    find_login(&std::fs::read_to_string(folder.join("config.json")).ok()?, image)
 }
 
-fn find(config: &str, image: &str) -> Option<DockerCredentials> {
+fn find_login(config: &str, image: &str) -> Option<DockerCredentials> {
     let config: Config = serde_json::from_str(config).ok()?;
     let registry = match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -50,17 +50,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_login_of_the_image_s_registry_is_found() {
+    fn login_is_selected_by_image_registry() {
         let login = |text: &str| format!(r#"{{"auth": "{}"}}"#, BASE64.encode(text.as_bytes()));
         let (ghcr, hub) = (login("ann:a:b"), login("bob:c"));
         let config =
             format!(r#"{{"auths": {{"ghcr.io": {ghcr}, "{DOCKER_HUB}": {hub}, "x.io": {{}}}}, "credsStore": "x"}}"#);
-        let name = |image: &str| find(&config, image).and_then(|found| found.username.zip(found.password));
+        let name = |image: &str| find_login(&config, image).and_then(|found| found.username.zip(found.password));
         let pair = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
         assert_eq!(name("ghcr.io/acme/backup:1.4"), pair("ann", "a:b"));
         assert_eq!(name("alpine"), pair("bob", "c"));
         assert_eq!(name("x.io/a"), None);
         assert_eq!(name("y.io/a"), None);
-        assert!(find("{", "alpine").is_none());
+        assert!(find_login("{", "alpine").is_none());
     }
 }

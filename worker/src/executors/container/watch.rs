@@ -1,6 +1,6 @@
 //! The supervisor of a container, which ends it if the worker cannot.
 
-use crate::detached::{Outside, Record};
+use crate::detached::{AttemptRecord, DetachedAttempts};
 use crate::supervisor::{Lease, Supervision};
 use crate::wire::Job;
 use sched_core::task::Delivery;
@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::task::spawn_blocking;
 
 /// Keeps a supervisor for a container, until it is [released](Self::release).
-pub(super) struct Watch<'a> {
-    outside: &'a Outside,
+pub(super) struct ContainerSupervision<'a> {
+    outside: &'a DetachedAttempts,
     supervision: &'a Supervision,
     job: &'a Job,
     file: Arc<AttemptFile>,
@@ -23,12 +23,12 @@ pub(super) struct Watch<'a> {
     has_begun: AtomicBool,
 }
 
-impl<'a> Watch<'a> {
+impl<'a> ContainerSupervision<'a> {
     /// Returns the supervision of a container, or `None` if neither a lease nor a time limit ends it.
     pub(super) fn new(
-        outside: &'a Outside,
+        outside: &'a DetachedAttempts,
         supervision: &'a Supervision,
-        record: &'a Record,
+        record: &'a AttemptRecord,
         (engine, container): (&Path, &str),
     ) -> Option<Self> {
         let job = &record.job;
@@ -42,7 +42,7 @@ impl<'a> Watch<'a> {
             container: container.to_owned(),
             until: job.time_limit.map(|limit| record.started.boot + limit),
             grace: supervision.grace(),
-            lease: (job.delivery == Delivery::AtLeastOnce).then(|| supervision.lease_of(job).unwrap_or(lease)),
+            lease: (job.delivery == Delivery::AtLeastOnce).then(|| supervision.attempt_lease(job).unwrap_or(lease)),
         };
         (spec.lease.is_some() || spec.until.is_some()).then_some(Self {
             outside,
@@ -55,7 +55,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Starts the supervisor, unless there is one.
-    pub(super) fn begin(&self) -> io::Result<()> {
+    pub(super) fn ensure_supervisor(&self) -> io::Result<()> {
         self.has_begun.store(true, Ordering::Relaxed);
         match self.outside.lock(self.job.token)? {
             Some(file) => self.supervision.start_container(&self.spec, file),
@@ -64,8 +64,8 @@ impl<'a> Watch<'a> {
     }
 
     /// Passes on each contact with the leader, and replaces a supervisor that has died. Never returns.
-    pub(super) async fn renew<T>(&self) -> T {
-        let mut leases = self.supervision.leases();
+    pub(super) async fn keep_renewing_lease<T>(&self) -> T {
+        let mut leases = self.supervision.watch_lease();
         leases.mark_changed();
         while leases.changed().await.is_ok() {
             let Some(Lease { since, .. }) = *leases.borrow_and_update() else {
@@ -73,7 +73,7 @@ impl<'a> Watch<'a> {
             };
             let mut renewed = self.write(move |file| file.set_contact(since)).await;
             if self.has_begun.load(Ordering::Relaxed) {
-                renewed = renewed.and(self.begin());
+                renewed = renewed.and(self.ensure_supervisor());
             }
             if let Err(e) = renewed {
                 tracing::warn!(container = self.spec.container, error = %e, "supervision of a container not renewed");

@@ -17,7 +17,7 @@ const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Why the API has not done something.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Problem {
+pub(super) enum ApiError {
     /// There is no such object.
     Missing,
     /// There is an object with this name.
@@ -28,13 +28,13 @@ pub(super) enum Problem {
     Silent(String),
 }
 
-impl Problem {
+impl ApiError {
     pub(super) fn describe(self) -> String {
         match self {
-            Problem::Missing => "Kubernetes does not know the object".to_owned(),
-            Problem::Exists => "Kubernetes has an object with this name".to_owned(),
-            Problem::Refused(reason) => format!("Kubernetes refuses: {reason}"),
-            Problem::Silent(reason) => format!("Kubernetes does not answer: {reason}"),
+            ApiError::Missing => "Kubernetes does not know the object".to_owned(),
+            ApiError::Exists => "Kubernetes has an object with this name".to_owned(),
+            ApiError::Refused(reason) => format!("Kubernetes refuses: {reason}"),
+            ApiError::Silent(reason) => format!("Kubernetes does not answer: {reason}"),
         }
     }
 }
@@ -68,39 +68,39 @@ impl Api {
         Self { client, namespace }
     }
 
-    fn jobs(&self) -> String {
+    fn jobs_path(&self) -> String {
         format!("/apis/batch/v1/namespaces/{}/jobs", self.namespace)
     }
 
-    fn pods(&self) -> String {
+    fn pods_path(&self) -> String {
         format!("/api/v1/namespaces/{}/pods", self.namespace)
     }
 
     /// Creates a Job, and returns it as it is stored. By default, Kubernetes would drop a misspelt field.
-    pub(super) async fn create(&self, job: &Value) -> Result<Value, Problem> {
-        let path = format!("{}?fieldValidation=Strict", self.jobs());
+    pub(super) async fn create(&self, job: &Value) -> Result<Value, ApiError> {
+        let path = format!("{}?fieldValidation=Strict", self.jobs_path());
         match self.call(Method::POST, path, job.to_string()).await {
-            Err(Problem::Missing) => Err(Problem::Refused(format!("there is no namespace {}", self.namespace))),
+            Err(ApiError::Missing) => Err(ApiError::Refused(format!("there is no namespace {}", self.namespace))),
             answer => answer,
         }
     }
 
     /// Returns a Job.
-    pub(super) async fn job(&self, name: &str) -> Result<Value, Problem> {
-        self.call(Method::GET, format!("{}/{name}", self.jobs()), String::new())
+    pub(super) async fn job(&self, name: &str) -> Result<Value, ApiError> {
+        self.call(Method::GET, format!("{}/{name}", self.jobs_path()), String::new())
             .await
     }
 
     /// Deletes a Job, once its pods are gone.
-    pub(super) async fn delete(&self, name: &str) -> Result<(), Problem> {
+    pub(super) async fn delete(&self, name: &str) -> Result<(), ApiError> {
         let options = r#"{"apiVersion":"v1","kind":"DeleteOptions","propagationPolicy":"Foreground"}"#;
-        let path = format!("{}/{name}", self.jobs());
+        let path = format!("{}/{name}", self.jobs_path());
         self.call(Method::DELETE, path, options.to_owned()).await.map(drop)
     }
 
     /// Returns the newest pod of a Job, if there is one.
-    pub(super) async fn pod(&self, job: &str) -> Result<Option<Value>, Problem> {
-        let path = format!("{}?labelSelector=job-name%3D{job}", self.pods());
+    pub(super) async fn pod(&self, job: &str) -> Result<Option<Value>, ApiError> {
+        let path = format!("{}?labelSelector=job-name%3D{job}", self.pods_path());
         let mut list = self.call(Method::GET, path, String::new()).await?;
         let pods = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
         // Instants in this form are ordered like their texts.
@@ -114,7 +114,7 @@ impl Api {
     }
 
     /// Returns the newest event of an object, or null.
-    pub(super) async fn last_event(&self, object: &Value) -> Result<Value, Problem> {
+    pub(super) async fn last_event(&self, object: &Value) -> Result<Value, ApiError> {
         let (namespace, uid) = (&self.namespace, object["metadata"]["uid"].as_str().unwrap_or_default());
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid}");
         let list = self.call(Method::GET, path, String::new()).await?;
@@ -124,23 +124,23 @@ impl Api {
     }
 
     /// Begins to read the log of a container.
-    pub(super) async fn log(&self, pod: &str, container: &str, follow: bool) -> Result<Body, Problem> {
-        let path = format!("{}/{pod}/log?container={container}&follow={follow}", self.pods());
+    pub(super) async fn log(&self, pod: &str, container: &str, follow: bool) -> Result<Body, ApiError> {
+        let path = format!("{}/{pod}/log?container={container}&follow={follow}", self.pods_path());
         let response = self.send(Method::GET, path, String::new()).await?;
         match response.status().is_success() {
             true => Ok(response.into_body()),
-            false => Err(Problem::Silent(response.status().to_string())),
+            false => Err(ApiError::Silent(response.status().to_string())),
         }
     }
 
-    async fn call(&self, method: Method, path: String, body: String) -> Result<Value, Problem> {
+    async fn call(&self, method: Method, path: String, body: String) -> Result<Value, ApiError> {
         let response = self.send(method, path, body).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect();
         let body = match timeout(ANSWER_TIMEOUT, body).await {
             Ok(Ok(body)) => body.to_bytes(),
-            Ok(Err(e)) => return Err(Problem::Silent(e.to_string())),
-            Err(_) => return Err(Problem::Silent("its answer has no end".to_owned())),
+            Ok(Err(e)) => return Err(ApiError::Silent(e.to_string())),
+            Err(_) => return Err(ApiError::Silent("its answer has no end".to_owned())),
         };
         let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
         let said = || match answer["message"].as_str() {
@@ -149,24 +149,24 @@ impl Api {
         };
         match status {
             _ if status.is_success() && answer.is_object() => Ok(answer),
-            StatusCode::NOT_FOUND => Err(Problem::Missing),
-            StatusCode::CONFLICT => Err(Problem::Exists),
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT => Err(Problem::Silent(said())),
-            _ if status.is_client_error() => Err(Problem::Refused(said())),
-            _ => Err(Problem::Silent(said())),
+            StatusCode::NOT_FOUND => Err(ApiError::Missing),
+            StatusCode::CONFLICT => Err(ApiError::Exists),
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT => Err(ApiError::Silent(said())),
+            _ if status.is_client_error() => Err(ApiError::Refused(said())),
+            _ => Err(ApiError::Silent(said())),
         }
     }
 
-    async fn send(&self, method: Method, path: String, body: String) -> Result<Response<Body>, Problem> {
+    async fn send(&self, method: Method, path: String, body: String) -> Result<Response<Body>, ApiError> {
         let request = Request::builder().method(method).uri(path);
         let request = request
             .header("content-type", "application/json")
             .body(Body::from(body.into_bytes()));
-        let request = request.map_err(|e| Problem::Refused(e.to_string()))?;
+        let request = request.map_err(|e| ApiError::Refused(e.to_string()))?;
         match timeout(ANSWER_TIMEOUT, self.client.send(request)).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(e)) => Err(Problem::Silent(format_error_chain(&e))),
-            Err(_) => Err(Problem::Silent(format!(
+            Ok(Err(e)) => Err(ApiError::Silent(format_error_chain(&e))),
+            Err(_) => Err(ApiError::Silent(format!(
                 "no answer within {} s",
                 ANSWER_TIMEOUT.as_secs()
             ))),

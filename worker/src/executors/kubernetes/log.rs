@@ -1,9 +1,9 @@
 //! The output of a Job: the log of its pod's first container. It goes with the pod, so it is copied while it grows.
 
 use super::api::Api;
-use super::pod::{failed, main_container, state};
+use super::pod::{first_failed_container, main_container, state};
 use crate::executors::container::write_parts;
-use crate::executors::written::{STREAMS, Written};
+use crate::executors::written::{STREAMS, WrittenOffsets};
 use crate::output::OutputWriter;
 use http_body_util::BodyExt;
 use serde_json::Value;
@@ -12,12 +12,12 @@ use tokio::sync::mpsc::{self, Sender};
 use tokio::time::sleep;
 
 /// Pause between two looks at a pod that writes nothing yet.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much of the log is written.
 #[derive(Default)]
 pub(super) struct Log {
-    written: Written,
+    written: WrittenOffsets,
 }
 
 impl Log {
@@ -33,33 +33,33 @@ impl Log {
         let reading = async move {
             tokio::select! {
                 ended = end => ended,
-                never = self.read_on(api, job, &parts) => never,
+                never = self.follow_forever(api, job, &parts) => never,
             }
         };
         write_parts(output, new, reading).await
     }
 
     /// Writes what is new in the log of a pod that has ended, and the log of another container that has failed.
-    pub(super) async fn complete(&mut self, api: &Api, pod: &Value, output: &mut OutputWriter) {
+    pub(super) async fn copy_remaining(&mut self, api: &Api, pod: &Value, output: &mut OutputWriter) {
         let (parts, new) = mpsc::channel(1);
         let reading = async move {
             let main = main_container(pod);
             self.read(api, (pod, main), false, &parts).await;
-            if let Some(other) = failed(pod).filter(|failed| failed.name != main) {
+            if let Some(other) = first_failed_container(pod).filter(|failed| failed.name != main) {
                 Self::default().read(api, (pod, other.name), false, &parts).await;
             }
         };
         write_parts(output, new, reading).await;
     }
 
-    async fn read_on<T>(&mut self, api: &Api, job: &str, parts: &Sender<Vec<u8>>) -> T {
+    async fn follow_forever<T>(&mut self, api: &Api, job: &str, parts: &Sender<Vec<u8>>) -> T {
         loop {
             if let Ok(Some(pod)) = api.pod(job).await
                 && has_started(&pod)
             {
                 self.read(api, (&pod, main_container(&pod)), true, parts).await;
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -73,7 +73,7 @@ impl Log {
             let part = frame.into_data().unwrap_or_default();
             // Before it counts as written: reading may be given up here.
             let Ok(place) = parts.reserve().await else { return };
-            let new = self.written.take(0, &mut seen, &part);
+            let new = self.written.skip_written(0, &mut seen, &part);
             if !new.is_empty() {
                 place.send(new.to_vec());
             }

@@ -5,13 +5,13 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// How long a pod may fail to start before its try fails. Kubernetes itself would go on for ever.
-const ERROR_PATIENCE: Duration = Duration::from_secs(5 * 60);
+const START_ERROR_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// How long a pod may wait for a node, or for its images.
-pub(super) const SCHEDULING_PATIENCE: Duration = Duration::from_secs(60 * 60);
+pub(super) const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// Why a Job has not started.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Wait {
+pub(super) enum WaitReason {
     /// Nothing is wrong so far: the pod is being created.
     Usual,
     /// A queue has suspended the Job.
@@ -22,18 +22,18 @@ pub(super) enum Wait {
     Error(String),
 }
 
-impl Wait {
+impl WaitReason {
     /// Returns why a Job has not started, or `None` if it has.
-    pub(super) async fn of(api: &Api, job: &Value, pod: Option<&Value>) -> Option<Self> {
+    pub(super) async fn for_job(api: &Api, job: &Value, pod: Option<&Value>) -> Option<Self> {
         if job["spec"]["suspend"] == true {
             return Some(Self::Suspended);
         }
-        match pod.map_or(Some(Self::Usual), Self::of_pod) {
+        match pod.map_or(Some(Self::Usual), Self::from_pod) {
             // Refused pods and missing volumes show only in events.
             Some(Self::Usual) => {
                 let event = api.last_event(pod.unwrap_or(job)).await.unwrap_or_default();
                 Some(match event["type"] == "Warning" {
-                    true => Self::Error(said(&event)),
+                    true => Self::Error(format_reason(&event)),
                     false => Self::Usual,
                 })
             }
@@ -41,10 +41,10 @@ impl Wait {
         }
     }
 
-    fn of_pod(pod: &Value) -> Option<Self> {
+    fn from_pod(pod: &Value) -> Option<Self> {
         let is_unscheduled = |condition: &&Value| condition["type"] == "PodScheduled" && condition["status"] == "False";
         if let Some(condition) = items(&pod["status"]["conditions"]).find(is_unscheduled) {
-            return Some(Self::Unscheduled(said(condition)));
+            return Some(Self::Unscheduled(format_reason(condition)));
         }
         let states = || statuses(pod).map(|status| &status["state"]);
         // Also beside containers that run: the Job ends only when all have ended.
@@ -55,18 +55,18 @@ impl Wait {
             !is_sidecar && !matches!(reason, None | Some("ContainerCreating" | "PodInitializing"))
         };
         if let Some(waiting) = states().map(|state| &state["waiting"]).find(is_stuck) {
-            return Some(Self::Error(said(waiting)));
+            return Some(Self::Error(format_reason(waiting)));
         }
         let is_pending = pod["status"]["phase"] == "Pending" && !states().any(|state| state["running"].is_object());
         is_pending.then_some(Self::Usual)
     }
 
     /// Returns how long it may last.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn timeout(&self) -> Duration {
         match self {
             Self::Suspended => Duration::MAX,
-            Self::Usual | Self::Unscheduled(_) => SCHEDULING_PATIENCE,
-            Self::Error(_) => ERROR_PATIENCE,
+            Self::Usual | Self::Unscheduled(_) => SCHEDULING_TIMEOUT,
+            Self::Error(_) => START_ERROR_TIMEOUT,
         }
     }
 
@@ -90,7 +90,7 @@ fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Returns reason and message of a condition, an event or a state.
-pub(super) fn said(object: &Value) -> String {
+pub(super) fn format_reason(object: &Value) -> String {
     let parts = [&object["reason"], &object["message"]].into_iter();
     parts.filter_map(Value::as_str).collect::<Vec<_>>().join(": ")
 }
@@ -108,7 +108,7 @@ pub(super) fn state<'a>(pod: &'a Value, container: &str) -> &'a Value {
 
 /// A container that has failed.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Failed<'a> {
+pub(super) struct FailedContainer<'a> {
     pub(super) name: &'a str,
     pub(super) code: i32,
     /// For people. It names the container, unless that is the main one.
@@ -116,7 +116,7 @@ pub(super) struct Failed<'a> {
 }
 
 /// Returns the first container of the template that has failed. Sidecars do not count: Kubernetes ends them.
-pub(super) fn failed(pod: &Value) -> Option<Failed<'_>> {
+pub(super) fn first_failed_container(pod: &Value) -> Option<FailedContainer<'_>> {
     let init = items(&pod["spec"]["initContainers"]).filter(|container| container["restartPolicy"] != "Always");
     let init = init.map(|container| ("init container", container));
     let mut all = init.chain(items(&pod["spec"]["containers"]).map(|container| ("container", container)));
@@ -128,23 +128,23 @@ pub(super) fn failed(pod: &Value) -> Option<Failed<'_>> {
             .filter(|code| *code != 0)?;
         let mut reason = format!("exit code {code}");
         if end["reason"].as_str().is_some_and(|reason| reason != "Error") {
-            reason = format!("{reason}, {}", said(end));
+            reason = format!("{reason}, {}", format_reason(end));
         }
         if name != main_container(pod) {
             reason = format!("{kind} {name}: {reason}");
         }
-        Some(Failed { name, code, reason })
+        Some(FailedContainer { name, code, reason })
     })
 }
 
 /// Returns why Kubernetes has ended a pod, if it has: eviction, preemption, or a deadline.
-pub(super) fn disruption(pod: &Value) -> Option<String> {
+pub(super) fn disruption_reason(pod: &Value) -> Option<String> {
     let status = &pod["status"];
     let is_disruption = |condition: &&Value| condition["type"] == "DisruptionTarget" && condition["status"] == "True";
     let found = Some(status).filter(|status| status["reason"].is_string());
     found
         .or_else(|| items(&status["conditions"]).find(is_disruption))
-        .map(said)
+        .map(format_reason)
 }
 
 #[cfg(test)]
@@ -173,20 +173,20 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_says_what_it_waits_for() {
+    fn wait_reason_is_derived_from_container_states() {
         let waiting = |reason: &str| json!({ "waiting": { "reason": reason, "message": "m" } });
         let (usual, stuck) = (&waiting("PodInitializing"), &waiting("ErrImagePull"));
         let (runs, done) = (&json!({ "running": {} }), &ended(0, "Completed"));
-        let error = Some(Wait::Error("ErrImagePull: m".to_owned()));
+        let error = Some(WaitReason::Error("ErrImagePull: m".to_owned()));
         for (phase, states, expected) in [
-            ("Pending", [usual; 4], Some(Wait::Usual)),
+            ("Pending", [usual; 4], Some(WaitReason::Usual)),
             ("Pending", [runs, runs, usual, usual], None),
             ("Pending", [stuck, runs, usual, usual], error.clone()),
             ("Pending", [done, runs, runs, stuck], error),
             ("Running", [done, runs, runs, done], None),
             ("Running", [done, &waiting("CrashLoopBackOff"), runs, runs], None),
         ] {
-            assert_eq!(Wait::of_pod(&pod(phase, states)), expected, "{states:?}");
+            assert_eq!(WaitReason::from_pod(&pod(phase, states)), expected, "{states:?}");
         }
     }
 
@@ -203,7 +203,7 @@ mod tests {
             ([done, killed, done, error], Some("container a: exit code 9")),
             ([done, killed, memory, error], Some("exit code 137, OOMKilled")),
         ] {
-            let reason = failed(&pod("Failed", states)).map(|failed| failed.reason);
+            let reason = first_failed_container(&pod("Failed", states)).map(|failed| failed.reason);
             assert_eq!(reason.as_deref(), expected, "{states:?}");
         }
     }

@@ -1,7 +1,7 @@
 //! From the template of a task to the Job that Kubernetes gets.
 
-use super::pod::SCHEDULING_PATIENCE;
-use crate::executors::command::{identity, trace_variable};
+use super::pod::SCHEDULING_TIMEOUT;
+use crate::executors::command::{identity_variables, trace_variable};
 use crate::wire::Job;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
@@ -9,9 +9,9 @@ use std::time::Duration;
 /// Names of labels: the cluster's id, the run, and which try of it this is.
 const LABELS: [&str; 3] = ["sched.cluster", "sched.run", "sched.try"];
 /// How long an ended Job is kept at least and by default, in seconds. If a request to create it arrived later, it would run again.
-const KEPT_S: (u64, u64) = (600, 3600);
+const FINISHED_JOB_TTL_S: (u64, u64) = (600, 3600);
 /// Fields of a Job that have no meaning with one pod that is never replaced, or belong to the Job that the template was copied from.
-const REMOVED: [&str; 6] = [
+const REMOVED_FIELDS: [&str; 6] = [
     "podFailurePolicy",
     "backoffLimitPerIndex",
     "maxFailedIndexes",
@@ -20,7 +20,7 @@ const REMOVED: [&str; 6] = [
     "managedBy",
 ];
 /// Labels of the pods of another Job, in a template that was copied from it.
-const OTHERS_LABELS: [&str; 4] = [
+const CONTROLLER_LABELS: [&str; 4] = [
     "controller-uid",
     "job-name",
     "batch.kubernetes.io/controller-uid",
@@ -45,7 +45,7 @@ fn labels(cluster: &str, job: &Job) -> [(&'static str, String); 3] {
 }
 
 /// Whether a Job is the one for this try.
-pub(super) fn is_same(cluster: &str, job: &Job, found: &Value) -> bool {
+pub(super) fn labels_match(cluster: &str, job: &Job, found: &Value) -> bool {
     let known = &found["metadata"]["labels"];
     labels(cluster, job)
         .iter()
@@ -53,7 +53,7 @@ pub(super) fn is_same(cluster: &str, job: &Job, found: &Value) -> bool {
 }
 
 /// Returns a part of an object, which is created if it is missing.
-fn part<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
+fn ensure_object_at<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
     let mut at = object;
     for name in path {
         if !at.is_object() {
@@ -69,7 +69,7 @@ fn part<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> 
 }
 
 /// Returns the Job. Whatever the template says, it has one pod, which is never replaced: the scheduler does the retries.
-pub(super) fn job(cluster: &str, job: &Job, template: &Value) -> Value {
+pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     let given = &template["metadata"];
     let mut object = json!({
         "apiVersion": "batch/v1",
@@ -78,8 +78,8 @@ pub(super) fn job(cluster: &str, job: &Job, template: &Value) -> Value {
         "spec": template["spec"],
     });
     let limit_s = job.time_limit.map(|limit| limit.max(Duration::from_secs(1)).as_secs());
-    let spec = part(&mut object, &["spec"]);
-    for name in REMOVED {
+    let spec = ensure_object_at(&mut object, &["spec"]);
+    for name in REMOVED_FIELDS {
         spec.remove(name);
     }
     let kept = spec.get("ttlSecondsAfterFinished").and_then(Value::as_u64);
@@ -90,17 +90,17 @@ pub(super) fn job(cluster: &str, job: &Job, template: &Value) -> Value {
         // By default, a pod that was deleted or evicted is replaced at once.
         "podReplacementPolicy": "Failed",
         "suspend": false,
-        "ttlSecondsAfterFinished": kept.map_or(KEPT_S.1, |kept| kept.max(KEPT_S.0)),
+        "ttlSecondsAfterFinished": kept.map_or(FINISHED_JOB_TTL_S.1, |kept| kept.max(FINISHED_JOB_TTL_S.0)),
     });
     spec.extend(fixed.as_object().cloned().unwrap_or_default());
     if let Some(limit) = limit_s {
         // That of the Job counts from its creation.
         spec.insert(
             "activeDeadlineSeconds".to_owned(),
-            json!(limit.saturating_add(SCHEDULING_PATIENCE.as_secs())),
+            json!(limit.saturating_add(SCHEDULING_TIMEOUT.as_secs())),
         );
     }
-    let pod = part(&mut object, &["spec", "template", "spec"]);
+    let pod = ensure_object_at(&mut object, &["spec", "template", "spec"]);
     pod.insert("restartPolicy".to_owned(), json!("Never"));
     // Without a limit of the task, those of the template remain.
     if let Some(limit) = limit_s {
@@ -114,13 +114,13 @@ pub(super) fn job(cluster: &str, job: &Job, template: &Value) -> Value {
     {
         add_identity(container, job);
     }
-    let of_pod = part(&mut object, &["spec", "template", "metadata", "labels"]);
-    for name in OTHERS_LABELS {
+    let of_pod = ensure_object_at(&mut object, &["spec", "template", "metadata", "labels"]);
+    for name in CONTROLLER_LABELS {
         of_pod.remove(name);
     }
     for path in [&["metadata", "labels"][..], &["spec", "template", "metadata", "labels"]] {
         let labels = labels(cluster, job).map(|(name, value)| (name.to_owned(), Value::from(value)));
-        part(&mut object, path).extend(labels);
+        ensure_object_at(&mut object, path).extend(labels);
     }
     object
 }
@@ -130,7 +130,7 @@ fn add_identity(container: &mut Value, job: &Job) {
     let is_of_run = |name: &str| !name.starts_with("SCHED_ATTEMPT");
     let mut own = container["env"].as_array().into_iter().flatten();
     let trace = trace_variable(job).filter(|(name, _)| !own.any(|variable| variable["name"] == name.as_str()));
-    let identity = identity(job)
+    let identity = identity_variables(job)
         .into_iter()
         .filter(|(name, _)| is_of_run(name))
         .chain(trace);
@@ -147,7 +147,7 @@ mod tests {
     use crate::tests::{command, job as attempt};
 
     #[test]
-    fn a_job_has_one_pod_and_the_rest_of_its_template() {
+    fn job_is_limited_to_one_pod_and_keeps_other_template_fields() {
         let template = json!({
             "metadata": { "labels": { "app": "backup" }, "uid": "x" },
             "spec": {
@@ -165,9 +165,9 @@ mod tests {
             try_number: 2,
             ..attempt(3, command(&["x"]))
         };
-        let found = job("0123456789abcdef", &limited, &template);
+        let found = build_job("0123456789abcdef", &limited, &template);
         assert_eq!(found["metadata"]["name"], "sched-01234567-7-3-2");
-        assert!(found["metadata"]["uid"].is_null() && is_same("0123456789abcdef", &limited, &found));
+        assert!(found["metadata"]["uid"].is_null() && labels_match("0123456789abcdef", &limited, &found));
         let spec = &found["spec"];
         let part = |name: &str| spec[name].clone();
         assert_eq!((part("backoffLimit"), part("suspend")), (json!(0), json!(false)));
@@ -195,8 +195,8 @@ mod tests {
         assert!(env(0).contains("SCHED_RUN") && env(0).contains("\"A\"") && env(1).contains("SCHED_TASK"));
         assert!(!env(0).contains("ATTEMPT"));
 
-        let unlimited = job("c", &attempt(3, command(&["x"])), &template);
+        let unlimited = build_job("c", &attempt(3, command(&["x"])), &template);
         assert_eq!(unlimited["spec"]["activeDeadlineSeconds"], 50);
-        assert!(!is_same("c", &limited, &unlimited), "another try");
+        assert!(!labels_match("c", &limited, &unlimited), "another try");
     }
 }
