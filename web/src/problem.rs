@@ -68,7 +68,7 @@ impl Problem {
     }
 
     /// Whether the request was refused for this reason.
-    pub(crate) fn is(&self, kind: FailureKind) -> bool {
+    pub(crate) fn has_kind(&self, kind: FailureKind) -> bool {
         self.failure.kind() == kind
     }
 
@@ -120,13 +120,13 @@ impl From<Reject> for Problem {
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         failure_from_status(&status)
-            .unwrap_or_else(|| convert::failure(kind_of(status.code()), status.message()))
+            .unwrap_or_else(|| convert::failure(to_failure_kind(status.code()), status.message()))
             .into()
     }
 }
 
 /// Returns the kind of an error that carries no failure, for example of a message that is too large.
-fn kind_of(code: Code) -> FailureKind {
+fn to_failure_kind(code: Code) -> FailureKind {
     match code {
         Code::InvalidArgument | Code::OutOfRange => FailureKind::Invalid,
         Code::NotFound => FailureKind::NotFound,
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_has_a_status_that_says_what_to_do() {
+    fn each_failure_kind_maps_to_http_status_and_headers() {
         for (kind, status, code) in [
             (FailureKind::NotFound, 404, "not_found"),
             (FailureKind::NameTaken, 409, "name_taken"),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_of_a_call_reaches_the_document() {
+    fn grpc_failure_fields_appear_in_problem_document() {
         let failure = Failure {
             field: "policy.tries".to_owned(),
             retry_after_ms: 1200,

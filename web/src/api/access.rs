@@ -1,7 +1,7 @@
 //! Routes of tokens, namespaces, secrets, cluster keys and the audit log.
 
-use super::answer::{Page, json, page, with_generation};
-use super::route::{Answer, Input, Namespace, Route, number, route};
+use super::answer::{Page, json, page_response, with_generation};
+use super::route::{HandlerResult, Input, Namespace, Route, number, route};
 use crate::problem::Problem;
 use sched_core::Reject;
 use sched_document::request::{Duration, Past};
@@ -12,26 +12,26 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Lifetime of a token for a program, unless the request names another.
-const LIFETIME_MS: u64 = 90 * 86_400_000;
+const DEFAULT_TOKEN_LIFETIME_MS: u64 = 90 * 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/tokens" [ListTokens] tokens(query: Page) => TokenView, "Lists access tokens by ascending id")
-            .pages("tokens"),
+            .with_paged_response("tokens"),
         route!(POST "/tokens" [CreateToken] create_token(body: CreateToken) => NewToken,
             "Creates a token for a program; only this answer shows it"),
         route!(DELETE "/tokens/{token}" [RevokeToken] revoke_token => Gone, "Revokes a token"),
         route!(GET "/namespaces" [ListNamespaces] namespaces => NamespaceView,
             "Lists the namespaces that have rules of their own")
-        .pages("namespaces"),
+        .with_paged_response("namespaces"),
         route!(PUT "/namespaces/{namespace}" [SetNamespace] set_namespace(body: NamespaceRules) => NamespaceView,
             "Sets all rules of a namespace; an absent one allows everything")
-        .compares(),
+        .with_preconditions(),
         route!(DELETE "/namespaces/{namespace}" [DeleteNamespace] delete_namespace => Gone,
             "Deletes the rules of a namespace, which then follows those of `default`"),
         route!(GET "/secrets" [ListSecrets] secrets => SecretView, "Lists secrets without their values")
             .namespace(Namespace::Filter)
-            .pages("secrets"),
+            .with_paged_response("secrets"),
         route!(PUT "/secrets/{secret}" [SetSecret] set_secret(body: SetSecret) => SecretHandle, "Sets a secret")
             .namespace(Namespace::OfNames),
         route!(DELETE "/secrets/{secret}" [DeleteSecret] delete_secret => Gone, "Deletes a secret")
@@ -41,7 +41,7 @@ pub(super) fn routes() -> Vec<Route> {
             "Gives the cluster a new key"),
         route!(GET "/audit" [Audit] audit(query: Audit, query: Page) => AuditLineView,
             "Reads the audit log, the oldest line first")
-        .pages("lines"),
+        .with_paged_response("lines"),
     ]
 }
 
@@ -52,11 +52,11 @@ pub(super) struct Gone {
 }
 
 /// Returns a list of names. An absent one allows all names, an empty one none.
-fn allowed(names: Option<Vec<String>>) -> Option<v1::AllowList> {
+fn read_allow_list(names: Option<Vec<String>>) -> Option<v1::AllowList> {
     names.map(|names| v1::AllowList { names })
 }
 
-async fn tokens(input: &Input, page: Page) -> Answer {
+async fn tokens(input: &Input, page: Page) -> HandlerResult {
     page.answer(input, v1::ListTokensRequest::default(), TokenView::from)
         .await
 }
@@ -83,7 +83,7 @@ struct CreateToken {
 }
 
 /// Creates a token that its user sends with each request. Only this answer contains the token: a repeated request is refused.
-async fn create_token(input: &Input, body: CreateToken) -> Answer {
+async fn create_token(input: &Input, body: CreateToken) -> HandlerResult {
     let role = body.role;
     let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
     let lifetime = body.expires_in.map(|lifetime| lifetime.ms);
@@ -92,12 +92,12 @@ async fn create_token(input: &Input, body: CreateToken) -> Answer {
         name: body.name.clone().unwrap_or_default(),
         secret_sha256: secret.hash().0.to_vec().into(),
         role: role.clone(),
-        namespaces: allowed(body.namespaces),
-        workers: allowed(body.workers),
-        queues: allowed(body.queues),
-        labels: allowed(body.labels),
+        namespaces: read_allow_list(body.namespaces),
+        workers: read_allow_list(body.workers),
+        queues: read_allow_list(body.queues),
+        labels: read_allow_list(body.labels),
         // Workers are many, and their tokens are not renewed.
-        lifetime_ms: lifetime.or((role != "worker").then_some(LIFETIME_MS)),
+        lifetime_ms: lifetime.or((role != "worker").then_some(DEFAULT_TOKEN_LIFETIME_MS)),
         calls_per_second_max: body.calls_per_second_max,
         ..v1::CreateTokenRequest::default()
     };
@@ -112,8 +112,8 @@ async fn create_token(input: &Input, body: CreateToken) -> Answer {
     }))
 }
 
-async fn revoke_token(input: &Input) -> Answer {
-    let id = input.number("token")?;
+async fn revoke_token(input: &Input) -> HandlerResult {
+    let id = input.path_number("token")?;
     let request = v1::RevokeTokenRequest { request: None, id };
     input.call(request).await?;
     Ok(json(&Gone {
@@ -121,10 +121,10 @@ async fn revoke_token(input: &Input) -> Answer {
     }))
 }
 
-async fn namespaces(input: &Input) -> Answer {
+async fn namespaces(input: &Input) -> HandlerResult {
     let reply = input.call(v1::ListNamespacesRequest {}).await?;
     let namespaces = reply.namespaces.into_iter();
-    page(input, namespaces.map(NamespaceView::from), "")
+    page_response(input, namespaces.map(NamespaceView::from), "")
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -145,16 +145,16 @@ struct NamespaceRules {
     tasks_max: Option<u64>,
 }
 
-async fn set_namespace(input: &Input, body: NamespaceRules) -> Answer {
-    let name = input.part("namespace").to_owned();
+async fn set_namespace(input: &Input, body: NamespaceRules) -> HandlerResult {
+    let name = input.path_param("namespace").to_owned();
     let rules = v1::NamespaceRules {
-        actions: allowed(body.actions),
-        users: allowed(body.users),
-        programs: allowed(body.programs),
+        actions: read_allow_list(body.actions),
+        users: read_allow_list(body.users),
+        programs: read_allow_list(body.programs),
         http: body.http,
-        mail_domains: allowed(body.mail_domains),
+        mail_domains: read_allow_list(body.mail_domains),
         tasks_max: body.tasks_max,
-        images: allowed(body.images),
+        images: read_allow_list(body.images),
     };
     let request = v1::SetNamespaceRequest {
         request: None,
@@ -171,8 +171,8 @@ async fn set_namespace(input: &Input, body: NamespaceRules) -> Answer {
     Ok(with_generation(json(&view), generation))
 }
 
-async fn delete_namespace(input: &Input) -> Answer {
-    let name = input.part("namespace").to_owned();
+async fn delete_namespace(input: &Input) -> HandlerResult {
+    let name = input.path_param("namespace").to_owned();
     let request = v1::DeleteNamespaceRequest {
         request: None,
         name: name.clone(),
@@ -181,11 +181,11 @@ async fn delete_namespace(input: &Input) -> Answer {
     Ok(json(&Gone { deleted: name }))
 }
 
-async fn secrets(input: &Input) -> Answer {
+async fn secrets(input: &Input) -> HandlerResult {
     let namespace = input.scope().namespace.unwrap_or_default().to_owned();
     let reply = input.call(v1::ListSecretsRequest { namespace }).await?;
     let secrets = reply.secrets.into_iter();
-    page(input, secrets.map(SecretView::from), "")
+    page_response(input, secrets.map(SecretView::from), "")
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -196,17 +196,17 @@ struct SetSecret {
     hosts: Option<Vec<String>>,
 }
 
-async fn set_secret(input: &Input, body: SetSecret) -> Answer {
+async fn set_secret(input: &Input, body: SetSecret) -> HandlerResult {
     if body.value.is_empty() {
         return Err(Reject::invalid("value", "is empty").into());
     }
-    let (name, namespace) = (input.part("secret").to_owned(), input.namespace().to_owned());
+    let (name, namespace) = (input.path_param("secret").to_owned(), input.namespace().to_owned());
     let request = v1::SetSecretRequest {
         request: None,
         namespace: namespace.clone(),
         name: name.clone(),
         value: body.value.into(),
-        hosts: allowed(body.hosts),
+        hosts: read_allow_list(body.hosts),
     };
     let version = input.call(request).await?.version;
     Ok(json(&SecretHandle {
@@ -216,8 +216,8 @@ async fn set_secret(input: &Input, body: SetSecret) -> Answer {
     }))
 }
 
-async fn delete_secret(input: &Input) -> Answer {
-    let name = input.part("secret").to_owned();
+async fn delete_secret(input: &Input) -> HandlerResult {
+    let name = input.path_param("secret").to_owned();
     let request = v1::DeleteSecretRequest {
         request: None,
         namespace: input.namespace().to_owned(),
@@ -227,7 +227,7 @@ async fn delete_secret(input: &Input) -> Answer {
     Ok(json(&Gone { deleted: name }))
 }
 
-async fn trust(input: &Input) -> Answer {
+async fn trust(input: &Input) -> HandlerResult {
     let reply = input.call(v1::GetTrustRequest {}).await?;
     Ok(json(&TrustView::from(reply)))
 }
@@ -239,7 +239,7 @@ struct RotateKey {
     now: bool,
 }
 
-async fn rotate_key(input: &Input, RotateKey { now }: RotateKey) -> Answer {
+async fn rotate_key(input: &Input, RotateKey { now }: RotateKey) -> HandlerResult {
     let request = v1::RotateKeyRequest { request: None, now };
     let reply = input.call(request).await?;
     Ok(json(&TrustView::from(reply)))
@@ -263,7 +263,7 @@ enum AuditPart {
 }
 
 /// Reads a part of the audit log. The cursor is the number of the next line.
-async fn audit(input: &Input, audit: Audit, Page { limit, cursor }: Page) -> Answer {
+async fn audit(input: &Input, audit: Audit, Page { limit, cursor }: Page) -> HandlerResult {
     let from = (!cursor.is_empty()).then(|| number("cursor", &cursor)).transpose()?;
     let request = v1::AuditRequest {
         part: audit.part.unwrap_or(AuditPart::Cluster) as i32,
@@ -273,7 +273,7 @@ async fn audit(input: &Input, audit: Audit, Page { limit, cursor }: Page) -> Ans
         wait_ms: u32::try_from(audit.wait.unwrap_or_default().ms).unwrap_or(u32::MAX),
     };
     let reply = input.call(request).await?;
-    page(
+    page_response(
         input,
         reply.lines.into_iter().map(AuditLineView::from),
         &reply.next.to_string(),

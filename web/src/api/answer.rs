@@ -1,6 +1,6 @@
 //! Answers: JSON documents and pages of them.
 
-use super::route::{Answer, Input, Output};
+use super::route::{HandlerResult, Input, ResponseKind};
 use crate::problem::Problem;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -49,16 +49,20 @@ impl Page {
         input: &Input,
         mut request: R,
         view: fn(R::Item) -> T,
-    ) -> Answer {
+    ) -> HandlerResult {
         request.set_page(self.limit, self.cursor)?;
         let (items, cursor) = R::split_page(input.call(request).await?);
-        page(input, items.into_iter().map(view), &cursor)
+        page_response(input, items.into_iter().map(view), &cursor)
     }
 }
 
 /// Answers with a page of documents, under the name that the route states. `cursor` is empty for the last one.
-pub(super) fn page<T: Serialize>(input: &Input, items: impl IntoIterator<Item = T>, cursor: &str) -> Answer {
-    let Output::Page(name, _) = input.route.output else {
+pub(super) fn page_response<T: Serialize>(
+    input: &Input,
+    items: impl IntoIterator<Item = T>,
+    cursor: &str,
+) -> HandlerResult {
+    let ResponseKind::Page(name, _) = input.route.output else {
         return Err(Problem::new(FailureKind::Internal, "the route has no pages"));
     };
     let items: Vec<T> = items.into_iter().collect();
@@ -67,7 +71,7 @@ pub(super) fn page<T: Serialize>(input: &Input, items: impl IntoIterator<Item = 
     page.insert(name.to_owned(), serde_json::to_value(items).unwrap_or_default());
     page.insert("next_cursor".to_owned(), next.map_or(Value::Null, Value::from));
     let mut response = json(&page);
-    let link = next.and_then(|cursor| HeaderValue::try_from(link(input.parts.uri.query(), cursor)).ok());
+    let link = next.and_then(|cursor| HeaderValue::try_from(next_page_link(input.parts.uri.query(), cursor)).ok());
     if let Some(link) = link {
         response.headers_mut().insert(header::LINK, link);
     }
@@ -75,7 +79,7 @@ pub(super) fn page<T: Serialize>(input: &Input, items: impl IntoIterator<Item = 
 }
 
 /// Returns a link to the next page. It is relative, so that it works behind any path prefix.
-fn link(query: Option<&str>, cursor: &str) -> String {
+fn next_page_link(query: Option<&str>, cursor: &str) -> String {
     let mut next = form_urlencoded::Serializer::new(String::new());
     let parameters = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
     next.extend_pairs(parameters.filter(|(name, _)| name != "cursor"));
@@ -90,7 +94,10 @@ mod tests {
     #[test]
     fn the_next_page_has_the_same_filter() {
         let expected = "<?state=failed&label=a%3Db%3Ec&cursor=7>; rel=\"next\"";
-        assert_eq!(link(Some("state=failed&cursor=3&label=a%3Db>c"), "7"), expected);
-        assert_eq!(link(None, "7"), "<?cursor=7>; rel=\"next\"");
+        assert_eq!(
+            next_page_link(Some("state=failed&cursor=3&label=a%3Db>c"), "7"),
+            expected
+        );
+        assert_eq!(next_page_link(None, "7"), "<?cursor=7>; rel=\"next\"");
     }
 }

@@ -1,8 +1,8 @@
 //! Routes of the scheduler as a whole: nodes, workers, spool, settings and calendars.
 
 use super::access::Gone;
-use super::answer::{Page, json, page, with_generation};
-use super::route::{Answer, Content, Input, Namespace, Route, number, route};
+use super::answer::{Page, json, page_response, with_generation};
+use super::route::{BodyKind, HandlerResult, Input, Namespace, Route, number, route};
 use crate::problem::Problem;
 use sched_core::Reject;
 use sched_core::text::truncate_for_message;
@@ -21,88 +21,91 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/status" [Status] status => StatusView, "Describes the cluster, also without a quorum"),
         route!(GET "/check" [Check] check => CheckView, "Checks for problems, and gives advice"),
-        route!(GET "/nodes" [Nodes] nodes => NodeView, "Lists the nodes").pages("nodes"),
-        route!(POST "/nodes/{node}/promote" [ChangeMembers] promote => NodeView, "Makes a node a voter").pages("nodes"),
+        route!(GET "/nodes" [Nodes] nodes => NodeView, "Lists the nodes").with_paged_response("nodes"),
+        route!(POST "/nodes/{node}/promote" [ChangeMembers] promote => NodeView, "Makes a node a voter")
+            .with_paged_response("nodes"),
         route!(POST "/nodes/{node}/demote" [ChangeMembers] demote => NodeView, "Makes a voter a learner")
-            .pages("nodes"),
+            .with_paged_response("nodes"),
         route!(POST "/nodes/{node}/replace" [ChangeMembers] replace(body: Replace) => NodeView,
             "Lets another node vote in place of this one, which leaves")
-        .pages("nodes"),
+        .with_paged_response("nodes"),
         route!(DELETE "/nodes/{node}" [ChangeMembers] remove => NodeView, "Removes a node from the cluster for good")
-            .pages("nodes"),
+            .with_paged_response("nodes"),
         route!(POST "/nodes/hand-over" [ChangeMembers] hand_over(body: HandOver) => NodeView,
             "Transfers leadership to another node")
-        .pages("nodes"),
-        route!(GET "/workers" [Workers] workers(query: Page) => WorkerView, "Lists workers by name").pages("workers"),
+        .with_paged_response("nodes"),
+        route!(GET "/workers" [Workers] workers(query: Page) => WorkerView, "Lists workers by name")
+            .with_paged_response("workers"),
         route!(POST "/workers/{worker}/drain" [DrainWorker] drain(body: Drain) => Switched,
             "Stops assigning runs to a worker"),
         route!(POST "/workers/{worker}/undrain" [UndrainWorker] undrain => Switched,
             "Assigns runs to a worker again"),
         route!(GET "/spool" [ShowSpool] spool(query: Page) => SpoolView,
             "Lists operations that are not in the queue yet")
-        .pages("operations"),
+        .with_paged_response("operations"),
         route!(DELETE "/spool" [ClearSpool] clear_spool => Cleared, "Removes all operations from the spool"),
         route!(POST "/scheduler/shutdown" [Shutdown] shutdown(body: Shutdown) => SchedulerState,
             "Shuts the scheduler down: no task starts until it is started again"),
         route!(POST "/scheduler/start" [Start] start => SchedulerState, "Starts the scheduler again"),
         route!(POST "/scheduler/reset-clock" [ResetClock] reset_clock => ClockView,
             "Resets the cluster's time after a wrong clock has set it far ahead"),
-        route!(GET "/config" [GetConfig] config => SettingView, "Lists the settings of the cluster").pages("settings"),
+        route!(GET "/config" [GetConfig] config => SettingView, "Lists the settings of the cluster")
+            .with_paged_response("settings"),
         route!(PATCH "/config" [SetConfig] set_config => SettingView,
             "Changes settings; null returns one to its built-in value")
-        .content(Content::Settings)
-        .pages("settings"),
+        .content(BodyKind::Settings)
+        .with_paged_response("settings"),
         route!(GET "/calendars" [ListCalendars] calendars => CalendarSummary, "Lists the calendars of a namespace")
             .namespace(Namespace::OfNames)
-            .pages("calendars"),
+            .with_paged_response("calendars"),
         route!(GET "/calendars/{calendar}" [GetCalendar] calendar => CalendarView, "Reads a calendar")
             .namespace(Namespace::OfNames),
         route!(PUT "/calendars/{calendar}" [SetCalendar] set_calendar(body: Calendar) => CalendarHandle,
             "Creates or replaces a calendar: times in which tasks do not run")
         .namespace(Namespace::OfNames)
-        .compares(),
+        .with_preconditions(),
         route!(DELETE "/calendars/{calendar}" [DeleteCalendar] delete_calendar => Gone,
             "Deletes a calendar that no task uses")
         .namespace(Namespace::OfNames)
-        .compares(),
+        .with_preconditions(),
     ]
 }
 
-async fn status(input: &Input) -> Answer {
+async fn status(input: &Input) -> HandlerResult {
     let reply = input.call(v1::StatusRequest {}).await?;
     Ok(json(&StatusView::new(reply)))
 }
 
-async fn check(input: &Input) -> Answer {
+async fn check(input: &Input) -> HandlerResult {
     let reply = input.call(v1::CheckRequest::default()).await?;
     Ok(json(&CheckView::new(reply)))
 }
 
-fn node_list(input: &Input, reply: v1::NodesReply) -> Answer {
-    page(input, reply.nodes.into_iter().map(NodeView::new), "")
+fn node_list(input: &Input, reply: v1::NodesReply) -> HandlerResult {
+    page_response(input, reply.nodes.into_iter().map(NodeView::new), "")
 }
 
-async fn nodes(input: &Input) -> Answer {
+async fn nodes(input: &Input) -> HandlerResult {
     let reply = input.call(v1::NodesRequest {}).await?;
     node_list(input, reply)
 }
 
-async fn change_members(input: &Input, change: Change) -> Answer {
+async fn change_members(input: &Input, change: Change) -> HandlerResult {
     let request = v1::ChangeMembersRequest { change: Some(change) };
     let reply = input.call(request).await?;
     node_list(input, reply)
 }
 
-async fn promote(input: &Input) -> Answer {
-    change_members(input, Change::Promote(input.number("node")?)).await
+async fn promote(input: &Input) -> HandlerResult {
+    change_members(input, Change::Promote(input.path_number("node")?)).await
 }
 
-async fn demote(input: &Input) -> Answer {
-    change_members(input, Change::Demote(input.number("node")?)).await
+async fn demote(input: &Input) -> HandlerResult {
+    change_members(input, Change::Demote(input.path_number("node")?)).await
 }
 
-async fn remove(input: &Input) -> Answer {
-    change_members(input, Change::Remove(input.number("node")?)).await
+async fn remove(input: &Input) -> HandlerResult {
+    change_members(input, Change::Remove(input.path_number("node")?)).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -111,8 +114,8 @@ struct Replace {
     new: String,
 }
 
-async fn replace(input: &Input, Replace { new }: Replace) -> Answer {
-    let (old, new) = (input.number("node")?, number("new", &new)?);
+async fn replace(input: &Input, Replace { new }: Replace) -> HandlerResult {
+    let (old, new) = (input.path_number("node")?, number("new", &new)?);
     change_members(input, Change::Replace(ReplaceMember { old, new })).await
 }
 
@@ -122,12 +125,12 @@ struct HandOver {
     from: String,
 }
 
-async fn hand_over(input: &Input, HandOver { from }: HandOver) -> Answer {
+async fn hand_over(input: &Input, HandOver { from }: HandOver) -> HandlerResult {
     let from = number("from", &from)?;
     change_members(input, Change::HandOver(v1::HandOver { from })).await
 }
 
-async fn workers(input: &Input, page: Page) -> Answer {
+async fn workers(input: &Input, page: Page) -> HandlerResult {
     page.answer(input, v1::WorkersRequest::default(), WorkerView::new).await
 }
 
@@ -138,8 +141,8 @@ struct Drain {
     note: String,
 }
 
-async fn drain(input: &Input, Drain { note }: Drain) -> Answer {
-    let worker = input.part("worker").to_owned();
+async fn drain(input: &Input, Drain { note }: Drain) -> HandlerResult {
+    let worker = input.path_param("worker").to_owned();
     let request = v1::DrainWorkerRequest {
         request: None,
         worker: worker.clone(),
@@ -149,8 +152,8 @@ async fn drain(input: &Input, Drain { note }: Drain) -> Answer {
     Ok(json(&Switched { worker, drained: true }))
 }
 
-async fn undrain(input: &Input) -> Answer {
-    let worker = input.part("worker").to_owned();
+async fn undrain(input: &Input) -> HandlerResult {
+    let worker = input.path_param("worker").to_owned();
     let request = v1::UndrainWorkerRequest {
         request: None,
         worker: worker.clone(),
@@ -159,12 +162,12 @@ async fn undrain(input: &Input) -> Answer {
     Ok(json(&Switched { worker, drained: false }))
 }
 
-async fn spool(input: &Input, page: Page) -> Answer {
+async fn spool(input: &Input, page: Page) -> HandlerResult {
     page.answer(input, v1::ShowSpoolRequest::default(), SpoolView::new)
         .await
 }
 
-async fn clear_spool(input: &Input) -> Answer {
+async fn clear_spool(input: &Input) -> HandlerResult {
     let request = v1::ClearSpoolRequest { request: None };
     let removed = input.call(request).await?.removed;
     Ok(json(&Cleared { removed }))
@@ -177,19 +180,19 @@ struct Shutdown {
     message: String,
 }
 
-async fn shutdown(input: &Input, Shutdown { message }: Shutdown) -> Answer {
+async fn shutdown(input: &Input, Shutdown { message }: Shutdown) -> HandlerResult {
     let request = v1::ShutdownRequest { request: None, message };
     input.call(request).await?;
     Ok(json(&SchedulerState { state: "SHUTDOWN" }))
 }
 
-async fn start(input: &Input) -> Answer {
+async fn start(input: &Input) -> HandlerResult {
     let request = v1::StartRequest { request: None };
     input.call(request).await?;
     Ok(json(&SchedulerState { state: "RUNNING" }))
 }
 
-async fn reset_clock(input: &Input) -> Answer {
+async fn reset_clock(input: &Input) -> HandlerResult {
     let request = v1::ResetClockRequest { request: None };
     let reply = input.call(request).await?;
     Ok(json(&ClockView {
@@ -197,17 +200,17 @@ async fn reset_clock(input: &Input) -> Answer {
     }))
 }
 
-fn setting_list(input: &Input, reply: v1::ConfigReply) -> Answer {
-    page(input, reply.settings.into_iter().map(SettingView::from), "")
+fn setting_list(input: &Input, reply: v1::ConfigReply) -> HandlerResult {
+    page_response(input, reply.settings.into_iter().map(SettingView::from), "")
 }
 
-async fn config(input: &Input) -> Answer {
+async fn config(input: &Input) -> HandlerResult {
     let reply = input.call(v1::GetConfigRequest {}).await?;
     setting_list(input, reply)
 }
 
 /// Returns the texts of a setting's value.
-fn texts(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
+fn setting_values(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
     let text = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
@@ -228,13 +231,17 @@ fn texts(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
 }
 
 /// Sets the settings of the body; `null` returns one to its built-in value.
-async fn set_config(input: &Input) -> Answer {
+async fn set_config(input: &Input) -> HandlerResult {
     let (mut set, mut unset) = (Vec::new(), Vec::new());
     for (key, value) in &input.fields {
         if value.is_null() {
             unset.push(key.clone());
         } else {
-            set.extend(texts(key, value)?.into_iter().map(|text| v1::Param::new(key, text)));
+            set.extend(
+                setting_values(key, value)?
+                    .into_iter()
+                    .map(|text| v1::Param::new(key, text)),
+            );
         }
     }
     let request = v1::SetConfigRequest {
@@ -246,21 +253,21 @@ async fn set_config(input: &Input) -> Answer {
     setting_list(input, reply)
 }
 
-async fn calendars(input: &Input) -> Answer {
+async fn calendars(input: &Input) -> HandlerResult {
     let namespace = input.namespace().to_owned();
     let reply = input.call(v1::ListCalendarsRequest { namespace }).await?;
     let calendars = reply.calendars.into_iter();
-    page(input, calendars.map(CalendarSummary::from), "")
+    page_response(input, calendars.map(CalendarSummary::from), "")
 }
 
-async fn calendar(input: &Input) -> Answer {
+async fn calendar(input: &Input) -> HandlerResult {
     let request = v1::GetCalendarRequest {
         namespace: input.namespace().to_owned(),
-        name: input.part("calendar").to_owned(),
+        name: input.path_param("calendar").to_owned(),
     };
     let reply = input.call(request).await?;
     let generation = reply.generation;
-    let view = CalendarView::new(input.part("calendar"), reply);
+    let view = CalendarView::new(input.path_param("calendar"), reply);
     Ok(with_generation(json(&view), generation))
 }
 
@@ -354,9 +361,9 @@ impl Calendar {
     }
 }
 
-async fn set_calendar(input: &Input, calendar: Calendar) -> Answer {
+async fn set_calendar(input: &Input, calendar: Calendar) -> HandlerResult {
     let calendar = calendar.into_message(&input.scope())?;
-    let name = input.part("calendar").to_owned();
+    let name = input.path_param("calendar").to_owned();
     let request = v1::SetCalendarRequest {
         request: None,
         namespace: input.namespace().to_owned(),
@@ -369,8 +376,8 @@ async fn set_calendar(input: &Input, calendar: Calendar) -> Answer {
     Ok(with_generation(json(&CalendarHandle::new(&name, reply)), generation))
 }
 
-async fn delete_calendar(input: &Input) -> Answer {
-    let name = input.part("calendar").to_owned();
+async fn delete_calendar(input: &Input) -> HandlerResult {
+    let name = input.path_param("calendar").to_owned();
     let request = v1::DeleteCalendarRequest {
         request: None,
         namespace: input.namespace().to_owned(),

@@ -13,23 +13,23 @@ pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Longest key of a caller. The keys of the steps of one request are a little longer.
 const KEY_BYTES_MAX: usize = 200;
 /// Prefix of keys that the node makes. They are valid for ten minutes, so that the cluster need not remember them for a day.
-const MADE: &str = "once";
+const GENERATED_KEY_PREFIX: &str = "once";
 
 /// The key of one request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Key {
+pub(super) enum IdempotencyKey {
     /// Given by the caller, and remembered for 24 h.
     Given(String),
     /// Made by a node for a request without one.
     Made { expires_at: i64, nonce: u128 },
 }
 
-impl Key {
+impl IdempotencyKey {
     /// Returns the key of a request, or makes one.
     ///
     /// # Errors
     /// The header is empty, too long, or has characters other than printable ASCII.
-    pub(super) fn of(headers: &HeaderMap, now: Timestamp) -> Result<Self, Problem> {
+    pub(super) fn from_headers(headers: &HeaderMap, now: Timestamp) -> Result<Self, Problem> {
         let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
             return Ok(Self::Made {
                 expires_at: now.plus_millis(REQUEST_TTL_MS).as_millis(),
@@ -43,20 +43,20 @@ impl Key {
         let text = text.map(|text| text.trim_matches('"')).filter(|text| !text.is_empty());
         let expected = || format!("expected 1 to {KEY_BYTES_MAX} printable ASCII characters");
         let text = text.ok_or_else(|| Reject::invalid("Idempotency-Key", expected()))?;
-        Ok(made(text).unwrap_or_else(|| Self::Given(text.to_owned())))
+        Ok(parse_generated_key(text).unwrap_or_else(|| Self::Given(text.to_owned())))
     }
 
     /// Returns the key as it stands in the answer.
-    pub(super) fn header(&self) -> Option<HeaderValue> {
+    pub(super) fn to_header_value(&self) -> Option<HeaderValue> {
         let text = match self {
             Self::Given(text) => text.clone(),
-            Self::Made { expires_at, nonce } => format!("{MADE}-{expires_at}-{nonce:032x}"),
+            Self::Made { expires_at, nonce } => format!("{GENERATED_KEY_PREFIX}-{expires_at}-{nonce:032x}"),
         };
         HeaderValue::try_from(text).ok()
     }
 
     /// Returns the key of a call. `namespace` is the one in which the caller's key is unique; empty for `default`.
-    pub(super) fn call(&self, namespace: &str) -> RequestKey {
+    pub(super) fn to_request_key(&self, namespace: &str) -> RequestKey {
         let key = match self {
             Self::Given(key) => request_key::Key::Caller(CallerKey {
                 namespace: namespace.to_owned(),
@@ -72,7 +72,7 @@ impl Key {
     }
 
     /// Returns the key for one of several steps of a request.
-    pub(super) fn step(&self, step: impl Display) -> Self {
+    pub(super) fn for_step(&self, step: impl Display) -> Self {
         match self {
             Self::Given(key) => Self::Given(format!("{key}/{step}")),
             Self::Made { expires_at, nonce } => Self::Made {
@@ -84,9 +84,12 @@ impl Key {
 }
 
 /// Reads a key that a node has made for an earlier request.
-fn made(text: &str) -> Option<Key> {
-    let (expires_at, nonce) = text.strip_prefix(MADE)?.strip_prefix('-')?.split_once('-')?;
-    Some(Key::Made {
+fn parse_generated_key(text: &str) -> Option<IdempotencyKey> {
+    let (expires_at, nonce) = text
+        .strip_prefix(GENERATED_KEY_PREFIX)?
+        .strip_prefix('-')?
+        .split_once('-')?;
+    Some(IdempotencyKey::Made {
         expires_at: expires_at.parse().ok()?,
         nonce: u128::from_str_radix(nonce, 16).ok().filter(|_| nonce.len() == 32)?,
     })
@@ -97,15 +100,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_made_key_is_recognized_when_the_request_comes_again() {
+    fn generated_key_is_recognized_on_repeated_request() {
         let now = Timestamp::from_millis(1_000);
         let mut headers = HeaderMap::new();
-        let first = Key::of(&headers, now).unwrap();
-        assert_ne!(first, Key::of(&headers, now).unwrap());
-        headers.insert(IDEMPOTENCY_KEY, first.header().unwrap());
-        assert_eq!(Key::of(&headers, now.plus_millis(5_000)).unwrap(), first);
-        assert_eq!(first.step("42:1").call(""), first.step("42:1").call(""));
-        assert_ne!(first.step("42:1").call(""), first.step("42:2").call(""));
+        let first = IdempotencyKey::from_headers(&headers, now).unwrap();
+        assert_ne!(first, IdempotencyKey::from_headers(&headers, now).unwrap());
+        headers.insert(IDEMPOTENCY_KEY, first.to_header_value().unwrap());
+        assert_eq!(
+            IdempotencyKey::from_headers(&headers, now.plus_millis(5_000)).unwrap(),
+            first
+        );
+        assert_eq!(
+            first.for_step("42:1").to_request_key(""),
+            first.for_step("42:1").to_request_key("")
+        );
+        assert_ne!(
+            first.for_step("42:1").to_request_key(""),
+            first.for_step("42:2").to_request_key("")
+        );
     }
 
     #[test]
@@ -115,12 +127,12 @@ mod tests {
                 axum::http::HeaderName::from_static(IDEMPOTENCY_KEY),
                 HeaderValue::from_str(value).unwrap(),
             )]);
-            Key::of(&headers, Timestamp::EPOCH)
+            IdempotencyKey::from_headers(&headers, Timestamp::EPOCH)
         };
-        assert_eq!(read("\"a b\"").unwrap(), Key::Given("a b".to_owned()));
+        assert_eq!(read("\"a b\"").unwrap(), IdempotencyKey::Given("a b".to_owned()));
         assert_eq!(
             read("once-upon-a-time").unwrap(),
-            Key::Given("once-upon-a-time".to_owned())
+            IdempotencyKey::Given("once-upon-a-time".to_owned())
         );
         for wrong in [
             "",

@@ -45,15 +45,15 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         };
         router = router.route(&format!("{PREFIX}{}", route.path), on(method, answer));
     }
-    router.method_not_allowed_fallback(wrong_method)
+    router.method_not_allowed_fallback(handle_wrong_method)
 }
 
 /// Answers a request whose path has no such method. The router adds the header `Allow`.
-async fn wrong_method(request: Request) -> Response {
+async fn handle_wrong_method(request: Request) -> Response {
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
     // Like the router, this prefers a fixed path such as `/runs/retry` to `/runs/{run}`.
     let is_fixed = table::routes().iter().any(|route| route.path == path);
-    let is_meant = |route: &&Route| route.has_path(path) && (route.path == path || !is_fixed);
+    let is_meant = |route: &&Route| route.matches_path(path) && (route.path == path || !is_fixed);
     let known = table::routes().iter().filter(is_meant);
     let methods: Vec<&str> = known.map(|route| route.method.as_str()).collect();
     let detail = format!(
@@ -80,8 +80,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_recognized_by_their_parts() {
-        let matching = |path: &str| table::routes().iter().filter(|route| route.has_path(path)).count();
+    fn routes_match_paths_by_segment() {
+        let matching = |path: &str| table::routes().iter().filter(|route| route.matches_path(path)).count();
         assert_eq!(matching("/tasks/42"), 4);
         assert_eq!(matching("/tasks/42/pause"), 1);
         assert_eq!(matching("/tasks//pause"), 0);

@@ -1,7 +1,7 @@
 //! The description of the API as OpenAPI 3.1, generated from the table of routes and the types of the documents.
 
 use super::key::IDEMPOTENCY_KEY;
-use super::route::{Answer, Content, Input, Output, Route, route};
+use super::route::{BodyKind, HandlerResult, Input, ResponseKind, Route, route};
 use super::table::routes;
 use crate::problem;
 use axum::http::{Method, header};
@@ -12,17 +12,17 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
 
-static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", describe()));
+static OPENAPI_JSON: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", build_document()));
 
 pub(super) fn own_routes() -> Vec<Route> {
     vec![route!(GET "/openapi.json" [] get => Map<String, Value>, "Describes this API")]
 }
 
-async fn get(_: &Input) -> Answer {
-    Ok(([(header::CONTENT_TYPE, "application/json")], TEXT.as_str()).into_response())
+async fn get(_: &Input) -> HandlerResult {
+    Ok(([(header::CONTENT_TYPE, "application/json")], OPENAPI_JSON.as_str()).into_response())
 }
 
-fn describe() -> Value {
+fn build_document() -> Value {
     let settings = SchemaSettings::draft2020_12().for_serialize().with(|settings| {
         settings.definitions_path = "/components/schemas".into();
         settings.meta_schema = None;
@@ -54,7 +54,7 @@ fn describe() -> Value {
 }
 
 /// Returns the name of an operation: `get_tasks_task` for `GET /tasks/{task}`.
-pub(super) fn name_of(route: &Route) -> String {
+pub(super) fn operation_id(route: &Route) -> String {
     let path = route.path.trim_end_matches(".json").replace(['{', '}'], "");
     format!(
         "{}{}",
@@ -69,45 +69,49 @@ fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) ->
         .split('/')
         .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let mut parameters: Vec<Value> = names
-        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": in_path(name) }))
+        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": path_parameter_schema(name) }))
         .collect();
     parameters.extend(
         route
             .query
             .fields
             .iter()
-            .map(|(name, field)| in_query(name, field.clone())),
+            .map(|(name, field)| query_parameter(name, field.clone())),
     );
-    if route.changes() {
+    if route.is_mutating() {
         let text = "Makes it safe to repeat the request for 24 hours: the same key gets the first answer";
         let schema = json!({ "type": "string", "pattern": "^[ -~]{1,200}$" });
-        parameters.push(in_header(IDEMPOTENCY_KEY, text, &schema));
+        parameters.push(header_parameter(IDEMPOTENCY_KEY, text, &schema));
     }
     if route.compares {
         let text = "The ETag of the state that is to be changed; PUT and PATCH of tasks also take *";
         let schema = json!({ "type": "string", "pattern": "^(\"[1-9][0-9]{0,18}\"|\\*)$" });
-        parameters.push(in_header("if-match", text, &schema));
-        parameters.push(in_header("if-none-match", "* only creates", &json!({ "enum": ["*"] })));
+        parameters.push(header_parameter("if-match", text, &schema));
+        parameters.push(header_parameter(
+            "if-none-match",
+            "* only creates",
+            &json!({ "enum": ["*"] }),
+        ));
     }
     let mut operation = json!({
-        "operationId": name_of(route),
+        "operationId": operation_id(route),
         "summary": route.summary,
         "parameters": parameters,
         "responses": {
-            (success(route)): answer(route, generator, problem),
+            (success_status(route)): success_response(route, generator, problem),
             "default": {
                 "description": "Why it failed",
                 "content": { (problem::PROBLEM_JSON): { "schema": problem } },
             },
         },
     });
-    if let Some(schema) = body(route, generator) {
+    if let Some(schema) = body_schema(route, generator) {
         let is_required = match &route.body {
-            Content::Fields => !route.fields.required.is_empty(),
+            BodyKind::Fields => !route.fields.required.is_empty(),
             _ => true,
         };
         let mut content = json!({ "schema": schema });
-        if matches!(route.body, Content::Task) {
+        if matches!(route.body, BodyKind::Task) {
             content["example"] = json!({ "action": { "sample": "ok" } });
         }
         operation["requestBody"] = json!({
@@ -119,7 +123,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) ->
 }
 
 /// Returns the schema of a part of the path.
-fn in_path(name: &str) -> Value {
+fn path_parameter_schema(name: &str) -> Value {
     match name {
         "run" => json!({ "type": "string", "pattern": "^[0-9]{1,19}:[0-9]{1,9}$" }),
         // Many readers would round it as a number.
@@ -129,7 +133,7 @@ fn in_path(name: &str) -> Value {
     }
 }
 
-fn in_query(name: &str, mut schema: Value) -> Value {
+fn query_parameter(name: &str, mut schema: Value) -> Value {
     let help = schema.as_object_mut().and_then(|schema| schema.remove("description"));
     let mut described = json!({ "name": name, "in": "query", "description": help, "schema": schema });
     if schema["type"] == "boolean" {
@@ -139,12 +143,12 @@ fn in_query(name: &str, mut schema: Value) -> Value {
     described
 }
 
-fn in_header(name: &str, text: &str, schema: &Value) -> Value {
+fn header_parameter(name: &str, text: &str, schema: &Value) -> Value {
     json!({ "name": name, "in": "header", "description": text, "schema": schema })
 }
 
 /// Adds `null` to the values of a field. It stands for an absent one.
-fn or_null(mut schema: Value) -> Value {
+fn make_nullable(mut schema: Value) -> Value {
     if let Some(Value::Array(words)) = schema.get_mut("enum") {
         words.push(Value::Null);
     }
@@ -152,30 +156,30 @@ fn or_null(mut schema: Value) -> Value {
     schema
 }
 
-fn body(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
+fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
     let task = |generator: &mut SchemaGenerator| generator.subschema_for::<Document>().to_value();
     Some(match route.body {
-        Content::Nothing => return None,
-        Content::Task => task(generator),
-        Content::Patch => json!({
+        BodyKind::Nothing => return None,
+        BodyKind::Task => task(generator),
+        BodyKind::Patch => json!({
             "type": "object",
             "description": "Changed fields of the TaskDocument; null removes a field",
             "additionalProperties": true,
         }),
-        Content::Tasks => json!({ "type": "array", "items": task(generator), "minItems": 1, "maxItems": 1000 }),
-        Content::Settings => json!({
+        BodyKind::Tasks => json!({ "type": "array", "items": task(generator), "minItems": 1, "maxItems": 1000 }),
+        BodyKind::Settings => json!({
             "type": "object",
             "additionalProperties": { "anyOf": [
                 { "type": ["string", "number", "boolean", "null"] },
                 { "type": "array", "items": { "type": "string" } },
             ] },
         }),
-        Content::Fields => {
+        BodyKind::Fields => {
             let properties = route
                 .fields
                 .fields
                 .iter()
-                .map(|(name, field)| (name.clone(), or_null(field.clone())));
+                .map(|(name, field)| (name.clone(), make_nullable(field.clone())));
             json!({
                 "type": "object",
                 "properties": properties.collect::<Map<_, _>>(),
@@ -187,7 +191,7 @@ fn body(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
 }
 
 /// Returns the status of an answer without an error.
-fn success(route: &Route) -> &'static str {
+fn success_status(route: &Route) -> &'static str {
     match (&route.method, route.path) {
         (&Method::POST, "/tasks" | "/tasks/{task}/run") => "2XX",
         (&Method::PUT, "/tasks/{task}") => "2XX",
@@ -195,16 +199,16 @@ fn success(route: &Route) -> &'static str {
     }
 }
 
-fn answer(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
+fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
     let (kind, schema) = match route.output {
-        Output::Text(kind) => (kind, json!({ "type": "string" })),
-        Output::One(schema) if matches!(route.body, Content::Tasks) => {
+        ResponseKind::Text(kind) => (kind, json!({ "type": "string" })),
+        ResponseKind::One(schema) if matches!(route.body, BodyKind::Tasks) => {
             let results = json!({ "type": "array", "items": { "anyOf": [schema(generator), problem] } });
             let batch = json!({ "type": "object", "properties": { "results": results }, "required": ["results"] });
             ("application/json", batch)
         }
-        Output::One(schema) => ("application/json", schema(generator).to_value()),
-        Output::Page(name, schema) => {
+        ResponseKind::One(schema) => ("application/json", schema(generator).to_value()),
+        ResponseKind::Page(name, schema) => {
             let items = schema(generator).to_value();
             let page = json!({
                 "type": "object",
@@ -234,8 +238,8 @@ fn links(route: &Route) -> Option<Value> {
     let uses = |other: &&Route| other.path.contains(&format!("{{{path}}}"));
     let link = |other: &Route| {
         (
-            name_of(other),
-            json!({ "operationId": name_of(other), "parameters": { (path): id } }),
+            operation_id(other),
+            json!({ "operationId": operation_id(other), "parameters": { (path): id } }),
         )
     };
     Some(routes().iter().filter(uses).map(link).collect::<Map<_, _>>().into())
@@ -249,7 +253,7 @@ mod tests {
 
     #[test]
     fn each_operation_has_a_name_of_its_own() {
-        let names: BTreeSet<String> = routes().iter().map(name_of).collect();
+        let names: BTreeSet<String> = routes().iter().map(operation_id).collect();
         assert_eq!(names.len(), routes().len());
         assert!(
             names.contains("get_tasks_task") && names.contains("post_nodes_hand_over"),
@@ -269,7 +273,7 @@ mod tests {
                 _ => {}
             }
         }
-        let all = describe();
+        let all = build_document();
         check(&all, &all);
         assert!(
             all.pointer("/components/schemas/TaskDocument/properties/policy")
@@ -279,14 +283,14 @@ mod tests {
 
     /// `UPDATE_GOLDEN=1` rewrites the file; read the diff.
     #[test]
-    fn the_description_is_kept_in_a_file() {
+    fn openapi_document_matches_golden_file() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/openapi.json");
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            std::fs::write(&path, TEXT.as_str()).unwrap();
+            std::fs::write(&path, OPENAPI_JSON.as_str()).unwrap();
         }
         let kept = std::fs::read_to_string(&path).unwrap_or_default();
-        let differs = kept.lines().zip(TEXT.lines()).find(|(kept, now)| kept != now);
+        let differs = kept.lines().zip(OPENAPI_JSON.lines()).find(|(kept, now)| kept != now);
         assert_eq!(differs, None, "UPDATE_GOLDEN=1 rewrites docs/openapi.json");
-        assert_eq!(kept.lines().count(), TEXT.lines().count());
+        assert_eq!(kept.lines().count(), OPENAPI_JSON.lines().count());
     }
 }

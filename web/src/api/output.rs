@@ -1,7 +1,7 @@
 //! The output of a run, as text.
 
-use super::route::{Answer, Input, Route, route};
-use super::runs::run_of;
+use super::route::{HandlerResult, Input, Route, route};
+use super::runs::run_id_from_path;
 use crate::problem::Problem;
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
@@ -12,16 +12,16 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// Header with the number of the attempt.
-const ATTEMPT: &str = "sched-attempt";
+const ATTEMPT_HEADER: &str = "sched-attempt";
 /// Header with the position of the first byte. Reading continues at this number plus the bytes received.
-const OFFSET: &str = "sched-offset";
+const OFFSET_HEADER: &str = "sched-offset";
 /// Header that shows that the rest of the output is gone or out of reach.
-const TAIL_ONLY: &str = "sched-tail-only";
+const TAIL_ONLY_HEADER: &str = "sched-tail-only";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/runs/{run}/output" [Logs] output(query: Logs) => String, "Reads the output of a run")
-            .text("text/plain"),
+            .with_text_response("text/plain"),
     ]
 }
 
@@ -39,9 +39,9 @@ struct Logs {
 }
 
 /// Sends the output as it comes. After an error in the middle, the response is cut off, so that it does not look complete.
-async fn output(input: &Input, logs: Logs) -> Answer {
+async fn output(input: &Input, logs: Logs) -> HandlerResult {
     let request = LogsRequest {
-        run: Some(run_of(input)?),
+        run: Some(run_id_from_path(input)?),
         attempt: logs.attempt,
         offset: logs.from,
         follow: logs.follow,
@@ -58,10 +58,10 @@ async fn output(input: &Input, logs: Logs) -> Answer {
         header::CONTENT_TYPE,
         HeaderValue::from_static("text/plain; charset=utf-8"),
     );
-    headers.insert(ATTEMPT, attempt.into());
-    headers.insert(OFFSET, offset.into());
+    headers.insert(ATTEMPT_HEADER, attempt.into());
+    headers.insert(OFFSET_HEADER, offset.into());
     if is_tail {
-        headers.insert(TAIL_ONLY, HeaderValue::from_static("true"));
+        headers.insert(TAIL_ONLY_HEADER, HeaderValue::from_static("true"));
     }
     Ok::<_, Problem>(response)
 }

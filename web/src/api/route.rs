@@ -1,6 +1,6 @@
 //! A route of the API, and how a request becomes the input of its handler.
 
-use super::key::{IDEMPOTENCY_KEY, Key};
+use super::key::{IDEMPOTENCY_KEY, IdempotencyKey};
 use super::schema::Schema;
 use crate::backend::{BODY_MEMORY_BYTES_MAX, Backend, Transport, compute};
 use crate::problem::Problem;
@@ -30,15 +30,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Streaming;
 
 /// Memory that a value of JSON or YAML takes at most once it is parsed, without its text.
-const VALUE_BYTES: usize = 320;
+const PARSED_VALUE_BYTES_MAX: usize = 320;
 /// Largest body in JSON that is parsed in place. That takes less time than to wake a thread.
-const IN_PLACE_BYTES_MAX: usize = 4096;
+const INLINE_PARSE_BYTES_MAX: usize = 4096;
 /// Result of a handler.
-pub(super) type Answer = Result<Response, Problem>;
+pub(super) type HandlerResult = Result<Response, Problem>;
 /// Answers a request whose parameters and body were read.
-type Handler = fn(Input) -> BoxFuture<'static, Answer>;
+type Handler = fn(Input) -> BoxFuture<'static, HandlerResult>;
 /// Returns the schema of a body.
-type SchemaOf = fn(&mut SchemaGenerator) -> schemars::Schema;
+type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 
 /// Describes a route: its method, path and gRPC calls; its handler, with the request structs that it takes from the `query` or the `body`;
 /// the type of its answer, and a summary.
@@ -73,18 +73,18 @@ pub(super) struct Route {
     pub(super) calls: &'static [Call],
     pub(super) summary: &'static str,
     pub(super) query: Schema,
-    /// Fields of the body, if that is [`Content::Fields`].
+    /// Fields of the body, if that is [`BodyKind::Fields`].
     pub(super) fields: Schema,
-    pub(super) body: Content,
+    pub(super) body: BodyKind,
     /// Whether it compares the generation with `If-Match`.
     pub(super) compares: bool,
-    pub(super) output: Output,
+    pub(super) output: ResponseKind,
     pub(super) handler: Handler,
 }
 
 /// Content of a request's body.
 #[derive(Clone, Debug)]
-pub(super) enum Content {
+pub(super) enum BodyKind {
     Nothing,
     /// A JSON object with the fields of a request struct.
     Fields,
@@ -100,16 +100,16 @@ pub(super) enum Content {
 
 /// Content of an answer.
 #[derive(Clone, Copy)]
-pub(super) enum Output {
+pub(super) enum ResponseKind {
     /// A document.
-    One(SchemaOf),
+    One(SchemaFn),
     /// A page of documents, under this name.
-    Page(&'static str, SchemaOf),
+    Page(&'static str, SchemaFn),
     /// Text of this type.
     Text(&'static str),
 }
 
-fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> schemars::Schema {
+fn generate_schema<T: JsonSchema>(generator: &mut SchemaGenerator) -> schemars::Schema {
     generator.subschema_for::<T>()
 }
 
@@ -129,9 +129,9 @@ impl Route {
             summary,
             query: Schema::default(),
             fields: Schema::default(),
-            body: Content::Nothing,
+            body: BodyKind::Nothing,
             compares: false,
-            output: Output::One(schema_of::<T>),
+            output: ResponseKind::One(generate_schema::<T>),
             handler,
         }
     }
@@ -160,39 +160,39 @@ impl Route {
     /// Takes a request struct as the body.
     pub(super) fn body<T: JsonSchema>(mut self) -> Self {
         self.fields.add::<T>();
-        self.content(Content::Fields)
+        self.content(BodyKind::Fields)
     }
 
-    pub(super) fn content(self, body: Content) -> Self {
+    pub(super) fn content(self, body: BodyKind) -> Self {
         Self { body, ..self }
     }
 
-    pub(super) fn compares(self) -> Self {
+    pub(super) fn with_preconditions(self) -> Self {
         Self { compares: true, ..self }
     }
 
     /// Answers with pages of documents, under this name.
-    pub(super) fn pages(self, name: &'static str) -> Self {
+    pub(super) fn with_paged_response(self, name: &'static str) -> Self {
         let output = match self.output {
-            Output::One(schema) | Output::Page(_, schema) => Output::Page(name, schema),
-            text @ Output::Text(_) => text,
+            ResponseKind::One(schema) | ResponseKind::Page(_, schema) => ResponseKind::Page(name, schema),
+            text @ ResponseKind::Text(_) => text,
         };
         Self { output, ..self }
     }
 
     /// Answers with text.
-    pub(super) fn text(self, content_type: &'static str) -> Self {
-        let output = Output::Text(content_type);
+    pub(super) fn with_text_response(self, content_type: &'static str) -> Self {
+        let output = ResponseKind::Text(content_type);
         Self { output, ..self }
     }
 
     /// Whether it changes something.
-    pub(super) fn changes(&self) -> bool {
+    pub(super) fn is_mutating(&self) -> bool {
         self.method != Method::GET
     }
 
     /// Whether it has this path. A name in braces stands for any part.
-    pub(super) fn has_path(&self, path: &str) -> bool {
+    pub(super) fn matches_path(&self, path: &str) -> bool {
         let (mut own, mut given) = (self.path.split('/'), path.split('/'));
         loop {
             match (own.next(), given.next()) {
@@ -208,15 +208,15 @@ impl Route {
     /// Answers a request to a route.
     pub(super) async fn answer(&'static self, node: Arc<dyn Backend>, request: Request) -> Response {
         let now = node.now();
-        let key = match self.changes() {
-            true => Key::of(request.headers(), now).map(Some),
+        let key = match self.is_mutating() {
+            true => IdempotencyKey::from_headers(request.headers(), now).map(Some),
             false => Ok(None),
         };
         let key = match key {
             Ok(key) => key,
             Err(problem) => return problem.into_response(),
         };
-        let header = key.as_ref().and_then(Key::header);
+        let header = key.as_ref().and_then(IdempotencyKey::to_header_value);
         let answer = match self.read(node, request, key, now).await {
             Ok(input) => (self.handler)(input).await,
             Err(problem) => Err(problem),
@@ -235,7 +235,7 @@ impl Route {
         &'static self,
         node: Arc<dyn Backend>,
         request: Request,
-        key: Option<Key>,
+        key: Option<IdempotencyKey>,
         now: Timestamp,
     ) -> Result<Input, Problem> {
         let (mut parts, body) = request.into_parts();
@@ -245,7 +245,7 @@ impl Route {
         let path = path.iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
         let path = path.collect();
         let query = self.query.read_query(parts.uri.query().unwrap_or_default())?;
-        let condition = Condition::of(&parts, self.compares)?;
+        let condition = Precondition::from_request(&parts, self.compares)?;
         let mut input = Input {
             node: node.clone(),
             path,
@@ -253,22 +253,22 @@ impl Route {
             query,
             fields: Map::new(),
             documents: Mutex::default(),
-            key: key.unwrap_or(Key::Given(String::new())),
+            key: key.unwrap_or(IdempotencyKey::Given(String::new())),
             condition,
             principal: access.principal,
             now,
             parts,
             memory: None,
         };
-        if !(matches!(self.body, Content::Nothing) && body.is_end_stream()) {
-            let bytes = bytes(&input.parts, body).await?;
-            let is_quick = bytes.len() <= IN_PLACE_BYTES_MAX && is_json(content_type(&input.parts));
-            let memory = memory_of(&bytes, is_json(content_type(&input.parts)))?;
+        if !(matches!(self.body, BodyKind::Nothing) && body.is_end_stream()) {
+            let bytes = read_body(&input.parts, body).await?;
+            let is_quick = bytes.len() <= INLINE_PARSE_BYTES_MAX && is_json(content_type(&input.parts));
+            let memory = estimate_body_memory(&bytes, is_json(content_type(&input.parts)))?;
             // Nothing is made of such a body, and a request that waits would keep the memory from others.
-            if !matches!(self.body, Content::Nothing) {
+            if !matches!(self.body, BodyKind::Nothing) {
                 input.memory = Some(node.reserve_memory(memory)?);
             }
-            let parse = move || input.parse(&bytes).map(|()| input);
+            let parse = move || input.parse_body(&bytes).map(|()| input);
             input = match is_quick {
                 true => parse()?,
                 false => compute(&*node, access.principal, parse).await??,
@@ -279,11 +279,11 @@ impl Route {
 }
 
 /// Estimates the memory for a body and all that is made of it.
-fn memory_of(body: &[u8], is_json: bool) -> Result<usize, Problem> {
+fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
     // YAML has more line breaks than JSON, and begins items without one. The last three bytes end NEL, LS and PS.
     let marks: &[u8] = if is_json { b"{[,\n" } else { b"{[,\n\r-?\x85\xa8\xa9" };
     let values = body.iter().filter(|byte| marks.contains(byte)).count();
-    let memory = 4 * body.len() + VALUE_BYTES * values;
+    let memory = 4 * body.len() + PARSED_VALUE_BYTES_MAX * values;
     if memory > BODY_MEMORY_BYTES_MAX {
         let problem = format!("has about {values} values and lines, which is too many; send several requests");
         return Err(Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE));
@@ -292,7 +292,7 @@ fn memory_of(body: &[u8], is_json: bool) -> Result<usize, Problem> {
 }
 
 /// Reads a body. The port limits its time and memory.
-async fn bytes(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
+async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     let too_large = || {
         let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send the tasks in several requests");
         Problem::malformed("body", problem).with_status(StatusCode::PAYLOAD_TOO_LARGE)
@@ -323,7 +323,7 @@ fn is_json(kind: &str) -> bool {
     kind.eq_ignore_ascii_case("application/json") || kind.to_ascii_lowercase().ends_with("+json")
 }
 
-fn wrong_type(kind: &str, expected: &str) -> Problem {
+fn content_type_error(kind: &str, expected: &str) -> Problem {
     let problem = format!(
         "{:?} is not accepted; expected {expected}, for example with `curl --json`",
         truncate_for_message(kind)
@@ -331,16 +331,16 @@ fn wrong_type(kind: &str, expected: &str) -> Problem {
     Problem::malformed("Content-Type", problem).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
 }
 
-fn json(parts: &Parts, bytes: &[u8]) -> Result<Value, Problem> {
+fn parse_json(parts: &Parts, bytes: &[u8]) -> Result<Value, Problem> {
     let kind = content_type(parts);
     if !is_json(kind) {
-        return Err(wrong_type(kind, "application/json"));
+        return Err(content_type_error(kind, "application/json"));
     }
     serde_json::from_slice(bytes).map_err(|error| Problem::malformed("body", format!("is not JSON: {error}")))
 }
 
 /// Reads task documents, as JSON or YAML.
-fn documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
+fn parse_documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
     let kind = content_type(parts);
     if is_json(kind) {
         return sched_document::parse(bytes).map_err(|error| match error.is_malformed {
@@ -352,7 +352,7 @@ fn documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
         });
     }
     if !["application/yaml", "application/x-yaml", "text/yaml"].contains(&kind) {
-        return Err(wrong_type(kind, "application/json or application/yaml"));
+        return Err(content_type_error(kind, "application/json or application/yaml"));
     }
     let text = std::str::from_utf8(bytes).map_err(|error| Problem::malformed("body", error.to_string()))?;
     sched_document::read_remote("body.yaml", text).map_err(|problem| Reject::invalid("body", problem).into())
@@ -360,7 +360,7 @@ fn documents(parts: &Parts, bytes: &[u8]) -> Result<Vec<Document>, Problem> {
 
 /// A precondition of a change on the stored object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Condition {
+pub(super) enum Precondition {
     None,
     /// `If-Match: "7"`: this generation.
     Generation(u64),
@@ -370,8 +370,8 @@ pub(super) enum Condition {
     Absent,
 }
 
-impl Condition {
-    fn of(parts: &Parts, is_known: bool) -> Result<Self, Problem> {
+impl Precondition {
+    fn from_request(parts: &Parts, is_known: bool) -> Result<Self, Problem> {
         let (wanted, unwanted) = (
             parts.headers.get(header::IF_MATCH),
             parts.headers.get(header::IF_NONE_MATCH),
@@ -424,8 +424,8 @@ pub(super) struct Input {
     pub(super) fields: Map<String, Value>,
     documents: Mutex<Vec<Document>>,
     /// Only for changes.
-    pub(super) key: Key,
-    pub(super) condition: Condition,
+    pub(super) key: IdempotencyKey,
+    pub(super) condition: Precondition,
     /// The caller.
     pub(super) principal: Principal,
     /// When the request arrived, by this node's clock.
@@ -436,9 +436,9 @@ pub(super) struct Input {
 
 impl Input {
     /// Takes the fields or the documents from a body.
-    fn parse(&mut self, bytes: &[u8]) -> Result<(), Problem> {
+    fn parse_body(&mut self, bytes: &[u8]) -> Result<(), Problem> {
         let is_empty = bytes.trim_ascii().is_empty();
-        let object = || match json(&self.parts, bytes)? {
+        let object = || match parse_json(&self.parts, bytes)? {
             Value::Object(fields) => Ok(fields),
             _ => Err(Problem::from(Reject::invalid(
                 "body",
@@ -446,12 +446,12 @@ impl Input {
             ))),
         };
         match self.route.body {
-            Content::Nothing if is_empty => {}
-            Content::Nothing => return Err(Problem::malformed("body", "this request has no body")),
+            BodyKind::Nothing if is_empty => {}
+            BodyKind::Nothing => return Err(Problem::malformed("body", "this request has no body")),
             // A request without fields needs no body.
-            Content::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
-            Content::Task | Content::Tasks => self.documents = documents(&self.parts, bytes)?.into(),
-            Content::Patch | Content::Settings => self.fields = object()?,
+            BodyKind::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
+            BodyKind::Task | BodyKind::Tasks => self.documents = parse_documents(&self.parts, bytes)?.into(),
+            BodyKind::Patch | BodyKind::Settings => self.fields = object()?,
         }
         Ok(())
     }
@@ -469,7 +469,7 @@ impl Input {
     }
 
     /// Does work that grows with the request on another thread.
-    pub(super) async fn compute<T: Send + 'static>(
+    pub(super) async fn offload<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
@@ -478,7 +478,7 @@ impl Input {
 
     /// Makes a call. A change without a key of its own gets that of the HTTP request.
     pub(super) async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
-        let request = tonic::Request::new(request.with_key(|| self.key.call("")));
+        let request = tonic::Request::new(request.with_key(|| self.key.to_request_key("")));
         Ok(Stub::new(Transport::new(&self.node, &self.parts))
             .unary(request)
             .await?
@@ -492,14 +492,14 @@ impl Input {
     }
 
     /// Returns a part of the path.
-    pub(super) fn part(&self, name: &str) -> &str {
+    pub(super) fn path_param(&self, name: &str) -> &str {
         let found = self.path.iter().find(|(own, _)| own == name);
         found.map_or("", |(_, text)| text.as_str())
     }
 
     /// Returns a number in the path.
-    pub(super) fn number(&self, name: &str) -> Result<u64, Problem> {
-        number(name, self.part(name))
+    pub(super) fn path_number(&self, name: &str) -> Result<u64, Problem> {
+        number(name, self.path_param(name))
     }
 
     /// Returns the namespace of names, which is `default` unless the query has another.
@@ -518,7 +518,7 @@ impl Input {
 
     /// Returns the task of the path: digits are an id, everything else is a name.
     pub(super) fn task(&self) -> TaskRef {
-        TaskRef::parse(self.part("task"), self.namespace())
+        TaskRef::parse(self.path_param("task"), self.namespace())
     }
 }
 
@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_to_begin_a_value_counts_towards_the_memory_of_a_body() {
+    fn body_memory_estimate_counts_every_value_separator() {
         for (item, is_json) in [
             ("1,", true),
             ("-\n", false),
@@ -549,18 +549,18 @@ mod tests {
             ("- ", false),
             ("a:\u{2028}", false),
         ] {
-            let memory = memory_of(item.repeat(10).as_bytes(), is_json).unwrap();
-            assert!(memory >= 10 * VALUE_BYTES, "{item:?}: {memory}");
+            let memory = estimate_body_memory(item.repeat(10).as_bytes(), is_json).unwrap();
+            assert!(memory >= 10 * PARSED_VALUE_BYTES_MAX, "{item:?}: {memory}");
         }
     }
 
     #[test]
     fn conditions_compare_generations() {
-        let read = |headers: &[(&str, &str)]| Condition::of(&parts(Method::PUT, headers), true);
-        assert_eq!(read(&[]).unwrap(), Condition::None);
-        assert_eq!(read(&[("if-match", "\"7\"")]).unwrap(), Condition::Generation(7));
-        assert_eq!(read(&[("if-match", "*")]).unwrap(), Condition::Exists);
-        assert_eq!(read(&[("if-none-match", "*")]).unwrap(), Condition::Absent);
+        let read = |headers: &[(&str, &str)]| Precondition::from_request(&parts(Method::PUT, headers), true);
+        assert_eq!(read(&[]).unwrap(), Precondition::None);
+        assert_eq!(read(&[("if-match", "\"7\"")]).unwrap(), Precondition::Generation(7));
+        assert_eq!(read(&[("if-match", "*")]).unwrap(), Precondition::Exists);
+        assert_eq!(read(&[("if-none-match", "*")]).unwrap(), Precondition::Absent);
         for wrong in [
             &[("if-match", "W/\"7\"")][..],
             // It would stand for an object that does not exist.
@@ -571,17 +571,17 @@ mod tests {
             let status = read(wrong).unwrap_err().status;
             assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY, "{wrong:?}");
         }
-        assert_eq!(Condition::Absent.generation().unwrap(), Some(0));
-        assert!(Condition::Exists.generation().is_err());
+        assert_eq!(Precondition::Absent.generation().unwrap(), Some(0));
+        assert!(Precondition::Exists.generation().is_err());
         let put = parts(Method::PUT, &[("if-match", "\"7\"")]);
-        assert!(Condition::of(&put, false).is_err());
+        assert!(Precondition::from_request(&put, false).is_err());
     }
 
     #[test]
-    fn bodies_have_a_type_that_is_known() {
+    fn body_requires_json_or_yaml_content_type() {
         let read = |kind: Option<&str>, text: &str| {
             let headers = kind.map(|kind| ("content-type", kind));
-            documents(&parts(Method::POST, headers.as_slice()), text.as_bytes()).map(|documents| documents.len())
+            parse_documents(&parts(Method::POST, headers.as_slice()), text.as_bytes()).map(|documents| documents.len())
         };
         let json = r#"{"action":{"sample":"ok"}}"#;
         for kind in [

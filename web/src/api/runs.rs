@@ -1,7 +1,7 @@
 //! Routes of runs.
 
-use super::answer::{Page, json, page};
-use super::route::{Answer, Input, Namespace, Route, route};
+use super::answer::{Page, json, page_response};
+use super::route::{HandlerResult, Input, Namespace, Route, route};
 use super::wait::Wait;
 use crate::problem::Problem;
 use futures::{StreamExt, stream};
@@ -18,26 +18,27 @@ use serde::Serialize;
 use serde_json::Value;
 
 /// Maximum number of concurrent changes of runs. Concurrent changes share log entries.
-const AT_ONCE: usize = 64;
+const CONCURRENT_CHANGES_MAX: usize = 64;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/tasks/{task}/runs" [ListRuns] list(query: ListRuns, query: Page) => RunView,
             "Lists the runs of a task, newest first")
         .namespace(Namespace::OfNames)
-        .pages("runs"),
+        .with_paged_response("runs"),
         route!(GET "/runs" [ListRuns] list(query: ListRuns, query: Page) => RunView,
             "Lists runs by due time, newest first")
         .namespace(Namespace::OfTasks)
-        .pages("runs"),
+        .with_paged_response("runs"),
         route!(GET "/runs/{run}" [GetRun, Wait] get(query: Wait) => RunDetails, "Reads a run, for example 42:3"),
-        route!(GET "/runs/{run}/explain" [Explain] explain => String, "Explains the state of a run").pages("lines"),
+        route!(GET "/runs/{run}/explain" [Explain] explain => String, "Explains the state of a run")
+            .with_paged_response("lines"),
         route!(POST "/runs/{run}/retry" [Retry] retry => RunHandle, "Gives a failed run new attempts"),
         route!(POST "/runs/{run}/cancel" [Cancel] cancel => RunHandle, "Cancels a run that has not ended"),
         route!(POST "/tasks/{task}/cancel" [CancelAll] cancel_of_task => RunHandle,
             "Cancels all runs of a task that have not ended; the task stays scheduled")
         .namespace(Namespace::OfNames)
-        .pages("runs"),
+        .with_paged_response("runs"),
         route!(POST "/runs/{run}/resolve" [Resolve] resolve(body: Resolve) => RunHandle,
             "Sets the outcome of a LOST run"),
         route!(POST "/runs/retry" [ListRuns, Retry] retry_all(query: ListRuns, query: Page) => Matching,
@@ -50,58 +51,58 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 /// Returns the run of the path, for example `42:3`.
-pub(super) fn run_of(input: &Input) -> Result<v1::RunId, Problem> {
-    let run: Result<RunId, _> = input.part("run").parse();
+pub(super) fn run_id_from_path(input: &Input) -> Result<v1::RunId, Problem> {
+    let run: Result<RunId, _> = input.path_param("run").parse();
     run.map(to_wire::run_id)
         .map_err(|error| Reject::invalid("run", error.to_string()).into())
 }
 
-async fn list(input: &Input, mut filter: ListRuns, page: Page) -> Answer {
-    if !input.part("task").is_empty() {
-        filter.task = Some(input.part("task").to_owned());
+async fn list(input: &Input, mut filter: ListRuns, page: Page) -> HandlerResult {
+    if !input.path_param("task").is_empty() {
+        filter.task = Some(input.path_param("task").to_owned());
     }
     page.answer(input, filter.to_message(&input.scope())?, RunView::new)
         .await
 }
 
-async fn get(input: &Input, wait: Wait) -> Answer {
-    let run = run_of(input)?;
+async fn get(input: &Input, wait: Wait) -> HandlerResult {
+    let run = run_id_from_path(input)?;
     wait.until_ended(input, Subject::Run(run)).await?;
     let request = v1::GetRunRequest { run: Some(run) };
     let reply = input.call(request).await?;
     Ok(json(&RunDetails::new(reply)))
 }
 
-async fn explain(input: &Input) -> Answer {
-    let subject = v1::explain_request::Subject::Run(run_of(input)?);
+async fn explain(input: &Input) -> HandlerResult {
+    let subject = v1::explain_request::Subject::Run(run_id_from_path(input)?);
     let request = v1::ExplainRequest { subject: Some(subject) };
     let reply = input.call(request).await?;
-    page(input, reply.lines, "")
+    page_response(input, reply.lines, "")
 }
 
-async fn retry(input: &Input) -> Answer {
-    let run = Some(run_of(input)?);
+async fn retry(input: &Input) -> HandlerResult {
+    let run = Some(run_id_from_path(input)?);
     Ok(json(&RunHandle::from(
         input.call(v1::RetryRequest { request: None, run }).await?,
     )))
 }
 
-async fn cancel(input: &Input) -> Answer {
-    let run = Some(run_of(input)?);
+async fn cancel(input: &Input) -> HandlerResult {
+    let run = Some(run_id_from_path(input)?);
     Ok(json(&RunHandle::from(
         input.call(v1::CancelRequest { request: None, run }).await?,
     )))
 }
 
-async fn cancel_of_task(input: &Input) -> Answer {
-    let task = input.scope().task(input.part("task"));
+async fn cancel_of_task(input: &Input) -> HandlerResult {
+    let task = input.scope().task(input.path_param("task"));
     let reply = input.call(v1::CancelAllRequest { request: None, task }).await?;
-    page(input, reply.runs.into_iter().map(RunHandle::from), "")
+    page_response(input, reply.runs.into_iter().map(RunHandle::from), "")
 }
 
-async fn resolve(input: &Input, request: Resolve) -> Answer {
+async fn resolve(input: &Input, request: Resolve) -> HandlerResult {
     Ok(json(&RunHandle::from(
-        input.call(request.to_message(run_of(input)?)).await?,
+        input.call(request.to_message(run_id_from_path(input)?)).await?,
     )))
 }
 
@@ -124,23 +125,23 @@ pub(super) struct Skipped {
     problem: Value,
 }
 
-async fn retry_all(input: &Input, filter: ListRuns, page: Page) -> Answer {
+async fn retry_all(input: &Input, filter: ListRuns, page: Page) -> HandlerResult {
     let failed = [v1::RunState::Failed, v1::RunState::Terminated];
-    on_all(input, &filter, page, &failed, |request, run| v1::RetryRequest {
+    change_matching_runs(input, &filter, page, &failed, |request, run| v1::RetryRequest {
         request,
         run,
     })
     .await
 }
 
-async fn cancel_all(input: &Input, filter: ListRuns, page: Page) -> Answer {
+async fn cancel_all(input: &Input, filter: ListRuns, page: Page) -> HandlerResult {
     let alive = [
         v1::RunState::Pending,
         v1::RunState::Assigned,
         v1::RunState::Running,
         v1::RunState::Lost,
     ];
-    on_all(input, &filter, page, &alive, |request, run| v1::CancelRequest {
+    change_matching_runs(input, &filter, page, &alive, |request, run| v1::CancelRequest {
         request,
         run,
     })
@@ -149,13 +150,13 @@ async fn cancel_all(input: &Input, filter: ListRuns, page: Page) -> Answer {
 
 /// Changes a page of the matching runs, each under a key of its own. So a repeated request changes no run twice, also if a run was left out
 /// the first time.
-async fn on_all<R: UnaryRpc>(
+async fn change_matching_runs<R: UnaryRpc>(
     input: &Input,
     filter: &ListRuns,
     page: Page,
     states: &[v1::RunState],
     change: fn(Option<v1::RequestKey>, Option<v1::RunId>) -> R,
-) -> Answer {
+) -> HandlerResult {
     let mut request = filter.to_message(&input.scope())?;
     if request.states.is_empty() {
         request.states = states.iter().map(|state| (*state).into()).collect();
@@ -169,11 +170,14 @@ async fn on_all<R: UnaryRpc>(
             (
                 run,
                 input
-                    .call(change(Some(input.key.step(format_run_id(run)).call("")), Some(run)))
+                    .call(change(
+                        Some(input.key.for_step(format_run_id(run)).to_request_key("")),
+                        Some(run),
+                    ))
                     .await,
             )
         })
-        .buffer_unordered(AT_ONCE);
+        .buffer_unordered(CONCURRENT_CHANGES_MAX);
     let mut result = Matching {
         next_cursor: Some(page.cursor).filter(|cursor| !cursor.is_empty()),
         ..Matching::default()

@@ -29,7 +29,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     /// Calls without a route, each with the reason.
-    const WITHOUT_ROUTE: [(Call, &str); 11] = [
+    const CALLS_WITHOUT_ROUTE: [(Call, &str); 11] = [
         (Call::Update, "PUT and PATCH of a task take If-Match"),
         (Call::SubmitStream, "POST /v1/batch takes a thousand tasks at once"),
         (
@@ -56,9 +56,9 @@ mod tests {
     ];
 
     #[test]
-    fn each_call_has_a_route_or_a_reason() {
+    fn every_grpc_call_has_a_route_or_is_exempt() {
         let mut covered: BTreeSet<Call> = routes().iter().flat_map(|route| route.calls).copied().collect();
-        for (call, reason) in WITHOUT_ROUTE {
+        for (call, reason) in CALLS_WITHOUT_ROUTE {
             assert!(
                 covered.insert(call),
                 "{call:?} has a route, and a reason to have none: {reason}"
@@ -72,7 +72,7 @@ mod tests {
     fn routes_that_only_read_use_get() {
         for route in routes() {
             assert_eq!(
-                route.changes(),
+                route.is_mutating(),
                 route.calls.iter().any(|call| call.changes_state()),
                 "{} {}",
                 route.method,

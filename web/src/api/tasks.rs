@@ -1,8 +1,8 @@
 //! Routes of tasks.
 
-use super::answer::{Page, json, page, with_generation, with_status};
-use super::key::Key;
-use super::route::{Answer, Condition, Content, Input, Namespace, Route, route};
+use super::answer::{Page, json, page_response, with_generation, with_status};
+use super::key::IdempotencyKey;
+use super::route::{BodyKind, HandlerResult, Input, Namespace, Precondition, Route, route};
 use super::wait::Wait;
 use crate::backend::Transport;
 use crate::occurrences::explain_schedule;
@@ -27,7 +27,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// How often a ledger is read again because it grew in between.
-const LEDGER_READINGS_MAX: u32 = 5;
+const LEDGER_READS_MAX: u32 = 5;
 /// Occurrences when the caller does not say how many.
 const OCCURRENCES_DEFAULT: u32 = 5;
 
@@ -36,27 +36,27 @@ pub(super) fn routes() -> Vec<Route> {
         route!(GET "/tasks" [ListTasks] list(query: ListTasks, query: Page) => TaskView,
             "Lists tasks by ascending id")
         .namespace(Namespace::Filter)
-        .pages("tasks"),
+        .with_paged_response("tasks"),
         route!(POST "/tasks" [Submit] submit => Handle, "Accepts a task")
             .namespace(Namespace::OfNames)
-            .content(Content::Task),
+            .content(BodyKind::Task),
         // Not below `/tasks`, where any word can be the name of a task.
         route!(POST "/batch" [SubmitMany] submit_batch => Handle,
             "Accepts a list of up to 1000 tasks, each on its own")
         .namespace(Namespace::OfNames)
-        .content(Content::Tasks),
+        .content(BodyKind::Tasks),
         route!(GET "/tasks/{task}" [GetTask, Wait] get(query: Wait) => TaskDetails, "Reads a task, by id or name")
             .namespace(Namespace::OfNames),
         route!(PUT "/tasks/{task}" [Apply] put => Applied,
             "Creates a task, changes it, or leaves it alone if it is equal")
         .namespace(Namespace::OfNames)
-        .content(Content::Task)
-        .compares(),
+        .content(BodyKind::Task)
+        .with_preconditions(),
         route!(PATCH "/tasks/{task}" [Apply] patch => Applied,
             "Changes the fields that the body names, and removes those that are null")
         .namespace(Namespace::OfNames)
-        .content(Content::Patch)
-        .compares(),
+        .content(BodyKind::Patch)
+        .with_preconditions(),
         route!(DELETE "/tasks/{task}" [Dequeue] dequeue(query: Dequeue) => Handle, "Removes a task from the queue")
             .namespace(Namespace::OfNames),
         route!(POST "/tasks/{task}/pause" [Pause] pause(body: Pause) => Handle, "Stops starting a task")
@@ -65,23 +65,23 @@ pub(super) fn routes() -> Vec<Route> {
             .namespace(Namespace::OfNames),
         route!(POST "/tasks/{task}/move" [Move] move_task(body: Move) => Handle, "Changes a task's start time")
             .namespace(Namespace::OfNames)
-            .compares(),
+            .with_preconditions(),
         route!(POST "/tasks/{task}/run" [Trigger] run(body: Trigger) => RunHandle, "Starts a run now")
             .namespace(Namespace::OfNames),
         route!(POST "/tasks/{task}/backfill" [Backfill] backfill(body: Backfill) => RunHandle,
             "Creates runs for the occurrences of a past time range")
         .namespace(Namespace::OfNames)
-        .pages("runs"),
+        .with_paged_response("runs"),
         route!(GET "/tasks/{task}/ledger" [GetTask, ListRuns] ledger(query: Ledger) => OccurrenceView,
             "Lists the outcomes of a task's occurrences, newest first")
         .namespace(Namespace::OfNames)
-        .pages("occurrences"),
+        .with_paged_response("occurrences"),
         route!(GET "/tasks/{task}/next" [GetTask, GetCalendar] next(query: Next) => Explained,
             "Lists a task's next occurrences, and describes its schedule")
         .namespace(Namespace::OfNames),
         route!(GET "/tasks/{task}/explain" [Explain] explain => String, "Explains the state of a task")
             .namespace(Namespace::OfNames)
-            .pages("lines"),
+            .with_paged_response("lines"),
         route!(DELETE "/tasks/{task}/history" [DeleteHistory] delete_history(query: DeleteHistory) => Deleted,
             "Deletes ended runs and ledger lines of a task")
         .namespace(Namespace::OfNames),
@@ -92,7 +92,7 @@ pub(super) fn routes() -> Vec<Route> {
 async fn check_document(input: &Input, document: Document) -> Result<Result<Task, Reject>, Problem> {
     let (zones, now, namespace) = (input.node.zones(), input.now, input.namespace().to_owned());
     input
-        .compute(move || document.to_task(&Context::remote(&*zones, now, &namespace)))
+        .offload(move || document.to_task(&Context::remote(&*zones, now, &namespace)))
         .await
 }
 
@@ -124,17 +124,17 @@ async fn read_tasks(input: &Input) -> Result<Vec<Task>, Problem> {
     Ok(tasks)
 }
 
-fn submission(task: &Task, key: &Key) -> v1::SubmitRequest {
-    let own = task.request_id.clone().map(Key::Given);
+fn build_submit_request(task: &Task, key: &IdempotencyKey) -> v1::SubmitRequest {
+    let own = task.request_id.clone().map(IdempotencyKey::Given);
     v1::SubmitRequest {
-        request: Some(own.as_ref().unwrap_or(key).call(&task.spec.namespace)),
+        request: Some(own.as_ref().unwrap_or(key).to_request_key(&task.spec.namespace)),
         task: Some(task.to_message()),
         late_ok: task.late_ok,
         document: None,
     }
 }
 
-fn created<T: Serialize>(location: String, value: &T) -> Response {
+fn created_response<T: Serialize>(location: String, value: &T) -> Response {
     let mut response = with_status(StatusCode::CREATED, value);
     if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(header::LOCATION, location);
@@ -142,18 +142,18 @@ fn created<T: Serialize>(location: String, value: &T) -> Response {
     response
 }
 
-async fn submit(input: &Input) -> Answer {
+async fn submit(input: &Input) -> HandlerResult {
     let task = read_task(input).await?;
-    let reply = input.call(submission(&task, &input.key)).await?;
+    let reply = input.call(build_submit_request(&task, &input.key)).await?;
     let handle = Handle::from(reply);
-    Ok(created(format!("tasks/{}", handle.id), &handle))
+    Ok(created_response(format!("tasks/{}", handle.id), &handle))
 }
 
-async fn submit_batch(input: &Input) -> Answer {
+async fn submit_batch(input: &Input) -> HandlerResult {
     let tasks = read_tasks(input).await?;
     let numbered = tasks.iter().enumerate();
     let items = numbered
-        .map(|(index, task)| submission(task, &input.key.step(index)))
+        .map(|(index, task)| build_submit_request(task, &input.key.for_step(index)))
         .collect();
     let reply = input.call(v1::SubmitManyRequest { items }).await?;
     let results = reply.results.into_iter().map(|item| match item.result {
@@ -164,19 +164,19 @@ async fn submit_batch(input: &Input) -> Answer {
     Ok(json(&serde_json::json!({ "results": results.collect::<Vec<Value>>() })))
 }
 
-async fn list(input: &Input, filter: ListTasks, page: Page) -> Answer {
+async fn list(input: &Input, filter: ListTasks, page: Page) -> HandlerResult {
     page.answer(input, filter.to_message(&input.scope())?, TaskView::new)
         .await
 }
 
-async fn read(input: &Input, task: &TaskRef) -> Result<v1::GetTaskReply, Problem> {
+async fn fetch_task(input: &Input, task: &TaskRef) -> Result<v1::GetTaskReply, Problem> {
     let task = Some(to_wire::task_ref(task));
     input.call(v1::GetTaskRequest { task }).await
 }
 
 /// Returns a task and its definition.
-async fn definition(input: &Input, task: &TaskRef) -> Result<(v1::Task, TaskSpec), Problem> {
-    let task = read(input, task).await?.task.unwrap_or_default();
+async fn fetch_definition(input: &Input, task: &TaskRef) -> Result<(v1::Task, TaskSpec), Problem> {
+    let task = fetch_task(input, task).await?.task.unwrap_or_default();
     match decode_task_spec(&task) {
         Some(spec) => Ok((task, spec)),
         None => {
@@ -186,18 +186,18 @@ async fn definition(input: &Input, task: &TaskRef) -> Result<(v1::Task, TaskSpec
     }
 }
 
-async fn get(input: &Input, wait: Wait) -> Answer {
+async fn get(input: &Input, wait: Wait) -> HandlerResult {
     let task = input.task();
     wait.until_ended(input, Subject::Task(to_wire::task_ref(&task))).await?;
-    let reply = read(input, &task).await?;
+    let reply = fetch_task(input, &task).await?;
     let generation = reply.task.as_ref().map_or(0, |task| task.generation);
     Ok(with_generation(json(&TaskDetails::new(reply)), generation))
 }
 
 /// Answers with a task after a change.
-async fn changed(input: &Input, reply: v1::TaskReply) -> Answer {
+async fn changed_task_response(input: &Input, reply: v1::TaskReply) -> HandlerResult {
     let id = TaskId(reply.id);
-    Ok(match read(input, &TaskRef::Id(id)).await {
+    Ok(match fetch_task(input, &TaskRef::Id(id)).await {
         Ok(v1::GetTaskReply { task: Some(task), .. }) => {
             let generation = task.generation;
             let reply = Handle::from(reply);
@@ -213,7 +213,7 @@ async fn changed(input: &Input, reply: v1::TaskReply) -> Answer {
     })
 }
 
-async fn put(input: &Input) -> Answer {
+async fn put(input: &Input) -> HandlerResult {
     let mut task = read_task(input).await?;
     let reference = match input.task() {
         TaskRef::Id(id) => TaskRef::Id(id),
@@ -228,7 +228,7 @@ async fn put(input: &Input) -> Answer {
         }
     };
     let request = v1::ApplyRequest {
-        request: submission(&task, &input.key).request,
+        request: build_submit_request(&task, &input.key).request,
         definition: Some(Definition::Spec(task.to_message())),
         late_ok: task.late_ok,
         ..Default::default()
@@ -236,7 +236,7 @@ async fn put(input: &Input) -> Answer {
     apply(input, &reference, request).await
 }
 
-async fn patch(input: &Input) -> Answer {
+async fn patch(input: &Input) -> HandlerResult {
     let request = v1::ApplyRequest {
         request: None,
         definition: Some(Definition::Patch(Value::Object(input.fields.clone()).to_string())),
@@ -245,47 +245,47 @@ async fn patch(input: &Input) -> Answer {
     apply(input, &input.task(), request).await
 }
 
-async fn apply(input: &Input, task: &TaskRef, mut request: v1::ApplyRequest) -> Answer {
+async fn apply(input: &Input, task: &TaskRef, mut request: v1::ApplyRequest) -> HandlerResult {
     request.task = Some(to_wire::task_ref(task));
     match input.condition {
-        Condition::Exists => request.must_exist = true,
+        Precondition::Exists => request.must_exist = true,
         condition => request.generation = condition.generation()?,
     }
     let reply = input.call(request).await?;
     let (generation, result) = (reply.generation, reply.result());
     let applied = Applied::from_reply(reply, false);
     let response = match result {
-        v1::ApplyResult::Created => created(applied.task.id.to_string(), &applied),
+        v1::ApplyResult::Created => created_response(applied.task.id.to_string(), &applied),
         _ => json(&applied),
     };
     Ok(with_generation(response, generation))
 }
 
-async fn dequeue(input: &Input, request: Dequeue) -> Answer {
+async fn dequeue(input: &Input, request: Dequeue) -> HandlerResult {
     let reply = input
-        .call(request.to_message(input.part("task"), &input.scope()))
+        .call(request.to_message(input.path_param("task"), &input.scope()))
         .await?;
     Ok(json(&Handle::from(reply)))
 }
 
-async fn pause(input: &Input, request: Pause) -> Answer {
-    let request = request.to_message(input.part("task"), &input.scope())?;
-    changed(input, input.call(request).await?).await
+async fn pause(input: &Input, request: Pause) -> HandlerResult {
+    let request = request.to_message(input.path_param("task"), &input.scope())?;
+    changed_task_response(input, input.call(request).await?).await
 }
 
-async fn resume(input: &Input) -> Answer {
+async fn resume(input: &Input) -> HandlerResult {
     let request = v1::ResumeRequest {
         request: None,
         task: Some(to_wire::task_ref(&input.task())),
     };
     let reply = input.call(request).await?;
-    changed(input, reply).await
+    changed_task_response(input, reply).await
 }
 
-async fn move_task(input: &Input, request: Move) -> Answer {
-    let mut request = request.to_message(input.part("task"), &input.scope())?;
+async fn move_task(input: &Input, request: Move) -> HandlerResult {
+    let mut request = request.to_message(input.path_param("task"), &input.scope())?;
     request.generation = input.condition.generation()?;
-    changed(input, input.call(request).await?).await
+    changed_task_response(input, input.call(request).await?).await
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -295,7 +295,7 @@ struct Trigger {
     params: BTreeMap<String, String>,
 }
 
-async fn run(input: &Input, trigger: Trigger) -> Answer {
+async fn run(input: &Input, trigger: Trigger) -> HandlerResult {
     let params: Vec<_> = trigger.params.into_iter().collect();
     let request = v1::TriggerRequest {
         request: None,
@@ -304,23 +304,23 @@ async fn run(input: &Input, trigger: Trigger) -> Answer {
     };
     let handle = RunHandle::from(input.call(request).await?);
     Ok(match &handle.run {
-        Some(run) => created(format!("../../runs/{run}"), &handle),
+        Some(run) => created_response(format!("../../runs/{run}"), &handle),
         // It waits in the spool until the scheduler is started.
         None => with_status(StatusCode::ACCEPTED, &handle),
     })
 }
 
-async fn backfill(input: &Input, request: Backfill) -> Answer {
-    let request = request.to_message(input.part("task"), &input.scope())?;
+async fn backfill(input: &Input, request: Backfill) -> HandlerResult {
+    let request = request.to_message(input.path_param("task"), &input.scope())?;
     let reply = input.call(request).await?;
-    page(input, reply.runs.into_iter().map(RunHandle::from), "")
+    page_response(input, reply.runs.into_iter().map(RunHandle::from), "")
 }
 
-async fn explain(input: &Input) -> Answer {
+async fn explain(input: &Input) -> HandlerResult {
     let subject = v1::explain_request::Subject::Task(to_wire::task_ref(&input.task()));
     let request = v1::ExplainRequest { subject: Some(subject) };
     let reply = input.call(request).await?;
-    page(input, reply.lines, "")
+    page_response(input, reply.lines, "")
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -332,9 +332,9 @@ struct Ledger {
 }
 
 /// Returns the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
-async fn ledger(input: &Input, Ledger { limit }: Ledger) -> Answer {
+async fn ledger(input: &Input, Ledger { limit }: Ledger) -> HandlerResult {
     let task = input.task();
-    let mut lines = read(input, &task).await?.ledger;
+    let mut lines = fetch_task(input, &task).await?.ledger;
     let mut readings = 1;
     // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
     let runs = loop {
@@ -344,15 +344,15 @@ async fn ledger(input: &Input, Ledger { limit }: Ledger) -> Answer {
             ..v1::ListRunsRequest::default()
         };
         let runs = input.call(request).await?.runs;
-        let now = read(input, &task).await?.ledger;
-        let is_done = now == lines || readings == LEDGER_READINGS_MAX;
+        let now = fetch_task(input, &task).await?.ledger;
+        let is_done = now == lines || readings == LEDGER_READS_MAX;
         lines = now;
         if is_done {
             break runs;
         }
         readings += 1;
     };
-    page(input, occurrences(runs, lines), "")
+    page_response(input, occurrences(runs, lines), "")
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -365,16 +365,16 @@ struct Next {
 }
 
 /// Returns the next occurrences of a task, and a description of its schedule.
-async fn next(input: &Input, next: Next) -> Answer {
-    let (_, spec) = definition(input, &input.task()).await?;
+async fn next(input: &Input, next: Next) -> HandlerResult {
+    let (_, spec) = fetch_definition(input, &input.task()).await?;
     let count = next.count.unwrap_or(OCCURRENCES_DEFAULT);
     let after = Time::optional(&next.after, "after", &input.scope())?.map_or(input.now, Timestamp::from_millis);
     let caller = (input.principal, Transport::new(&input.node, &input.parts));
     Ok(json(&explain_schedule(&*input.node, caller, spec, after, count).await?))
 }
 
-async fn delete_history(input: &Input, request: DeleteHistory) -> Answer {
-    let request = request.to_message(input.part("task"), &input.scope())?;
+async fn delete_history(input: &Input, request: DeleteHistory) -> HandlerResult {
+    let request = request.to_message(input.path_param("task"), &input.scope())?;
     let reply = input.call(request).await?;
     Ok(json(&Deleted {
         runs: reply.runs,

@@ -1,7 +1,7 @@
 //! Routes for future occurrences.
 
-use super::answer::{Page, page};
-use super::route::{Answer, Input, Namespace, Route, route};
+use super::answer::{Page, page_response};
+use super::route::{HandlerResult, Input, Namespace, Route, route};
 use sched_document::request::{Label, Past, Time};
 use sched_document::view::{GroupView, MinuteView, UpcomingView};
 use sched_proto::v1::{ListGroupsRequest, MinutesRequest, TimelineRequest};
@@ -9,19 +9,19 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// Range when the caller names no end: one day.
-const RANGE_MS: i64 = 86_400_000;
+const DEFAULT_RANGE_MS: i64 = 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/minutes" [Minutes] minutes(query: Minutes) => MinuteView,
             "Lists the totals and expected starts of each minute; at most 14 days")
-        .pages("minutes"),
+        .with_paged_response("minutes"),
         route!(GET "/upcoming" [Timeline] upcoming(query: Timeline, query: Page) => UpcomingView,
             "Lists upcoming runs within a range of time; at most 14 days")
         .namespace(Namespace::Filter)
-        .pages("tasks"),
+        .with_paged_response("tasks"),
         route!(GET "/groups" [ListGroups] groups(query: Page) => GroupView, "Lists groups whose capacity is in use")
-            .pages("groups"),
+            .with_paged_response("groups"),
     ]
 }
 
@@ -36,7 +36,7 @@ struct Timeline {
     label: Vec<Label>,
 }
 
-async fn upcoming(input: &Input, range: Timeline, Page { limit, cursor }: Page) -> Answer {
+async fn upcoming(input: &Input, range: Timeline, Page { limit, cursor }: Page) -> HandlerResult {
     let scope = input.scope();
     let now = input.now.as_millis();
     // `GET /v1/runs` covers the past.
@@ -44,7 +44,7 @@ async fn upcoming(input: &Input, range: Timeline, Page { limit, cursor }: Page) 
     // A length of time counts from the beginning of the range.
     let to = match range.to.as_ref().and_then(Past::duration) {
         Some(length) => from.saturating_add(length.signed_ms()),
-        None => Past::optional(&range.to, "to", &scope)?.unwrap_or(from.saturating_add(RANGE_MS)),
+        None => Past::optional(&range.to, "to", &scope)?.unwrap_or(from.saturating_add(DEFAULT_RANGE_MS)),
     };
     let request = TimelineRequest {
         from_unix_ms: from,
@@ -58,10 +58,10 @@ async fn upcoming(input: &Input, range: Timeline, Page { limit, cursor }: Page) 
     };
     let mut reply = input.call(request).await?;
     reply.tasks.sort_by_key(|task| task.ahead_unix_ms.first().copied());
-    page(input, reply.tasks.into_iter().map(UpcomingView::from), &reply.cursor)
+    page_response(input, reply.tasks.into_iter().map(UpcomingView::from), &reply.cursor)
 }
 
-async fn groups(input: &Input, page: Page) -> Answer {
+async fn groups(input: &Input, page: Page) -> HandlerResult {
     page.answer(input, ListGroupsRequest::default(), GroupView::from).await
 }
 
@@ -74,14 +74,14 @@ struct Minutes {
 }
 
 /// Returns the totals and expected starts of each minute of a range. The default range is the last day and the next one.
-async fn minutes(input: &Input, range: Minutes) -> Answer {
+async fn minutes(input: &Input, range: Minutes) -> HandlerResult {
     let now = input.now.as_millis();
     let scope = input.scope();
     let request = MinutesRequest {
-        from_unix_ms: Past::optional(&range.from, "from", &scope)?.unwrap_or(now.saturating_sub(RANGE_MS)),
-        to_unix_ms: Time::optional(&range.to, "to", &scope)?.unwrap_or(now.saturating_add(RANGE_MS)),
+        from_unix_ms: Past::optional(&range.from, "from", &scope)?.unwrap_or(now.saturating_sub(DEFAULT_RANGE_MS)),
+        to_unix_ms: Time::optional(&range.to, "to", &scope)?.unwrap_or(now.saturating_add(DEFAULT_RANGE_MS)),
     };
     let reply = input.call(request).await?;
     let past = reply.past.into_iter().map(MinuteView::from);
-    page(input, past.chain(reply.ahead.into_iter().map(MinuteView::from)), "")
+    page_response(input, past.chain(reply.ahead.into_iter().map(MinuteView::from)), "")
 }

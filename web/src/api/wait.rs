@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 /// Longest wait of one request. Proxies often end requests earlier.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// Delay before a node that cannot answer is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Wait {
@@ -43,7 +43,7 @@ impl Wait {
                 Ok(reply) if reply.ended || left.is_zero() => return Ok(()),
                 Ok(_) => {}
                 Err(problem) if left.is_zero() || !is_retryable(problem.failure.kind()) => return Err(problem),
-                Err(_) => sleep(ASK_AGAIN.min(left)).await,
+                Err(_) => sleep(RETRY_DELAY.min(left)).await,
             }
         }
     }

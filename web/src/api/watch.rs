@@ -3,7 +3,7 @@
 //! A client that was disconnected sends the id of its last event (`Last-Event-ID`, which browsers do by themselves), and any node continues from
 //! there.
 
-use super::route::{Answer, Input, Namespace, Route, route};
+use super::route::{HandlerResult, Input, Namespace, Route, route};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
 use axum::response::IntoResponse;
@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 const LAST_EVENT_ID: &str = "last-event-id";
 /// Asks reverse proxies not to buffer events.
-const BUFFERING: &str = "x-accel-buffering";
+const BUFFERING_HEADER: &str = "x-accel-buffering";
 /// Event that only marks where a client can continue.
 const BOOKMARK: &str = "bookmark";
 
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
         route!(GET "/watch" [Watch] watch(query: Watch) => EventView,
             "Sends changes of tasks and runs as they happen")
         .namespace(Namespace::OfTasks)
-        .text("text/event-stream"),
+        .with_text_response("text/event-stream"),
     ]
 }
 
@@ -50,7 +50,7 @@ enum EventKind {
     Missed = WatchKind::Missed as isize,
 }
 
-async fn watch(input: &Input, watch: Watch) -> Answer {
+async fn watch(input: &Input, watch: Watch) -> HandlerResult {
     let (scope, task) = (input.scope(), watch.task.as_deref());
     let last = input.parts.headers.get(LAST_EVENT_ID);
     let last = last.and_then(|id| id.to_str().ok()).or(watch.after.as_deref());
@@ -63,16 +63,16 @@ async fn watch(input: &Input, watch: Watch) -> Answer {
     };
     let events = input.stream(request).await?;
     // An error ends the response. The client connects again, and learns the reason.
-    let mut response = Body::from_stream(events.map(|event| event.map(text))).into_response();
+    let mut response = Body::from_stream(events.map(|event| event.map(encode_event))).into_response();
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    headers.insert(BUFFERING, HeaderValue::from_static("no"));
+    headers.insert(BUFFERING_HEADER, HeaderValue::from_static("no"));
     Ok(response)
 }
 
 /// Writes an event for clients that do not follow the standard. Many forget the id of an event without data, so each event has some. Others
 /// remember an id before they have the rest of its event, and would miss an event that is cut off, so the id comes last.
-fn text(event: WatchEvent) -> Bytes {
+fn encode_event(event: WatchEvent) -> Bytes {
     let id = event.id;
     let (name, data) = match event.event {
         None => (BOOKMARK, "{}".to_owned()),
@@ -94,7 +94,7 @@ mod tests {
     fn events_have_data_and_end_with_their_id() {
         let written = |event| {
             let id = "17.3".to_owned();
-            String::from_utf8(text(WatchEvent { id, event }).to_vec()).unwrap()
+            String::from_utf8(encode_event(WatchEvent { id, event }).to_vec()).unwrap()
         };
         assert_eq!(written(None), "event: bookmark\ndata: {}\nid: 17.3\n\n");
         assert_eq!(

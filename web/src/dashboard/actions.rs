@@ -5,14 +5,14 @@
 //! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
 
 use super::fields::Fields;
-use super::format::{count, number};
-use super::items::{id_ref, task_name};
-use super::output::run_of;
-use super::runs::{self, hash_of, instant_of};
+use super::format::{format_count, format_number};
+use super::items::{task_name, task_ref_by_id};
+use super::output::parse_run_id;
+use super::runs::{self, group_hash, parse_instant};
 use super::session::{FormKey, with_cookie};
 use super::task::task_ref;
-use super::visit::{Content, Visit, ZONE, read_form};
-use super::{Ui, failed, redirect, tasks};
+use super::visit::{Content, PageRequest, ZONE_COOKIE, read_form};
+use super::{Ui, error_page_response, redirect, tasks};
 use crate::problem::Problem;
 use askama::Template;
 use axum::body::Body;
@@ -27,14 +27,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of concurrent changes. Concurrent changes share log entries.
-const AT_ONCE: usize = 64;
+const CONCURRENT_CHANGES_MAX: usize = 64;
 /// Maximum number of items in one step: one page of a list.
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
 /// How long changes are tried again while the cluster elects a leader.
-const PATIENCE: Duration = Duration::from_secs(20);
-const BETWEEN_TRIES: Duration = Duration::from_millis(500);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Above this number of items, the user confirms by typing the number.
-const TYPED_ABOVE: usize = 10;
+const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
 /// Items that are listed with the reason why they were left out.
 const SKIPPED_MAX: usize = 50;
 
@@ -70,7 +70,7 @@ enum Subject {
 }
 
 /// A verb with its name in forms, its subject, its result message, and its confirmation question if it cannot be undone.
-type Entry = (
+type VerbSpec = (
     Verb,
     &'static str,
     Subject,
@@ -78,7 +78,7 @@ type Entry = (
     Option<(&'static str, &'static str)>,
 );
 
-const VERBS: [Entry; 17] = [
+const VERBS: [VerbSpec; 17] = [
     (Verb::Run, "run", Subject::Task, "started", None),
     (Verb::Pause, "pause", Subject::Task, "paused", None),
     (Verb::Resume, "resume", Subject::Task, "resumed", None),
@@ -147,7 +147,7 @@ const VERBS: [Entry; 17] = [
 ];
 
 impl Subject {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Subject::Task => "task",
             Subject::Run => "run",
@@ -159,7 +159,7 @@ impl Subject {
 
 /// An action as a form asks for it.
 struct Action {
-    entry: Entry,
+    entry: VerbSpec,
     /// Tasks, runs or workers.
     items: Vec<String>,
     /// Where the next step continues, if there are more items.
@@ -171,21 +171,21 @@ struct Action {
 }
 
 /// Carries out the action of a form.
-pub(super) async fn act(State(ui): State<Ui>, request: Request) -> Response {
+pub(super) async fn handle_action(State(ui): State<Ui>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let visit = match Visit::open(ui, parts).await {
+    let visit = match PageRequest::authenticate(ui, parts).await {
         Ok(visit) => visit,
         Err(problem) => return problem.into_response(),
     };
     let response = handle(&visit, body).await;
-    response.unwrap_or_else(|problem| failed(&visit, &problem))
+    response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
 }
 
-async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
+async fn handle(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
     let form = read_form(body).await?;
-    let key = FormKey::of(&visit.parts.headers, &form)?;
-    let back = back(&form);
-    let action = match Action::read(visit, &form, key).await? {
+    let key = FormKey::from_form(&visit.parts.headers, &form)?;
+    let back = return_path(&form);
+    let action = match Action::from_form(visit, &form, key).await? {
         Some(action) => action,
         None => return Ok(visit.redirect(&back, false, "Unknown action.")),
     };
@@ -196,10 +196,10 @@ async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
         };
         return Ok(visit.redirect(&back, false, problem));
     }
-    if let Some(question) = action.question() {
-        return confirm(visit, &action, question, &back).await;
+    if let Some(question) = action.confirmation_question() {
+        return show_confirmation(visit, &action, question, &back).await;
     }
-    let outcome = action.carry_out(visit).await;
+    let outcome = action.execute(visit).await;
     if outcome.skipped.is_empty() && action.cursor.is_empty() {
         let anchor = match action.items.as_slice() {
             // The row that the button was in.
@@ -211,11 +211,11 @@ async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
     if let ([(item, problem)], 0) = (outcome.skipped.as_slice(), outcome.done) {
         return Ok(visit.redirect(&back, false, &format!("{item}: {problem}")));
     }
-    result(visit, &action, &outcome, &back)
+    show_result(visit, &action, &outcome, &back)
 }
 
 /// Returns the page that a form is on. Only pages of the dashboard are taken.
-fn back(form: &Fields) -> String {
+fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
     let is_page = ["now", "tasks", "runs", "timeline", "cluster"].contains(&page);
@@ -224,7 +224,7 @@ fn back(form: &Fields) -> String {
 
 impl Action {
     /// Reads an action and finds its items. Returns `None` for an unknown one.
-    async fn read(visit: &Visit, form: &Fields, key: FormKey) -> Result<Option<Self>, Problem> {
+    async fn from_form(visit: &PageRequest, form: &Fields, key: FormKey) -> Result<Option<Self>, Problem> {
         let mut words = form.get("do").split_whitespace();
         let mut word = words.next().unwrap_or_default();
         let is_all = word == "all";
@@ -242,14 +242,14 @@ impl Action {
         }
         let (items, cursor) = match (is_all, entry.2) {
             (_, Subject::Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
-            (true, Subject::Task) => all_tasks(visit, form).await?,
-            (true, _) => all_runs(visit, form).await?,
+            (true, Subject::Task) => find_matching_tasks(visit, form).await?,
+            (true, _) => find_matching_runs(visit, form).await?,
             // Names of workers can contain spaces.
             (false, Subject::Worker) => (vec![named.join(" ")], String::new()),
             (false, _) => match named.first() {
                 Some(item) => (vec![(*item).to_owned()], String::new()),
                 None => (
-                    form.all("item").take(ITEMS_MAX).map(str::to_owned).collect(),
+                    form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(),
                     String::new(),
                 ),
             },
@@ -260,12 +260,12 @@ impl Action {
             cursor,
             fields,
             key,
-            until: Instant::now() + PATIENCE,
+            until: Instant::now() + RETRY_TIMEOUT,
         }))
     }
 
     /// Returns the confirmation question, unless the user has confirmed this number of items.
-    fn question(&self) -> Option<(&'static str, &'static str)> {
+    fn confirmation_question(&self) -> Option<(&'static str, &'static str)> {
         let sure = self.fields.get("sure");
         // The number of the first step also holds for the following ones.
         let is_sure =
@@ -273,12 +273,14 @@ impl Action {
         self.entry.4.filter(|_| !is_sure)
     }
 
-    async fn carry_out(&self, visit: &Visit) -> Outcome {
+    async fn execute(&self, visit: &PageRequest) -> Outcome {
         let one = |item: String| async move {
-            let outcome = self.one(visit, &item).await;
+            let outcome = self.execute_item_with_retry(visit, &item).await;
             (item, outcome)
         };
-        let mut outcomes = stream::iter(self.items.clone()).map(one).buffer_unordered(AT_ONCE);
+        let mut outcomes = stream::iter(self.items.clone())
+            .map(one)
+            .buffer_unordered(CONCURRENT_CHANGES_MAX);
         let mut outcome = Outcome::default();
         while let Some((item, done)) = outcomes.next().await {
             match done {
@@ -294,12 +296,12 @@ impl Action {
     }
 
     /// Changes one item, and retries until the outcome is known. The key makes sure that it happens once.
-    async fn one(&self, visit: &Visit, item: &str) -> Result<String, Problem> {
+    async fn execute_item_with_retry(&self, visit: &PageRequest, item: &str) -> Result<String, Problem> {
         loop {
-            match self.call(visit, item).await {
+            match self.execute_item(visit, item).await {
                 Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < self.until => {
                     let asked = Duration::from_millis(problem.failure.retry_after_ms);
-                    tokio::time::sleep(asked.clamp(BETWEEN_TRIES / 5, BETWEEN_TRIES)).await;
+                    tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;
                 }
                 outcome => return outcome,
             }
@@ -307,12 +309,12 @@ impl Action {
     }
 
     /// Makes one call. Returns what happened, in words.
-    async fn call(&self, visit: &Visit, item: &str) -> Result<String, Problem> {
+    async fn execute_item(&self, visit: &PageRequest, item: &str) -> Result<String, Problem> {
         let (verb, name, _, done, _) = self.entry;
-        let request = self.key.step(&format!("{name} {item}"));
-        let task = || id_ref(item.parse().unwrap_or(0));
+        let request = self.key.step_request_key(&format!("{name} {item}"));
+        let task = || task_ref_by_id(item.parse().unwrap_or(0));
         let fields = &self.fields;
-        let at = |field: &str| instant_of(field, fields.get(field), &visit.clock);
+        let at = |field: &str| parse_instant(field, fields.get(field), &visit.clock);
         let mut scheduler = visit.scheduler();
         let reply = match verb {
             Verb::Run => {
@@ -377,7 +379,7 @@ impl Action {
                     at_once: false,
                 };
                 let runs = scheduler.backfill(call).await?.into_inner().runs;
-                return Ok(format!("{} created.", count(runs.len() as u64, "run")));
+                return Ok(format!("{} created.", format_count(runs.len() as u64, "run")));
             }
             Verb::History => {
                 let call = v1::DeleteHistoryRequest {
@@ -386,15 +388,15 @@ impl Action {
                     ..v1::DeleteHistoryRequest::default()
                 };
                 let deleted = scheduler.delete_history(call).await?.into_inner();
-                return Ok(format!("{} deleted.", count(deleted.runs, "run")));
+                return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
             }
             Verb::Retry => {
-                let run = Some(run_of(item)?);
+                let run = Some(parse_run_id(item)?);
                 scheduler.retry(v1::RetryRequest { request, run }).await?;
                 None
             }
             Verb::Cancel => {
-                let run = Some(run_of(item)?);
+                let run = Some(parse_run_id(item)?);
                 scheduler.cancel(v1::CancelRequest { request, run }).await?;
                 None
             }
@@ -406,7 +408,7 @@ impl Action {
                 };
                 let call = v1::ResolveRequest {
                     request,
-                    run: Some(run_of(item)?),
+                    run: Some(parse_run_id(item)?),
                     resolution: resolution.into(),
                 };
                 scheduler.resolve(call).await?;
@@ -443,7 +445,7 @@ impl Action {
                     .await?
                     .into_inner()
                     .removed;
-                return Ok(format!("{} deleted.", count(removed, "operation")));
+                return Ok(format!("{} deleted.", format_count(removed, "operation")));
             }
         };
         let name = reply.unwrap_or_else(|| item.to_owned());
@@ -451,7 +453,7 @@ impl Action {
     }
 
     /// Returns the fields with which the form is sent again.
-    fn repeated(&self, cursor: &str) -> Vec<Field> {
+    fn resubmit_fields(&self, cursor: &str) -> Vec<Field> {
         let own = ["key", "proof", "back", "sure", "cursor"];
         let fields = self.fields.iter().filter(|(name, _)| !own.contains(name));
         let field = |(name, value): (&str, &str)| Field {
@@ -468,13 +470,13 @@ impl Action {
 }
 
 /// Finds the tasks of a page's filter, as it was when the page was rendered.
-async fn all_tasks(visit: &Visit, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+async fn find_matching_tasks(visit: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = filter.get("before").parse().unwrap_or(i64::MAX);
     let request = v1::ListTasksRequest {
         limit: PAGE_ITEMS_MAX,
         cursor: form.get("cursor").to_owned(),
-        ..tasks::request(&filter)
+        ..tasks::build_list_request(&filter)
     };
     let reply = visit.scheduler().list_tasks(request).await?.into_inner();
     let old = reply.tasks.iter().filter(|task| task.created_at_unix_ms <= rendered);
@@ -482,10 +484,10 @@ async fn all_tasks(visit: &Visit, form: &Fields) -> Result<(Vec<String>, String)
 }
 
 /// Finds the runs of a page's filter, or of one reason among them.
-async fn all_runs(visit: &Visit, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+async fn find_matching_runs(visit: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
-    let rendered = instant_of("until", filter.get("until"), &visit.clock)?.unwrap_or(i64::MAX);
-    let mut request = runs::request(&filter, &visit.clock)?;
+    let rendered = parse_instant("until", filter.get("until"), &visit.clock)?.unwrap_or(i64::MAX);
+    let mut request = runs::build_list_request(&filter, &visit.clock)?;
     if !form.get("cursor").is_empty() {
         form.get("cursor").clone_into(&mut request.cursor);
     }
@@ -493,7 +495,7 @@ async fn all_runs(visit: &Visit, form: &Fields) -> Result<(Vec<String>, String),
     let reason = form.get("reason");
     let matching = reply.runs.iter().filter(|run| {
         let is_old = run.ended_at_unix_ms.is_none_or(|at| at <= rendered);
-        is_old && (reason.is_empty() || hash_of(run) == reason)
+        is_old && (reason.is_empty() || group_hash(run) == reason)
     });
     let runs = matching.filter_map(|run| run.id.map(format_run_id)).collect();
     Ok((runs, reply.cursor))
@@ -514,7 +516,7 @@ impl Outcome {
         let (_, _, subject, done, _) = action.entry;
         match self.done {
             1 => self.last.clone(),
-            all => format!("{} {done}.", count(all, subject.word())),
+            all => format!("{} {done}.", format_count(all, subject.as_str())),
         }
     }
 }
@@ -526,7 +528,7 @@ struct Field {
 
 #[derive(Template)]
 #[template(path = "confirm.html")]
-struct Confirm<'a> {
+struct ConfirmPage<'a> {
     question: String,
     lines: Vec<String>,
     fields: Vec<Field>,
@@ -537,41 +539,41 @@ struct Confirm<'a> {
 }
 
 /// Returns the task, by its name.
-async fn named(visit: &Visit, task: &str) -> String {
+async fn fetch_task_name(visit: &PageRequest, task: &str) -> String {
     let request = v1::GetTaskRequest {
         task: Some(task_ref(visit, task)),
     };
-    let reply = visit.scheduler().get_task(visit.read(request)).await;
+    let reply = visit.scheduler().get_task(visit.local_request(request)).await;
     let found = reply.ok().and_then(|reply| reply.into_inner().task);
     found.as_ref().map_or_else(|| format!("task {task}"), task_name)
 }
 
 /// Asks for confirmation of an action that cannot be undone.
-async fn confirm(
-    visit: &Visit,
+async fn show_confirmation(
+    visit: &PageRequest,
     action: &Action,
     (question, consequence): (&str, &str),
     back: &str,
 ) -> Result<Response, Problem> {
     let (all, subject) = (action.items.len(), action.entry.2);
     let what = match (action.items.as_slice(), subject) {
-        ([item], Subject::Task) => named(visit, item).await,
+        ([item], Subject::Task) => fetch_task_name(visit, item).await,
         ([item], Subject::Run) => format!("run {item}"),
         ([item], _) => item.clone(),
-        _ => count(all as u64, subject.word()),
+        _ => format_count(all as u64, subject.as_str()),
     };
     let mut lines = vec![consequence.to_owned()];
     if !action.cursor.is_empty() {
         lines.push(format!(
             "These are the first {}. The others follow step by step.",
-            number(all as u64)
+            format_number(all as u64)
         ));
     }
-    let page = Confirm {
+    let page = ConfirmPage {
         question: format!("{question} {what}?"),
         lines,
-        fields: action.repeated(""),
-        asks_number: all > TYPED_ABOVE,
+        fields: action.resubmit_fields(""),
+        asks_number: all > TYPED_CONFIRMATION_THRESHOLD,
         number: all,
         button: format!("{question} {what}"),
         back,
@@ -591,12 +593,12 @@ struct ResultPage<'a> {
 }
 
 /// Shows the result of one step, and offers the next one.
-fn result(visit: &Visit, action: &Action, outcome: &Outcome, back: &str) -> Result<Response, Problem> {
+fn show_result(visit: &PageRequest, action: &Action, outcome: &Outcome, back: &str) -> Result<Response, Problem> {
     let (_, _, subject, done, _) = action.entry;
     let skipped = outcome.skipped.len();
-    let mut summary = vec![format!("{} {done}", count(outcome.done, subject.word()))];
+    let mut summary = vec![format!("{} {done}", format_count(outcome.done, subject.as_str()))];
     if skipped > 0 {
-        summary.push(format!("{} skipped", number(skipped as u64)));
+        summary.push(format!("{} skipped", format_number(skipped as u64)));
     }
     let has_more = !action.cursor.is_empty();
     if has_more {
@@ -604,7 +606,7 @@ fn result(visit: &Visit, action: &Action, outcome: &Outcome, back: &str) -> Resu
     }
     let lines = outcome.skipped.iter().take(SKIPPED_MAX);
     let page = ResultPage {
-        heading: format!("{} {done}", count(outcome.done, subject.word())),
+        heading: format!("{} {done}", format_count(outcome.done, subject.as_str())),
         summary: format!("{}.", summary.join(", ")),
         skipped: lines
             .map(|(name, value)| Field {
@@ -613,7 +615,7 @@ fn result(visit: &Visit, action: &Action, outcome: &Outcome, back: &str) -> Resu
             })
             .collect(),
         has_more,
-        fields: action.repeated(&action.cursor),
+        fields: action.resubmit_fields(&action.cursor),
         back,
     };
     Ok(visit.respond_with(&Content::new(&page.heading, &page)?, &action.key, back))
@@ -625,14 +627,14 @@ pub(super) async fn set_zone(request: Request) -> Response {
         Ok(form) => form,
         Err(problem) => return problem.into_response(),
     };
-    let back = back(&form);
+    let back = return_path(&form);
     let (page, query) = back.split_once('?').unwrap_or((&back, ""));
     let fields = Fields::parse(query.as_bytes()).with("tz", "");
     // Written as a field, so that every name is valid in a cookie.
     let name = Fields::default().with(form.get("tz"), "1").to_query();
     let name = name.strip_suffix("=1").unwrap_or_default();
-    let cookie = format!("{ZONE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");
-    with_cookie(redirect(&fields.link(page)), cookie)
+    let cookie = format!("{ZONE_COOKIE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");
+    with_cookie(redirect(&fields.to_url(page)), cookie)
 }
 
 #[cfg(test)]
@@ -641,7 +643,7 @@ mod tests {
 
     #[test]
     fn forms_lead_back_to_their_page() {
-        let of = |text: &str| back(&Fields::default().with("back", text));
+        let of = |text: &str| return_path(&Fields::default().with("back", text));
         for page in ["now", "tasks?q=a%20b", "runs/42:1?from=7", "tasks/42"] {
             assert_eq!(of(page), page);
         }
@@ -658,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_back_is_confirmed_with_its_number() {
+    fn irreversible_action_requires_confirming_item_count() {
         let action = |verb: &str, items: usize, fields: &str| Action {
             entry: VERBS.into_iter().find(|(_, name, ..)| *name == verb).unwrap(),
             items: vec![String::new(); items],
@@ -670,11 +672,15 @@ mod tests {
             },
             until: Instant::now(),
         };
-        assert!(action("retry", 1000, "").question().is_none());
-        assert!(action("dequeue", 1, "").question().is_some());
-        assert!(action("dequeue", 12, "sure=11").question().is_some());
-        assert!(action("dequeue", 12, "sure=12").question().is_none());
-        assert!(action("dequeue", 7, "sure=1000&cursor=x").question().is_none());
-        assert!(action("dequeue", 7, "cursor=x").question().is_some());
+        assert!(action("retry", 1000, "").confirmation_question().is_none());
+        assert!(action("dequeue", 1, "").confirmation_question().is_some());
+        assert!(action("dequeue", 12, "sure=11").confirmation_question().is_some());
+        assert!(action("dequeue", 12, "sure=12").confirmation_question().is_none());
+        assert!(
+            action("dequeue", 7, "sure=1000&cursor=x")
+                .confirmation_question()
+                .is_none()
+        );
+        assert!(action("dequeue", 7, "cursor=x").confirmation_question().is_some());
     }
 }

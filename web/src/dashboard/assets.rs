@@ -14,7 +14,7 @@ const SCRIPT: &str = include_str!("app.js");
 const ICON: &str = include_str!("icon.svg");
 
 /// Content type of pages.
-pub(super) const HTML: &str = "text/html; charset=utf-8";
+pub(super) const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
 /// Shorter responses are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1024;
 
@@ -64,7 +64,7 @@ pub(super) fn respond(status: StatusCode, request: &HeaderMap, kind: &'static st
 }
 
 /// Adds the security headers to a response of the dashboard.
-pub(super) async fn secure(mut response: Response) -> Response {
+pub(super) async fn add_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
@@ -100,7 +100,7 @@ mod tests {
     fn responses_are_compressed_if_the_browser_can_read_them() {
         let mut headers = HeaderMap::new();
         let sent = |headers: &HeaderMap, text: String| {
-            let response = respond(StatusCode::OK, headers, HTML, text);
+            let response = respond(StatusCode::OK, headers, HTML_CONTENT_TYPE, text);
             response.headers().contains_key(header::CONTENT_ENCODING)
         };
         assert!(!sent(&headers, "x".repeat(5000)));

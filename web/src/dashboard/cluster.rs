@@ -1,8 +1,8 @@
 //! The cluster page: problems, nodes, workers and settings.
 
-use super::format::{Clock, count, escape, length, number};
-use super::now::status;
-use super::visit::{Content, Visit};
+use super::format::{Clock, escape, format_count, format_duration, format_number};
+use super::now::fetch_status;
+use super::visit::{Content, PageRequest};
 use crate::backend::Transport;
 use crate::problem::Problem;
 use askama::Template;
@@ -65,12 +65,12 @@ impl Table {
         }
     }
 
-    fn noted(self, note: String) -> Self {
+    fn with_note(self, note: String) -> Self {
         Self { note, ..self }
     }
 }
 
-fn state(text: &str, kind: &str) -> String {
+fn state_badge(text: &str, kind: &str) -> String {
     format!("<span class=\"state {kind}\">{}</span>", escape(text))
 }
 
@@ -83,24 +83,24 @@ fn button(may: bool, action: &str, subject: &str, text: &str) -> String {
     format!("<button name=\"do\" value=\"{}\">{text}</button>", value.trim_end())
 }
 
-pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
-    let (status, check) = tokio::try_join!(status(visit), check(visit))?;
+pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
+    let (status, check) = tokio::try_join!(fetch_status(visit), run_quick_check(visit))?;
     let clock = &visit.clock;
     let tables = [
-        Some(nodes(&status)),
-        Some(workers(visit).await?),
-        allowed(groups(visit).await)?,
-        allowed(spool(visit).await)?,
-        allowed(calendars(visit).await)?,
-        allowed(settings(visit).await)?,
+        Some(nodes_table(&status)),
+        Some(workers_table(visit).await?),
+        omit_if_denied(groups_table(visit).await)?,
+        omit_if_denied(spool_table(visit).await)?,
+        omit_if_denied(calendars_table(visit).await)?,
+        omit_if_denied(settings_table(visit).await)?,
         // The newest lines matter, and reading them needs a leader.
-        if visit.may(Call::Audit) {
-            allowed(audit(visit, clock).await)?
+        if visit.is_allowed(Call::Audit) {
+            omit_if_denied(audit_table(visit, clock).await)?
         } else {
             None
         },
     ];
-    let findings: Vec<_> = check.findings.into_iter().map(finding).collect();
+    let findings: Vec<_> = check.findings.into_iter().map(to_finding).collect();
     let is_shut_down = status.state() == v1::SchedulerState::Shutdown;
     let page = Page {
         is_bad: findings.iter().any(|finding| !finding.kind.is_empty()) || !visit.is_confirmed || is_shut_down,
@@ -111,14 +111,14 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
                 status.shutdown_message
             ),
             (_, 0, _) => "All is well.".to_owned(),
-            (_, findings, _) => format!("{}.", count(findings, "finding")),
+            (_, findings, _) => format!("{}.", format_count(findings, "finding")),
         },
         checked: match check.summary.as_str() {
             "" => String::new(),
             summary => format!("Checked: {summary}. The command schedcli check looks deeper."),
         },
         findings,
-        may_manage: visit.may(Call::Shutdown),
+        may_manage: visit.is_allowed(Call::Shutdown),
         is_shut_down,
         tables: tables.into_iter().flatten().collect(),
     };
@@ -126,14 +126,14 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
 }
 
 /// Leaves out what the caller may not see.
-fn allowed(table: Result<Table, Problem>) -> Result<Option<Table>, Problem> {
+fn omit_if_denied(table: Result<Table, Problem>) -> Result<Option<Table>, Problem> {
     match table {
-        Err(problem) if problem.is(FailureKind::Denied) => Ok(None),
+        Err(problem) if problem.has_kind(FailureKind::Denied) => Ok(None),
         table => table.map(Some),
     }
 }
 
-async fn check(visit: &Visit) -> Result<v1::CheckReply, Problem> {
+async fn run_quick_check(visit: &PageRequest) -> Result<v1::CheckReply, Problem> {
     if !visit.is_confirmed {
         return Ok(v1::CheckReply::default());
     }
@@ -144,7 +144,7 @@ async fn check(visit: &Visit) -> Result<v1::CheckReply, Problem> {
         .into_inner())
 }
 
-fn finding(finding: v1::Finding) -> Finding {
+fn to_finding(finding: v1::Finding) -> Finding {
     Finding {
         kind: match finding.severity() {
             Severity::Error | Severity::Warning => "failed",
@@ -156,21 +156,21 @@ fn finding(finding: v1::Finding) -> Finding {
     }
 }
 
-fn nodes(status: &v1::StatusReply) -> Table {
+fn nodes_table(status: &v1::StatusReply) -> Table {
     let rows = status.nodes.iter().map(|node| {
         let role = match node.role() {
-            NodeRole::Leader => state("LEADER", ""),
-            NodeRole::Follower => state("FOLLOWER", "off"),
-            NodeRole::Learner => state("LEARNER", "off"),
-            NodeRole::Candidate | NodeRole::Unspecified => state("CANDIDATE", "failed"),
+            NodeRole::Leader => state_badge("LEADER", ""),
+            NodeRole::Follower => state_badge("FOLLOWER", "off"),
+            NodeRole::Learner => state_badge("LEARNER", "off"),
+            NodeRole::Candidate | NodeRole::Unspecified => state_badge("CANDIDATE", "failed"),
         };
         let reach = if node.reachable {
             String::new()
         } else {
-            state("NO ANSWER", "failed")
+            state_badge("NO ANSWER", "failed")
         };
         let disk = if node.disk_low {
-            state("DISK FULL", "failed")
+            state_badge("DISK FULL", "failed")
         } else {
             String::new()
         };
@@ -180,7 +180,7 @@ fn nodes(status: &v1::StatusReply) -> Table {
             escape(&node.client_address),
             match node.lag_entries {
                 _ if node.needs_snapshot => "needs a snapshot".to_owned(),
-                lag => lag.map(number).unwrap_or_default(),
+                lag => lag.map(format_number).unwrap_or_default(),
             },
             node.clock_ahead_ms.map(|ms| format!("{ms:+} ms")).unwrap_or_default(),
             escape(&node.zone_data),
@@ -192,16 +192,16 @@ fn nodes(status: &v1::StatusReply) -> Table {
         status.node,
         escape(&status.version)
     );
-    Table::new(("nodes", "Nodes"), columns, rows, "").noted(note)
+    Table::new(("nodes", "Nodes"), columns, rows, "").with_note(note)
 }
 
-async fn workers(visit: &Visit) -> Result<Table, Problem> {
-    let request = visit.ask(v1::WorkersRequest {
+async fn workers_table(visit: &PageRequest) -> Result<Table, Problem> {
+    let request = visit.leader_request(v1::WorkersRequest {
         limit: ROWS_MAX,
         ..v1::WorkersRequest::default()
     });
     let reply = visit.scheduler().workers(request).await?.into_inner();
-    let (may, clock) = (visit.may(Call::DrainWorker), &visit.clock);
+    let (may, clock) = (visit.is_allowed(Call::DrainWorker), &visit.clock);
     let rows = reply.workers.iter().map(|worker| {
         let word = worker.state().as_str_name().trim_start_matches("WORKER_STATE_");
         let kind = match worker.state() {
@@ -214,8 +214,12 @@ async fn workers(visit: &Visit) -> Result<Table, Problem> {
             .chain(worker.queues.iter().map(|queue| format!("queue {queue}")))
             .collect();
         let drained = worker.drain.as_ref().map(|drain| {
-            let since = clock.time(drain.since_unix_ms);
-            format!("{} since {since} {}", state("DRAINED", "off"), escape(&drain.note))
+            let since = clock.short_html(drain.since_unix_ms);
+            format!(
+                "{} since {since} {}",
+                state_badge("DRAINED", "off"),
+                escape(&drain.note)
+            )
         });
         let action = match &worker.drain {
             Some(_) => button(may, "undrain", &worker.name, "Give it runs again"),
@@ -223,12 +227,12 @@ async fn workers(visit: &Visit) -> Result<Table, Problem> {
         };
         [
             escape(&worker.name),
-            format!("{} {}", state(word, kind), drained.unwrap_or_default()),
+            format!("{} {}", state_badge(word, kind), drained.unwrap_or_default()),
             format!("{} of {}", worker.running, worker.slots),
             escape(&labels.join(" ")),
             worker
                 .last_contact_ms
-                .map(|ms| format!("{} ago", length(ms)))
+                .map(|ms| format!("{} ago", format_duration(ms)))
                 .unwrap_or_default(),
             escape(&worker.fault),
             action,
@@ -243,19 +247,19 @@ async fn workers(visit: &Visit) -> Result<Table, Problem> {
     ))
 }
 
-async fn groups(visit: &Visit) -> Result<Table, Problem> {
+async fn groups_table(visit: &PageRequest) -> Result<Table, Problem> {
     let request = v1::ListGroupsRequest {
         limit: ROWS_MAX,
         ..v1::ListGroupsRequest::default()
     };
-    let reply = visit.scheduler().list_groups(visit.read(request)).await?;
+    let reply = visit.scheduler().list_groups(visit.local_request(request)).await?;
     let groups = reply.into_inner().groups;
     let rows = groups.iter().map(|group| {
         [
             escape(&group.name),
             escape(&group.namespace),
-            number(group.taken),
-            number(group.blocked),
+            format_number(group.taken),
+            format_number(group.blocked),
         ]
     });
     let columns = ["Group", "Namespace", "Runs that use it", "Runs that wait for it"];
@@ -267,25 +271,29 @@ async fn groups(visit: &Visit) -> Result<Table, Problem> {
     ))
 }
 
-async fn spool(visit: &Visit) -> Result<Table, Problem> {
+async fn spool_table(visit: &PageRequest) -> Result<Table, Problem> {
     let request = v1::ShowSpoolRequest {
         limit: ROWS_MAX,
         ..v1::ShowSpoolRequest::default()
     };
-    let reply = visit.scheduler().show_spool(visit.read(request)).await?.into_inner();
+    let reply = visit
+        .scheduler()
+        .show_spool(visit.local_request(request))
+        .await?
+        .into_inner();
     let clock = &visit.clock;
     let rows = reply.ops.iter().map(|op| {
         let name = op.task_name.clone().unwrap_or_else(|| format!("task {}", op.task));
         [
             escape(&op.kind),
             escape(&name),
-            clock.exact(op.accepted_at_unix_ms),
+            clock.exact_html(op.accepted_at_unix_ms),
             escape(&op.principal),
         ]
     });
     let columns = ["Operation", "Task", "Accepted", "By"];
     let clear = button(
-        visit.may(Call::ClearSpool) && !reply.ops.is_empty(),
+        visit.is_allowed(Call::ClearSpool) && !reply.ops.is_empty(),
         "clear-spool",
         "",
         "Clear…",
@@ -296,8 +304,8 @@ async fn spool(visit: &Visit) -> Result<Table, Problem> {
     })
 }
 
-async fn calendars(visit: &Visit) -> Result<Table, Problem> {
-    let request = visit.read(v1::ListCalendarsRequest::default());
+async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
+    let request = visit.local_request(v1::ListCalendarsRequest::default());
     let calendars = visit.scheduler().list_calendars(request).await?.into_inner().calendars;
     let clock = &visit.clock;
     let rows = calendars.iter().map(|calendar| {
@@ -306,27 +314,31 @@ async fn calendars(visit: &Visit) -> Result<Table, Problem> {
             escape(&calendar.description),
             format!(
                 "{}, {}",
-                count(calendar.days.into(), "day"),
-                count(calendar.intervals.into(), "interval")
+                format_count(calendar.days.into(), "day"),
+                format_count(calendar.intervals.into(), "interval")
             ),
             escape(&calendar.zone),
-            clock.time(calendar.changed_at_unix_ms),
+            clock.short_html(calendar.changed_at_unix_ms),
             calendar.source.as_ref().map_or_else(String::new, |source| {
-                let read = format!("read {}", clock.time(source.read_at_unix_ms));
+                let read = format!("read {}", clock.short_html(source.read_at_unix_ms));
                 if source.failures == 0 {
                     return read;
                 }
-                format!("{read}; {} {}", state("FAILING", "failed"), escape(&source.problem))
+                format!(
+                    "{read}; {} {}",
+                    state_badge("FAILING", "failed"),
+                    escape(&source.problem)
+                )
             }),
         ]
     });
     let columns = ["Calendar", "Description", "Closed", "Zone", "Changed", "Source"];
     let note = "of the namespace default".to_owned();
-    Ok(Table::new(("calendars", "Calendars"), columns, rows, "There is no calendar.").noted(note))
+    Ok(Table::new(("calendars", "Calendars"), columns, rows, "There is no calendar.").with_note(note))
 }
 
-async fn settings(visit: &Visit) -> Result<Table, Problem> {
-    let request = visit.read(v1::GetConfigRequest {});
+async fn settings_table(visit: &PageRequest) -> Result<Table, Problem> {
+    let request = visit.local_request(v1::GetConfigRequest {});
     let settings = visit.scheduler().get_config(request).await?.into_inner().settings;
     let rows = settings.iter().map(|setting| {
         let value = escape(&setting.value);
@@ -337,32 +349,32 @@ async fn settings(visit: &Visit) -> Result<Table, Problem> {
         ]
     });
     let note = "change them with <code>schedcli config set</code>".to_owned();
-    Ok(Table::new(("settings", "Settings"), ["Setting", "Value", "Built in"], rows, "").noted(note))
+    Ok(Table::new(("settings", "Settings"), ["Setting", "Value", "Built in"], rows, "").with_note(note))
 }
 
-async fn audit(visit: &Visit, clock: &Clock) -> Result<Table, Problem> {
+async fn audit_table(visit: &PageRequest, clock: &Clock) -> Result<Table, Problem> {
     let request = v1::AuditRequest {
         since_unix_ms: Some(clock.now - 86_400_000),
         limit: ROWS_MAX,
         ..v1::AuditRequest::default()
     };
     let lines = Stub::new(Transport::new(&visit.ui.node, &visit.parts))
-        .unary(visit.read(request))
+        .unary(visit.local_request(request))
         .await?
         .into_inner()
         .lines;
     let rows = lines.iter().rev().map(|line| {
         let call = escape(&line.call);
         [
-            clock.exact(line.at_unix_ms),
+            clock.exact_html(line.at_unix_ms),
             escape(&line.name),
             escape(&line.address),
             if line.refused > 0 {
-                format!("{call} {}", state("REFUSED", "failed"))
+                format!("{call} {}", state_badge("REFUSED", "failed"))
             } else {
                 call
             },
-            escape(&objects(&line.objects)),
+            escape(&format_objects(&line.objects)),
         ]
     });
     let columns = ["Time", "Who", "From", "Call", "What"];
@@ -373,15 +385,15 @@ async fn audit(visit: &Visit, clock: &Clock) -> Result<Table, Problem> {
         rows,
         "Nothing was changed in the last 24 h.",
     )
-    .noted(note))
+    .with_note(note))
 }
 
 /// Returns the first objects, and how many more there are.
-fn objects(all: &[String]) -> String {
+fn format_objects(all: &[String]) -> String {
     let shown: Vec<&str> = all.iter().take(OBJECTS_MAX).map(String::as_str).collect();
     match all.len() - shown.len() {
         0 => shown.join(", "),
-        more => format!("{} and {} more", shown.join(", "), number(more as u64)),
+        more => format!("{} and {} more", shown.join(", "), format_number(more as u64)),
     }
 }
 
@@ -391,7 +403,7 @@ mod tests {
 
     #[test]
     fn long_lists_of_objects_are_cut() {
-        let of = |count: u64| objects(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>());
+        let of = |count: u64| format_objects(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>());
         assert_eq!(of(0), "");
         assert_eq!(of(5), "task 1, task 2, task 3, task 4, task 5");
         assert_eq!(of(1005), "task 1, task 2, task 3, task 4, task 5 and 1,000 more");

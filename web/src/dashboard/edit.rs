@@ -1,11 +1,11 @@
 //! The task editor: the document of `schedcli enqueue -f`, with errors, the next starts, and other starts at the same time.
 
-use super::format::number;
-use super::items::{id_ref, task_name};
+use super::format::format_number;
+use super::items::{task_name, task_ref_by_id};
 use super::session::FormKey;
-use super::task::{definition, task_ref};
-use super::visit::{Content, Visit, read_form};
-use super::{Ui, failed, refused};
+use super::task::{definition_yaml, task_ref};
+use super::visit::{Content, PageRequest, read_form};
+use super::{Ui, auth_failure_response, error_page_response};
 use crate::backend::{Transport, compute};
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
@@ -20,10 +20,10 @@ use sched_document::{Context, Task};
 use sched_proto::v1;
 
 /// Starts that are shown before a task is saved.
-const STARTS: u32 = 5;
+const PREVIEW_STARTS_MAX: u32 = 5;
 const MINUTE_MS: i64 = 60_000;
 /// Field of the whole document in messages.
-const DOCUMENT: &str = "document";
+const DOCUMENT_FIELD: &str = "document";
 
 /// Initial text of the form for a new task.
 const EXAMPLE: &str = "\
@@ -57,9 +57,9 @@ struct Start {
 }
 
 /// The task that a form changes. Absent for a new one.
-type Stored = Option<v1::Task>;
+type StoredTask = Option<v1::Task>;
 
-async fn stored(visit: &Visit) -> Result<Stored, Problem> {
+async fn fetch_stored_task(visit: &PageRequest) -> Result<StoredTask, Problem> {
     let path = visit.parts.uri.path();
     let Some(task) = path
         .strip_prefix("/ui/tasks/")
@@ -67,12 +67,12 @@ async fn stored(visit: &Visit) -> Result<Stored, Problem> {
     else {
         return Ok(None);
     };
-    let task = Some(task_ref(visit, &super::decoded(task)));
-    let request = visit.read(v1::GetTaskRequest { task });
+    let task = Some(task_ref(visit, &super::decode_path_segment(task)));
+    let request = visit.local_request(v1::GetTaskRequest { task });
     Ok(visit.scheduler().get_task(request).await?.into_inner().task)
 }
 
-fn page(visit: &Visit, stored: &Stored, document: String, generation: u64) -> Page {
+fn build_page(visit: &PageRequest, stored: &StoredTask, document: String, generation: u64) -> Page {
     let up = &visit.up;
     let (heading, action, cancel) = match stored {
         Some(task) => {
@@ -106,46 +106,46 @@ fn page(visit: &Visit, stored: &Stored, document: String, generation: u64) -> Pa
 pub(super) async fn show(State(ui): State<Ui>, request: Request) -> Response {
     let (parts, _) = request.into_parts();
     let (method, uri) = (parts.method.clone(), parts.uri.clone());
-    let visit = match Visit::open(ui, parts).await {
+    let visit = match PageRequest::authenticate(ui, parts).await {
         Ok(visit) => visit,
-        Err(problem) => return refused(&problem, &method, &uri),
+        Err(problem) => return auth_failure_response(&problem, &method, &uri),
     };
     let shown = async {
-        let stored = stored(&visit).await?;
+        let stored = fetch_stored_task(&visit).await?;
         let (document, generation) = match &stored {
-            Some(task) => (definition(task)?, task.generation),
+            Some(task) => (definition_yaml(task)?, task.generation),
             None => (EXAMPLE.replace("ZONE", &visit.clock.name), 0),
         };
-        let page = page(&visit, &stored, document, generation);
+        let page = build_page(&visit, &stored, document, generation);
         Content::new(&page.heading, &page)
     };
     match shown.await {
         Ok(content) => visit.respond(&content),
-        Err(problem) => failed(&visit, &problem),
+        Err(problem) => error_page_response(&visit, &problem),
     }
 }
 
 /// Checks or saves the submitted document.
 pub(super) async fn save(State(ui): State<Ui>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let visit = match Visit::open(ui, parts).await {
+    let visit = match PageRequest::authenticate(ui, parts).await {
         Ok(visit) => visit,
         Err(problem) => return problem.into_response(),
     };
     let response = handle(&visit, body).await;
-    response.unwrap_or_else(|problem| failed(&visit, &problem))
+    response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
 }
 
-async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
+async fn handle(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
     let form = read_form(body).await?;
-    let key = FormKey::of(&visit.parts.headers, &form)?;
-    let stored = stored(visit).await?;
+    let key = FormKey::from_form(&visit.parts.headers, &form)?;
+    let stored = fetch_stored_task(visit).await?;
     // Browsers end lines with CR LF.
-    let text = form.get(DOCUMENT).replace("\r\n", "\n");
+    let text = form.get(DOCUMENT_FIELD).replace("\r\n", "\n");
     let generation = form.get("generation").parse().unwrap_or(0);
-    let mut page = page(visit, &stored, format!("{text}\n"), generation);
+    let mut page = build_page(visit, &stored, format!("{text}\n"), generation);
     let outcome = match read_task(visit, &text).await {
-        Ok(task) if form.get("do") == "save" => write(visit, &key, &stored, task, generation).await.map(Some),
+        Ok(task) if form.get("do") == "save" => save_task(visit, &key, &stored, task, generation).await.map(Some),
         Ok(task) => preview(visit, task, &mut page).await.map(|()| None),
         Err(problem) => Err(problem),
     };
@@ -170,15 +170,15 @@ async fn handle(visit: &Visit, body: Body) -> Result<Response, Problem> {
 }
 
 /// Reads the document, which has to describe one task.
-async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
+async fn read_task(visit: &PageRequest, text: &str) -> Result<Task, Problem> {
     let (zones, now) = (visit.ui.node.zones(), Timestamp::from_millis(visit.clock.now));
     let text = text.to_owned();
     let read = move || {
-        let documents =
-            sched_document::read_remote("task.yaml", &text).map_err(|problem| Reject::invalid(DOCUMENT, problem))?;
+        let documents = sched_document::read_remote("task.yaml", &text)
+            .map_err(|problem| Reject::invalid(DOCUMENT_FIELD, problem))?;
         let [document] = documents.as_slice() else {
             let problem = format!("has {} tasks; expected one", documents.len());
-            return Err(Reject::invalid(DOCUMENT, problem));
+            return Err(Reject::invalid(DOCUMENT_FIELD, problem));
         };
         document.to_task(&Context::remote(&*zones, now, "default"))
     };
@@ -186,16 +186,16 @@ async fn read_task(visit: &Visit, text: &str) -> Result<Task, Problem> {
 }
 
 /// Stores the task, unless another one has its name or it has changed since the form was shown. Returns its id and what was done.
-async fn write(
-    visit: &Visit,
+async fn save_task(
+    visit: &PageRequest,
     key: &FormKey,
-    stored: &Stored,
+    stored: &StoredTask,
     task: Task,
     generation: u64,
 ) -> Result<(u64, String), Problem> {
     let Some(old) = stored else {
         let request = v1::SubmitRequest {
-            request: key.step("create"),
+            request: key.step_request_key("create"),
             task: Some(task.to_message()),
             late_ok: task.late_ok,
             document: None,
@@ -205,8 +205,8 @@ async fn write(
         return Ok((reply.id, format!("{name} was created.")));
     };
     let request = v1::ApplyRequest {
-        request: key.step("update"),
-        task: id_ref(old.id),
+        request: key.step_request_key("update"),
+        task: task_ref_by_id(old.id),
         definition: Some(v1::apply_request::Definition::Spec(task.to_message())),
         late_ok: task.late_ok,
         generation: Some(generation),
@@ -223,26 +223,26 @@ async fn write(
 }
 
 /// Adds the next starts to the page.
-async fn preview(visit: &Visit, task: Task, page: &mut Page) -> Result<(), Problem> {
+async fn preview(visit: &PageRequest, task: Task, page: &mut Page) -> Result<(), Problem> {
     visit.access.check_call(Call::Submit, Some(&task.spec.namespace))?;
     let (node, now) = (&visit.ui.node, Timestamp::from_millis(visit.clock.now));
     let caller = (visit.access.principal, Transport::new(node, &visit.parts));
-    let explained = explain_schedule(&**node, caller, task.spec, now, STARTS).await?;
+    let explained = explain_schedule(&**node, caller, task.spec, now, PREVIEW_STARTS_MAX).await?;
     page.has_preview = true;
     page.meaning = explained.meaning;
     page.clock_changes = explained.clock_changes.into_iter().map(|change| change.text).collect();
     for at in explained.times.iter().map(|at| at.0.as_millis()) {
         page.starts.push(Start {
-            at: visit.clock.exact(at),
-            others: others(visit, at).await?,
+            at: visit.clock.exact_html(at),
+            others: count_starts_in_minute(visit, at).await?,
         });
     }
     Ok(())
 }
 
 /// Returns how many starts are expected in the same minute, if the caller may know.
-async fn others(visit: &Visit, at: i64) -> Result<String, Problem> {
-    if !visit.may(Call::Minutes) {
+async fn count_starts_in_minute(visit: &PageRequest, at: i64) -> Result<String, Problem> {
+    if !visit.is_allowed(Call::Minutes) {
         return Ok(String::new());
     }
     let from = at - at.rem_euclid(MINUTE_MS);
@@ -250,6 +250,10 @@ async fn others(visit: &Visit, at: i64) -> Result<String, Problem> {
         from_unix_ms: from,
         to_unix_ms: from + MINUTE_MS,
     };
-    let reply = visit.scheduler().minutes(visit.read(request)).await?.into_inner();
-    Ok(number(reply.ahead.iter().map(|minute| minute.starts).sum()))
+    let reply = visit
+        .scheduler()
+        .minutes(visit.local_request(request))
+        .await?
+        .into_inner();
+    Ok(format_number(reply.ahead.iter().map(|minute| minute.starts).sum()))
 }

@@ -20,7 +20,7 @@ impl Fields {
     }
 
     /// Returns all texts of a name.
-    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         let of_name = self.0.iter().filter(move |(known, _)| known == name);
         of_name.map(|(_, text)| text.as_str())
     }
@@ -48,7 +48,7 @@ impl Fields {
     }
 
     /// Writes a link to a path with these fields as its query.
-    pub(super) fn link(&self, path: &str) -> String {
+    pub(super) fn to_url(&self, path: &str) -> String {
         match self.to_query() {
             query if query.is_empty() => path.to_owned(),
             query => format!("{path}?{query}"),
@@ -64,9 +64,9 @@ mod tests {
     fn links_keep_the_other_fields() {
         let fields = Fields::parse(b"q=a+b%26&item=1&item=2&empty=");
         assert_eq!(fields.get("q"), "a b&");
-        assert_eq!(fields.all("item").collect::<Vec<_>>(), ["1", "2"]);
+        assert_eq!(fields.get_all("item").collect::<Vec<_>>(), ["1", "2"]);
         assert_eq!((fields.get("none"), fields.get("empty")), ("", ""));
-        assert_eq!(fields.with("item", "3").link("tasks"), "tasks?q=a+b%26&item=3");
-        assert_eq!(fields.with("item", "").with("q", "").link("tasks"), "tasks");
+        assert_eq!(fields.with("item", "3").to_url("tasks"), "tasks?q=a+b%26&item=3");
+        assert_eq!(fields.with("item", "").with("q", "").to_url("tasks"), "tasks");
     }
 }

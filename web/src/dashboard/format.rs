@@ -21,20 +21,20 @@ pub(super) struct Clock {
 
 impl Clock {
     /// Returns an instant in the viewer's zone, or `None` outside the years that the calendar has.
-    pub(super) fn local(&self, unix_ms: i64) -> Option<Zoned> {
+    pub(super) fn to_zoned(&self, unix_ms: i64) -> Option<Zoned> {
         let at = Timestamp::from_millisecond(unix_ms).ok()?;
         Some(at.to_zoned(self.zone.clone()))
     }
 
-    fn written(&self, unix_ms: i64, format: &str) -> String {
-        self.local(unix_ms)
+    fn format_with(&self, unix_ms: i64, format: &str) -> String {
+        self.to_zoned(unix_ms)
             .map_or_else(|| "?".to_owned(), |at| at.strftime(format).to_string())
     }
 
     /// Returns a time in few characters: the date only if it is not today's.
-    pub(super) fn short(&self, unix_ms: i64) -> String {
+    pub(super) fn format_short(&self, unix_ms: i64) -> String {
         let same = |part: fn(&Zoned) -> i32| {
-            self.local(unix_ms).map(|at| part(&at)) == self.local(self.now).map(|at| part(&at))
+            self.to_zoned(unix_ms).map(|at| part(&at)) == self.to_zoned(self.now).map(|at| part(&at))
         };
         let format = if same(|at| i32::from(at.year()) * 1000 + i32::from(at.day_of_year())) {
             "%H:%M"
@@ -43,58 +43,58 @@ impl Clock {
         } else {
             "%Y-%m-%d %H:%M"
         };
-        self.written(unix_ms, format)
+        self.format_with(unix_ms, format)
     }
 
     /// Returns a local time as fields of forms take it.
-    pub(super) fn field(&self, unix_ms: i64) -> String {
-        self.written(unix_ms, "%Y-%m-%d %H:%M")
+    pub(super) fn format_for_input(&self, unix_ms: i64) -> String {
+        self.format_with(unix_ms, "%Y-%m-%d %H:%M")
     }
 
     /// Returns a time as HTML, in few characters.
-    pub(super) fn time(&self, unix_ms: i64) -> String {
-        self.element(unix_ms, &self.short(unix_ms))
+    pub(super) fn short_html(&self, unix_ms: i64) -> String {
+        self.time_element(unix_ms, &self.format_short(unix_ms))
     }
 
     /// Writes a range of time, or a single instant.
-    pub(super) fn span(&self, first: i64, last: i64) -> String {
+    pub(super) fn range_html(&self, first: i64, last: i64) -> String {
         if first == last {
-            return self.time(last);
+            return self.short_html(last);
         }
-        format!("{} to {}", self.time(first), self.time(last))
+        format!("{} to {}", self.short_html(first), self.short_html(last))
     }
 
     /// Returns a time as HTML, with its date and seconds.
-    pub(super) fn exact(&self, unix_ms: i64) -> String {
-        self.element(unix_ms, &self.written(unix_ms, "%Y-%m-%d %H:%M:%S"))
+    pub(super) fn exact_html(&self, unix_ms: i64) -> String {
+        self.time_element(unix_ms, &self.format_with(unix_ms, "%Y-%m-%d %H:%M:%S"))
     }
 
     /// Returns as HTML how far a time is from now.
-    pub(super) fn distance(&self, unix_ms: i64) -> String {
-        let away = length(unix_ms.abs_diff(self.now));
+    pub(super) fn relative_html(&self, unix_ms: i64) -> String {
+        let away = format_duration(unix_ms.abs_diff(self.now));
         let text = if unix_ms >= self.now {
             format!("in {away}")
         } else {
             format!("{away} ago")
         };
-        self.element(unix_ms, &text)
+        self.time_element(unix_ms, &text)
     }
 
     /// Puts the instants within a text into the viewer's zone. The cluster writes them as RFC 3339 in UTC, with or without milliseconds.
-    pub(super) fn in_text(&self, text: &str) -> String {
-        rewrite_instants(text, |at| self.written(at.as_millis(), "%Y-%m-%d %H:%M:%S"))
+    pub(super) fn localize_instants(&self, text: &str) -> String {
+        rewrite_instants(text, |at| self.format_with(at.as_millis(), "%Y-%m-%d %H:%M:%S"))
     }
 
     /// Marks a text as a time, with its date and offset.
-    fn element(&self, unix_ms: i64, text: &str) -> String {
-        let machine = self.written(unix_ms, "%Y-%m-%dT%H:%M:%S%:z");
-        let person = self.written(unix_ms, "%a %-d %b %Y, %H:%M:%S %:z");
+    fn time_element(&self, unix_ms: i64, text: &str) -> String {
+        let machine = self.format_with(unix_ms, "%Y-%m-%dT%H:%M:%S%:z");
+        let person = self.format_with(unix_ms, "%a %-d %b %Y, %H:%M:%S %:z");
         format!("<time datetime=\"{machine}\" title=\"{person}\">{text}</time>")
     }
 }
 
 /// Returns a length of time with at most two units, for example `4 min 17 s`.
-pub(super) fn length(ms: u64) -> String {
+pub(super) fn format_duration(ms: u64) -> String {
     let two = |large: u64, name: &str, small: u64, smaller: &str| match small {
         0 => format!("{large} {name}"),
         _ => format!("{large} {name} {small} {smaller}"),
@@ -111,7 +111,7 @@ pub(super) fn length(ms: u64) -> String {
 }
 
 /// Returns a number with separated thousands.
-pub(super) fn number(number: u64) -> String {
+pub(super) fn format_number(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
     for (index, digit) in digits.chars().enumerate() {
@@ -124,9 +124,9 @@ pub(super) fn number(number: u64) -> String {
 }
 
 /// Returns a number of things. The plural of `thing` ends with `s`.
-pub(super) fn count(of: u64, thing: &str) -> String {
+pub(super) fn format_count(of: u64, thing: &str) -> String {
     let plural = if of == 1 { "" } else { "s" };
-    format!("{} {thing}{plural}", number(of))
+    format!("{} {thing}{plural}", format_number(of))
 }
 
 /// Escapes a text for HTML, also for values of attributes in double quotes.
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_have_two_units_at_most() {
+    fn durations_show_at_most_two_units() {
         for (ms, text) in [
             (0, "0 ms"),
             (999, "999 ms"),
@@ -167,47 +167,47 @@ mod tests {
             (11_100_000, "3 h 5 min"),
             (187_200_000, "2 d 4 h"),
         ] {
-            assert_eq!(length(ms), text);
+            assert_eq!(format_duration(ms), text);
         }
     }
 
     #[test]
-    fn numbers_are_readable() {
-        assert_eq!(number(0), "0");
-        assert_eq!(number(999), "999");
-        assert_eq!(number(1000), "1,000");
-        assert_eq!(number(1_234_567), "1,234,567");
-        assert_eq!(count(1, "task"), "1 task");
-        assert_eq!(count(0, "task"), "0 tasks");
+    fn numbers_get_thousands_separators_and_plurals() {
+        assert_eq!(format_number(0), "0");
+        assert_eq!(format_number(999), "999");
+        assert_eq!(format_number(1000), "1,000");
+        assert_eq!(format_number(1_234_567), "1,234,567");
+        assert_eq!(format_count(1, "task"), "1 task");
+        assert_eq!(format_count(0, "task"), "0 tasks");
     }
 
     #[test]
-    fn times_are_as_short_as_they_can_be() {
+    fn short_time_omits_current_date_and_year() {
         let clock = |now: &str| Clock {
             zone: TimeZone::get("Europe/Zurich").unwrap(),
             name: "Europe/Zurich".to_owned(),
             now: now.parse::<Timestamp>().unwrap().as_millisecond(),
         };
         let at = "2027-03-01T02:30:00Z".parse::<Timestamp>().unwrap().as_millisecond();
-        assert_eq!(clock("2027-03-01T22:59:00Z").short(at), "03:30");
-        assert_eq!(clock("2027-03-01T23:00:00Z").short(at), "1 Mar 03:30");
-        assert_eq!(clock("2028-01-01T12:00:00Z").short(at), "2027-03-01 03:30");
-        let ahead = clock("2027-03-01T02:18:00Z").distance(at);
+        assert_eq!(clock("2027-03-01T22:59:00Z").format_short(at), "03:30");
+        assert_eq!(clock("2027-03-01T23:00:00Z").format_short(at), "1 Mar 03:30");
+        assert_eq!(clock("2028-01-01T12:00:00Z").format_short(at), "2027-03-01 03:30");
+        let ahead = clock("2027-03-01T02:18:00Z").relative_html(at);
         let title = "Mon 1 Mar 2027, 03:30:00 +01:00";
         assert_eq!(
             ahead,
             format!("<time datetime=\"2027-03-01T03:30:00+01:00\" title=\"{title}\">in 12 min</time>")
         );
-        assert_eq!(clock("2027-03-01T02:18:00Z").short(i64::MAX), "?");
+        assert_eq!(clock("2027-03-01T02:18:00Z").format_short(i64::MAX), "?");
         let text = "due at 2027-03-01T02:30:00.000Z, not 2027-07-01T02:30:05Z; 20270301T023000Z, 日Z";
         assert_eq!(
-            clock("2027-03-01T02:18:00Z").in_text(text),
+            clock("2027-03-01T02:18:00Z").localize_instants(text),
             "due at 2027-03-01 03:30:00, not 2027-07-01 04:30:05; 20270301T023000Z, 日Z"
         );
     }
 
     #[test]
-    fn texts_stay_texts() {
+    fn link_escapes_target_and_text() {
         assert_eq!(
             link("x?a=1&b=\"", "<b>'"),
             "<a href=\"x?a=1&amp;b=&quot;\">&lt;b&gt;&#39;</a>"

@@ -1,8 +1,8 @@
 //! Live updates: one stream for each browser that signals only that something has changed. The page then loads itself again.
 
 use super::Ui;
-use super::renders::Renders;
-use super::visit::{Visit, confirm};
+use super::renders::PageCache;
+use super::visit::{PageRequest, confirm_quorum};
 use crate::backend::Backend;
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;
@@ -18,17 +18,17 @@ use tokio::time::sleep;
 use tokio_stream::wrappers::WatchStream;
 
 /// Viewers are notified of changes at most this often.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const NOTIFY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Pages that take long are loaded less often: rendering takes at most a tenth of the time.
-const PAUSE_PER_RENDER: u32 = 10;
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const RENDER_TIME_FACTOR: u32 = 10;
+const NOTIFY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Times on the pages grow old even if nothing changes.
-const REFRESH: Duration = Duration::from_secs(60);
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a node without changes checks for a quorum. A follower that is alone keeps its role, so it has no other way to notice.
-const LOOK: Duration = Duration::from_secs(5);
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Counts changes until the node stops: at most one a second, whatever happens.
-pub(super) async fn count(node: Arc<dyn Backend>, renders: Arc<Renders>, changes: watch::Sender<u64>) {
+pub(super) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache>, changes: watch::Sender<u64>) {
     let mut of_node = node.changes();
     let mut has_quorum = true;
     loop {
@@ -37,28 +37,28 @@ pub(super) async fn count(node: Arc<dyn Backend>, renders: Arc<Renders>, changes
             change = of_node.next() => if change.is_none() {
                 return;
             },
-            () = quorum_changed(&*node, &renders, &mut has_quorum) => {}
-            () = sleep(REFRESH) => {}
+            () = wait_for_quorum_change(&*node, &renders, &mut has_quorum) => {}
+            () = sleep(IDLE_REFRESH_INTERVAL) => {}
         }
         // Everything up to here is in the pages that are rendered from now on.
         while let Some(change) = unconstrained(of_node.next()).now_or_never() {
             let Some(()) = change else { return };
         }
         changes.send_modify(|changes| *changes += 1);
-        let pause = renders.took().saturating_mul(PAUSE_PER_RENDER);
+        let pause = renders.last_render_time().saturating_mul(RENDER_TIME_FACTOR);
         tokio::select! {
             () = node.stopping() => return,
-            () = sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)) => {}
+            () = sleep(pause.clamp(NOTIFY_INTERVAL_MIN, NOTIFY_INTERVAL_MAX)) => {}
         }
     }
 }
 
 /// Waits until the quorum is lost or back, or until a page wrongly shows that it is lost.
-async fn quorum_changed(node: &dyn Backend, renders: &Renders, has_quorum: &mut bool) {
+async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quorum: &mut bool) {
     loop {
-        sleep(LOOK).await;
-        let had_quorum = std::mem::replace(has_quorum, confirm(node).await);
-        let has_doubt = renders.take_doubt();
+        sleep(QUORUM_CHECK_INTERVAL).await;
+        let had_quorum = std::mem::replace(has_quorum, confirm_quorum(node).await);
+        let has_doubt = renders.take_unconfirmed_render();
         if *has_quorum != had_quorum || *has_quorum && has_doubt {
             return;
         }
@@ -66,8 +66,8 @@ async fn quorum_changed(node: &dyn Backend, renders: &Renders, has_quorum: &mut 
 }
 
 /// Notifies a browser of changes until its login ends.
-pub(super) async fn events(State(ui): State<Ui>, request: Request) -> Response {
-    let visit = match Visit::open(ui.clone(), request.into_parts().0).await {
+pub(super) async fn stream_events(State(ui): State<Ui>, request: Request) -> Response {
+    let visit = match PageRequest::authenticate(ui.clone(), request.into_parts().0).await {
         Ok(visit) => visit,
         Err(problem) => return problem.into_response(),
     };

@@ -1,8 +1,8 @@
 //! Missed starts: from the ledgers, and from ongoing pauses.
 
-use super::items::id_ref;
-use super::now::tasks;
-use super::visit::Visit;
+use super::items::task_ref_by_id;
+use super::now::fetch_tasks;
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use futures::future::join_all;
 use sched_proto::v1::{self, TaskOrder, ledger_line::Fact};
@@ -10,7 +10,7 @@ use sched_proto::v1::{self, TaskOrder, ledger_line::Fact};
 const DAY_MS: i64 = 86_400_000;
 
 /// Missed starts of a task.
-pub(super) struct Missed {
+pub(super) struct MissedStarts {
     pub(super) task: v1::Task,
     pub(super) starts: v1::LedgerMissed,
     /// It is still paused, and misses more.
@@ -18,14 +18,17 @@ pub(super) struct Missed {
 }
 
 /// Returns the starts that were missed in the last day and not made up for: first from the ledgers, then from ongoing pauses.
-pub(super) async fn missed(visit: &Visit) -> Result<Vec<Missed>, Problem> {
-    let (listed, paused) = tokio::try_join!(tasks(visit, TaskOrder::Missed), tasks(visit, TaskOrder::Paused))?;
+pub(super) async fn find_missed_starts(visit: &PageRequest) -> Result<Vec<MissedStarts>, Problem> {
+    let (listed, paused) = tokio::try_join!(
+        fetch_tasks(visit, TaskOrder::Missed),
+        fetch_tasks(visit, TaskOrder::Paused)
+    )?;
     let since = visit.clock.now - DAY_MS;
     let listed = listed
         .into_iter()
         .filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since));
-    let listed = join_all(listed.map(|task| newest_in_ledger(visit, task))).await;
-    let mut missed: Vec<Missed> = listed
+    let listed = join_all(listed.map(|task| newest_missed_in_ledger(visit, task))).await;
+    let mut missed: Vec<MissedStarts> = listed
         .into_iter()
         .filter_map(Result::transpose)
         .collect::<Result<_, _>>()?;
@@ -35,28 +38,30 @@ pub(super) async fn missed(visit: &Visit) -> Result<Vec<Missed>, Problem> {
             .clone()?
             .missed
             .filter(|starts| starts.last_unix_ms > since)?;
-        Some(Missed {
+        Some(MissedStarts {
             task,
             starts,
             is_paused: true,
         })
     };
     missed.extend(paused.into_iter().filter_map(in_pause));
-    let made_up = join_all(missed.iter().map(|missed| is_made_up_for(visit, missed))).await;
+    let made_up = join_all(missed.iter().map(|missed| is_backfilled(visit, missed))).await;
     let made_up: Vec<bool> = made_up.into_iter().collect::<Result<_, _>>()?;
     let left = missed.into_iter().zip(made_up).filter(|(_, made_up)| !made_up);
     Ok(left.map(|(missed, _)| missed).collect())
 }
 
 /// Returns the newest line about missed starts in the ledger of a task.
-async fn newest_in_ledger(visit: &Visit, task: v1::Task) -> Result<Option<Missed>, Problem> {
-    let request = visit.read(v1::GetTaskRequest { task: id_ref(task.id) });
+async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
+    let request = visit.local_request(v1::GetTaskRequest {
+        task: task_ref_by_id(task.id),
+    });
     let ledger = visit.scheduler().get_task(request).await?.into_inner().ledger;
     let line = ledger.into_iter().find_map(|line| match line.fact {
         Some(Fact::Missed(line)) => Some(line),
         _ => None,
     });
-    Ok(line.map(|starts| Missed {
+    Ok(line.map(|starts| MissedStarts {
         task,
         starts,
         is_paused: false,
@@ -64,10 +69,10 @@ async fn newest_in_ledger(visit: &Visit, task: v1::Task) -> Result<Option<Missed
 }
 
 /// Whether the last of the missed starts has a run by now.
-async fn is_made_up_for(visit: &Visit, missed: &Missed) -> Result<bool, Problem> {
+async fn is_backfilled(visit: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
     let last = missed.starts.last_unix_ms;
-    let request = visit.read(v1::ListRunsRequest {
-        task: id_ref(missed.task.id),
+    let request = visit.local_request(v1::ListRunsRequest {
+        task: task_ref_by_id(missed.task.id),
         limit: 1,
         since_unix_ms: Some(last),
         until_unix_ms: Some(last.saturating_add(1)),

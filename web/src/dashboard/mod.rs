@@ -1,6 +1,6 @@
 //! The dashboard: pages under `/ui`, rendered by the node and readable without a script.
 //!
-//! A request becomes a [`Visit`](visit::Visit): the caller, the filters of its link, and its time zone. A page first brings this node's
+//! A request becomes a [`PageRequest`](visit::PageRequest): the caller, the filters of its link, and its time zone. A page first brings this node's
 //! tables up to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a
 //! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`renders`]).
 //!
@@ -43,48 +43,51 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use renders::Renders;
+use renders::PageCache;
 use sched_proto::v1::FailureKind;
 use std::sync::Arc;
 use tokio::sync::watch;
-use visit::{Content, Visit};
+use visit::{Content, PageRequest};
 
 /// State shared by all pages.
 #[derive(Clone)]
 struct Ui {
     node: Arc<dyn Backend>,
-    renders: Arc<Renders>,
+    renders: Arc<PageCache>,
     /// Counts changes, at most one a second.
     changes: watch::Receiver<u64>,
 }
 
 /// Returns the routes of the dashboard.
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
-    let (renders, (sender, changes)) = (Arc::new(Renders::default()), watch::channel(0));
-    tokio::spawn(live::count(node.clone(), renders.clone(), sender));
+    let (renders, (sender, changes)) = (Arc::new(PageCache::default()), watch::channel(0));
+    tokio::spawn(live::count_changes(node.clone(), renders.clone(), sender));
     let ui = Ui {
         node: node.clone(),
         renders,
         changes,
     };
     Router::new()
-        .route("/", get(enter))
+        .route("/", get(redirect_to_dashboard))
         .route("/ui", get(|| async { redirect("ui/now") }))
         .route("/ui/", get(|| async { redirect("now") }))
-        .route("/login", get(session::form).post(session::log_in))
+        .route("/login", get(session::show_login_form).post(session::log_in))
         .route("/logout", post(session::log_out))
         .route("/ui/style.css", get(assets::get))
         .route("/ui/app.js", get(assets::get))
         .route("/ui/icon.svg", get(assets::get))
-        .route("/ui/events", get(live::events))
+        .route("/ui/events", get(live::stream_events))
         .route("/ui/find", get(find::find))
-        .route("/ui/act", get(|| async { redirect("now") }).post(actions::act))
+        .route(
+            "/ui/act",
+            get(|| async { redirect("now") }).post(actions::handle_action),
+        )
         .route("/ui/zone", post(actions::set_zone))
         .route("/ui/runs/{run}/output", get(output::output))
         .route("/ui/tasks/new", get(edit::show).post(edit::save))
         .route("/ui/tasks/{task}/edit", get(edit::show).post(edit::save))
-        .route("/ui/{*page}", get(page))
-        .route_layer(map_response(assets::secure))
+        .route("/ui/{*page}", get(show_page))
+        .route_layer(map_response(assets::add_security_headers))
         .with_state(ui)
 }
 
@@ -98,21 +101,21 @@ fn redirect(to: &str) -> Response {
 
 /// Redirects to the first page. Where a proxy has removed a path, this one may have had no slash at its end, so only the whole path is
 /// right.
-async fn enter(State(ui): State<Ui>, request: Request) -> Response {
+async fn redirect_to_dashboard(State(ui): State<Ui>, request: Request) -> Response {
     let (parts, _) = request.into_parts();
-    match session::root(&*ui.node, &parts).as_str() {
+    match session::base_path(&*ui.node, &parts).as_str() {
         "/" => redirect("ui/now"),
         root => redirect(&format!("{root}ui/now")),
     }
 }
 
 /// Shows a page.
-async fn page(State(ui): State<Ui>, request: Request) -> Response {
+async fn show_page(State(ui): State<Ui>, request: Request) -> Response {
     let (parts, _) = request.into_parts();
     let (method, uri) = (parts.method.clone(), parts.uri.clone());
-    let visit = match Visit::open(ui, parts).await {
+    let visit = match PageRequest::authenticate(ui, parts).await {
         Ok(visit) => visit,
-        Err(problem) => return refused(&problem, &method, &uri),
+        Err(problem) => return auth_failure_response(&problem, &method, &uri),
     };
     let change = *visit.ui.changes.borrow();
     // The viewer's own action is on the page that follows it.
@@ -120,25 +123,25 @@ async fn page(State(ui): State<Ui>, request: Request) -> Response {
         render(&visit).await
     } else {
         let renders = visit.ui.renders.clone();
-        let rendered = renders.get(visit.view_key(), change, render(&visit)).await;
+        let rendered = renders.get_or_render(visit.cache_key(), change, render(&visit)).await;
         let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
         match rendered {
             // The error may concern the token of another viewer who asked first. So may `Overloaded`, but rendering once more for each
             // viewer would add to the load.
-            Err(problem) if of_token.into_iter().any(|kind| problem.is(kind)) => render(&visit).await,
+            Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => render(&visit).await,
             rendered => rendered,
         }
     };
     match rendered {
         Ok(content) => visit.respond(&content),
-        Err(problem) => failed(&visit, &problem),
+        Err(problem) => error_page_response(&visit, &problem),
     }
 }
 
 /// Answers a request without a valid login: with the login page, or an error for a script.
-fn refused(problem: &Problem, method: &Method, uri: &Uri) -> Response {
+fn auth_failure_response(problem: &Problem, method: &Method, uri: &Uri) -> Response {
     if problem.status == StatusCode::UNAUTHORIZED && method == Method::GET {
-        return redirect(&session::login_link(uri, &visit::up(uri.path())));
+        return redirect(&session::login_link(uri, &visit::relative_path_to_ui_root(uri.path())));
     }
     problem.clone().into_response()
 }
@@ -152,7 +155,7 @@ struct ErrorPage<'a> {
 }
 
 /// Shows why a page cannot be shown.
-fn failed(visit: &Visit, problem: &Problem) -> Response {
+fn error_page_response(visit: &PageRequest, problem: &Problem) -> Response {
     let heading = match problem.status {
         StatusCode::NOT_FOUND => "Not found",
         StatusCode::FORBIDDEN => "Not allowed",
@@ -175,9 +178,9 @@ fn failed(visit: &Visit, problem: &Problem) -> Response {
 }
 
 /// Renders the page that a request names.
-async fn render(visit: &Visit) -> Result<Arc<Content>, Problem> {
+async fn render(visit: &PageRequest) -> Result<Arc<Content>, Problem> {
     let path = visit.parts.uri.path().strip_prefix("/ui/").unwrap_or_default();
-    let parts: Vec<String> = path.split('/').map(decoded).collect();
+    let parts: Vec<String> = path.split('/').map(decode_path_segment).collect();
     let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
     let content = match parts.as_slice() {
         ["now"] => now::show(visit).await,
@@ -191,14 +194,14 @@ async fn render(visit: &Visit) -> Result<Arc<Content>, Problem> {
     };
     let mut warning = String::new();
     if !visit.is_confirmed {
-        visit.ui.renders.doubt();
-        warning = visit.warning().await;
+        visit.ui.renders.record_unconfirmed_render();
+        warning = visit.stale_data_warning().await;
     }
     content.map(|content| Arc::new(Content { warning, ..content }))
 }
 
 /// Decodes a part of a path.
-fn decoded(part: &str) -> String {
+fn decode_path_segment(part: &str) -> String {
     // A plus sign is literal in paths, and a space in queries.
     let pair = format!("={}", part.replace('+', "%2B"));
     let text = form_urlencoded::parse(pair.as_bytes()).next();
@@ -217,7 +220,7 @@ mod tests {
             ("a%26b%3Dc", "a&b=c"),
             ("", ""),
         ] {
-            assert_eq!(decoded(part), text);
+            assert_eq!(decode_path_segment(part), text);
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The first page: what needs attention, and what the last and the next day look like.
 
-use super::charts::{Range, minutes, strip};
-use super::format::{Clock, count, escape, length, number};
-use super::items::{failures_in_a_row, name_of, ran_ms, run_link, task_name};
-use super::missed::{Missed, missed};
-use super::visit::{Content, Visit};
+use super::charts::{Range, draw_history_strip, draw_starts_chart};
+use super::format::{Clock, escape, format_count, format_duration, format_number};
+use super::items::{display_name, failures_in_a_row, run_duration_ms, run_link, task_name};
+use super::missed::{MissedStarts, find_missed_starts};
+use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -18,8 +18,8 @@ const RUNNING_MAX: u32 = 1000;
 const DAY_MS: i64 = 86_400_000;
 const MINUTE_MS: i64 = 60_000;
 /// A minute with more starts than this, and many times the average, is worth spreading.
-const PEAK_MIN: u64 = 20;
-const PEAK_TIMES: u64 = 10;
+const PEAK_STARTS_MIN: u64 = 20;
+const PEAK_TO_AVERAGE_RATIO: u64 = 10;
 
 #[derive(Template)]
 #[template(path = "now.html")]
@@ -74,13 +74,13 @@ fn button(may: bool, action: &str, text: &str, key: &str) -> String {
     format!("<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>")
 }
 
-pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
     let (status, failing, missed, running, charts) = tokio::try_join!(
-        status(visit),
-        tasks(visit, TaskOrder::Failing),
-        missed(visit),
-        running(visit),
-        charts(visit),
+        fetch_status(visit),
+        fetch_tasks(visit, TaskOrder::Failing),
+        find_missed_starts(visit),
+        fetch_running_runs(visit),
+        draw_day_charts(visit),
     )?;
     let clock = &visit.clock;
     let shown = failing.len() as u64;
@@ -91,22 +91,28 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
     let findings = status.problems.clone();
     let tasks = match (failing_count, missed_count) {
         (0, 0) => "No task needs attention.".to_owned(),
-        (0, missed) => format!("{} missed starts.", count(missed, "task")),
-        (failing, 0) => format!("{} failing.", are(failing, "task")),
-        (failing, 1) => format!("{} failing, 1 has missed starts.", are(failing, "task")),
-        (failing, missed) => format!("{} failing, {missed} have missed starts.", are(failing, "task")),
+        (0, missed) => format!("{} missed starts.", format_count(missed, "task")),
+        (failing, 0) => format!("{} failing.", format_count_with_verb(failing, "task")),
+        (failing, 1) => format!(
+            "{} failing, 1 has missed starts.",
+            format_count_with_verb(failing, "task")
+        ),
+        (failing, missed) => format!(
+            "{} failing, {missed} have missed starts.",
+            format_count_with_verb(failing, "task")
+        ),
     };
     let (past_note, past, ahead_note, ahead) = charts.unwrap_or_default();
     let page = Page {
-        at: clock.exact(clock.now),
+        at: clock.exact_html(clock.now),
         needs_attention: failing_count > 0 || missed_count > 0 || !findings.is_empty(),
         tasks,
-        health: health(&status),
+        health: format_health(&status),
         findings,
         tables: [
-            of_failing(visit, &failing, failing_count),
-            of_missed(visit, &missed),
-            of_long(visit, running),
+            failing_table(visit, &failing, failing_count),
+            missed_table(visit, &missed),
+            long_running_table(visit, running),
         ],
         past_note,
         past,
@@ -116,31 +122,34 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
     Content::new("Now", &page)
 }
 
-fn are(number: u64, thing: &str) -> String {
+fn format_count_with_verb(number: u64, thing: &str) -> String {
     let verb = if number == 1 { "is" } else { "are" };
-    format!("{} {verb}", count(number, thing))
+    format!("{} {verb}", format_count(number, thing))
 }
 
-pub(super) async fn status(visit: &Visit) -> Result<v1::StatusReply, Problem> {
-    let request = visit.ask(v1::StatusRequest {});
+pub(super) async fn fetch_status(visit: &PageRequest) -> Result<v1::StatusReply, Problem> {
+    let request = visit.leader_request(v1::StatusRequest {});
     Ok(visit.scheduler().status(request).await?.into_inner())
 }
 
-fn health(status: &v1::StatusReply) -> String {
+fn format_health(status: &v1::StatusReply) -> String {
     let reachable = status.nodes.iter().filter(|node| node.reachable).count();
-    let mut parts = vec![format!("{reachable} of {}", count(status.nodes.len() as u64, "node"))];
+    let mut parts = vec![format!(
+        "{reachable} of {}",
+        format_count(status.nodes.len() as u64, "node")
+    )];
     if status.slots > 0 {
         let free = u64::from(status.slots).saturating_sub(status.running);
-        parts.push(count(status.workers.into(), "worker"));
+        parts.push(format_count(status.workers.into(), "worker"));
         if !status.counts_hidden {
             parts.push(format!(
                 "{} of {} slots free",
-                number(free),
-                number(status.slots.into())
+                format_number(free),
+                format_number(status.slots.into())
             ));
         }
     }
-    parts.extend(punctuality(&status.lateness));
+    parts.extend(format_p99_lateness(&status.lateness));
     let verdict = if status.problems.is_empty() {
         "The scheduler is healthy"
     } else {
@@ -150,7 +159,7 @@ fn health(status: &v1::StatusReply) -> String {
 }
 
 /// Returns the 99th percentile of lateness.
-fn punctuality(lateness: &[v1::LatenessBucket]) -> Option<String> {
+fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
     let all: u64 = lateness.iter().map(|bucket| bucket.runs).sum();
     let mut left = all / 100;
     // From the latest ones on, leave out one in a hundred.
@@ -162,13 +171,13 @@ fn punctuality(lateness: &[v1::LatenessBucket]) -> Option<String> {
     let most = slowest?.late_ms_max;
     Some(most.map_or_else(
         || "late starts".to_owned(),
-        |ms| format!("starts within {}", length(ms)),
+        |ms| format!("starts within {}", format_duration(ms)),
     ))
 }
 
 /// Returns the newest tasks of a list.
-pub(super) async fn tasks(visit: &Visit, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
-    let request = visit.read(v1::ListTasksRequest {
+pub(super) async fn fetch_tasks(visit: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
+    let request = visit.local_request(v1::ListTasksRequest {
         order: order.into(),
         limit: ROWS_MAX,
         ..v1::ListTasksRequest::default()
@@ -176,12 +185,12 @@ pub(super) async fn tasks(visit: &Visit, order: TaskOrder) -> Result<Vec<v1::Tas
     Ok(visit.scheduler().list_tasks(request).await?.into_inner().tasks)
 }
 
-fn of_failing(visit: &Visit, tasks: &[v1::Task], all: u64) -> Table {
+fn failing_table(visit: &PageRequest, tasks: &[v1::Task], all: u64) -> Table {
     let row = |task: &v1::Task| {
         let failed = task.last_failure.as_ref();
         let run = failed.and_then(|run| run.id).map(format_run_id);
         // A lost run is resolved instead.
-        let has_pick = failed.is_some_and(|run| run.state() != RunState::Lost) && visit.may(Call::Retry);
+        let has_pick = failed.is_some_and(|run| run.state() != RunState::Lost) && visit.is_allowed(Call::Retry);
         let why = failed.map_or("its start was missed", |run| run.reason.as_str());
         let line = failed.map_or("", |run| run.last_line.as_str());
         let output = run.as_ref().map(|run| run_link(visit, run, "Output"));
@@ -191,8 +200,8 @@ fn of_failing(visit: &Visit, tasks: &[v1::Task], all: u64) -> Table {
             name: task_name(task),
             cells: format!(
                 "<td>{}<td>{}<td class=\"why\">{} <samp>{}</samp>",
-                strip(&task.recent),
-                failing_since(&visit.clock, task),
+                draw_history_strip(&task.recent),
+                format_failing_since(&visit.clock, task),
                 escape(why),
                 escape(line)
             ),
@@ -201,7 +210,7 @@ fn of_failing(visit: &Visit, tasks: &[v1::Task], all: u64) -> Table {
             id,
         }
     };
-    let all = format!("<a href=\"tasks?show=failing\">all {}</a>", number(all));
+    let all = format!("<a href=\"tasks?show=failing\">all {}</a>", format_number(all));
     Table {
         id: "failing",
         heading: format!("Failing <small>newest first · {all} · <a href=\"runs?state=failed\">by reason</a></small>"),
@@ -212,32 +221,32 @@ fn of_failing(visit: &Visit, tasks: &[v1::Task], all: u64) -> Table {
 }
 
 /// Returns since when a task has been failing, as HTML.
-fn failing_since(clock: &Clock, task: &v1::Task) -> String {
+fn format_failing_since(clock: &Clock, task: &v1::Task) -> String {
     let mut since = match failures_in_a_row(task) {
         0 => String::new(),
         16 => "16 or more in a row, ".to_owned(),
         failures => format!("{failures} in a row, "),
     };
     if let Some(at) = task.failing_since_unix_ms {
-        since.push_str(&format!("since {}", clock.time(at)));
+        since.push_str(&format!("since {}", clock.short_html(at)));
     }
     if let Some(at) = task.finished_at_unix_ms {
-        since.push_str(&format!(", last success {}", clock.time(at)));
+        since.push_str(&format!(", last success {}", clock.short_html(at)));
     }
     since
 }
 
-fn of_missed(visit: &Visit, missed: &[Missed]) -> Table {
+fn missed_table(visit: &PageRequest, missed: &[MissedStarts]) -> Table {
     let clock = &visit.clock;
-    let row = |missed: &Missed| {
+    let row = |missed: &MissedStarts| {
         let (task, starts) = (&missed.task, &missed.starts);
         let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
         let (row, action) = if missed.is_paused {
-            let resume = button(visit.may(Call::Resume), &format!("resume {id}"), "Resume", "");
+            let resume = button(visit.is_allowed(Call::Resume), &format!("resume {id}"), "Resume", "");
             (format!("paused-{id}"), resume)
         } else {
             // A task that occurs once has ended, and can be retried as a whole only by hand.
-            let may = task.periodic && visit.may(Call::Backfill);
+            let may = task.periodic && visit.is_allowed(Call::Backfill);
             let repair = button(may, &format!("backfill {id} {first} {last}"), "Run them", "");
             (id.to_string(), repair)
         };
@@ -247,9 +256,9 @@ fn of_missed(visit: &Visit, missed: &[Missed]) -> Table {
             name: task_name(task),
             cells: format!(
                 "<td>{}<td>{}, {}<td class=\"why\">{}",
-                strip(&task.recent),
-                count(starts.count, "start"),
-                clock.span(first, last),
+                draw_history_strip(&task.recent),
+                format_count(starts.count, "start"),
+                clock.range_html(first, last),
                 escape(&starts.reason)
             ),
             has_pick: false,
@@ -266,8 +275,8 @@ fn of_missed(visit: &Visit, missed: &[Missed]) -> Table {
     }
 }
 
-async fn running(visit: &Visit) -> Result<Vec<v1::Run>, Problem> {
-    let request = visit.ask(v1::ListRunsRequest {
+async fn fetch_running_runs(visit: &PageRequest) -> Result<Vec<v1::Run>, Problem> {
+    let request = visit.leader_request(v1::ListRunsRequest {
         states: vec![RunState::Running.into()],
         limit: RUNNING_MAX,
         ..v1::ListRunsRequest::default()
@@ -276,10 +285,10 @@ async fn running(visit: &Visit) -> Result<Vec<v1::Run>, Problem> {
 }
 
 /// Shows the runs that take much longer than usual, the longest first.
-fn of_long(visit: &Visit, running: Vec<v1::Run>) -> Table {
-    let under_way = count(running.len() as u64, "run");
+fn long_running_table(visit: &PageRequest, running: Vec<v1::Run>) -> Table {
+    let under_way = format_count(running.len() as u64, "run");
     let long = running.into_iter().filter_map(|run| {
-        let (ran, usual) = (ran_ms(visit, &run)?, run.usual_ms?);
+        let (ran, usual) = (run_duration_ms(visit, &run)?, run.usual_ms?);
         is_too_long(ran, usual).then_some((ran, usual, run))
     });
     let mut long: Vec<_> = long.collect();
@@ -288,16 +297,16 @@ fn of_long(visit: &Visit, running: Vec<v1::Run>) -> Table {
     let row = |(ran, usual, run): (u64, u64, v1::Run)| {
         let id = run.id.unwrap_or_default();
         let text = format_run_id(id);
-        let cancel = button(visit.may(Call::Cancel), &format!("cancel {text}"), "Cancel…", "");
+        let cancel = button(visit.is_allowed(Call::Cancel), &format!("cancel {text}"), "Cancel…", "");
         Row {
             task: id.task,
-            name: name_of(run.task_name.as_deref(), id.task),
+            name: display_name(run.task_name.as_deref(), id.task),
             cells: format!(
                 "<td>{}<td data-as=\"usually\">{}<td data-as=\"on\">{}<td>{}",
-                length(ran),
-                length(usual),
+                format_duration(ran),
+                format_duration(usual),
                 escape(&run.worker),
-                progress(&run)
+                format_progress(&run)
             ),
             has_pick: false,
             actions: format!("{} {cancel}", run_link(visit, &text, "Output")),
@@ -318,7 +327,7 @@ fn of_long(visit: &Visit, running: Vec<v1::Run>) -> Table {
 }
 
 /// Returns the progress of a run, as HTML.
-pub(super) fn progress(run: &v1::Run) -> String {
+pub(super) fn format_progress(run: &v1::Run) -> String {
     let Some(progress) = &run.progress else {
         return String::new();
     };
@@ -334,8 +343,8 @@ pub(super) fn progress(run: &v1::Run) -> String {
 }
 
 /// Draws the last and the next day, each with a note. Callers with some namespaces get no charts, because they count all tasks.
-async fn charts(visit: &Visit) -> Result<Option<(String, String, String, String)>, Problem> {
-    if !visit.may(Call::Minutes) {
+async fn draw_day_charts(visit: &PageRequest) -> Result<Option<(String, String, String, String)>, Problem> {
+    if !visit.is_allowed(Call::Minutes) {
         return Ok(None);
     }
     let clock = &visit.clock;
@@ -344,7 +353,11 @@ async fn charts(visit: &Visit) -> Result<Option<(String, String, String, String)
         from_unix_ms: minute - DAY_MS,
         to_unix_ms: minute + DAY_MS,
     };
-    let reply = visit.scheduler().minutes(visit.read(request)).await?.into_inner();
+    let reply = visit
+        .scheduler()
+        .minutes(visit.local_request(request))
+        .await?
+        .into_inner();
     let range = |from, to| Range { from, to };
     let (past, ahead) = (reply.past, reply.ahead);
     let peak = ahead.iter().map(|minute| (minute.starts, minute.begins_unix_ms)).max();
@@ -354,12 +367,12 @@ async fn charts(visit: &Visit) -> Result<Option<(String, String, String, String)
         None => "no starts".to_owned(),
         Some((starts, at)) => {
             let link = format!("timeline?from={at}&amp;to={}", at + MINUTE_MS);
-            let spread = if starts >= PEAK_MIN && starts > PEAK_TIMES * (all / 1440) {
+            let spread = if starts >= PEAK_STARTS_MIN && starts > PEAK_TO_AVERAGE_RATIO * (all / 1440) {
                 ". To spread them, write <code>H</code> in place of the minute in cron, or set a jitter"
             } else {
                 ""
             };
-            let (time, starts) = (clock.time(at), count(starts, "start"));
+            let (time, starts) = (clock.short_html(at), format_count(starts, "start"));
             format!("most at {time}: <a href=\"{link}\">{starts} in one minute</a>{estimated}{spread}")
         }
     };
@@ -370,9 +383,9 @@ async fn charts(visit: &Visit) -> Result<Option<(String, String, String, String)
     };
     Ok(Some((
         "starts per 5 minutes, failed ones at the bottom; a bar of full height: no leader".to_owned(),
-        minutes(&only(past, Vec::new()), range(minute - DAY_MS, minute), clock, ""),
+        draw_starts_chart(&only(past, Vec::new()), range(minute - DAY_MS, minute), clock, ""),
         ahead_note,
-        minutes(&only(Vec::new(), ahead), range(minute, minute + DAY_MS), clock, ""),
+        draw_starts_chart(&only(Vec::new(), ahead), range(minute, minute + DAY_MS), clock, ""),
     )))
 }
 
@@ -381,9 +394,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_late_start_in_a_hundred_does_not_count() {
+    fn health_line_shows_99th_percentile_of_lateness() {
         let bucket = |late_ms_max, runs| v1::LatenessBucket { late_ms_max, runs };
-        let of = punctuality;
+        let of = format_p99_lateness;
         assert_eq!(of(&[]), None);
         assert_eq!(of(&[bucket(Some(5), 0), bucket(None, 0)]), None);
         let most = [bucket(Some(5), 198), bucket(Some(1000), 1), bucket(None, 1)];

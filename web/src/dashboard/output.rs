@@ -1,8 +1,8 @@
 //! The output of runs: windows of it in pages, new lines while a run is in progress, and the whole file as text.
 
 use super::Ui;
-use super::text::Painter;
-use super::visit::Visit;
+use super::text::AnsiRenderer;
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, Request, State};
@@ -35,16 +35,16 @@ pub(super) struct Window {
 }
 
 impl Window {
-    pub(super) fn to(&self) -> u64 {
+    pub(super) fn end_offset(&self) -> u64 {
         self.from + self.data.len() as u64
     }
 
     /// Returns the window as HTML.
-    pub(super) fn html(&self) -> String {
-        Painter::default().paint(&self.data, self.from)
+    pub(super) fn to_html(&self) -> String {
+        AnsiRenderer::default().render(&self.data, self.from)
     }
 
-    fn add(&mut self, chunk: &LogsChunk) {
+    fn append_chunk(&mut self, chunk: &LogsChunk) {
         if self.data.is_empty() {
             self.from = chunk.offset;
         }
@@ -53,7 +53,7 @@ impl Window {
     }
 
     /// Cuts the window to its size, and to the beginning of a line.
-    fn cut(&mut self) {
+    fn trim(&mut self) {
         let most = usize::try_from(WINDOW_BYTES).unwrap_or(usize::MAX);
         self.has_more |= self.data.len() > most;
         self.data.truncate(most);
@@ -70,7 +70,7 @@ impl Window {
 }
 
 /// Reads the name of a run.
-pub(super) fn run_of(text: &str) -> Result<v1::RunId, Problem> {
+pub(super) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
     let run: Result<RunId, _> = text.parse();
     let unknown = |_| {
         Problem::new(
@@ -82,7 +82,12 @@ pub(super) fn run_of(text: &str) -> Result<v1::RunId, Problem> {
 }
 
 /// Reads the output from a place on, or its end. Returns `None` if the worker that has it does not answer soon.
-pub(super) async fn window(visit: &Visit, run: v1::RunId, attempt: u32, from: Option<u64>) -> Option<Window> {
+pub(super) async fn fetch_window(
+    visit: &PageRequest,
+    run: v1::RunId,
+    attempt: u32,
+    from: Option<u64>,
+) -> Option<Window> {
     let request = LogsRequest {
         run: Some(run),
         attempt,
@@ -97,7 +102,7 @@ pub(super) async fn window(visit: &Visit, run: v1::RunId, attempt: u32, from: Op
             ..Window::default()
         };
         while let Some(chunk) = chunks.message().await.ok()? {
-            window.add(&chunk);
+            window.append_chunk(&chunk);
             if window.data.len() as u64 > WINDOW_BYTES {
                 break;
             }
@@ -105,10 +110,10 @@ pub(super) async fn window(visit: &Visit, run: v1::RunId, attempt: u32, from: Op
         if from.is_some() {
             // A link leads to the beginning of a line.
             let from = std::mem::take(&mut window.from);
-            window.cut();
+            window.trim();
             window.from = from;
         } else {
-            window.cut();
+            window.trim();
         }
         Some(window)
     };
@@ -117,7 +122,7 @@ pub(super) async fn window(visit: &Visit, run: v1::RunId, attempt: u32, from: Op
 
 /// Sends output: the whole file as text, or with `lines` the new lines, as HTML for the script.
 pub(super) async fn output(State(ui): State<Ui>, Path(run): Path<String>, request: Request) -> Response {
-    let visit = match Visit::open(ui, request.into_parts().0).await {
+    let visit = match PageRequest::authenticate(ui, request.into_parts().0).await {
         Ok(visit) => visit,
         Err(problem) => return problem.into_response(),
     };
@@ -125,7 +130,7 @@ pub(super) async fn output(State(ui): State<Ui>, Path(run): Path<String>, reques
     let number = |name: &str| visit.query.get(name).parse::<u64>().unwrap_or(0);
     let logs = async {
         let request = LogsRequest {
-            run: Some(run_of(&run)?),
+            run: Some(parse_run_id(&run)?),
             attempt: u32::try_from(number("attempt")).unwrap_or(0),
             offset: number("from"),
             follow: is_html,
@@ -138,7 +143,7 @@ pub(super) async fn output(State(ui): State<Ui>, Path(run): Path<String>, reques
         Err(problem) => return problem.into_response(),
     };
     let (kind, body) = match is_html {
-        true => ("application/x-ndjson", Body::from_stream(lines(chunks))),
+        true => ("application/x-ndjson", Body::from_stream(to_json_lines(chunks))),
         false => {
             let data = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
             ("text/plain; charset=utf-8", Body::from_stream(data))
@@ -152,12 +157,12 @@ pub(super) async fn output(State(ui): State<Ui>, Path(run): Path<String>, reques
 }
 
 /// Turns chunks into lines of JSON: `[where the output continues, HTML]`.
-fn lines(chunks: Streaming<LogsChunk>) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {
-    let mut painter = Painter::default();
+fn to_json_lines(chunks: Streaming<LogsChunk>) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {
+    let mut painter = AnsiRenderer::default();
     chunks.map(move |chunk| {
         let chunk = chunk?;
         let to = chunk.offset + chunk.data.len() as u64;
-        let line = serde_json::json!([to, painter.paint(&chunk.data, chunk.offset)]);
+        let line = serde_json::json!([to, painter.render(&chunk.data, chunk.offset)]);
         Ok(format!("{line}\n").into())
     })
 }
@@ -175,8 +180,8 @@ mod tests {
                 data: text.as_bytes().to_vec().into(),
                 ..LogsChunk::default()
             };
-            window.add(&chunk);
-            window.cut();
+            window.append_chunk(&chunk);
+            window.trim();
             window
         };
         let first = window(0, "one\ntwo");
@@ -186,7 +191,7 @@ mod tests {
         );
         let second = window(10, "ne\ntwo");
         assert_eq!(
-            (second.from, second.data.as_slice(), second.to()),
+            (second.from, second.data.as_slice(), second.end_offset()),
             (13, &b"two"[..], 16)
         );
         // A line of megabytes is shown in pieces.
@@ -198,8 +203,8 @@ mod tests {
     }
 
     #[test]
-    fn only_runs_have_output() {
-        assert_eq!(run_of("42:3").unwrap(), v1::RunId { task: 42, number: 3 });
-        assert_eq!(run_of("<b>").unwrap_err().status.as_u16(), 404);
+    fn invalid_run_id_is_not_found() {
+        assert_eq!(parse_run_id("42:3").unwrap(), v1::RunId { task: 42, number: 3 });
+        assert_eq!(parse_run_id("<b>").unwrap_err().status.as_u16(), 404);
     }
 }

@@ -3,7 +3,7 @@
 //! If a page cannot be rendered because of overload, rendering is not tried again for each viewer. All viewers get the last good page, with
 //! its age.
 
-use super::format::length;
+use super::format::format_duration;
 use super::visit::Content;
 use crate::problem::Problem;
 use parking_lot::Mutex;
@@ -23,11 +23,11 @@ const PAGES_MAX: usize = 256;
 /// Number of old pages to keep. They are sent only while the node is too busy for new ones.
 const OLD_PAGES_MAX: usize = 32;
 
-type Rendered = Result<Arc<Content>, Problem>;
+type RenderResult = Result<Arc<Content>, Problem>;
 
 /// Pages by the key of their view.
 #[derive(Default)]
-pub(super) struct Renders {
+pub(super) struct PageCache {
     kept: Mutex<HashMap<String, Arc<Entry>>>,
     /// How long the newest page took, in milliseconds.
     took_ms: AtomicU64,
@@ -39,14 +39,14 @@ struct Entry {
     began: Instant,
     /// Number of changes that viewers knew of.
     change: u64,
-    page: OnceCell<Rendered>,
+    page: OnceCell<RenderResult>,
     /// The last good page before this one, and when it was begun.
     last: Option<(Instant, Arc<Content>)>,
 }
 
 impl Entry {
     /// Returns the newest good page.
-    fn newest(&self) -> Option<(Instant, Arc<Content>)> {
+    fn newest_good_page(&self) -> Option<(Instant, Arc<Content>)> {
         match self.page.get() {
             Some(Ok(content)) if content.retry_after_s.is_none() => Some((self.began, content.clone())),
             _ => self.last.clone(),
@@ -54,11 +54,11 @@ impl Entry {
     }
 
     /// Returns the last good page again, with its age, or else the problem.
-    fn instead(&self, problem: Problem) -> Rendered {
+    fn fall_back_to_stale_page(&self, problem: Problem) -> RenderResult {
         let Some((began, content)) = &self.last else {
             return Err(problem);
         };
-        let age = length(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
+        let age = format_duration(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
         let mut warning = format!("Too many calls at the moment. This page is {age} old.");
         if !content.warning.is_empty() {
             warning = format!("{warning} {}", content.warning);
@@ -71,14 +71,21 @@ impl Entry {
     }
 }
 
-impl Renders {
+impl PageCache {
     /// Returns a page that contains all changes up to `change`, and renders it unless another caller has done so or is doing it.
-    pub(super) async fn get(&self, key: String, change: u64, render: impl Future<Output = Rendered>) -> Rendered {
+    pub(super) async fn get_or_render(
+        &self,
+        key: String,
+        change: u64,
+        render: impl Future<Output = RenderResult>,
+    ) -> RenderResult {
         let entry = self.entry(key, change);
         let rendered = entry.page.get_or_init(|| async {
             let rendered = match render.await {
                 // That was fast, but viewers should not load pages more often because of it.
-                Err(problem) if problem.is(FailureKind::Overloaded) => return entry.instead(problem),
+                Err(problem) if problem.has_kind(FailureKind::Overloaded) => {
+                    return entry.fall_back_to_stale_page(problem);
+                }
                 rendered => rendered,
             };
             let took = u64::try_from(entry.began.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -95,7 +102,7 @@ impl Renders {
         if let Some(entry) = before.filter(|entry| is_new(entry)) {
             return entry.clone();
         }
-        let last = before.and_then(|entry| entry.newest());
+        let last = before.and_then(|entry| entry.newest_good_page());
         if kept.len() >= OLD_PAGES_MAX {
             kept.retain(|_, entry| is_new(entry));
         }
@@ -112,17 +119,17 @@ impl Renders {
     }
 
     /// Returns how long the newest page took.
-    pub(super) fn took(&self) -> Duration {
+    pub(super) fn last_render_time(&self) -> Duration {
         Duration::from_millis(self.took_ms.load(Ordering::Relaxed))
     }
 
     /// Records that a page was rendered without the confirmation of a quorum.
-    pub(super) fn doubt(&self) {
+    pub(super) fn record_unconfirmed_render(&self) {
         self.has_doubt.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether there was such a page since the last call.
-    pub(super) fn take_doubt(&self) -> bool {
+    pub(super) fn take_unconfirmed_render(&self) -> bool {
         self.has_doubt.swap(false, Ordering::Relaxed)
     }
 }
@@ -135,10 +142,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn viewers_share_a_page_until_something_changes() {
-        let renders = Renders::default();
+        let renders = PageCache::default();
         let count = AtomicU32::new(0);
         let get = |key: &str, change| {
-            renders.get(key.to_owned(), change, async {
+            renders.get_or_render(key.to_owned(), change, async {
                 tokio::task::yield_now().await;
                 count.fetch_add(1, Ordering::Relaxed);
                 Ok(Arc::default())
@@ -156,9 +163,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn with_too_much_to_do_viewers_get_the_last_good_page_with_its_age() {
-        let renders = Renders::default();
-        let get = |change, rendered| renders.get("now".to_owned(), change, ready(rendered));
+    async fn overload_serves_last_good_page_with_its_age() {
+        let renders = PageCache::default();
+        let get = |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
         let overloaded = || Err(Problem::new(FailureKind::Overloaded, "too many calls"));
         assert!(get(1, overloaded()).await.is_err());
         let good = Content {

@@ -1,11 +1,11 @@
 //! One run: why it failed, the end of its output, and how it differs from the last one that finished.
 
-use super::format::{count, escape, length, link};
-use super::items::{id_ref, kind_of, late, name_of, ran_ms};
-use super::now::progress;
-use super::output::{WINDOW_BYTES, Window, run_of, window};
+use super::format::{escape, format_count, format_duration, link};
+use super::items::{display_name, format_lateness, run_duration_ms, run_state_class, task_ref_by_id};
+use super::now::format_progress;
+use super::output::{WINDOW_BYTES, Window, fetch_window, parse_run_id};
 use super::task::explain;
-use super::visit::{Content, Visit};
+use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -63,13 +63,13 @@ fn fact(name: &str, value: String) -> Fact {
     Fact { name, value }
 }
 
-pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
-    let id = run_of(run)?;
+pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<Content, Problem> {
+    let id = parse_run_id(run)?;
     let (reply, newest, success, failed, lines) = tokio::try_join!(
-        read(visit, id),
-        newest(visit, id.task, None, 1),
-        newest(visit, id.task, Some(RunState::Finished), 1),
-        newest(visit, id.task, Some(RunState::Failed), FAILURES_MAX),
+        fetch_run(visit, id),
+        fetch_newest_runs(visit, id.task, None, 1),
+        fetch_newest_runs(visit, id.task, Some(RunState::Finished), 1),
+        fetch_newest_runs(visit, id.task, Some(RunState::Failed), FAILURES_MAX),
         explain(visit, Subject::Run(id)),
     )?;
     let run = reply.run.unwrap_or_default();
@@ -80,7 +80,7 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
     let from: Option<u64> = query.get("from").parse().ok();
     let read = match run.attempts_count {
         0 => None,
-        _ => window(visit, id, attempt, from).await,
+        _ => fetch_window(visit, id, attempt, from).await,
     };
     let has_worker = read.is_some();
     let output = read.unwrap_or_else(|| Window {
@@ -96,7 +96,7 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
     let success = success.into_iter().find(|success| success.id != run.id);
     let differences = success
         .as_ref()
-        .map(|success| differences(visit, &run, success))
+        .map(|success| diff_with_last_success(visit, &run, success))
         .unwrap_or_default();
     let result = String::from_utf8_lossy(&reply.result).into_owned();
     let file = format!("{}runs/{}/output", visit.up, format_run_id(id));
@@ -104,28 +104,28 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
     let page = Page {
         up: visit.up.clone(),
         task: id.task,
-        name: name_of(run.task_name.as_deref(), id.task),
+        name: display_name(run.task_name.as_deref(), id.task),
         state: State(state).to_string(),
-        kind: kind_of(state),
+        kind: run_state_class(state),
         is_bad: matches!(state, RunState::Failed | RunState::Lost),
         reason: run.reason.clone(),
         summary: summary(visit, &run),
         lines: match state {
-            RunState::Failed => vec![other_failures(visit, &run, &failed)],
+            RunState::Failed => vec![describe_other_failures(visit, &run, &failed)],
             // The reason is enough.
             _ if is_over => Vec::new(),
             _ => lines,
         },
         buttons: buttons(visit, &run),
-        neighbours: neighbours(visit, id, newest.first(), success.as_ref()),
+        neighbours: neighbour_links(visit, id, newest.first(), success.as_ref()),
         output_links: output_links(&run, attempt, &output, &file),
         has_output: !output.data.is_empty() || (!is_over && has_worker),
         is_end: from.is_none(),
         follow: match !is_over && has_worker && attempt == 0 && !output.has_more {
-            true => format!("{file}?lines=1&from={}", output.to()),
+            true => format!("{file}?lines=1&from={}", output.end_offset()),
             false => String::new(),
         },
-        output: output.html(),
+        output: output.to_html(),
         no_output: match run.attempts_count {
             0 => "It has not started yet.",
             _ if has_worker => "It wrote nothing.",
@@ -143,15 +143,19 @@ pub(super) async fn show(visit: &Visit, run: &str) -> Result<Content, Problem> {
     Content::new(&text, &page)
 }
 
-fn run_link(visit: &Visit, run: v1::RunId) -> String {
+fn run_link(visit: &PageRequest, run: v1::RunId) -> String {
     let run = format_run_id(run);
     link(&format!("{}runs/{run}", visit.up), &run)
 }
 
 /// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
-async fn read(visit: &Visit, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
+async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
     let request = || v1::GetRunRequest { run: Some(run) };
-    let reply = visit.scheduler().get_run(visit.read(request())).await?.into_inner();
+    let reply = visit
+        .scheduler()
+        .get_run(visit.local_request(request()))
+        .await?
+        .into_inner();
     if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)
         && let Ok(newer) = visit.scheduler().get_run(request()).await
     {
@@ -161,16 +165,21 @@ async fn read(visit: &Visit, run: v1::RunId) -> Result<v1::GetRunReply, Problem>
 }
 
 /// Returns the newest runs of a task, in any state or in one.
-async fn newest(visit: &Visit, task: u64, state: Option<RunState>, limit: u32) -> Result<Vec<v1::Run>, Problem> {
+async fn fetch_newest_runs(
+    visit: &PageRequest,
+    task: u64,
+    state: Option<RunState>,
+    limit: u32,
+) -> Result<Vec<v1::Run>, Problem> {
     let request = v1::ListRunsRequest {
-        task: id_ref(task),
+        task: task_ref_by_id(task),
         states: state.into_iter().map(i32::from).collect(),
         limit,
         ..v1::ListRunsRequest::default()
     };
     let runs = visit
         .scheduler()
-        .list_runs(visit.read(request))
+        .list_runs(visit.local_request(request))
         .await?
         .into_inner()
         .runs;
@@ -178,26 +187,26 @@ async fn newest(visit: &Visit, task: u64, state: Option<RunState>, limit: u32) -
 }
 
 /// Describes whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.
-fn other_failures(visit: &Visit, run: &v1::Run, failed: &[v1::Run]) -> String {
+fn describe_other_failures(visit: &PageRequest, run: &v1::Run, failed: &[v1::Run]) -> String {
     let others: Vec<&v1::Run> = failed.iter().filter(|other| other.id != run.id).collect();
     let Some(oldest) = others.last() else {
         return "No other run in the history of this task has failed.".to_owned();
     };
     format!(
         "{} of this task failed since {}, {} for the same reason.",
-        count(others.len() as u64, "other run"),
-        visit.clock.short(oldest.scheduled_at_unix_ms),
+        format_count(others.len() as u64, "other run"),
+        visit.clock.format_short(oldest.scheduled_at_unix_ms),
         others.iter().filter(|other| other.reason == run.reason).count()
     )
 }
 
-fn summary(visit: &Visit, run: &v1::Run) -> String {
-    let mut parts = vec![format!("due {}", visit.clock.short(run.scheduled_at_unix_ms))];
+fn summary(visit: &PageRequest, run: &v1::Run) -> String {
+    let mut parts = vec![format!("due {}", visit.clock.format_short(run.scheduled_at_unix_ms))];
     if run.attempts_count > 0 {
-        parts.push(count(run.attempts_count.into(), "attempt"));
+        parts.push(format_count(run.attempts_count.into(), "attempt"));
     }
-    if let Some(ran) = ran_ms(visit, run) {
-        parts.push(length(ran));
+    if let Some(ran) = run_duration_ms(visit, run) {
+        parts.push(format_duration(ran));
     }
     if !run.worker.is_empty() {
         parts.push(format!("on {}", run.worker));
@@ -205,18 +214,20 @@ fn summary(visit: &Visit, run: &v1::Run) -> String {
     format!("{}.", parts.join(", "))
 }
 
-fn buttons(visit: &Visit, run: &v1::Run) -> Vec<Button> {
+fn buttons(visit: &PageRequest, run: &v1::Run) -> Vec<Button> {
     let button = |value, name| Button {
         value,
         name,
         is_retry: value == "retry",
     };
     match run.state() {
-        RunState::Failed | RunState::Terminated if visit.may(Call::Retry) => vec![button("retry", "Retry")],
-        RunState::Pending | RunState::Assigned | RunState::Running if visit.may(Call::Cancel) && !run.cancelling => {
+        RunState::Failed | RunState::Terminated if visit.is_allowed(Call::Retry) => vec![button("retry", "Retry")],
+        RunState::Pending | RunState::Assigned | RunState::Running
+            if visit.is_allowed(Call::Cancel) && !run.cancelling =>
+        {
             vec![button("cancel", "Cancel…")]
         }
-        RunState::Lost if visit.may(Call::Resolve) => vec![
+        RunState::Lost if visit.is_allowed(Call::Resolve) => vec![
             button("failed", "It has failed"),
             button("finished", "It has finished"),
             button("again", "Start it again"),
@@ -226,7 +237,7 @@ fn buttons(visit: &Visit, run: &v1::Run) -> Vec<Button> {
 }
 
 /// Returns links to the runs before and after, and to the last one that finished.
-fn neighbours(visit: &Visit, run: v1::RunId, newest: Option<&v1::Run>, success: Option<&v1::Run>) -> String {
+fn neighbour_links(visit: &PageRequest, run: v1::RunId, newest: Option<&v1::Run>, success: Option<&v1::Run>) -> String {
     let of = |number: u64| format!("{}runs/{}:{number}", visit.up, run.task);
     let mut links = Vec::new();
     if run.number > 1 {
@@ -261,7 +272,10 @@ fn output_links(run: &v1::Run, attempt: u32, output: &Window, file: &str) -> Str
         parts.push(link(&format!("?attempt={attempt}&from={from}"), "earlier"));
     }
     if output.has_more {
-        parts.push(link(&format!("?attempt={attempt}&from={}", output.to()), "later"));
+        parts.push(link(
+            &format!("?attempt={attempt}&from={}", output.end_offset()),
+            "later",
+        ));
         parts.push(link(&format!("?attempt={attempt}"), "end"));
     }
     if output.is_tail {
@@ -272,27 +286,27 @@ fn output_links(run: &v1::Run, attempt: u32, output: &Window, file: &str) -> Str
     parts.join(" · ")
 }
 
-fn facts(visit: &Visit, run: &v1::Run) -> Vec<Fact> {
+fn facts(visit: &PageRequest, run: &v1::Run) -> Vec<Fact> {
     let clock = &visit.clock;
-    let mut facts = vec![fact("Due", clock.exact(run.scheduled_at_unix_ms))];
+    let mut facts = vec![fact("Due", clock.exact_html(run.scheduled_at_unix_ms))];
     let mut time = |name: &str, at: Option<i64>| {
         if let Some(at) = at {
-            facts.push(fact(name, clock.exact(at)));
+            facts.push(fact(name, clock.exact_html(at)));
         }
     };
     time("Started", run.started_at_unix_ms);
     time("Ended", run.ended_at_unix_ms);
     time("Waits until", run.delayed_until_unix_ms);
     let texts = [
-        ("Late", late(run)),
+        ("Late", format_lateness(run)),
         (
             "Exit code",
             run.exit_code.map(|code| code.to_string()).unwrap_or_default(),
         ),
-        ("Progress", progress(run)),
+        ("Progress", format_progress(run)),
         ("Queue", escape(run.queue.as_deref().unwrap_or_default())),
         ("Started by", if run.manual { "hand".to_owned() } else { String::new() }),
-        ("Usually", run.usual_ms.map(length).unwrap_or_default()),
+        ("Usually", run.usual_ms.map(format_duration).unwrap_or_default()),
         ("Definition", format!("generation {}", run.generation)),
     ];
     let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
@@ -309,7 +323,7 @@ fn facts(visit: &Visit, run: &v1::Run) -> Vec<Fact> {
         };
         let value = format!(
             "{}, {}, {end}",
-            clock.time(attempt.assigned_at_unix_ms),
+            clock.short_html(attempt.assigned_at_unix_ms),
             escape(&attempt.worker)
         );
         facts.push(fact(&format!("Attempt {number}"), value));
@@ -319,8 +333,8 @@ fn facts(visit: &Visit, run: &v1::Run) -> Vec<Fact> {
 }
 
 /// Returns the differences from the task's last finished run.
-fn differences(visit: &Visit, run: &v1::Run, success: &v1::Run) -> Vec<Fact> {
-    let ran = |run: &v1::Run| ran_ms(visit, run).map(length).unwrap_or_default();
+fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run) -> Vec<Fact> {
+    let ran = |run: &v1::Run| run_duration_ms(visit, run).map(format_duration).unwrap_or_default();
     let params = |run: &v1::Run| {
         let params = run.params.iter().map(|param| format!("{}={}", param.key, param.value));
         params.collect::<Vec<_>>().join(" ")

@@ -1,18 +1,17 @@
 //! Runs, grouped by what happened to them. So a task that runs every minute does not hide one that runs every night.
 
 use super::fields::Fields;
-use super::format::{Clock, count, link, number};
-use super::items::{RunRow, kind_of};
+use super::format::{Clock, format_count, format_number, link};
+use super::items::{RunRow, run_state_class};
 use super::search::Search;
 use super::tasks::{Choice, choices};
-use super::visit::{Content, Visit};
+use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
 use sched_core::hash;
 use sched_core::ids::TaskRef;
 use sched_core::schedule::parse_duration;
-use sched_document::parse_instant;
 use sched_document::view::State;
 use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
@@ -24,10 +23,10 @@ const ROWS_MAX: usize = 10;
 /// Groups that are shown; the largest come first.
 const GROUPS_MAX: usize = 50;
 /// Runs that ended are shown this far back, unless the link says otherwise.
-const SINCE: &str = "24h";
+const DEFAULT_SINCE: &str = "24h";
 
 /// Which runs are shown. The first is the default.
-const STATES: [(&str, &str); 7] = [
+const STATE_FILTERS: [(&str, &str); 7] = [
     ("failed", "failed"),
     ("lost", "lost"),
     ("running", "running"),
@@ -73,7 +72,7 @@ struct Group {
 ///
 /// # Errors
 /// It is none of these.
-pub(super) fn instant_of(field: &str, text: &str, clock: &Clock) -> Result<Option<i64>, Problem> {
+pub(super) fn parse_instant(field: &str, text: &str, clock: &Clock) -> Result<Option<i64>, Problem> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -83,7 +82,7 @@ pub(super) fn instant_of(field: &str, text: &str, clock: &Clock) -> Result<Optio
     if let Ok(ago) = parse_duration(text) {
         return Ok(Some(clock.now.saturating_sub(i64::try_from(ago).unwrap_or(i64::MAX))));
     }
-    match parse_instant(text, Some(&clock.zone)) {
+    match sched_document::parse_instant(text, Some(&clock.zone)) {
         Ok(at) => Ok(Some(at.as_millis())),
         Err(problem) => Err(Problem::malformed(
             field,
@@ -93,10 +92,10 @@ pub(super) fn instant_of(field: &str, text: &str, clock: &Clock) -> Result<Optio
 }
 
 /// Returns the call behind the filters of a link.
-pub(super) fn request(fields: &Fields, clock: &Clock) -> Result<v1::ListRunsRequest, Problem> {
+pub(super) fn build_list_request(fields: &Fields, clock: &Clock) -> Result<v1::ListRunsRequest, Problem> {
     let search = Search::parse(fields.get("q"));
     let state = match fields.get("state") {
-        "" => STATES[0].0,
+        "" => STATE_FILTERS[0].0,
         state => state,
     };
     let states: &[RunState] = match state {
@@ -113,8 +112,8 @@ pub(super) fn request(fields: &Fields, clock: &Clock) -> Result<v1::ListRunsRequ
     let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
     Ok(v1::ListRunsRequest {
         // Runs in progress matter however old they are.
-        since_unix_ms: instant_of("since", since(fields, state), clock)?,
-        until_unix_ms: instant_of("until", fields.get("until"), clock)?,
+        since_unix_ms: parse_instant("since", effective_since(fields, state), clock)?,
+        until_unix_ms: parse_instant("until", fields.get("until"), clock)?,
         task,
         states: states.iter().map(|state| i32::from(*state)).collect(),
         limit: PAGE_ITEMS_MAX,
@@ -126,26 +125,28 @@ pub(super) fn request(fields: &Fields, clock: &Clock) -> Result<v1::ListRunsRequ
     })
 }
 
-fn since<'a>(fields: &'a Fields, state: &str) -> &'a str {
+fn effective_since<'a>(fields: &'a Fields, state: &str) -> &'a str {
     match fields.get("since") {
-        "" if fields.get("task").is_empty() && ["failed", "finished", "terminated", "all"].contains(&state) => SINCE,
+        "" if fields.get("task").is_empty() && ["failed", "finished", "terminated", "all"].contains(&state) => {
+            DEFAULT_SINCE
+        }
         since => since,
     }
 }
 
 /// Returns what happened to a run, without numbers and ids that only this run has.
-pub(super) fn reason_of(run: &v1::Run) -> String {
+pub(super) fn normalized_reason(run: &v1::Run) -> String {
     let line = match run.state() {
         RunState::Failed => run.last_line.as_str(),
         _ => "",
     };
-    let parts = [run.reason.as_str(), line].map(general);
+    let parts = [run.reason.as_str(), line].map(mask_variable_words);
     let parts = parts.iter().filter(|part| !part.is_empty());
     parts.map(String::as_str).collect::<Vec<_>>().join(": ")
 }
 
 /// Replaces the words that differ between runs: those with digits, except for short numbers such as exit codes.
-fn general(text: &str) -> String {
+fn mask_variable_words(text: &str) -> String {
     let is_short = |word: &str| word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
     let general = |word: &str| {
         let bare = word.trim_matches(|c: char| !c.is_alphanumeric());
@@ -158,37 +159,41 @@ fn general(text: &str) -> String {
 }
 
 /// Returns the name of a group in links and forms.
-pub(super) fn hash_of(run: &v1::Run) -> String {
-    let text = format!("{} {}", run.state, reason_of(run));
+pub(super) fn group_hash(run: &v1::Run) -> String {
+    let text = format!("{} {}", run.state, normalized_reason(run));
     format!("{:016x}", hash::stable_hash(text.as_bytes()))
 }
 
-pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
     let (fields, clock) = (&visit.query, &visit.clock);
-    let request = request(fields, clock)?;
+    let request = build_list_request(fields, clock)?;
     let (since_ms, is_first) = (request.since_unix_ms, request.cursor.is_empty());
-    let reply = visit.scheduler().list_runs(visit.read(request)).await?.into_inner();
+    let reply = visit
+        .scheduler()
+        .list_runs(visit.local_request(request))
+        .await?
+        .into_inner();
     let chosen = fields.get("reason");
     let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
     for run in &reply.runs {
-        groups.entry(hash_of(run)).or_default().push(run);
+        groups.entry(group_hash(run)).or_default().push(run);
     }
     groups.retain(|hash, _| chosen.is_empty() || hash == chosen);
     let runs: Vec<&v1::Run> = groups.values().flatten().copied().collect();
     let state = match fields.get("state") {
-        "" => STATES[0].0,
+        "" => STATE_FILTERS[0].0,
         state => state,
     };
-    let word = STATES
+    let word = STATE_FILTERS
         .iter()
         .find(|(value, _)| *value == state && state != "all")
         .map_or("", |(_, word)| *word);
     let reasons = groups.len() as u64;
     let count_text = format!(
         "{} of {}, {}",
-        count(runs.len() as u64, format!("{word} run").trim()),
-        count(tasks_of(&runs), "task"),
-        count(reasons, "reason")
+        format_count(runs.len() as u64, format!("{word} run").trim()),
+        format_count(count_distinct_tasks(&runs), "task"),
+        format_count(reasons, "reason")
     );
     let is_single = groups.len() == 1;
     let mut groups: Vec<_> = groups.into_iter().collect();
@@ -203,24 +208,24 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
         filter = filter.with("until", &clock.now.to_string());
     }
     let page = Page {
-        choices: choices(&STATES, state),
-        since: shown(since(fields, state), clock),
-        until: shown(fields.get("until"), clock),
+        choices: choices(&STATE_FILTERS, state),
+        since: format_time_filter(effective_since(fields, state), clock),
+        until: format_time_filter(fields.get("until"), clock),
         query: fields.get("q").to_owned(),
         task: fields.get("task").to_owned(),
         count: count_text,
         limit: if is_cut || !is_first {
-            format!("in {} at a time", number(PAGE_ITEMS_MAX.into()))
+            format!("in {} at a time", format_number(PAGE_ITEMS_MAX.into()))
         } else {
             String::new()
         },
         filter: filter.to_query(),
         groups: groups
             .iter()
-            .map(|(hash, runs)| group(visit, hash, runs, is_single))
+            .map(|(hash, runs)| build_group(visit, hash, runs, is_single))
             .collect(),
         more: match is_cut {
-            true => link(&fields.with("cursor", &reply.cursor).link("runs"), "Older runs"),
+            true => link(&fields.with("cursor", &reply.cursor).to_url("runs"), "Older runs"),
             false => String::new(),
         },
     };
@@ -228,23 +233,24 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
 }
 
 /// Returns a filter as people read it.
-fn shown(text: &str, clock: &Clock) -> String {
-    text.parse().map_or_else(|_| text.to_owned(), |ms| clock.field(ms))
+fn format_time_filter(text: &str, clock: &Clock) -> String {
+    text.parse()
+        .map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
-fn tasks_of(runs: &[&v1::Run]) -> u64 {
+fn count_distinct_tasks(runs: &[&v1::Run]) -> u64 {
     let tasks: BTreeSet<u64> = runs.iter().filter_map(|run| Some(run.id?.task)).collect();
     tasks.len() as u64
 }
 
-fn group(visit: &Visit, hash: &str, runs: &[&v1::Run], is_single: bool) -> Group {
+fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], is_single: bool) -> Group {
     let clock = &visit.clock;
     let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
     let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
     // All runs of a group have the same state and reason.
     let newest = runs.first().copied();
     let state = newest.map_or(RunState::Unspecified, |run| run.state());
-    let size = number(runs.len() as u64);
+    let size = format_number(runs.len() as u64);
     let (all, label) = match state {
         RunState::Failed | RunState::Terminated => ("all retry", format!("Retry {size}")),
         RunState::Pending | RunState::Assigned | RunState::Running => ("all cancel", format!("Cancel {size}…")),
@@ -261,19 +267,19 @@ fn group(visit: &Visit, hash: &str, runs: &[&v1::Run], is_single: bool) -> Group
         is_open: is_single,
         count: size,
         state: State(state).to_string(),
-        kind: kind_of(state),
-        reason: newest.map(reason_of).unwrap_or_default(),
-        tasks: count(tasks_of(runs), "task"),
-        span: clock.span(first, last),
-        has_all: !all.is_empty() && visit.may(Call::Retry),
+        kind: run_state_class(state),
+        reason: newest.map(normalized_reason).unwrap_or_default(),
+        tasks: format_count(count_distinct_tasks(runs), "task"),
+        span: clock.range_html(first, last),
+        has_all: !all.is_empty() && visit.is_allowed(Call::Retry),
         all,
         all_label: label,
         runs: runs[..shown].iter().map(|run| RunRow::new(visit, run)).collect(),
         more: match rest {
             0 => String::new(),
             rest => link(
-                &visit.query.with("reason", hash).link("runs"),
-                &format!("and {}", count(rest, "more run")),
+                &visit.query.with("reason", hash).to_url("runs"),
+                &format!("and {}", format_count(rest, "more run")),
             ),
         },
     }
@@ -285,7 +291,7 @@ mod tests {
     use jiff::tz::TimeZone;
 
     #[test]
-    fn reasons_are_the_same_without_numbers_and_ids() {
+    fn reasons_differing_only_in_numbers_and_ids_are_grouped() {
         for (text, same) in [
             ("exit code 1", "exit code 1"),
             ("exit code 137", "exit code 137"),
@@ -296,7 +302,7 @@ mod tests {
             ),
             ("", ""),
         ] {
-            assert_eq!(general(text), same);
+            assert_eq!(mask_variable_words(text), same);
         }
         let run = |last_line: &str, state: RunState| v1::Run {
             reason: "exit code 1".to_owned(),
@@ -308,19 +314,22 @@ mod tests {
             run("no route to db-3", RunState::Failed),
             run("no route to db-4", RunState::Failed),
         );
-        assert_eq!(reason_of(&one), "exit code 1: no route to …");
-        assert_eq!(hash_of(&one), hash_of(&two));
-        assert_ne!(hash_of(&one), hash_of(&run("no route to db-3", RunState::Terminated)));
+        assert_eq!(normalized_reason(&one), "exit code 1: no route to …");
+        assert_eq!(group_hash(&one), group_hash(&two));
+        assert_ne!(
+            group_hash(&one),
+            group_hash(&run("no route to db-3", RunState::Terminated))
+        );
     }
 
     #[test]
-    fn instants_are_read_as_people_write_them() {
+    fn instant_parses_from_local_time_rfc3339_millis_or_age() {
         let clock = Clock {
             zone: TimeZone::get("Europe/Zurich").unwrap(),
             name: "Europe/Zurich".to_owned(),
             now: 100_000_000,
         };
-        let of = |text: &str| instant_of("since", text, &clock).map_err(|problem| problem.status.as_u16());
+        let of = |text: &str| parse_instant("since", text, &clock).map_err(|problem| problem.status.as_u16());
         assert_eq!(of(""), Ok(None));
         assert_eq!(of("86400000"), Ok(Some(86_400_000)));
         assert_eq!(of("1h"), Ok(Some(96_400_000)));
@@ -330,13 +339,13 @@ mod tests {
     }
 
     #[test]
-    fn links_become_calls() {
+    fn query_filters_map_to_list_runs_request() {
         let clock = Clock {
             zone: TimeZone::UTC,
             name: "UTC".to_owned(),
             now: 100_000_000,
         };
-        let of = |query: &str| request(&Fields::parse(query.as_bytes()), &clock).unwrap();
+        let of = |query: &str| build_list_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
         let plain = of("");
         assert_eq!(plain.states, [i32::from(RunState::Failed)]);
         assert_eq!(plain.since_unix_ms, Some(13_600_000));

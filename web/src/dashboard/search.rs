@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_told_apart() {
+    fn search_splits_into_text_labels_namespace_and_worker() {
         let search = Search::parse("  nightly  backup team=ops a= namespace:shop worker:w1 =x ");
         let labels = [("team", "ops"), ("a", "")].map(|(label, value)| (label.to_owned(), value.to_owned()));
         let expected = Search {

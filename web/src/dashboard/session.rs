@@ -9,7 +9,7 @@
 
 use super::assets::{self, respond};
 use super::fields::Fields;
-use super::visit::{html, read_form};
+use super::visit::{read_form, render_template};
 use super::{Ui, redirect};
 use crate::backend::{Backend, Transport};
 use crate::problem::Problem;
@@ -30,14 +30,14 @@ use std::time::Duration;
 use tonic::Status;
 
 /// The cookie with the token. The prefix ties it to this host and to TLS.
-const SESSION: &str = "__Host-sched";
+const SESSION_COOKIE: &str = "__Host-sched";
 /// The same behind a proxy that removes a path. Browsers accept the other prefix only for a whole host.
-const SESSION_BELOW: &str = "__Secure-sched";
+const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
 /// Lifetime of a session.
-const SESSION_S: u64 = 12 * 60 * 60;
+const SESSION_LIFETIME_S: u64 = 12 * 60 * 60;
 /// How often a login or logout is tried when its outcome is unknown.
-const TRIES: u32 = 5;
-const BETWEEN_TRIES: Duration = Duration::from_millis(300);
+const TRIES_MAX: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the value of a cookie.
 pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -50,7 +50,7 @@ pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 
 /// Returns the path under which the browser sees this node, with a slash at its end. It is the path of `--web-url` if the request has come
 /// to its host: then a reverse proxy has removed the path.
-pub(super) fn root(node: &dyn Backend, request: &Parts) -> String {
+pub(super) fn base_path(node: &dyn Backend, request: &Parts) -> String {
     let host = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
     let host = request.uri.authority().cloned().or_else(host);
     let seen = Uri::try_from(node.public_url()).ok();
@@ -60,13 +60,17 @@ pub(super) fn root(node: &dyn Backend, request: &Parts) -> String {
 }
 
 /// Returns the cookie of a session. Other programs on the same host do not get it if they have paths of their own.
-fn session(root: &str, token: &str, lifetime_s: u64) -> String {
-    let name = name_of(root);
+fn session_cookie(root: &str, token: &str, lifetime_s: u64) -> String {
+    let name = session_cookie_name(root);
     format!("{name}={token}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax")
 }
 
-fn name_of(root: &str) -> &'static str {
-    if root == "/" { SESSION } else { SESSION_BELOW }
+fn session_cookie_name(root: &str) -> &'static str {
+    if root == "/" {
+        SESSION_COOKIE
+    } else {
+        SUBPATH_SESSION_COOKIE
+    }
 }
 
 /// Turns the session of a request into its authorization. Returns whether it has one, and no other authorization.
@@ -74,7 +78,7 @@ pub(super) fn authorize(request: &mut Parts, root: &str) -> bool {
     if request.headers.contains_key(header::AUTHORIZATION) {
         return false;
     }
-    let token = cookie(&request.headers, name_of(root)).map(|token| format!("Bearer {token}"));
+    let token = cookie(&request.headers, session_cookie_name(root)).map(|token| format!("Bearer {token}"));
     let Some(Ok(mut value)) = token.map(HeaderValue::try_from) else {
         return false;
     };
@@ -90,7 +94,7 @@ pub(super) struct FormKey {
     pub(super) proof: String,
 }
 
-fn secret(headers: &HeaderMap) -> hmac::Key {
+fn form_signing_key(headers: &HeaderMap) -> hmac::Key {
     let token = headers
         .get(header::AUTHORIZATION)
         .map_or(&[][..], HeaderValue::as_bytes);
@@ -101,7 +105,7 @@ impl FormKey {
     /// Returns a new key for a caller.
     pub(super) fn new(headers: &HeaderMap) -> Self {
         let key = HEXLOWER.encode(&rand::random::<[u8; 12]>());
-        let proof = hmac::sign(&secret(headers), key.as_bytes());
+        let proof = hmac::sign(&form_signing_key(headers), key.as_bytes());
         let proof = HEXLOWER.encode(proof.as_ref());
         Self { key, proof }
     }
@@ -110,10 +114,10 @@ impl FormKey {
     ///
     /// # Errors
     /// The form was not made for this caller.
-    pub(super) fn of(headers: &HeaderMap, form: &Fields) -> Result<Self, Problem> {
+    pub(super) fn from_form(headers: &HeaderMap, form: &Fields) -> Result<Self, Problem> {
         let (key, proof) = (form.get("key"), form.get("proof"));
         let bytes = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
-        if key.is_empty() || hmac::verify(&secret(headers), key.as_bytes(), &bytes).is_err() {
+        if key.is_empty() || hmac::verify(&form_signing_key(headers), key.as_bytes(), &bytes).is_err() {
             let problem = "the form was made for another login; reload the page and try again";
             return Err(Problem::new(FailureKind::Denied, problem));
         }
@@ -124,12 +128,12 @@ impl FormKey {
     }
 
     /// Returns the request key of one step. The same step of the same form is carried out once.
-    pub(super) fn step(&self, step: &str) -> Option<RequestKey> {
-        request_key_of(format!("form-{}-{:016x}", self.key, hash::stable_hash(step.as_bytes())))
+    pub(super) fn step_request_key(&self, step: &str) -> Option<RequestKey> {
+        to_request_key(format!("form-{}-{:016x}", self.key, hash::stable_hash(step.as_bytes())))
     }
 }
 
-fn request_key_of(key: String) -> Option<RequestKey> {
+fn to_request_key(key: String) -> Option<RequestKey> {
     let namespace = String::new();
     let key = request_key::Key::Caller(CallerKey { namespace, key });
     Some(RequestKey { key: Some(key) })
@@ -148,16 +152,16 @@ fn login_page(status: StatusCode, to: &str, problem: &str) -> Response {
     let page = LoginPage {
         version: assets::version(),
         problem,
-        to: target(to),
+        to: safe_redirect_target(to),
     };
-    match html(&page) {
-        Ok(page) => respond(status, &HeaderMap::new(), assets::HTML, page),
+    match render_template(&page) {
+        Ok(page) => respond(status, &HeaderMap::new(), assets::HTML_CONTENT_TYPE, page),
         Err(problem) => problem.into_response(),
     }
 }
 
 /// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
-fn target(to: &str) -> &str {
+fn safe_redirect_target(to: &str) -> &str {
     let is_page = to.starts_with("ui/") && !to.contains("//") && !to.contains(['\\', '\r', '\n']);
     if is_page { to } else { "ui/now" }
 }
@@ -166,11 +170,11 @@ fn target(to: &str) -> &str {
 pub(super) fn login_link(page: &Uri, up: &str) -> String {
     let path = page.path_and_query().map_or("", |path| path.as_str());
     let to = Fields::default().with("to", path.trim_start_matches('/'));
-    to.link(&format!("{up}../login"))
+    to.to_url(&format!("{up}../login"))
 }
 
 /// Shows the login page.
-pub(super) async fn form(request: Request) -> Response {
+pub(super) async fn show_login_form(request: Request) -> Response {
     let fields = Fields::parse(request.uri().query().unwrap_or_default().as_bytes());
     login_page(StatusCode::OK, fields.get("to"), "")
 }
@@ -183,16 +187,16 @@ pub(super) async fn log_in(State(ui): State<Ui>, request: Request) -> Response {
         Err(problem) => return problem.into_response(),
     };
     let to = form.get("to");
-    match exchange(&ui, &mut parts, form.get("token")).await {
+    match exchange_token(&ui, &mut parts, form.get("token")).await {
         Ok(token) => {
-            let cookie = session(&root(&*ui.node, &parts), &token.to_text(), SESSION_S);
-            with_cookie(redirect(target(to)), cookie)
+            let cookie = session_cookie(&base_path(&*ui.node, &parts), &token.to_text(), SESSION_LIFETIME_S);
+            with_cookie(redirect(safe_redirect_target(to)), cookie)
         }
         Err(problem) => login_page(problem.status, to, &problem.failure.message),
     }
 }
 
-async fn exchange(ui: &Ui, parts: &mut Parts, given: &str) -> Result<Token, Problem> {
+async fn exchange_token(ui: &Ui, parts: &mut Parts, given: &str) -> Result<Token, Problem> {
     let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
     let one_time: Token = given
         .parse()
@@ -203,25 +207,27 @@ async fn exchange(ui: &Ui, parts: &mut Parts, given: &str) -> Result<Token, Prob
     parts.headers.insert(header::AUTHORIZATION, authorization);
     let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
     let request = LoginRequest {
-        request: request_key_of(format!("login-{:032x}", rand::random::<u128>())),
+        request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
         secret_sha256: secret.hash().0.to_vec().into(),
-        lifetime_ms: Some(SESSION_S * 1000),
+        lifetime_ms: Some(SESSION_LIFETIME_S * 1000),
     };
     let parts = &*parts;
     // The same key: the token is used once.
-    let reply = until_known(|| Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone())));
+    let reply = retry_unknown_outcome(|| {
+        Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
+    });
     let id = reply.await?.into_inner().token.map_or(0, |token| token.id);
     Ok(Token::new(one_time.cluster, id, secret))
 }
 
-/// Repeats a call until its outcome is known, up to [`TRIES`] times.
-async fn until_known<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> Result<T, Problem> {
+/// Repeats a call until its outcome is known, up to [`TRIES_MAX`] times.
+async fn retry_unknown_outcome<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> Result<T, Problem> {
     let mut tries = 1;
     loop {
         match call().await.map_err(Problem::from) {
-            Err(problem) if is_retryable(problem.failure.kind()) && tries < TRIES => {
+            Err(problem) if is_retryable(problem.failure.kind()) && tries < TRIES_MAX => {
                 tries += 1;
-                tokio::time::sleep(BETWEEN_TRIES).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             outcome => return outcome,
         }
@@ -231,17 +237,21 @@ async fn until_known<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -
 /// Ends a session on all nodes. This browser forgets it in any case.
 pub(super) async fn log_out(State(ui): State<Ui>, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
-    let root = root(&*ui.node, &parts);
+    let root = base_path(&*ui.node, &parts);
     // The token of `schedcli ui` is not a session, and stays.
     let is_session = authorize(&mut parts, &root);
     let form = match read_form(body).await {
         Ok(form) => form,
         Err(problem) => return problem.into_response(),
     };
-    if let Err(problem) = FormKey::of(&parts.headers, &form) {
+    if let Err(problem) = FormKey::from_form(&parts.headers, &form) {
         return problem.into_response();
     }
-    let ended = if is_session { end(&ui, &parts).await } else { Ok(()) };
+    let ended = if is_session {
+        revoke_session(&ui, &parts).await
+    } else {
+        Ok(())
+    };
     let response = match ended {
         Ok(()) => redirect("login"),
         Err(problem) => {
@@ -249,18 +259,20 @@ pub(super) async fn log_out(State(ui): State<Ui>, request: Request) -> Response 
             login_page(problem.status, "", &format!("{text}: {}", problem.failure.message))
         }
     };
-    with_cookie(response, session(&root, "", 0))
+    with_cookie(response, session_cookie(&root, "", 0))
 }
 
 /// Revokes the token of a session.
-async fn end(ui: &Ui, parts: &Parts) -> Result<(), Problem> {
+async fn revoke_session(ui: &Ui, parts: &Parts) -> Result<(), Problem> {
     let request = LogoutRequest {
-        request: request_key_of(format!("logout-{:032x}", rand::random::<u128>())),
+        request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())),
     };
-    let reply = until_known(|| Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone())));
+    let reply = retry_unknown_outcome(|| {
+        Stub::new(Transport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
+    });
     match reply.await {
         // It was revoked already, perhaps by a try whose answer was lost.
-        Err(problem) if !problem.is(FailureKind::Unauthenticated) => Err(problem),
+        Err(problem) if !problem.has_kind(FailureKind::Unauthenticated) => Err(problem),
         _ => Ok(()),
     }
 }
@@ -288,19 +300,19 @@ mod tests {
     #[test]
     fn cookies_are_found_by_their_whole_name() {
         let headers = headers(&[("cookie", "a=1; __Host-sched=x_y; __Host-sched-b=2")]);
-        assert_eq!(cookie(&headers, SESSION), Some("x_y"));
+        assert_eq!(cookie(&headers, SESSION_COOKIE), Some("x_y"));
         assert_eq!(cookie(&headers, "a"), Some("1"));
         assert_eq!(cookie(&headers, "sched"), None);
     }
 
     #[test]
-    fn a_form_belongs_to_one_login() {
+    fn form_key_is_valid_only_for_its_session() {
         let ann = headers(&[("authorization", "Bearer ann")]);
         let made = FormKey::new(&ann);
         let form = Fields::default().with("key", &made.key).with("proof", &made.proof);
-        let read = FormKey::of(&ann, &form).unwrap();
-        assert_eq!(read.step("retry 1:2"), made.step("retry 1:2"));
-        assert_ne!(made.step("retry 1:2"), made.step("retry 1:3"));
+        let read = FormKey::from_form(&ann, &form).unwrap();
+        assert_eq!(read.step_request_key("retry 1:2"), made.step_request_key("retry 1:2"));
+        assert_ne!(made.step_request_key("retry 1:2"), made.step_request_key("retry 1:3"));
         let bob = headers(&[("authorization", "Bearer bob")]);
         for (headers, form) in [
             (&bob, form.clone()),
@@ -309,13 +321,16 @@ mod tests {
             (&ann, form.with("proof", "zz")),
             (&ann, Fields::default()),
         ] {
-            assert_eq!(FormKey::of(headers, &form).unwrap_err().status, StatusCode::FORBIDDEN);
+            assert_eq!(
+                FormKey::from_form(headers, &form).unwrap_err().status,
+                StatusCode::FORBIDDEN
+            );
         }
     }
 
     #[test]
     fn a_login_leads_to_a_page_of_the_dashboard() {
-        assert_eq!(target("ui/runs/42:1?from=7"), "ui/runs/42:1?from=7");
+        assert_eq!(safe_redirect_target("ui/runs/42:1?from=7"), "ui/runs/42:1?from=7");
         for foreign in [
             "",
             "//example.org",
@@ -325,7 +340,7 @@ mod tests {
             "ui/\\x",
             "ui/\r\nx",
         ] {
-            assert_eq!(target(foreign), "ui/now", "{foreign}");
+            assert_eq!(safe_redirect_target(foreign), "ui/now", "{foreign}");
         }
     }
 }

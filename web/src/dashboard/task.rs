@@ -1,9 +1,12 @@
 //! One task: its state and the reason, its history, its next occurrences, and its definition.
 
-use super::charts::{Occurrence, occurrences};
-use super::format::{Clock, escape, length};
-use super::items::{RunRow, id_ref, namespace_of, ran_ms, run_link, schedule_of, state_of, task_name};
-use super::visit::{Content, Visit};
+use super::charts::{Occurrence, draw_occurrences};
+use super::format::{Clock, escape, format_duration};
+use super::items::{
+    RunRow, describe_schedule, non_default_namespace, run_duration_ms, run_link, state_label_and_class, task_name,
+    task_ref_by_id,
+};
+use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::Timestamp;
@@ -19,14 +22,14 @@ use sched_proto::v1::{self, RunState, ledger_line::Fact};
 /// Runs that are shown.
 const RUNS_MAX: u32 = 50;
 /// Number of future occurrences to draw.
-const AHEAD_MAX: usize = 10;
+const UPCOMING_DRAWN_MAX: usize = 10;
 /// Number of future occurrences to list.
-const NEXT_MAX: usize = 5;
+const UPCOMING_LISTED_MAX: usize = 5;
 const DAY_MS: i64 = 86_400_000;
 /// How far ahead occurrences are looked for. The next one is always shown.
-const AHEAD_MS: i64 = 14 * DAY_MS;
+const UPCOMING_HORIZON_MS: i64 = 14 * DAY_MS;
 /// How far ahead changes of the clock are shown.
-const CHANGES_MS: i64 = 60 * DAY_MS;
+const CLOCK_CHANGES_HORIZON_MS: i64 = 60 * DAY_MS;
 
 #[derive(Template)]
 #[template(path = "task.html")]
@@ -48,13 +51,13 @@ struct Page {
     schedule: String,
     next: String,
     clock_changes: Vec<String>,
-    history: Vec<Line>,
+    history: Vec<HistoryLine>,
     created: String,
     definition: String,
 }
 
 /// A run or a line of the ledger.
-struct Line {
+struct HistoryLine {
     /// When it was due; the last one of several.
     due: i64,
     /// The run as HTML, or what happened instead.
@@ -63,56 +66,63 @@ struct Line {
 }
 
 /// Reads a task that is given by its id or its name. The link can name the namespace.
-pub(super) fn task_ref(visit: &Visit, task: &str) -> v1::TaskRef {
+pub(super) fn task_ref(visit: &PageRequest, task: &str) -> v1::TaskRef {
     to_wire::task_ref(&TaskRef::parse(task, visit.query.get("namespace")))
 }
 
-pub(super) async fn show(visit: &Visit, task: &str) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<Content, Problem> {
     let request = v1::GetTaskRequest {
         task: Some(task_ref(visit, task)),
     };
-    let reply = visit.scheduler().get_task(visit.read(request)).await?.into_inner();
+    let reply = visit
+        .scheduler()
+        .get_task(visit.local_request(request))
+        .await?
+        .into_inner();
     let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
     let (lines, runs, ahead) = tokio::try_join!(
-        explain(visit, Subject::Task(id_ref(task.id).unwrap_or_default())),
-        runs(visit, task.id),
-        ahead(visit, &task),
+        explain(visit, Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
+        fetch_runs(visit, task.id),
+        fetch_upcoming(visit, &task),
     )?;
-    let marks = marks(visit, &runs, &ledger, (&task, &ahead));
-    let history = history(visit, task.id, &runs, ledger);
+    let marks = build_chart_marks(visit, &runs, &ledger, (&task, &ahead));
+    let history = build_history(visit, task.id, &runs, ledger);
     let name = task_name(&task);
-    let (state, kind) = state_of(&task);
-    let next = ahead.iter().take(NEXT_MAX).map(|at| visit.clock.time(*at));
+    let (state, kind) = state_label_and_class(&task);
+    let next = ahead
+        .iter()
+        .take(UPCOMING_LISTED_MAX)
+        .map(|at| visit.clock.short_html(*at));
     let page = Page {
         up: visit.up.clone(),
         id: task.id,
-        namespace: namespace_of(&task),
+        namespace: non_default_namespace(&task),
         state,
         kind,
-        may_change: visit.may(Call::Pause),
-        may_delete: visit.may(Call::DeleteHistory),
+        may_change: visit.is_allowed(Call::Pause),
+        may_delete: visit.is_allowed(Call::DeleteHistory),
         is_paused: task.pause.is_some(),
         is_failing: task.failing_since_unix_ms.is_some(),
         zone: visit.clock.name.clone(),
         lines,
         has_occurrences: !marks.is_empty(),
-        occurrences: occurrences(&marks),
-        schedule: schedule_of(visit, &task),
+        occurrences: draw_occurrences(&marks),
+        schedule: describe_schedule(visit, &task),
         next: match next.collect::<Vec<_>>() {
             next if next.is_empty() => "It has no further start.".to_owned(),
             next => next.join(", "),
         },
         clock_changes: clock_changes(visit, &task),
         history,
-        created: created(&visit.clock, &task),
-        definition: definition(&task)?,
+        created: format_creation(&visit.clock, &task),
+        definition: definition_yaml(&task)?,
         name: name.clone(),
     };
     Content::new(&name, &page)
 }
 
-fn created(clock: &Clock, task: &v1::Task) -> String {
-    let at = clock.exact(task.created_at_unix_ms);
+fn format_creation(clock: &Clock, task: &v1::Task) -> String {
+    let at = clock.exact_html(task.created_at_unix_ms);
     let by = if task.by.is_empty() {
         String::new()
     } else {
@@ -122,7 +132,7 @@ fn created(clock: &Clock, task: &v1::Task) -> String {
 }
 
 /// Returns the document that describes a task, as YAML.
-pub(super) fn definition(task: &v1::Task) -> Result<String, Problem> {
+pub(super) fn definition_yaml(task: &v1::Task) -> Result<String, Problem> {
     let unknown = |why: String| Problem::new(v1::FailureKind::Unsupported, why);
     let spec =
         decode_task_spec(task).ok_or_else(|| unknown("This release does not know this form of task.".to_owned()))?;
@@ -130,38 +140,38 @@ pub(super) fn definition(task: &v1::Task) -> Result<String, Problem> {
 }
 
 /// Explains a task or run, with times in the viewer's zone.
-pub(super) async fn explain(visit: &Visit, subject: Subject) -> Result<Vec<String>, Problem> {
-    let request = visit.read(v1::ExplainRequest { subject: Some(subject) });
+pub(super) async fn explain(visit: &PageRequest, subject: Subject) -> Result<Vec<String>, Problem> {
+    let request = visit.local_request(v1::ExplainRequest { subject: Some(subject) });
     let lines = visit.scheduler().explain(request).await?.into_inner().lines;
-    Ok(lines.iter().map(|line| visit.clock.in_text(line)).collect())
+    Ok(lines.iter().map(|line| visit.clock.localize_instants(line)).collect())
 }
 
-async fn runs(visit: &Visit, task: u64) -> Result<Vec<v1::Run>, Problem> {
+async fn fetch_runs(visit: &PageRequest, task: u64) -> Result<Vec<v1::Run>, Problem> {
     let request = v1::ListRunsRequest {
-        task: id_ref(task),
+        task: task_ref_by_id(task),
         limit: RUNS_MAX,
         ..v1::ListRunsRequest::default()
     };
     Ok(visit
         .scheduler()
-        .list_runs(visit.read(request))
+        .list_runs(visit.local_request(request))
         .await?
         .into_inner()
         .runs)
 }
 
 /// Returns the next occurrences.
-async fn ahead(visit: &Visit, task: &v1::Task) -> Result<Vec<i64>, Problem> {
+async fn fetch_upcoming(visit: &PageRequest, task: &v1::Task) -> Result<Vec<i64>, Problem> {
     let now = visit.clock.now;
     let request = v1::TimelineRequest {
         from_unix_ms: now,
-        to_unix_ms: now + AHEAD_MS,
-        task: id_ref(task.id),
+        to_unix_ms: now + UPCOMING_HORIZON_MS,
+        task: task_ref_by_id(task.id),
         ..v1::TimelineRequest::default()
     };
     let tasks = visit
         .scheduler()
-        .timeline(visit.read(request))
+        .timeline(visit.local_request(request))
         .await?
         .into_inner()
         .tasks;
@@ -181,30 +191,30 @@ async fn ahead(visit: &Visit, task: &v1::Task) -> Result<Vec<i64>, Problem> {
 }
 
 /// Returns the effect of the next clock changes on the schedule.
-fn clock_changes(visit: &Visit, task: &v1::Task) -> Vec<String> {
+fn clock_changes(visit: &PageRequest, task: &v1::Task) -> Vec<String> {
     let changes = || {
         let spec = decode_task_spec(task)?;
         let zone = spec.time_zone().unwrap_or("UTC");
         let recurrence = compile_schedule(&spec, &*visit.ui.node.zones()).ok()?;
         let now = Timestamp::from_millis(visit.clock.now);
-        let changes = recurrence.clock_changes(now, now.plus_millis(CHANGES_MS), zone);
+        let changes = recurrence.clock_changes(now, now.plus_millis(CLOCK_CHANGES_HORIZON_MS), zone);
         Some(changes.into_iter().map(|change| change.text).collect())
     };
     catch_panic(changes).flatten().unwrap_or_default()
 }
 
 /// Returns the marks to draw, oldest first.
-fn marks(
-    visit: &Visit,
+fn build_chart_marks(
+    visit: &PageRequest,
     runs: &[v1::Run],
     ledger: &[v1::LedgerLine],
     (task, ahead): (&v1::Task, &[i64]),
 ) -> Vec<Occurrence> {
     let clock = &visit.clock;
-    let mut marks: Vec<(i64, Occurrence)> = Vec::with_capacity(runs.len() + AHEAD_MAX);
+    let mut marks: Vec<(i64, Occurrence)> = Vec::with_capacity(runs.len() + UPCOMING_DRAWN_MAX);
     for run in runs {
         let id = format_run_id(run.id.unwrap_or_default());
-        let ms = ran_ms(visit, run).unwrap_or(0);
+        let ms = run_duration_ms(visit, run).unwrap_or(0);
         let state = State(run.state()).to_string();
         let class = match run.state() {
             RunState::Finished | RunState::Running | RunState::Assigned => "ok",
@@ -213,8 +223,8 @@ fn marks(
         };
         let title = format!(
             "{id} {state}, {}, {}",
-            clock.short(run.scheduled_at_unix_ms),
-            length(ms)
+            clock.format_short(run.scheduled_at_unix_ms),
+            format_duration(ms)
         );
         let link = format!("{}runs/{id}", visit.up);
         let mark = Occurrence { class, ms, link, title };
@@ -230,7 +240,7 @@ fn marks(
             _ => continue,
         };
         if at >= oldest {
-            let (link, title) = ("#runs".to_owned(), format!("{title}, {}", clock.short(at)));
+            let (link, title) = ("#runs".to_owned(), format!("{title}, {}", clock.format_short(at)));
             marks.push((
                 at,
                 Occurrence {
@@ -244,37 +254,39 @@ fn marks(
     }
     marks.sort_by_key(|(at, _)| *at);
     let usual = task.usual_ms.unwrap_or(0);
-    let ahead = ahead.iter().take(AHEAD_MAX).map(|at| Occurrence {
+    let ahead = ahead.iter().take(UPCOMING_DRAWN_MAX).map(|at| Occurrence {
         class: "ahead",
         ms: usual,
         link: "#next".to_owned(),
-        title: clock.short(*at),
+        title: clock.format_short(*at),
     });
     marks.into_iter().map(|(_, mark)| mark).chain(ahead).collect()
 }
 
 /// Returns runs and lines as one list, newest first.
-fn history(visit: &Visit, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<Line> {
+fn build_history(visit: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<HistoryLine> {
     let of_run = |run: &v1::Run| {
         let row = RunRow::new(visit, run);
-        Line {
+        HistoryLine {
             due: run.scheduled_at_unix_ms,
             run: run_link(visit, &row.id, &row.id),
             row,
         }
     };
-    let mut lines: Vec<Line> = runs.iter().map(of_run).collect();
+    let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
     let oldest = match runs.len() < RUNS_MAX as usize {
         true => i64::MIN,
         false => runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms),
     };
-    let of_ledger = ledger.into_iter().filter_map(|line| of_ledger(visit, task, line));
+    let of_ledger = ledger
+        .into_iter()
+        .filter_map(|line| ledger_history_line(visit, task, line));
     lines.extend(of_ledger.filter(|line| line.due >= oldest));
     lines.sort_by_key(|line| std::cmp::Reverse(line.due));
     lines
 }
 
-fn of_ledger(visit: &Visit, task: u64, line: v1::LedgerLine) -> Option<Line> {
+fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> Option<HistoryLine> {
     let several = |count: u64| {
         if count > 1 {
             format!("{count} starts")
@@ -321,15 +333,15 @@ fn of_ledger(visit: &Visit, task: u64, line: v1::LedgerLine) -> Option<Line> {
             ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, reason)
         }
     };
-    let has_action = kind == "missed" && visit.may(Call::Backfill);
-    Some(Line {
+    let has_action = kind == "missed" && visit.is_allowed(Call::Backfill);
+    Some(HistoryLine {
         due: last,
         run: several(count),
         row: RunRow {
             id: format!("line-{last}"),
             state: state.to_owned(),
             kind,
-            at: visit.clock.span(first, last),
+            at: visit.clock.range_html(first, last),
             reason,
             has_action,
             action: format!("backfill {task} {first} {last}"),

@@ -1,10 +1,10 @@
 //! The list of tasks.
 
 use super::fields::Fields;
-use super::format::{count, link, number};
+use super::format::{format_count, format_number, link};
 use super::items::TaskRow;
 use super::search::Search;
-use super::visit::{Content, Visit};
+use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -12,7 +12,7 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, TaskOrder, TaskState};
 
 /// Rows of a page.
-const ROWS: u32 = 50;
+const ROWS_PER_PAGE: u32 = 50;
 
 /// An entry of a selection.
 pub(super) struct Choice {
@@ -32,7 +32,7 @@ pub(super) fn choices(all: &[(&'static str, &'static str)], current: &str) -> Ve
 }
 
 /// Which tasks are shown.
-const SHOWN: [(&str, &str); 9] = [
+const TASK_FILTERS: [(&str, &str); 9] = [
     ("", "all, by name"),
     ("failing", "failing"),
     ("missed", "missed a start"),
@@ -60,7 +60,7 @@ struct Page {
 }
 
 /// Returns the call behind the filters of a link.
-pub(super) fn request(fields: &Fields) -> v1::ListTasksRequest {
+pub(super) fn build_list_request(fields: &Fields) -> v1::ListTasksRequest {
     let search = Search::parse(fields.get("q"));
     let order = match fields.get("show") {
         "failing" => TaskOrder::Failing,
@@ -91,17 +91,17 @@ pub(super) fn request(fields: &Fields) -> v1::ListTasksRequest {
         name,
         text,
         cursor: fields.get("cursor").to_owned(),
-        limit: ROWS,
+        limit: ROWS_PER_PAGE,
         ..v1::ListTasksRequest::default()
     }
 }
 
-async fn list(visit: &Visit, fields: &Fields) -> Result<v1::ListTasksReply, Problem> {
-    let request = visit.read(request(fields));
+async fn list(visit: &PageRequest, fields: &Fields) -> Result<v1::ListTasksReply, Problem> {
+    let request = visit.local_request(build_list_request(fields));
     Ok(visit.scheduler().list_tasks(request).await?.into_inner())
 }
 
-pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
     let mut fields = visit.query.clone();
     let mut reply = list(visit, &fields).await?;
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
@@ -110,7 +110,7 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
         fields = fields.with("within", "1");
         reply = list(visit, &fields).await?;
     }
-    let status = visit.read(v1::StatusRequest {});
+    let status = visit.local_request(v1::StatusRequest {});
     let status = visit.scheduler().status(status).await?.into_inner();
     let rows: Vec<_> = reply.tasks.iter().map(|task| TaskRow::new(visit, task)).collect();
     let total = total(&fields, &status);
@@ -119,26 +119,30 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
     let at_most = u64::from(PAGE_ITEMS_MAX);
     let mut more = String::new();
     if !reply.cursor.is_empty() {
-        let next = fields.with("cursor", &reply.cursor).link("tasks");
+        let next = fields.with("cursor", &reply.cursor).to_url("tasks");
         // The node looked at many names and found few.
-        let name = if rows.len() < ROWS as usize {
+        let name = if rows.len() < ROWS_PER_PAGE as usize {
             "Continue the search"
         } else {
             "Next page"
         };
         more = link(&next, name);
     } else if by_beginning && !rows.is_empty() {
-        let within = fields.with("within", "1").with("cursor", "").link("tasks");
+        let within = fields.with("within", "1").with("cursor", "").to_url("tasks");
         more = link(&within, "Names that contain this text");
     }
     let page = Page {
-        may_change: visit.may(Call::Pause),
-        may_submit: visit.may(Call::Submit),
+        may_change: visit.is_allowed(Call::Pause),
+        may_submit: visit.is_allowed(Call::Submit),
         query: fields.get("q").to_owned(),
-        choices: choices(&SHOWN, fields.get("show")),
+        choices: choices(&TASK_FILTERS, fields.get("show")),
         count: match total {
-            Some(total) => format!("{} of {}", number(rows.len() as u64), count(total, "task")),
-            None => count(rows.len() as u64, "task"),
+            Some(total) => format!(
+                "{} of {}",
+                format_number(rows.len() as u64),
+                format_count(total, "task")
+            ),
+            None => format_count(rows.len() as u64, "task"),
         },
         // Newer tasks are not included.
         filter: fields
@@ -147,10 +151,10 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
             .to_query(),
         rows,
         all: match all {
-            Some(all) => format!("All {} that match", number(all)),
+            Some(all) => format!("All {} that match", format_number(all)),
             None => "All that match".to_owned(),
         },
-        all_count: all.map_or_else(|| format!("the first {}", number(at_most)), number),
+        all_count: all.map_or_else(|| format!("the first {}", format_number(at_most)), format_number),
         more,
     };
     Content::new("Tasks", &page)
@@ -173,12 +177,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_become_calls() {
-        let of = |query: &str| request(&Fields::parse(query.as_bytes()));
+    fn query_filters_map_to_list_tasks_request() {
+        let of = |query: &str| build_list_request(&Fields::parse(query.as_bytes()));
         let plain = of("");
         assert_eq!(
             (plain.order(), plain.limit, plain.states.len()),
-            (TaskOrder::Name, ROWS, 0)
+            (TaskOrder::Name, ROWS_PER_PAGE, 0)
         );
         let found = of("q=back+team%3Dops+namespace:shop&cursor=x");
         assert_eq!((found.name.as_str(), found.text.as_str()), ("back", ""));

@@ -9,7 +9,7 @@ const SEQUENCE_BYTES_MAX: usize = 64;
 
 /// Turns output into HTML, piece by piece.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Painter {
+pub(super) struct AnsiRenderer {
     /// Foreground colour, 0 to 7.
     colour: Option<u8>,
     is_bold: bool,
@@ -17,30 +17,30 @@ pub(super) struct Painter {
     is_within: bool,
 }
 
-impl Painter {
+impl AnsiRenderer {
     /// Returns a piece of output as HTML. `offset` is its place in the whole output.
-    pub(super) fn paint(&mut self, piece: &[u8], offset: u64) -> String {
+    pub(super) fn render(&mut self, piece: &[u8], offset: u64) -> String {
         let mut html = String::with_capacity(piece.len() * 2);
         let mut at = offset;
         for line in piece.split_inclusive(|byte| *byte == b'\n') {
             if !self.is_within {
                 let _ = write!(html, "<a id=\"o{at}\" href=\"?from={at}#o{at}\">{at}</a>");
             }
-            self.line(line, &mut html);
+            self.render_line(line, &mut html);
             self.is_within = !line.ends_with(b"\n");
             at += line.len() as u64;
         }
         html
     }
 
-    fn line(&mut self, line: &[u8], html: &mut String) {
+    fn render_line(&mut self, line: &[u8], html: &mut String) {
         let mut rest = line;
         while !rest.is_empty() {
             let text = rest.iter().position(|byte| *byte == 0x1b).unwrap_or(rest.len());
-            self.text(&rest[..text], html);
+            self.render_text(&rest[..text], html);
             rest = &rest[text..];
-            if let Some((sequence, length)) = sequence(rest) {
-                self.obey(sequence);
+            if let Some((sequence, length)) = parse_escape_sequence(rest) {
+                self.apply_style_sequence(sequence);
                 rest = &rest[length..];
             } else if let Some(after) = rest.get(1..) {
                 // An escape character alone, or the end of the text.
@@ -49,7 +49,7 @@ impl Painter {
         }
     }
 
-    fn text(&self, text: &[u8], html: &mut String) {
+    fn render_text(&self, text: &[u8], html: &mut String) {
         if text.is_empty() {
             return;
         }
@@ -71,7 +71,7 @@ impl Painter {
     }
 
     /// Applies colour and weight from `ESC [ … m`. Other sequences move the cursor or clear the screen.
-    fn obey(&mut self, sequence: &[u8]) {
+    fn apply_style_sequence(&mut self, sequence: &[u8]) {
         let Some(codes) = sequence.strip_prefix(b"[").and_then(|codes| codes.strip_suffix(b"m")) else {
             return;
         };
@@ -92,7 +92,7 @@ impl Painter {
 }
 
 /// Returns the escape sequence at the beginning of a text without its first character, and its whole length.
-fn sequence(text: &[u8]) -> Option<(&[u8], usize)> {
+fn parse_escape_sequence(text: &[u8]) -> Option<(&[u8], usize)> {
     let after = text.strip_prefix(b"\x1b")?;
     let end = match after.first()? {
         // Parameters, and a letter.
@@ -111,8 +111,8 @@ fn sequence(text: &[u8]) -> Option<(&[u8], usize)> {
 mod tests {
     use super::*;
 
-    fn paint(text: &str) -> String {
-        let html = Painter::default().paint(text.as_bytes(), 0);
+    fn render_without_anchor(text: &str) -> String {
+        let html = AnsiRenderer::default().render(text.as_bytes(), 0);
         let end = html.find("</a>").map_or(0, |end| end + 4);
         html[end..].to_owned()
     }
@@ -136,21 +136,21 @@ mod tests {
             ("10 %\r20 %\r\n", "10 %\n20 %\n"),
             ("\u{202e}\x07\0", "\u{fffd}\u{fffd}\u{fffd}"),
         ] {
-            assert_eq!(paint(text), html, "{text:?}");
+            assert_eq!(render_without_anchor(text), html, "{text:?}");
         }
         let long = format!("\x1b[{}m", "1;".repeat(100));
-        assert!(paint(&long).starts_with("[1;1;"));
-        assert_eq!(paint("\u{1b}ä"), "\u{fffd}", "half a character");
+        assert!(render_without_anchor(&long).starts_with("[1;1;"));
+        assert_eq!(render_without_anchor("\u{1b}ä"), "\u{fffd}", "half a character");
     }
 
     #[test]
-    fn lines_have_their_places() {
-        let mut painter = Painter::default();
-        let first = painter.paint(b"one\n\x1b[34mtw", 100);
+    fn each_line_gets_anchor_with_its_byte_offset() {
+        let mut painter = AnsiRenderer::default();
+        let first = painter.render(b"one\n\x1b[34mtw", 100);
         let line = |at: u64| format!("<a id=\"o{at}\" href=\"?from={at}#o{at}\">{at}</a>");
         let blue = "<span class=\"c4\">";
         assert_eq!(first, format!("{}one\n{}{blue}tw</span>", line(100), line(104)));
-        let second = painter.paint(b"o\nthree", 111);
+        let second = painter.render(b"o\nthree", 111);
         assert_eq!(second, format!("{blue}o\n</span>{}{blue}three</span>", line(113)));
     }
 
@@ -175,7 +175,7 @@ mod tests {
         let tags = ["<a id=\"o", "</a>", "<span class=\"c", "</span>", "<b>", "</b>"];
         let mut random = 1_u64;
         for _ in 0..20_000 {
-            let mut painter = Painter::default();
+            let mut painter = AnsiRenderer::default();
             let mut offset = 0;
             for _ in 0..3 {
                 let mut output = Vec::new();
@@ -183,7 +183,7 @@ mod tests {
                     random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     output.extend_from_slice(pieces[(random >> 33) as usize % pieces.len()]);
                 }
-                let html = painter.paint(&output, offset);
+                let html = painter.render(&output, offset);
                 offset += output.len() as u64;
                 for (at, _) in html.match_indices('<') {
                     let is_own = tags.iter().any(|tag| html[at..].starts_with(tag));

@@ -1,26 +1,25 @@
 //! Past and future runs in a range of time: all tasks on one scale.
 
-use super::charts::{Range, minutes, row};
-use super::format::{Clock, count, length, link};
-use super::items::name_of;
-use super::runs::instant_of;
+use super::charts::{Range, draw_starts_chart, draw_timeline_row};
+use super::format::{Clock, format_count, format_duration, link};
+use super::items::display_name;
+use super::runs::parse_instant;
 use super::search::Search;
-use super::visit::{Content, Visit};
+use super::visit::{Content, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::parse_instant;
 use sched_proto::v1;
 use std::collections::BTreeMap;
 
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
 /// Half the range when the link names none.
-const AROUND_MS: i64 = 12 * HOUR_MS;
+const DEFAULT_HALF_RANGE_MS: i64 = 12 * HOUR_MS;
 /// Tasks that are shown; those with failures come first when there are more.
 const ROWS_MAX: u32 = 100;
 /// Starts that are later than this stand out in the table.
-const LATE_MS: u64 = 1000;
+const LATE_THRESHOLD_MS: u64 = 1000;
 
 #[derive(Template)]
 #[template(path = "timeline.html")]
@@ -59,14 +58,14 @@ struct Hour {
     is_late: bool,
 }
 
-pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
+pub(super) async fn show(visit: &PageRequest) -> Result<Content, Problem> {
     let (fields, clock) = (&visit.query, &visit.clock);
-    let from = instant_of("from", fields.get("from"), clock)?;
-    let to = instant_of("to", fields.get("to"), clock)?;
+    let from = parse_instant("from", fields.get("from"), clock)?;
+    let to = parse_instant("to", fields.get("to"), clock)?;
     let range = match (from, to) {
         (None, None) => Range {
-            from: clock.now - AROUND_MS,
-            to: clock.now + AROUND_MS,
+            from: clock.now - DEFAULT_HALF_RANGE_MS,
+            to: clock.now + DEFAULT_HALF_RANGE_MS,
         },
         (from, to) => Range {
             from: from.unwrap_or(clock.now),
@@ -83,42 +82,50 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
         limit: ROWS_MAX,
         ..v1::TimelineRequest::default()
     };
-    let reply = visit.scheduler().timeline(visit.read(request)).await?.into_inner();
-    let may_count = visit.may(Call::Minutes);
+    let reply = visit
+        .scheduler()
+        .timeline(visit.local_request(request))
+        .await?
+        .into_inner();
+    let may_count = visit.is_allowed(Call::Minutes);
     let minutes = match may_count {
-        true => minutes(&read(visit, range).await?, range, clock, ""),
+        true => draw_starts_chart(&fetch_minutes(visit, range).await?, range, clock, ""),
         false => String::new(),
     };
     let wants_lateness = may_count && !fields.get("late").is_empty();
     let lateness = match wants_lateness {
-        true => lateness(&read(visit, week(clock)).await?, clock),
+        true => hourly_lateness(&fetch_minutes(visit, last_week_range(clock)).await?, clock),
         false => Vec::new(),
     };
     let shown = reply.tasks.len() as u64;
     let page = Page {
-        from: clock.field(range.from),
-        to: clock.field(range.to),
+        from: clock.format_for_input(range.from),
+        to: clock.format_for_input(range.to),
         query: fields.get("q").to_owned(),
-        ranges: ranges(visit, range),
+        ranges: range_links(visit, range),
         minutes,
-        rows: reply.tasks.iter().map(|task| of_task(task, range, clock.now)).collect(),
+        rows: reply
+            .tasks
+            .iter()
+            .map(|task| task_row(task, range, clock.now))
+            .collect(),
         more: match (reply.more, fields.get("q").is_empty()) {
             (true, true) => format!(
                 "{}; there are more. Choose a shorter time, or search.",
-                count(shown, "task")
+                format_count(shown, "task")
             ),
             (true, false) => format!(
                 "{}; there may be more. Choose a shorter time, or search for the beginning of a name.",
-                count(shown, "task")
+                format_count(shown, "task")
             ),
-            (false, _) => count(shown, "task"),
+            (false, _) => format_count(shown, "task"),
         },
         has_lateness: wants_lateness,
         hours: (0..24).map(|hour| format!("{hour:02}")).collect(),
         lateness,
         lateness_link: match may_count && !wants_lateness {
             true => link(
-                &fields.with("late", "1").link("timeline"),
+                &fields.with("late", "1").to_url("timeline"),
                 "Lateness of the last 7 days",
             ),
             false => String::new(),
@@ -127,45 +134,45 @@ pub(super) async fn show(visit: &Visit) -> Result<Content, Problem> {
     Content::new("Timeline", &page)
 }
 
-async fn read(visit: &Visit, range: Range) -> Result<v1::MinutesReply, Problem> {
-    let request = visit.read(v1::MinutesRequest {
+async fn fetch_minutes(visit: &PageRequest, range: Range) -> Result<v1::MinutesReply, Problem> {
+    let request = visit.local_request(v1::MinutesRequest {
         from_unix_ms: range.from,
         to_unix_ms: range.to,
     });
     Ok(visit.scheduler().minutes(request).await?.into_inner())
 }
 
-fn of_task(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
+fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
     let mut parts = Vec::new();
     if !task.runs.is_empty() {
         let runs = u64::from(task.ended).max(task.runs.len() as u64);
-        parts.push(format!("{}, {} failed", count(runs, "run"), task.failed));
+        parts.push(format!("{}, {} failed", format_count(runs, "run"), task.failed));
     }
     if !task.ahead_unix_ms.is_empty() {
         let more = if task.more_ahead { "more than " } else { "" };
         parts.push(format!(
             "{more}{} to come",
-            count(task.ahead_unix_ms.len() as u64, "start")
+            format_count(task.ahead_unix_ms.len() as u64, "start")
         ));
     }
     Row {
         id: task.id,
-        name: name_of(task.name.as_deref(), task.id),
+        name: display_name(task.name.as_deref(), task.id),
         link: format!("tasks/{}", task.id),
         text: parts.join(", "),
-        chart: row(task, range, now, ""),
+        chart: draw_timeline_row(task, range, now, ""),
     }
 }
 
 /// Returns links to other ranges.
-fn ranges(visit: &Visit, range: Range) -> String {
+fn range_links(visit: &PageRequest, range: Range) -> String {
     let (fields, now) = (&visit.query, visit.clock.now);
     let to = |name: &str, from: i64, to: i64| {
         let fields = fields.with("from", &from.to_string()).with("to", &to.to_string());
-        link(&fields.link("timeline"), name)
+        link(&fields.to_url("timeline"), name)
     };
     let length = range.to.saturating_sub(range.from);
-    let (evening, morning) = night(&visit.clock);
+    let (evening, morning) = night_range(&visit.clock);
     [
         to("tonight", evening, morning),
         to("last 24 h", now - DAY_MS, now),
@@ -176,13 +183,13 @@ fn ranges(visit: &Visit, range: Range) -> String {
 }
 
 /// Returns the beginning and end of the current night, or of the next one during the day.
-fn night(clock: &Clock) -> (i64, i64) {
+fn night_range(clock: &Clock) -> (i64, i64) {
     let at = |unix_ms: i64, time: &str| {
         let day = clock
-            .local(unix_ms)
+            .to_zoned(unix_ms)
             .map(|at| at.strftime("%Y-%m-%d").to_string())
             .unwrap_or_default();
-        parse_instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
+        sched_document::parse_instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
     };
     let morning = at(clock.now, "08:00");
     if clock.now < morning {
@@ -191,7 +198,7 @@ fn night(clock: &Clock) -> (i64, i64) {
     (at(clock.now, "18:00"), at(clock.now + DAY_MS, "08:00"))
 }
 
-fn week(clock: &Clock) -> Range {
+fn last_week_range(clock: &Clock) -> Range {
     Range {
         from: clock.now - 7 * DAY_MS,
         to: clock.now,
@@ -199,10 +206,10 @@ fn week(clock: &Clock) -> Range {
 }
 
 /// Returns the 99th percentile of lateness for each hour of each day.
-fn lateness(reply: &v1::MinutesReply, clock: &Clock) -> Vec<Day> {
+fn hourly_lateness(reply: &v1::MinutesReply, clock: &Clock) -> Vec<Day> {
     let mut days: BTreeMap<String, Vec<Vec<u64>>> = BTreeMap::new();
     for minute in &reply.past {
-        let Some(at) = clock.local(minute.begins_unix_ms) else {
+        let Some(at) = clock.to_zoned(minute.begins_unix_ms) else {
             continue;
         };
         let hours = days
@@ -228,8 +235,8 @@ fn lateness(reply: &v1::MinutesReply, clock: &Clock) -> Vec<Day> {
         });
         let most = bucket.and_then(|bucket| reply.late_ms_max.get(bucket)).copied();
         Hour {
-            text: most.map_or_else(|| "later".to_owned(), length),
-            is_late: most.is_none_or(|most| most > LATE_MS),
+            text: most.map_or_else(|| "later".to_owned(), format_duration),
+            is_late: most.is_none_or(|most| most > LATE_THRESHOLD_MS),
         }
     };
     let day = |(name, hours): (String, Vec<Vec<u64>>)| Day {
@@ -253,23 +260,23 @@ mod tests {
     }
 
     #[test]
-    fn a_night_is_the_one_at_hand() {
+    fn night_range_is_current_or_next_night() {
         let of = |now: &str| {
             let clock = clock(now);
-            let (from, to) = night(&clock);
-            (clock.field(from), clock.field(to))
+            let (from, to) = night_range(&clock);
+            (clock.format_for_input(from), clock.format_for_input(to))
         };
         let first = ("2027-02-28 18:00".to_owned(), "2027-03-01 08:00".to_owned());
         assert_eq!(of("2027-03-01T02:00:00Z"), first);
         assert_eq!(of("2027-02-28T12:00:00Z"), first);
         // The clock changes in the night.
         let spring = clock("2027-03-27T20:00:00Z");
-        let (from, to) = night(&spring);
+        let (from, to) = night_range(&spring);
         assert_eq!(to - from, 13 * HOUR_MS);
     }
 
     #[test]
-    fn lateness_leaves_out_one_start_in_a_hundred() {
+    fn hourly_lateness_is_99th_percentile() {
         let clock = clock("2027-03-01T12:00:00Z");
         let minute = |at: &str, started: Vec<u32>| v1::Minute {
             begins_unix_ms: at.parse::<jiff::Timestamp>().unwrap().as_millisecond(),
@@ -285,7 +292,7 @@ mod tests {
             late_ms_max: vec![5, 50],
             ..v1::MinutesReply::default()
         };
-        let days = lateness(&reply, &clock);
+        let days = hourly_lateness(&reply, &clock);
         assert_eq!(
             (days.len(), days[0].name.as_str(), days[0].hours.len()),
             (1, "2027-03-01", 24)

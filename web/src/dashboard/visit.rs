@@ -1,8 +1,8 @@
 //! A request to the dashboard: its caller, filters and time zone.
 
-use super::assets::{self, HTML, respond};
+use super::assets::{self, HTML_CONTENT_TYPE, respond};
 use super::fields::Fields;
-use super::format::{Clock, escape, length};
+use super::format::{Clock, escape, format_duration};
 use super::session::{self, FormKey, with_cookie};
 use super::{Ui, redirect};
 use crate::backend::{Backend, Transport};
@@ -25,18 +25,18 @@ use tonic::metadata::MetadataValue;
 /// Largest form: a task document with its files.
 const FORM_BYTES_MAX: usize = 1024 * 1024;
 /// How long a page waits for a quorum. After that, it shows what this node knows.
-const CONFIRM_TIMEOUT: Duration = Duration::from_millis(300);
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 /// Cookie with the viewer's time zone. The script sets it, too.
-pub(super) const ZONE: &str = "sched-zone";
+pub(super) const ZONE_COOKIE: &str = "sched-zone";
 /// Cookie with the message that the next page shows.
-const MESSAGE: &str = "sched-message";
+const MESSAGE_COOKIE: &str = "sched-message";
 /// Folder of all pages.
-const FOLDER: &str = "/ui/";
+const UI_PATH_PREFIX: &str = "/ui/";
 /// Placeholder in templates for the hidden fields of a form. Escaped texts cannot contain it.
-const FORM: &str = "<!--form-->";
+const FORM_FIELDS_PLACEHOLDER: &str = "<!--form-->";
 
 /// A request to the dashboard.
-pub(super) struct Visit {
+pub(super) struct PageRequest {
     pub(super) ui: Ui,
     pub(super) parts: Parts,
     pub(super) access: Access,
@@ -72,14 +72,14 @@ impl Content {
     pub(super) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
         Ok(Self {
             title: title.to_owned(),
-            html: html(template)?,
+            html: render_template(template)?,
             ..Self::default()
         })
     }
 }
 
 /// Renders a template.
-pub(super) fn html(template: &impl Template) -> Result<String, Problem> {
+pub(super) fn render_template(template: &impl Template) -> Result<String, Problem> {
     let error = |error: askama::Error| Problem::new(FailureKind::Internal, format!("a page was not rendered: {error}"));
     template.render().map_err(error)
 }
@@ -125,22 +125,22 @@ struct Layout<'a> {
     content: &'a str,
 }
 
-impl Visit {
+impl PageRequest {
     /// Brings this node's tables up to date, so that a session that has ended elsewhere is refused here. Then authenticates the caller of a
     /// request, and reads its parameters.
     ///
     /// # Errors
     /// The caller has no valid token.
-    pub(super) async fn open(ui: Ui, mut parts: Parts) -> Result<Self, Problem> {
-        let is_confirmed = confirm(&*ui.node).await;
-        let root = session::root(&*ui.node, &parts);
+    pub(super) async fn authenticate(ui: Ui, mut parts: Parts) -> Result<Self, Problem> {
+        let is_confirmed = confirm_quorum(&*ui.node).await;
+        let root = session::base_path(&*ui.node, &parts);
         let is_session = session::authorize(&mut parts, &root);
         let access = ui.node.authenticate(&parts, &[]).await?;
         let query = Fields::parse(parts.uri.query().unwrap_or_default().as_bytes());
-        let (zone, name) = zone(&ui, &parts, &query);
+        let (zone, name) = viewer_zone(&ui, &parts, &query);
         let now = ui.node.now().as_millis();
         Ok(Self {
-            up: up(parts.uri.path()),
+            up: relative_path_to_ui_root(parts.uri.path()),
             clock: Clock { zone, name, now },
             ui,
             parts,
@@ -158,7 +158,7 @@ impl Visit {
     }
 
     /// Returns a call that this node answers from its own tables. They were brought up to date once for all calls of a page.
-    pub(super) fn read<T>(&self, message: T) -> tonic::Request<T> {
+    pub(super) fn local_request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         request
             .metadata_mut()
@@ -168,16 +168,16 @@ impl Visit {
     }
 
     /// Returns a call that the leader answers, which alone knows workers and the progress of runs. Without a quorum, this node does.
-    pub(super) fn ask<T>(&self, message: T) -> tonic::Request<T> {
+    pub(super) fn leader_request<T>(&self, message: T) -> tonic::Request<T> {
         match self.is_confirmed {
             true => tonic::Request::new(message),
-            false => self.read(message),
+            false => self.local_request(message),
         }
     }
 
     /// Returns a warning with the age of a page's data, if no quorum has confirmed it.
-    pub(super) async fn warning(&self) -> String {
-        let Ok(status) = self.scheduler().status(self.read(StatusRequest {})).await else {
+    pub(super) async fn stale_data_warning(&self) -> String {
+        let Ok(status) = self.scheduler().status(self.local_request(StatusRequest {})).await else {
             return "No quorum has confirmed this page. Changes are not possible.".to_owned();
         };
         let StatusReply {
@@ -186,22 +186,22 @@ impl Visit {
             state_unix_ms: known,
             ..
         } = status.into_inner();
-        let age = length(self.clock.now.abs_diff(known));
+        let age = format_duration(self.clock.now.abs_diff(known));
         let problem = match leader {
             Some(_) => "The leader does not answer.",
             None => "There is no leader.",
         };
-        let at = self.clock.short(known);
+        let at = self.clock.format_short(known);
         format!("{problem} This is what node {node} knew at {at}, {age} ago. Changes are not possible.")
     }
 
     /// Whether the caller's role and namespaces allow a call.
-    pub(super) fn may(&self, call: Call) -> bool {
+    pub(super) fn is_allowed(&self, call: Call) -> bool {
         self.access.check_call(call, None).is_ok()
     }
 
     /// Returns the key of a page's content, apart from the state: viewers with the same rights see the same content.
-    pub(super) fn view_key(&self) -> String {
+    pub(super) fn cache_key(&self) -> String {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
         let (rights, zone) = (&self.access.rights, &self.clock.name);
         // A token that works once may only log in.
@@ -211,23 +211,23 @@ impl Visit {
 
     /// Whether the page shows the result of an action.
     pub(super) fn has_message(&self) -> bool {
-        session::cookie(&self.parts.headers, MESSAGE).is_some()
+        session::cookie(&self.parts.headers, MESSAGE_COOKIE).is_some()
     }
 
     /// Returns the page that the caller sees, as a link from the folder of all pages.
-    pub(super) fn place(&self) -> String {
+    pub(super) fn relative_url(&self) -> String {
         let path = self.parts.uri.path();
-        self.query.link(path.strip_prefix(FOLDER).unwrap_or("now"))
+        self.query.to_url(path.strip_prefix(UI_PATH_PREFIX).unwrap_or("now"))
     }
 
     /// Completes a page for this viewer.
     pub(super) fn respond(&self, content: &Content) -> Response {
-        self.respond_with(content, &FormKey::new(&self.parts.headers), &self.place())
+        self.respond_with(content, &FormKey::new(&self.parts.headers), &self.relative_url())
     }
 
     /// Completes a page. Its forms have this key, and lead back to `back`.
     pub(super) fn respond_with(&self, content: &Content, key: &FormKey, back: &str) -> Response {
-        let message = session::cookie(&self.parts.headers, MESSAGE);
+        let message = session::cookie(&self.parts.headers, MESSAGE_COOKIE);
         let message = Fields::parse(message.unwrap_or_default().as_bytes());
         let note = |kind: &'static str, text: &str| {
             let text = text.to_owned();
@@ -238,7 +238,7 @@ impl Visit {
             note("bad", message.get("bad")),
             note("good", message.get("good")),
         ];
-        let path = self.parts.uri.path().strip_prefix(FOLDER).unwrap_or_default();
+        let path = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
         let tab = |(name, path_of_tab): (&'static str, &'static str)| Tab {
             name,
             path: path_of_tab,
@@ -263,16 +263,16 @@ impl Visit {
             hidden("back", back),
         ]
         .concat();
-        let page = match html(&page) {
-            Ok(page) => page.replace(FORM, &form),
+        let page = match render_template(&page) {
+            Ok(page) => page.replace(FORM_FIELDS_PLACEHOLDER, &form),
             Err(problem) => problem.failure.message,
         };
-        let mut response = respond(content.status, &self.parts.headers, HTML, page);
+        let mut response = respond(content.status, &self.parts.headers, HTML_CONTENT_TYPE, page);
         if let Some(seconds) = content.retry_after_s {
             response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
         }
         if self.has_message() {
-            return with_cookie(response, format!("{MESSAGE}=; Path={}; Max-Age=0", self.root));
+            return with_cookie(response, format!("{MESSAGE_COOKIE}=; Path={}; Max-Age=0", self.root));
         }
         response
     }
@@ -284,7 +284,7 @@ impl Visit {
         let message: String = message.chars().take(400).collect();
         let message = Fields::default().with(kind, &message).to_query();
         let cookie = format!(
-            "{MESSAGE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax",
+            "{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax",
             self.root
         );
         with_cookie(redirect(to), cookie)
@@ -292,19 +292,23 @@ impl Visit {
 }
 
 /// Brings this node's tables up to date. Returns whether a quorum confirmed them in time.
-pub(super) async fn confirm(node: &dyn Backend) -> bool {
-    timeout(CONFIRM_TIMEOUT, node.confirm()).await.unwrap_or(false)
+pub(super) async fn confirm_quorum(node: &dyn Backend) -> bool {
+    timeout(QUORUM_TIMEOUT, node.confirm()).await.unwrap_or(false)
 }
 
 /// Returns the way from a page to the folder of all pages.
-pub(super) fn up(path: &str) -> String {
-    let below = path.strip_prefix(FOLDER).unwrap_or_default();
+pub(super) fn relative_path_to_ui_root(path: &str) -> String {
+    let below = path.strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
     "../".repeat(below.matches('/').count())
 }
 
 /// Returns the viewer's time zone: the one in the link, or the one that the browser remembers.
-fn zone(ui: &Ui, parts: &Parts, query: &Fields) -> (TimeZone, String) {
-    let remembered = Fields::parse(session::cookie(&parts.headers, ZONE).unwrap_or_default().as_bytes());
+fn viewer_zone(ui: &Ui, parts: &Parts, query: &Fields) -> (TimeZone, String) {
+    let remembered = Fields::parse(
+        session::cookie(&parts.headers, ZONE_COOKIE)
+            .unwrap_or_default()
+            .as_bytes(),
+    );
     let remembered = remembered.iter().next().map(|(name, _)| name.to_owned());
     let names = [Some(query.get("tz").to_owned()), remembered];
     let known = names
@@ -319,14 +323,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_lead_up_to_the_pages() {
+    fn relative_path_to_ui_root_matches_page_depth() {
         for (path, way) in [
             ("/ui/now", ""),
             ("/ui/tasks/42", "../"),
             ("/ui/tasks/42/edit", "../../"),
             ("/ui/", ""),
         ] {
-            assert_eq!(up(path), way, "{path}");
+            assert_eq!(relative_path_to_ui_root(path), way, "{path}");
         }
     }
 }
