@@ -13,7 +13,7 @@
 pub(crate) mod store;
 pub(crate) mod task;
 
-use crate::shared::{OrStop, Shared, cluster_of, offload};
+use crate::shared::{OrStop, Shared, cluster_id_hex, offload};
 use crate::state;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
@@ -45,7 +45,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The head of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Head {
+pub(crate) struct BackupHeader {
     /// Release that has written it.
     pub(crate) release: String,
     /// Feature level of the cluster. Older releases cannot read the state.
@@ -80,9 +80,9 @@ impl std::fmt::Debug for StoredKeys {
 }
 
 /// The pieces of a backup, and its end.
-pub(crate) type Pieces = Pin<Box<dyn Stream<Item = Result<BackupChunk, Status>> + Send>>;
+pub(crate) type ChunkStream = Pin<Box<dyn Stream<Item = Result<BackupChunk, Status>> + Send>>;
 
-fn failed(problem: impl std::fmt::Display) -> Status {
+fn backup_error(problem: impl std::fmt::Display) -> Status {
     let text = format!("the backup was not made: {problem}");
     convert::status_from_failure(&convert::failure(FailureKind::Internal, text))
 }
@@ -92,23 +92,23 @@ pub(crate) async fn open(
     shared: &Arc<Shared>,
     call: Request<BackupRequest>,
     passed_on: bool,
-) -> Result<Pieces, Status> {
+) -> Result<ChunkStream, Status> {
     let leads = shared.replica.roles().borrow().leading;
     let (metadata, extensions, message) = call.into_parts();
     if leads && !passed_on {
         let call = Request::from_parts(metadata, extensions, message.clone());
-        if let Some(pieces) = of_another(shared, call).await {
+        if let Some(pieces) = request_from_follower(shared, call).await {
             return Ok(pieces);
         }
     }
     let shared = shared.clone();
     // The answer begins at once, and the copy comes when it is ready.
-    let copy = stream::once(async move { Copied::make(&shared, &message).await.map(Copied::pieces) });
+    let copy = stream::once(async move { StateCopy::create(&shared, &message).await.map(StateCopy::into_chunks) });
     Ok(Box::pin(copy.try_flatten()))
 }
 
 /// Asks the members that are up to date, one after the other.
-async fn of_another(shared: &Shared, call: Request<BackupRequest>) -> Option<Pieces> {
+async fn request_from_follower(shared: &Shared, call: Request<BackupRequest>) -> Option<ChunkStream> {
     let this = shared.replica.node();
     let is_fit = |member: &Member| {
         let is_near = member.lag_entries.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
@@ -132,7 +132,7 @@ async fn of_another(shared: &Shared, call: Request<BackupRequest>) -> Option<Pie
 }
 
 /// A consistent copy of this node's state.
-struct Copied {
+struct StateCopy {
     reader: Arc<dyn SnapshotReader>,
     /// Everything before the files.
     head: Bytes,
@@ -141,44 +141,44 @@ struct Copied {
 }
 
 /// Position in a copy.
-enum Place {
+enum StreamPosition {
     Head,
     File { number: usize, offset: u64 },
     End,
 }
 
-impl Copied {
-    async fn make(shared: &Shared, call: &BackupRequest) -> Result<Self, Status> {
+impl StateCopy {
+    async fn create(shared: &Shared, call: &BackupRequest) -> Result<Self, Status> {
         // With a quorum, the copy has everything that was acknowledged before the call. Without one, it has this node's current state.
         if let Err(error) = shared.replica.read_barrier().await {
             tracing::warn!(%error, "backup without a quorum: it can lack the newest changes");
         }
-        let reader = shared.replica.snapshot_now().await.map_err(failed)?;
-        let reader = reader.ok_or_else(|| failed("the node has no state yet"))?;
+        let reader = shared.replica.snapshot_now().await.map_err(backup_error)?;
+        let reader = reader.ok_or_else(|| backup_error("the node has no state yet"))?;
         let meta = state::meta(&shared.replica.view()).or_stop();
-        let cluster = cluster_of(&shared.replica.bootstrap().borrow());
-        let head = Head {
+        let cluster = cluster_id_hex(&shared.replica.bootstrap().borrow());
+        let head = BackupHeader {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             level: meta.level,
             at: meta.now,
             cluster,
-            keys: keys(shared, call).await?,
+            keys: export_keys(shared, call).await?,
         };
         Ok(Self {
-            head: beginning(&head, reader.manifest()).into(),
+            head: encode_preamble(&head, reader.manifest()).into(),
             reader,
             at: head.at,
             node: shared.replica.node().0,
         })
     }
 
-    fn pieces(self) -> impl Stream<Item = Result<BackupChunk, Status>> + Send {
-        let start = (self, RateLimiter::new(BYTES_PER_SECOND), Place::Head, 0);
+    fn into_chunks(self) -> impl Stream<Item = Result<BackupChunk, Status>> + Send {
+        let start = (self, RateLimiter::new(BYTES_PER_SECOND), StreamPosition::Head, 0);
         stream::try_unfold(start, |(copy, mut pace, place, sent)| async move {
             let (data, next) = match place {
-                Place::End => return Ok(None),
-                Place::Head => (copy.head.clone(), Place::File { number: 0, offset: 0 }),
-                Place::File { number, offset } => match copy.reader.manifest().files.get(number) {
+                StreamPosition::End => return Ok(None),
+                StreamPosition::Head => (copy.head.clone(), StreamPosition::File { number: 0, offset: 0 }),
+                StreamPosition::File { number, offset } => match copy.reader.manifest().files.get(number) {
                     None => {
                         let end = BackupEnd {
                             bytes: sent,
@@ -189,25 +189,25 @@ impl Copied {
                             data: Bytes::new(),
                             end: Some(end),
                         };
-                        return Ok(Some((last, (copy, pace, Place::End, sent))));
+                        return Ok(Some((last, (copy, pace, StreamPosition::End, sent))));
                     }
                     Some(file) => {
                         let (reader, name, size) = (copy.reader.clone(), file.name.clone(), file.size);
                         let data = offload(move || reader.read(&name, offset, CHUNK_BYTES))
                             .await?
-                            .map_err(failed)?;
+                            .map_err(backup_error)?;
                         let offset = offset + data.len() as u64;
                         if data.is_empty() && offset < size {
-                            return Err(failed("a file of the copy ends early"));
+                            return Err(backup_error("a file of the copy ends early"));
                         }
                         pace.wait(data.len()).await;
                         let next = if offset == size {
-                            Place::File {
+                            StreamPosition::File {
                                 number: number + 1,
                                 offset: 0,
                             }
                         } else {
-                            Place::File { number, offset }
+                            StreamPosition::File { number, offset }
                         };
                         (data, next)
                     }
@@ -220,7 +220,7 @@ impl Copied {
 }
 
 /// Returns everything before the files.
-pub(crate) fn beginning(head: &Head, manifest: &Manifest) -> Vec<u8> {
+pub(crate) fn encode_preamble(head: &BackupHeader, manifest: &Manifest) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     for part in [codec::encode(Kind::Backup, head), manifest.encode()] {
         // Records have far less than 4 GiB.
@@ -232,14 +232,14 @@ pub(crate) fn beginning(head: &Head, manifest: &Manifest) -> Vec<u8> {
 }
 
 /// Returns the cluster keys as the caller wants them.
-async fn keys(shared: &Shared, call: &BackupRequest) -> Result<StoredKeys, Status> {
+async fn export_keys(shared: &Shared, call: &BackupRequest) -> Result<StoredKeys, Status> {
     if call.without_key {
         return Ok(StoredKeys::None);
     }
     let (keys, passphrase) = (shared.keys.clone(), call.passphrase.clone());
     let stored = offload(move || {
         let texts: Vec<(u32, String)> = keys
-            .all()
+            .all_cluster_keys()
             .iter()
             .map(|(epoch, key)| (*epoch, key.to_pem().to_string()))
             .collect();

@@ -31,11 +31,11 @@ const STEPS_MAX: u64 = calendar::STEPS_MAX / 10;
 /// The times of a calendar begin and end at multiples of this, so that a file that stays the same changes the calendar only once a month.
 const WINDOW_STEP_MS: i64 = 30 * 86_400_000;
 /// Maximum number of left-out entries that the warnings name.
-const LEFT_OUT_MAX: usize = 20;
+const SKIPPED_ENTRY_WARNINGS_MAX: usize = 20;
 
 /// A calendar as its source has it now.
 #[derive(Debug)]
-pub(crate) struct Reading {
+pub(crate) struct FetchedCalendar {
     pub(crate) calendar: CalendarSpec,
     /// Ignored parts of the file, and assumptions, for people.
     pub(crate) warnings: Vec<String>,
@@ -50,11 +50,11 @@ pub(crate) async fn read(
     rules: &NamespaceRules,
     (description, source): (String, CalendarSource),
     now: Timestamp,
-) -> Result<Reading, String> {
+) -> Result<FetchedCalendar, String> {
     let file = timeout(TIMEOUT, fetch(rules, &source)).await;
     let file = file.unwrap_or_else(|_| Err(format!("no full answer within {} s", TIMEOUT.as_secs())))?;
     let zones = zones.clone();
-    let reading = offload(move || interpret(&file, (description, source), &zones, now)).await;
+    let reading = offload(move || parse_calendar(&file, (description, source), &zones, now)).await;
     reading.unwrap_or_else(|status| Err(status.message().to_owned()))
 }
 
@@ -63,12 +63,12 @@ async fn fetch(rules: &NamespaceRules, source: &CalendarSource) -> Result<Vec<u8
     if source.file_path().is_none() {
         return download(rules, url).await;
     }
-    let bytes = offload(move || open(&url)).await;
+    let bytes = offload(move || read_local_file(&url)).await;
     bytes.unwrap_or_else(|status| Err(status.message().to_owned()))
 }
 
 /// Reads a file of this node.
-fn open(url: &Url) -> Result<Vec<u8>, String> {
+fn read_local_file(url: &Url) -> Result<Vec<u8>, String> {
     let path = url
         .to_file_path()
         .map_err(|()| "the address names no file".to_owned())?;
@@ -101,7 +101,7 @@ async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, Strin
         let mut answer = request.send().await.map_err(failed)?;
         let status = answer.status();
         if status.is_redirection() {
-            url = redirect(&url, answer.headers())
+            url = redirect_target(&url, answer.headers())
                 .ok_or_else(|| format!("{host} answered {status}, and names no address that can be followed"))?;
             continue;
         }
@@ -122,17 +122,17 @@ async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, Strin
 }
 
 /// Returns the target of a redirect. A redirect from https to http is refused.
-fn redirect(from: &Url, headers: &HeaderMap) -> Option<Url> {
+fn redirect_target(from: &Url, headers: &HeaderMap) -> Option<Url> {
     let to = from.join(headers.get(LOCATION)?.to_str().ok()?).ok()?;
     matches!((from.scheme(), to.scheme()), (_, "https") | ("http", "http")).then_some(to)
 }
 
-fn interpret(
+fn parse_calendar(
     file: &[u8],
     (description, source): (String, CalendarSource),
     zones: &SystemZones,
     now: Timestamp,
-) -> Result<Reading, String> {
+) -> Result<FetchedCalendar, String> {
     let (from, until) = (window_edge(now, -RETENTION_MS), window_edge(now, HORIZON_MS));
     let options = Options {
         zones,
@@ -150,10 +150,13 @@ fn interpret(
     let open = parse_open_times(&source.open, &events.zone, zones)?;
     let effect = if source.invert { Effect::Open } else { Effect::Close };
     let spec = events.to_calendar(effect, &open, zones)?;
-    let left_out = events.left_out.iter().take(LEFT_OUT_MAX);
+    let left_out = events.left_out.iter().take(SKIPPED_ENTRY_WARNINGS_MAX);
     let mut warnings: Vec<String> = left_out.map(|one| format!("left out: {one}")).collect();
-    if events.left_out.len() > LEFT_OUT_MAX {
-        warnings.push(format!("left out: {} more", events.left_out.len() - LEFT_OUT_MAX));
+    if events.left_out.len() > SKIPPED_ENTRY_WARNINGS_MAX {
+        warnings.push(format!(
+            "left out: {} more",
+            events.left_out.len() - SKIPPED_ENTRY_WARNINGS_MAX
+        ));
     }
     if events.assumes_utc {
         warnings.push("the file names no time zone, so days and local times are in UTC; tz sets another".to_owned());
@@ -166,7 +169,7 @@ fn interpret(
         source: Some(Box::new(source)),
         ..spec
     };
-    Ok(Reading { calendar, warnings })
+    Ok(FetchedCalendar { calendar, warnings })
 }
 
 fn window_edge(now: Timestamp, away_ms: i64) -> Timestamp {
@@ -188,8 +191,8 @@ mod tests {
         }
     }
 
-    fn interpreted(file: &str, source: CalendarSource, now: Timestamp) -> Result<Reading, String> {
-        interpret(file.as_bytes(), ("d".to_owned(), source), &SystemZones::open(), now)
+    fn parse_text(file: &str, source: CalendarSource, now: Timestamp) -> Result<FetchedCalendar, String> {
+        parse_calendar(file.as_bytes(), ("d".to_owned(), source), &SystemZones::open(), now)
     }
 
     const WEEKLY: &str = "BEGIN:VCALENDAR\nX-WR-TIMEZONE:Europe/Zurich\nBEGIN:VEVENT\nSUMMARY:Sunday\nDTSTART;VALUE=DATE:20270103\n\
@@ -199,7 +202,7 @@ mod tests {
     fn an_unchanged_file_leads_to_the_same_calendar_for_weeks() {
         let at = |days: i64| {
             let now = NOW.plus_millis(days * 86_400_000);
-            interpreted(WEEKLY, source("https://x"), now).unwrap().calendar
+            parse_text(WEEKLY, source("https://x"), now).unwrap().calendar
         };
         let calendars: Vec<CalendarSpec> = (0..60).map(at).collect();
         let changes = calendars.windows(2).filter(|pair| pair[0] != pair[1]).count();
@@ -212,8 +215,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_is_a_warning_or_an_error() {
-        let reading = interpreted(WEEKLY, source("https://x"), NOW).unwrap();
+    fn skipped_entries_are_warnings_or_errors_in_strict_mode() {
+        let reading = parse_text(WEEKLY, source("https://x"), NOW).unwrap();
         assert!(
             reading.warnings.len() == 1 && reading.warnings[0].contains("(Party)"),
             "{reading:?}"
@@ -222,13 +225,13 @@ mod tests {
             strict: true,
             ..source("https://x")
         };
-        let problem = interpreted(WEEKLY, strict, NOW).unwrap_err();
+        let problem = parse_text(WEEKLY, strict, NOW).unwrap_err();
         assert!(
             problem.contains("completely") && problem.contains("(Party)"),
             "{problem}"
         );
         // An empty calendar is valid, but may be a mistake.
-        let empty = interpreted("BEGIN:VCALENDAR\nEND:VCALENDAR\n", source("https://x"), NOW).unwrap();
+        let empty = parse_text("BEGIN:VCALENDAR\nEND:VCALENDAR\n", source("https://x"), NOW).unwrap();
         assert!(empty.warnings[0].contains("closes no time"), "{empty:?}");
     }
 
@@ -245,14 +248,17 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(LOCATION, location.parse().unwrap());
-            let found = redirect(&Url::parse(from).unwrap(), &headers);
+            let found = redirect_target(&Url::parse(from).unwrap(), &headers);
             assert_eq!(found.as_ref().map(Url::as_str), expected, "{from} {location}");
         }
-        assert_eq!(redirect(&Url::parse("http://a").unwrap(), &HeaderMap::new()), None);
+        assert_eq!(
+            redirect_target(&Url::parse("http://a").unwrap(), &HeaderMap::new()),
+            None
+        );
     }
 
     #[tokio::test]
-    async fn files_of_the_node_are_read_and_others_refused() {
+    async fn regular_local_files_are_read_and_invalid_sources_refused() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("my holidays.ics");
         std::fs::write(&path, WEEKLY).unwrap();

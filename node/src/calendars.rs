@@ -11,19 +11,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of cached calendars, of up to some tens of KiB each.
-const KEPT_MAX: usize = 512;
+const CACHED_CALENDARS_MAX: usize = 512;
 
 /// Cache of compiled calendars, cleared when any calendar changes.
 #[derive(Debug, Default)]
-pub(crate) struct Compiled {
+pub(crate) struct CalendarCache {
     /// Calendar generation of the cached entries.
     generation: u64,
     kept: BTreeMap<(String, String), Arc<ClosedTimes>>,
 }
 
-impl Compiled {
+impl CalendarCache {
     /// Returns the calendars of a task, in the order of `names`.
-    pub(crate) fn of(
+    pub(crate) fn get_or_compile(
         &mut self,
         view: &impl View,
         zones: &dyn Zones,
@@ -34,7 +34,7 @@ impl Compiled {
             return Ok(Calendars::default());
         }
         let generation = state::meta(view)?.calendar_generation;
-        if generation != self.generation || self.kept.len() + names.len() > KEPT_MAX {
+        if generation != self.generation || self.kept.len() + names.len() > CACHED_CALENDARS_MAX {
             self.kept.clear();
             self.generation = generation;
         }
@@ -44,7 +44,7 @@ impl Compiled {
             let closed = match self.kept.get(&key) {
                 Some(closed) => closed.clone(),
                 None => {
-                    let closed = Arc::new(compiled(view, zones, namespace, name)?);
+                    let closed = Arc::new(compile_calendar(view, zones, namespace, name)?);
                     self.kept.insert(key, closed.clone());
                     closed
                 }
@@ -56,7 +56,7 @@ impl Compiled {
 }
 
 /// Compiles a calendar. A missing one closes nothing: only a task without further occurrences can name one.
-fn compiled(view: &impl View, zones: &dyn Zones, namespace: &str, name: &str) -> Result<ClosedTimes, Fault> {
+fn compile_calendar(view: &impl View, zones: &dyn Zones, namespace: &str, name: &str) -> Result<ClosedTimes, Fault> {
     let calendar: Option<Calendar> = read_record(view, &Key::Calendar(namespace, name), Kind::Calendar)?;
     let Some(Calendar { spec, .. }) = calendar else {
         return Ok(ClosedTimes::default());

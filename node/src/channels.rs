@@ -10,7 +10,7 @@ use tonic::Status;
 use tower::ServiceExt;
 
 /// Maximum number of cached connections, more than a cluster has members.
-const KEPT_MAX: usize = 16;
+const CACHED_CHANNELS_MAX: usize = 16;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// A dead connection is detected after the interval plus the timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -19,16 +19,16 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
 /// Returns a new connection to an address, `host:port`, or `None` if the address is invalid.
-type Connect = Box<dyn Fn(&str) -> Option<Channel> + Send + Sync>;
+type ConnectFn = Box<dyn Fn(&str) -> Option<Channel> + Send + Sync>;
 
 /// Cached connections.
 pub(crate) struct Channels {
-    connect: Connect,
+    connect: ConnectFn,
     kept: Mutex<VecDeque<(String, Channel)>>,
 }
 
 impl Channels {
-    /// Returns an empty cache. `connect` is described at [`Connect`].
+    /// Returns an empty cache. `connect` is described at [`ConnectFn`].
     pub(crate) fn new(connect: impl Fn(&str) -> Option<Channel> + Send + Sync + 'static) -> Self {
         Self {
             connect: Box::new(connect),
@@ -43,7 +43,7 @@ impl Channels {
             return Some(channel.clone());
         }
         let channel = (self.connect)(address)?;
-        if kept.len() >= KEPT_MAX {
+        if kept.len() >= CACHED_CHANNELS_MAX {
             kept.pop_front();
         }
         kept.push_back((address.to_owned(), channel.clone()));
@@ -51,7 +51,7 @@ impl Channels {
     }
 
     /// Returns a connection that nobody else uses. It ends with its last call.
-    pub(crate) fn separate(&self, address: &str) -> Option<Channel> {
+    pub(crate) fn connect_dedicated(&self, address: &str) -> Option<Channel> {
         (self.connect)(address)
     }
 
@@ -62,13 +62,13 @@ impl Channels {
 }
 
 /// Returns a function for [`Channels::new`] that connects over TLS and TCP. Each connection is dialled on first use.
-pub(crate) fn connect(keys: Arc<Keys>) -> impl Fn(&str) -> Option<Channel> {
+pub(crate) fn tls_connector(keys: Arc<Keys>) -> impl Fn(&str) -> Option<Channel> {
     move |address| dial(&keys, address)
 }
 
 fn dial(keys: &Keys, address: &str) -> Option<Channel> {
     let certificate = keys.certificate();
-    let endpoint = sched_trust::endpoint(address, keys.trusted(), Some(&certificate), CONNECT_TIMEOUT);
+    let endpoint = sched_trust::endpoint(address, keys.trusted_servers(), Some(&certificate), CONNECT_TIMEOUT);
     let channel = endpoint
         .ok()?
         .tcp_nodelay(true)

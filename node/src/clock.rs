@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 
 /// Value of [`Clock::offset_ns`] while the clock follows the wall clock.
-const FOLLOW: i64 = i64::MIN;
+const FOLLOW_WALL_CLOCK: i64 = i64::MIN;
 
 /// Maximum correction of leader time, in parts per million of the elapsed time, so that runs keep their order and distance.
 const SLEW_PPM_MAX: i64 = 500;
@@ -19,7 +19,7 @@ const SLEW_PPM_MAX: i64 = 500;
 pub struct Clock {
     boot: Box<dyn Fn() -> Duration + Send + Sync>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,
-    /// Nanoseconds to add to the time since boot, or [`FOLLOW`].
+    /// Nanoseconds to add to the time since boot, or [`FOLLOW_WALL_CLOCK`].
     offset_ns: AtomicI64,
     /// Whether a majority's clocks confirm leader time. Only then do log entries carry it.
     confirmed: watch::Sender<bool>,
@@ -41,18 +41,18 @@ impl Clock {
         Self {
             boot: Box::new(boot),
             wall: Box::new(wall),
-            offset_ns: AtomicI64::new(FOLLOW),
+            offset_ns: AtomicI64::new(FOLLOW_WALL_CLOCK),
             confirmed: watch::Sender::new(false),
         }
     }
 
     /// Returns the time since boot, including suspended time.
-    pub fn boot(&self) -> Duration {
+    pub fn since_boot(&self) -> Duration {
         (self.boot)()
     }
 
     fn boot_ns(&self) -> i64 {
-        i64::try_from(self.boot().as_nanos()).unwrap_or(i64::MAX)
+        i64::try_from(self.since_boot().as_nanos()).unwrap_or(i64::MAX)
     }
 
     /// Returns the value of `offset_ns` with which leader time continues from the wall clock time `now`.
@@ -71,39 +71,39 @@ impl Clock {
     }
 
     /// Sets whether a majority's clocks confirm leader time.
-    pub fn confirm(&self, confirmed: bool) {
+    pub fn set_confirmed(&self, confirmed: bool) {
         self.confirmed.send_replace(confirmed);
     }
 
     /// Returns a receiver for whether a majority's clocks confirm leader time.
-    pub fn confirmed(&self) -> watch::Receiver<bool> {
+    pub fn watch_confirmed(&self) -> watch::Receiver<bool> {
         self.confirmed.subscribe()
     }
 
     /// Returns leader time if this node leads, otherwise the wall clock.
     pub fn now(&self) -> Timestamp {
         match self.offset_ns.load(Ordering::Relaxed) {
-            FOLLOW => (self.wall)(),
+            FOLLOW_WALL_CLOCK => (self.wall)(),
             offset => Timestamp::from_millis(self.boot_ns().saturating_add(offset).div_euclid(1_000_000)),
         }
     }
 
     /// Follows the wall clock from now on, even during a term.
-    pub fn follow(&self) {
-        self.offset_ns.store(FOLLOW, Ordering::Relaxed);
+    pub fn follow_wall_clock(&self) {
+        self.offset_ns.store(FOLLOW_WALL_CLOCK, Ordering::Relaxed);
     }
 
-    /// Ends [`calendar_sync`](Self::follow) during a term. Leader time continues from the current wall clock.
-    pub fn lead(&self) {
+    /// Ends [`calendar_sync`](Self::follow_wall_clock) during a term. Leader time continues from the current wall clock.
+    pub fn detach_from_wall_clock(&self) {
         let offset = self.offset_from((self.wall)());
         let _ = self
             .offset_ns
-            .compare_exchange(FOLLOW, offset, Ordering::Relaxed, Ordering::Relaxed);
+            .compare_exchange(FOLLOW_WALL_CLOCK, offset, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Starts a term and returns its start time. Leader time is now this wall clock time plus the elapsed time.
     pub fn begin_term(&self) -> Timestamp {
-        self.confirm(false);
+        self.set_confirmed(false);
         let now = (self.wall)();
         self.offset_ns.store(self.offset_from(now), Ordering::Relaxed);
         now
@@ -111,8 +111,8 @@ impl Clock {
 
     /// Ends a term and follows the wall clock again.
     pub fn end_term(&self) {
-        self.confirm(false);
-        self.offset_ns.store(FOLLOW, Ordering::Relaxed);
+        self.set_confirmed(false);
+        self.offset_ns.store(FOLLOW_WALL_CLOCK, Ordering::Relaxed);
     }
 
     /// Moves leader time by up to `ahead_ms`, limited by the slew rate for `elapsed`. Has no effect outside a term.
@@ -122,7 +122,7 @@ impl Clock {
         let step = ahead_ms.saturating_mul(1_000_000).clamp(-most_ns, most_ns);
         // If a term ends or begins meanwhile, the exchange fails, as it should.
         let offset = self.offset_ns.load(Ordering::Relaxed);
-        if offset != FOLLOW {
+        if offset != FOLLOW_WALL_CLOCK {
             let _ = self.offset_ns.compare_exchange(
                 offset,
                 offset.saturating_add(step),
@@ -172,7 +172,7 @@ mod tests {
     fn slewing_is_bounded_and_limited_to_terms() {
         let clock = Clock::default();
         clock.slew(1000, Duration::from_secs(10));
-        assert_eq!(clock.offset_ns.load(Ordering::Relaxed), FOLLOW);
+        assert_eq!(clock.offset_ns.load(Ordering::Relaxed), FOLLOW_WALL_CLOCK);
         clock.begin_term();
         let before = clock.offset_ns.load(Ordering::Relaxed);
         clock.slew(1000, Duration::from_secs(10));

@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Processor time without a break that counts as a stall. It is a bug: an optimised program needs less than a tenth.
-const STALL: Duration = Duration::from_millis(250);
+const STALL_THRESHOLD: Duration = Duration::from_millis(250);
 /// Precision of the measurement. The processor time of a thread costs a system call, so it is read at most this often.
-const PRECISION: Duration = Duration::from_millis(1);
+const MEASUREMENT_PRECISION: Duration = Duration::from_millis(1);
 /// Steps of tasks between two looks at sockets and timers.
 const EVENT_INTERVAL: u32 = 16;
 
 /// How long single steps have kept the thread. Only processor time counts, so the figures do not depend on the load of the machine.
 #[derive(Default)]
-pub(crate) struct Holds {
+pub(crate) struct StallMonitor {
     is_measuring: AtomicBool,
     longest_ns: AtomicU64,
     stalls: AtomicU64,
@@ -36,9 +36,9 @@ fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-impl Holds {
+impl StallMonitor {
     /// Returns the processor time of the longest step.
-    pub(crate) fn longest(&self) -> Duration {
+    pub(crate) fn longest_step(&self) -> Duration {
         Duration::from_nanos(self.longest_ns.load(Ordering::Relaxed))
     }
 
@@ -50,13 +50,13 @@ impl Holds {
     fn begin_step() {
         let now = Instant::now();
         BEGAN.set(Some(now));
-        if READING.get().is_none_or(|(at, _)| now - at > PRECISION) {
+        if READING.get().is_none_or(|(at, _)| now - at > MEASUREMENT_PRECISION) {
             READING.set(Some((now, processor_time())));
         }
     }
 
     fn end_step(&self) {
-        let is_long = BEGAN.get().is_some_and(|began| began.elapsed() > PRECISION);
+        let is_long = BEGAN.get().is_some_and(|began| began.elapsed() > MEASUREMENT_PRECISION);
         let Some((_, before)) = READING
             .get()
             .filter(|_| is_long && self.is_measuring.load(Ordering::Relaxed))
@@ -65,7 +65,7 @@ impl Holds {
         };
         let used = processor_time().saturating_sub(before);
         self.longest_ns.fetch_max(used.as_nanos() as u64, Ordering::Relaxed);
-        if used >= STALL {
+        if used >= STALL_THRESHOLD {
             self.stalls.fetch_add(1, Ordering::Relaxed);
             tracing::error!(
                 processor_ms = used.as_millis() as u64,
@@ -76,23 +76,23 @@ impl Holds {
 }
 
 /// The thread. It ends when this is dropped.
-pub(crate) struct Consensus {
+pub(crate) struct ConsensusThread {
     /// Taken when it is dropped.
     runtime: Option<Runtime>,
     pub(crate) handle: Handle,
-    pub(crate) holds: Arc<Holds>,
+    pub(crate) holds: Arc<StallMonitor>,
 }
 
-impl Consensus {
+impl ConsensusThread {
     pub(crate) fn start() -> io::Result<Self> {
-        let holds = Arc::new(Holds::default());
+        let holds = Arc::new(StallMonitor::default());
         let measured = holds.clone();
         // On a runtime for a single thread, `offload` would work in place.
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("consensus")
             .event_interval(EVENT_INTERVAL)
-            .on_before_task_poll(|_| Holds::begin_step())
+            .on_before_task_poll(|_| StallMonitor::begin_step())
             .on_after_task_poll(move |_| measured.end_step())
             .enable_all()
             .build()?;
@@ -105,7 +105,7 @@ impl Consensus {
 
     /// Begins to measure steps. Until the replica has started, no peer can wait for this thread, and the start is long: the histograms of
     /// openraft (base2histogram 0.2) fill 26 MiB of tables when the first one is created, which takes 110 to 260 ms without optimisation.
-    pub(crate) async fn measure_from_now(&self) {
+    pub(crate) async fn start_measuring(&self) {
         let holds = self.holds.clone();
         // On the thread itself, so that the step before has ended. Fails only while the runtime ends.
         let _ = self
@@ -115,7 +115,7 @@ impl Consensus {
     }
 }
 
-impl Drop for Consensus {
+impl Drop for ConsensusThread {
     /// Does not wait, because the owner runs on another runtime.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
@@ -129,24 +129,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_computation_after_the_start_is_a_stall() {
-        let consensus = Consensus::start().unwrap();
+    async fn only_cpu_time_after_measuring_starts_counts_as_a_stall() {
+        let consensus = ConsensusThread::start().unwrap();
         let step = async |work: fn()| {
             consensus.handle.spawn(async move { work() }).await.unwrap();
             // A step is counted after its result is known.
             consensus.handle.spawn(async {}).await.unwrap();
-            (consensus.holds.stalls(), consensus.holds.longest() >= STALL)
+            (
+                consensus.holds.stalls(),
+                consensus.holds.longest_step() >= STALL_THRESHOLD,
+            )
         };
         let wait = || {
             let (_sender, never) = std::sync::mpsc::channel::<()>();
-            never.recv_timeout(STALL + PRECISION).unwrap_err();
+            never.recv_timeout(STALL_THRESHOLD + MEASUREMENT_PRECISION).unwrap_err();
         };
         let compute = || {
             let began = processor_time();
-            while processor_time() < began + STALL {}
+            while processor_time() < began + STALL_THRESHOLD {}
         };
         assert_eq!(step(compute).await, (0, false));
-        consensus.measure_from_now().await;
+        consensus.start_measuring().await;
         assert_eq!(step(wait).await, (0, false));
         assert_eq!(step(compute).await, (1, true));
     }

@@ -26,12 +26,12 @@ impl Counter {
 
 /// Histogram of how late runs were sent to workers.
 #[derive(Debug, Default)]
-pub struct Lateness {
+pub struct LatenessHistogram {
     buckets: [AtomicU64; LATENESS_BUCKETS],
     sum_ms: AtomicU64,
 }
 
-impl Lateness {
+impl LatenessHistogram {
     /// Records one run.
     pub fn observe(&self, late_ms: u64) {
         self.buckets[lateness_bucket(late_ms)].fetch_add(1, Ordering::Relaxed);
@@ -45,29 +45,29 @@ impl Lateness {
     }
 
     /// Returns what was recorded until now, as a metric.
-    fn recorded(&self) -> Recorded {
-        let seconds = |bound: Option<u64>| bound.map_or(f64::INFINITY, in_seconds);
-        Recorded {
-            sum_s: in_seconds(self.sum_ms.load(Ordering::Relaxed)),
+    fn snapshot(&self) -> HistogramSnapshot {
+        let seconds = |bound: Option<u64>| bound.map_or(f64::INFINITY, ms_to_seconds);
+        HistogramSnapshot {
+            sum_s: ms_to_seconds(self.sum_ms.load(Ordering::Relaxed)),
             buckets: self.buckets().map(|(bound, runs)| (seconds(bound), runs)).collect(),
         }
     }
 }
 
-fn in_seconds(ms: u64) -> f64 {
+fn ms_to_seconds(ms: u64) -> f64 {
     // Exact below 285,000 years.
     ms as f64 / 1000.0
 }
 
 /// The content of a histogram.
 #[derive(Debug)]
-struct Recorded {
+struct HistogramSnapshot {
     sum_s: f64,
     /// Upper bound and number of each bucket, not cumulative.
     buckets: Vec<(f64, u64)>,
 }
 
-impl EncodeMetric for Recorded {
+impl EncodeMetric for HistogramSnapshot {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let count: u64 = self.buckets.iter().map(|(_, runs)| runs).sum();
         encoder.encode_histogram::<NoLabelSet>(self.sum_s, count, &self.buckets, None)
@@ -86,7 +86,7 @@ macro_rules! counters {
         pub struct Counters {
             $(#[doc = $help] pub $counter: Counter,)*
             /// Histogram of how late runs were sent to workers.
-            pub lateness: Lateness,
+            pub lateness: LatenessHistogram,
         }
 
         impl Counters {
@@ -94,7 +94,7 @@ macro_rules! counters {
             pub(crate) fn register(&self, page: &mut Registry) {
                 $(page.register($name, $help, ConstCounter::new(self.$counter.get()));)*
                 let help = "Time from a run's scheduled time until it was sent to a worker";
-                page.register_with_unit("run_lateness", help, Unit::Seconds, self.lateness.recorded());
+                page.register_with_unit("run_lateness", help, Unit::Seconds, self.lateness.snapshot());
             }
         }
     };

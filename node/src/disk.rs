@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Interval between checks. At 200 MiB/s, faster than a log is written, one second uses less than half of the default reserve.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The disk counts as low until the reserve plus this share (an eighth) of it is free, so that the state does not flap.
-const BACK_SHARE: u64 = 8;
+const HYSTERESIS_DIVISOR: u64 = 8;
 
 /// Latest state of the data folder's disk.
 #[derive(Debug)]
@@ -51,12 +51,14 @@ impl Disk {
     }
 
     /// Stores the free space. If the disk's state has changed, returns whether it is low now.
-    fn note(&self, free_bytes: u64) -> Option<bool> {
+    fn record_free_bytes(&self, free_bytes: u64) -> Option<bool> {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         let before = self.is_low();
         let bound = match before {
             false => self.reserve_bytes,
-            true => self.reserve_bytes.saturating_add(self.reserve_bytes / BACK_SHARE),
+            true => self
+                .reserve_bytes
+                .saturating_add(self.reserve_bytes / HYSTERESIS_DIVISOR),
         };
         let low = free_bytes < bound;
         self.low.store(low, Ordering::Relaxed);
@@ -82,14 +84,14 @@ pub(crate) async fn watch(disk: Arc<Disk>, folder: PathBuf) {
             }
             Err(_) => {}
         }
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 fn update(disk: &Disk, free_bytes: u64, folder: &Path) {
     let (free_mib, reserve_mib) = (free_bytes >> 20, disk.reserve_bytes >> 20);
     let folder = folder.display();
-    match disk.note(free_bytes) {
+    match disk.record_free_bytes(free_bytes) {
         Some(true) => {
             tracing::error!(%folder, free_mib, reserve_mib, "free disk space is below the reserve, delete files on this disk")
         }
@@ -114,10 +116,10 @@ mod tests {
             (900, Some(false)),
             (800, None),
         ] {
-            assert_eq!(disk.note(free), changed, "{free}");
+            assert_eq!(disk.record_free_bytes(free), changed, "{free}");
             assert_eq!(disk.free_bytes(), Some(free));
         }
         let never = Disk::new(0);
-        assert_eq!((never.note(0), never.is_low()), (None, false));
+        assert_eq!((never.record_free_bytes(0), never.is_low()), (None, false));
     }
 }

@@ -18,15 +18,15 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 /// Time for runs to end on a removed node, or on one whose terminal was closed. A run without a time limit has no other end.
-const RUNS_END_WITHIN: Duration = Duration::from_secs(30 * 86_400);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 
 /// The node's own worker.
-pub(crate) struct Embedded {
+pub(crate) struct EmbeddedWorker {
     handle: WorkerHandle,
     leader: JoinHandle<()>,
 }
 
-impl Embedded {
+impl EmbeddedWorker {
     /// Starts the worker.
     pub(crate) fn start(shared: &Arc<Shared>, data: &DataDir, supervisor: PathBuf) -> Result<Self, WorkerError> {
         let (tx, nodes) = watch::channel(Vec::new());
@@ -48,10 +48,10 @@ impl Embedded {
             node_tasks: Some(NodeTasks(Arc::new(backup::task::NodeTasks(Arc::downgrade(shared))))),
         };
         let keys = shared.keys.clone();
-        let credentials = WorkerCredentials::Node(Arc::new(move || (keys.token(), keys.certificate())));
+        let credentials = WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
         let handle = Worker::start(options, credentials)?;
         let leader = tokio::spawn(follow_leader(shared.clone(), tx));
-        tokio::spawn(follow_journal(shared.clone(), handle.status()));
+        tokio::spawn(watch_journal_failure(shared.clone(), handle.status()));
         Ok(Self { handle, leader })
     }
 
@@ -63,8 +63,8 @@ impl Embedded {
     }
 
     /// Accepts no new runs from now on, and waits until the current runs have ended by themselves.
-    pub(crate) async fn finish(&self) {
-        self.handle.drain(RUNS_END_WITHIN).await;
+    pub(crate) async fn drain(&self) {
+        self.handle.drain(DRAIN_TIMEOUT).await;
     }
 
     /// Stops the worker: see [`WorkerHandle::stop`].
@@ -90,7 +90,9 @@ async fn follow_leader(shared: Arc<Shared>, to: watch::Sender<Vec<String>>) {
     let own = own_address(shared.config.listen);
     let mut roles = shared.replica.roles();
     loop {
-        let address: Vec<String> = address(&roles.borrow_and_update(), this, &own).into_iter().collect();
+        let address: Vec<String> = leader_address(&roles.borrow_and_update(), this, &own)
+            .into_iter()
+            .collect();
         to.send_if_modified(|known| {
             let changed = *known != address;
             known.clone_from(&address);
@@ -103,7 +105,7 @@ async fn follow_leader(shared: Arc<Shared>, to: watch::Sender<Vec<String>>) {
 }
 
 /// Records a fault when the journal can no longer be written.
-async fn follow_journal(shared: Arc<Shared>, mut status: watch::Receiver<WorkerStatus>) {
+async fn watch_journal_failure(shared: Arc<Shared>, mut status: watch::Receiver<WorkerStatus>) {
     let failed = status
         .wait_for(|status| status.journal_failure.is_some() || status.gone)
         .await;
@@ -115,7 +117,7 @@ async fn follow_journal(shared: Arc<Shared>, mut status: watch::Receiver<WorkerS
     }
 }
 
-fn address(role: &Role, this: sched_core::NodeId, own: &str) -> Option<String> {
+fn leader_address(role: &Role, this: sched_core::NodeId, own: &str) -> Option<String> {
     // A new member can hear of its leader before it has the membership with the addresses.
     let leader = role
         .leader

@@ -14,13 +14,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use tonic::Status;
 
 /// Gives this node's cluster keys to others.
-pub(crate) struct Entrance {
+pub(crate) struct EnrollmentService {
     keys: Arc<Keys>,
     /// Set once the services run. Weak, because they own the replica, which owns this.
     shared: OnceLock<Weak<Shared>>,
 }
 
-impl Entrance {
+impl EnrollmentService {
     /// Returns the entrance of a node that is still starting: members get the keys, and new nodes have to wait.
     pub(crate) fn new(keys: Arc<Keys>) -> Self {
         let shared = OnceLock::new();
@@ -35,7 +35,7 @@ impl Entrance {
 }
 
 #[tonic::async_trait]
-impl KeyHolder for Entrance {
+impl KeyHolder for EnrollmentService {
     async fn redeem_join_token(&self, token: &str, node: Peer, address: Option<IpAddr>) -> Result<(), Status> {
         let shared = self.shared.get().and_then(Weak::upgrade);
         let shared = shared.ok_or_else(|| Status::unavailable("the node is starting or stopping"))?;
@@ -66,7 +66,7 @@ impl KeyHolder for Entrance {
     }
 
     fn keys(&self) -> Vec<(u32, String)> {
-        let keys = self.keys.all().into_iter();
+        let keys = self.keys.all_cluster_keys().into_iter();
         keys.map(|(epoch, key)| (epoch, key.to_pem().to_string())).collect()
     }
 }

@@ -16,12 +16,12 @@ const EVENTS_MAX: usize = 100_000;
 
 /// The place of an event: the index of its log entry, and its number within the entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Place {
+pub(crate) struct EventId {
     index: u64,
     number: u32,
 }
 
-impl Place {
+impl EventId {
     /// Returns the place behind all events of an entry.
     fn end_of(index: u64) -> Self {
         let number = u32::MAX;
@@ -30,7 +30,7 @@ impl Place {
 }
 
 /// `17.3`, or `17` for the end of the entry.
-impl fmt::Display for Place {
+impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.number {
             u32::MAX => write!(f, "{}", self.index),
@@ -41,17 +41,17 @@ impl fmt::Display for Place {
 
 /// The text is not the id of an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct NotAPlace;
+pub(crate) struct ParseEventIdError;
 
-impl FromStr for Place {
-    type Err = NotAPlace;
+impl FromStr for EventId {
+    type Err = ParseEventIdError;
 
-    fn from_str(text: &str) -> Result<Self, NotAPlace> {
+    fn from_str(text: &str) -> Result<Self, ParseEventIdError> {
         let (index, number) = match text.split_once('.') {
-            Some((index, number)) => (index, number.parse().map_err(|_| NotAPlace)?),
+            Some((index, number)) => (index, number.parse().map_err(|_| ParseEventIdError)?),
             None => (text, u32::MAX),
         };
-        let index = index.parse().map_err(|_| NotAPlace)?;
+        let index = index.parse().map_err(|_| ParseEventIdError)?;
         Ok(Self { index, number })
     }
 }
@@ -69,7 +69,7 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    fn of(effect: &Effect) -> Option<Self> {
+    fn from_effect(effect: &Effect) -> Option<Self> {
         match effect {
             Effect::TaskChanged { task } => Some(Self::Task(*task)),
             Effect::RunChanged { run } => Some(Self::Run(*run)),
@@ -90,17 +90,17 @@ impl Change {
 }
 
 /// The events of some entries, one after the other.
-struct Kept {
-    events: VecDeque<(Place, Change)>,
+struct EventBuffer {
+    events: VecDeque<(EventId, Change)>,
     /// Events after this place are complete.
-    complete_after: Place,
+    complete_after: EventId,
     /// The newest entry.
     last: u64,
 }
 
 /// The newest events of this node.
 pub(crate) struct Events {
-    kept: Mutex<Kept>,
+    kept: Mutex<EventBuffer>,
     /// The newest entry.
     newest: watch::Sender<u64>,
 }
@@ -108,9 +108,9 @@ pub(crate) struct Events {
 impl Events {
     /// Returns the events after an entry that is applied already.
     pub(crate) fn new(applied: u64) -> Self {
-        let kept = Kept {
+        let kept = EventBuffer {
             events: VecDeque::new(),
-            complete_after: Place::end_of(applied),
+            complete_after: EventId::end_of(applied),
             last: applied,
         };
         Self {
@@ -119,7 +119,7 @@ impl Events {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, EventBuffer> {
         self.kept.lock()
     }
 
@@ -128,7 +128,7 @@ impl Events {
         let mut kept = self.lock();
         let mut changes: Vec<Change> = Vec::new();
         for effect in batch {
-            match (effect, Change::of(effect)) {
+            match (effect, Change::from_effect(effect)) {
                 (Effect::Applied { index }, _) => kept.add(*index, &mut changes),
                 // One command can change a record several times.
                 (_, Some(change)) if changes.last() != Some(&change) => changes.push(change),
@@ -141,7 +141,7 @@ impl Events {
     }
 
     /// Returns the events after a place, at most `limit`, and the place up to which they are complete. `None` if some are no longer known.
-    pub(crate) fn after(&self, place: Place, limit: usize) -> Option<(Vec<(Place, Change)>, Place)> {
+    pub(crate) fn read_after(&self, place: EventId, limit: usize) -> Option<(Vec<(EventId, Change)>, EventId)> {
         let kept = self.lock();
         if place < kept.complete_after {
             return None;
@@ -150,29 +150,29 @@ impl Events {
         let events: Vec<_> = kept.events.range(from..).take(limit).copied().collect();
         let upto = match events.last() {
             Some((last, _)) if from + events.len() < kept.events.len() => *last,
-            _ => place.max(Place::end_of(kept.last)),
+            _ => place.max(EventId::end_of(kept.last)),
         };
         Some((events, upto))
     }
 
     /// Returns the place after all events.
-    pub(crate) fn newest(&self) -> Place {
-        Place::end_of(self.lock().last)
+    pub(crate) fn newest_id(&self) -> EventId {
+        EventId::end_of(self.lock().last)
     }
 
     /// Returns a receiver that is notified after each entry.
-    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }
 
     /// Waits until this node has applied the entry of a place.
-    pub(crate) async fn reached(&self, place: Place) {
+    pub(crate) async fn wait_until_applied(&self, place: EventId) {
         // The sender lives as long as this value.
-        let _ = self.changes().wait_for(|newest| *newest >= place.index).await;
+        let _ = self.subscribe().wait_for(|newest| *newest >= place.index).await;
     }
 }
 
-impl Kept {
+impl EventBuffer {
     fn add(&mut self, index: u64, changes: &mut Vec<Change>) {
         let changes = changes.drain(..);
         if index <= self.last {
@@ -182,12 +182,12 @@ impl Kept {
         if index != self.last + 1 {
             // A snapshot has replaced the entries between, or this node was too slow.
             self.events.clear();
-            self.complete_after = Place::end_of(index - 1);
+            self.complete_after = EventId::end_of(index - 1);
         }
         self.last = index;
         let numbered = (0..u32::MAX).zip(changes);
         self.events
-            .extend(numbered.map(|(number, change)| (Place { index, number }, change)));
+            .extend(numbered.map(|(number, change)| (EventId { index, number }, change)));
         while self.events.len() > EVENTS_MAX {
             if let Some((place, _)) = self.events.pop_front() {
                 self.complete_after = place;
@@ -207,13 +207,13 @@ mod tests {
 
     /// Returns the tasks after a place, and where they end.
     fn after(events: &Events, place: &str, limit: usize) -> Option<(Vec<u64>, String)> {
-        let (found, upto) = events.after(place.parse().unwrap(), limit)?;
+        let (found, upto) = events.read_after(place.parse().unwrap(), limit)?;
         let tasks = found.iter().map(|(_, change)| change.task().0).collect();
         Some((tasks, upto.to_string()))
     }
 
     #[test]
-    fn a_watcher_continues_after_each_event() {
+    fn watcher_can_resume_after_any_event_id() {
         let events = Events::new(10);
         events.add(&[entry(11, &[1, 2]), entry(12, &[]), entry(13, &[3])].concat());
         let expect = |tasks: &[u64], upto: &str| Some((tasks.to_vec(), upto.to_owned()));
@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(after(&events, "11", 9), expect(&[3], "13"));
         assert_eq!(after(&events, "13", 9), expect(&[], "13"));
         assert_eq!(after(&events, "9", 9), None, "before this node collected events");
-        assert_eq!(events.newest().to_string(), "13");
+        assert_eq!(events.newest_id().to_string(), "13");
     }
 
     #[test]
@@ -251,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_texts() {
+    fn event_ids_round_trip_as_text_and_invalid_ones_are_rejected() {
         for text in ["17", "17.3", "0.0"] {
-            assert_eq!(text.parse::<Place>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<EventId>().unwrap().to_string(), text);
         }
         for text in ["", "x", "1.", ".1", "1.2.3", "-1", "18446744073709551616"] {
-            assert_eq!(text.parse::<Place>(), Err(NotAPlace), "{text}");
+            assert_eq!(text.parse::<EventId>(), Err(ParseEventIdError), "{text}");
         }
     }
 }

@@ -15,51 +15,51 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// Interval between two complete checks. A change of the valid keys ends it early.
-const INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between two checks of the files of the certificate for browsers.
-const WEB_INTERVAL: Duration = Duration::from_secs(10);
+const WEB_CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between two requests for a missing key.
 const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps the keys up to date, until it is aborted. `plain` shows the cluster's certificate.
-pub(crate) async fn upkeep(shared: Arc<Shared>, web: Arc<WebCertificate>, plain: PlaintextHandler) {
+pub(crate) async fn maintain_keys(shared: Arc<Shared>, web: Arc<WebCertificate>, plain: PlaintextHandler) {
     let mut changes = shared.watchers.access_changes();
     let (mut web_from, mut fetch_from) = (Instant::now(), Instant::now());
-    let (mut web_problem, mut key_problem, mut members) = (Problem::default(), Problem::default(), Vec::new());
-    let mut in_use = (shared.keys.trusted(), shared.keys.issuer().fingerprint());
+    let (mut web_problem, mut key_problem, mut members) = (LogOnce::default(), LogOnce::default(), Vec::new());
+    let mut in_use = (shared.keys.trusted_servers(), shared.keys.issuer().fingerprint());
     loop {
         // Before the tables are read, so that no change is missed.
         changes.borrow_and_update();
         if Instant::now() >= web_from {
-            web_from = Instant::now() + WEB_INTERVAL;
+            web_from = Instant::now() + WEB_CERTIFICATE_CHECK_INTERVAL;
             let web = web.clone();
             let refreshed = offload(move || web.refresh(clock::unix_s())).await;
-            web_problem.note("the certificate for browsers is not up to date", refreshed);
+            web_problem.log_if_new("the certificate for browsers is not up to date", refreshed);
         }
-        members = remember(&shared, members).await;
-        let lacks_newest = key_problem.note("cluster keys not stored", follow(&shared).await);
+        members = store_members_if_changed(&shared, members).await;
+        let lacks_newest = key_problem.log_if_new("cluster keys not stored", sync_keys(&shared).await);
         if lacks_newest == Some(true) && Instant::now() >= fetch_from {
             fetch_from = Instant::now() + FETCH_INTERVAL;
-            fetch(&shared).await;
+            fetch_keys_from_leader(&shared).await;
         }
-        let now = (shared.keys.trusted(), shared.keys.issuer().fingerprint());
+        let now = (shared.keys.trusted_servers(), shared.keys.issuer().fingerprint());
         if in_use != now {
             in_use = now;
             shared.channels.clear();
             plain.replace(&shared.keys.issuer());
         }
         // The sender lives as long as this node, so the wait cannot fail.
-        let _ = timeout(INTERVAL, changes.changed()).await;
+        let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
     }
 }
 
 /// A problem that is logged once, until it is over.
 #[derive(Default)]
-struct Problem(Option<String>);
+struct LogOnce(Option<String>);
 
-impl Problem {
+impl LogOnce {
     /// Returns the result of some work. An outer error is a panic, which is logged elsewhere.
-    fn note<T, E: Display, P>(&mut self, what: &str, outcome: Result<Result<T, E>, P>) -> Option<T> {
+    fn log_if_new<T, E: Display, P>(&mut self, what: &str, outcome: Result<Result<T, E>, P>) -> Option<T> {
         match outcome.ok()? {
             Ok(result) => {
                 self.0 = None;
@@ -78,19 +78,19 @@ impl Problem {
 }
 
 /// Brings the cluster keys in line with the record of the valid ones. Returns whether the newest is missing.
-async fn follow(shared: &Arc<Shared>) -> Result<io::Result<bool>, tonic::Status> {
-    let (owner, valid) = (shared.clone(), trust(&shared.replica.view()));
-    offload(move || owner.keys.follow(&valid)).await
+async fn sync_keys(shared: &Arc<Shared>) -> Result<io::Result<bool>, tonic::Status> {
+    let (owner, valid) = (shared.clone(), read_trust(&shared.replica.view()));
+    offload(move || owner.keys.sync_with_trust(&valid)).await
 }
 
-fn trust(view: &impl View) -> ClusterKeyRecord {
+fn read_trust(view: &impl View) -> ClusterKeyRecord {
     read_record(view, &Key::Trust, Kind::Trust)
         .or_stop()
         .unwrap_or_default()
 }
 
 /// Gets the cluster keys from the leader, which knows this node by its own key.
-async fn fetch(shared: &Arc<Shared>) {
+async fn fetch_keys_from_leader(shared: &Arc<Shared>) {
     let Some(leader) = shared.replica.roles().borrow().leader.clone() else {
         return;
     };
@@ -106,20 +106,20 @@ async fn fetch(shared: &Arc<Shared>) {
     let owner = shared.clone();
     let added = offload(move || {
         let mut keys = keys.into_iter();
-        keys.try_for_each(|(epoch, pem)| add(&owner.keys, epoch, &pem))
+        keys.try_for_each(|(epoch, pem)| add_pem_key(&owner.keys, epoch, &pem))
     });
     if let Ok(Err(error)) = added.await {
         tracing::error!(%error, "the leader's cluster keys were not stored");
     }
 }
 
-fn add(keys: &Keys, epoch: u32, pem: &str) -> io::Result<()> {
+fn add_pem_key(keys: &Keys, epoch: u32, pem: &str) -> io::Result<()> {
     let key = ClusterKey::from_pem(pem).map_err(io::Error::other)?;
     keys.add(epoch, key)
 }
 
 /// Stores the addresses and keys of the other members when they have changed. Returns what is stored.
-async fn remember(shared: &Arc<Shared>, known: Vec<(String, KeyHash)>) -> Vec<(String, KeyHash)> {
+async fn store_members_if_changed(shared: &Arc<Shared>, known: Vec<(String, KeyHash)>) -> Vec<(String, KeyHash)> {
     let members = shared.replica.peers();
     if members.is_empty() || members == known {
         return known;

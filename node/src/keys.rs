@@ -9,7 +9,7 @@ mod obtain;
 pub use obtain::KeyError;
 
 use crate::config::Config;
-use files::Folder;
+use files::KeyFolder;
 use parking_lot::{RwLock, RwLockReadGuard};
 use sched_core::NodeId;
 use sched_core::access::ClusterKeyRecord;
@@ -28,24 +28,24 @@ use std::sync::Arc;
 /// # Errors
 /// A cluster key is invalid, or a file cannot be written.
 pub(crate) fn restore(data: &Path, keys: &[(u32, String)]) -> Result<KeyHash, TrustError> {
-    let folder = Folder::new(data);
+    let folder = KeyFolder::new(data);
     let own = folder.node_key()?;
     let read = |(epoch, pem): &(u32, String)| Ok((*epoch, Arc::new(ClusterKey::from_pem(pem)?)));
-    let keys = keys.iter().map(read).collect::<Result<ByEpoch, TrustError>>()?;
+    let keys = keys.iter().map(read).collect::<Result<KeysByEpoch, TrustError>>()?;
     folder.store(&keys)?;
     Ok(own.hash())
 }
 
 /// Cluster keys by epoch. Until the state has recorded a key, its epoch is a guess that only gives the order.
-type ByEpoch = BTreeMap<u32, Arc<ClusterKey>>;
+type KeysByEpoch = BTreeMap<u32, Arc<ClusterKey>>;
 
 /// The keys of a node.
 pub struct Keys {
     /// `None` in the simulation, which stores no keys.
-    pub(crate) folder: Option<Folder>,
+    pub(crate) folder: Option<KeyFolder>,
     node: u64,
     own: NodeKey,
-    ring: RwLock<Ring>,
+    ring: RwLock<KeyRing>,
     /// For the peer port.
     identity: Identity,
     /// For the client port.
@@ -53,8 +53,8 @@ pub struct Keys {
 }
 
 /// The cluster keys, of which there is at least one.
-struct Ring {
-    keys: ByEpoch,
+struct KeyRing {
+    keys: KeysByEpoch,
     newest: Arc<ClusterKey>,
     /// Signs this node's certificate.
     issuer: Arc<ClusterKey>,
@@ -63,8 +63,8 @@ struct Ring {
     trusted: Fingerprint,
 }
 
-impl Ring {
-    fn new(keys: ByEpoch, own: &NodeKey, node: u64) -> Result<Self, TrustError> {
+impl KeyRing {
+    fn new(keys: KeysByEpoch, own: &NodeKey, node: u64) -> Result<Self, TrustError> {
         let (Some(oldest), Some(newest)) = (keys.values().next(), keys.values().next_back()) else {
             return Err(TrustError::Key("the node would have no cluster key".to_owned()));
         };
@@ -89,7 +89,7 @@ impl Keys {
     /// # Errors
     /// No cluster key is available, or a file cannot be used.
     pub(crate) async fn load(config: &Config, node: NodeId, is_member: bool) -> Result<Self, KeyError> {
-        let folder = Folder::new(&config.data_dir);
+        let folder = KeyFolder::new(&config.data_dir);
         let own = folder.node_key()?;
         let mut keys = folder.cluster_keys()?;
         if keys.is_empty() {
@@ -108,8 +108,8 @@ impl Keys {
         Self::new(None, node, NodeKey::generate()?, keys)
     }
 
-    fn new(folder: Option<Folder>, node: NodeId, own: NodeKey, keys: ByEpoch) -> Result<Self, TrustError> {
-        let ring = Ring::new(keys, &own, node.0)?;
+    fn new(folder: Option<KeyFolder>, node: NodeId, own: NodeKey, keys: KeysByEpoch) -> Result<Self, TrustError> {
+        let ring = KeyRing::new(keys, &own, node.0)?;
         Ok(Self {
             folder,
             node: node.0,
@@ -120,17 +120,17 @@ impl Keys {
         })
     }
 
-    fn ring(&self) -> RwLockReadGuard<'_, Ring> {
+    fn ring(&self) -> RwLockReadGuard<'_, KeyRing> {
         self.ring.read()
     }
 
     /// Returns the newest cluster key.
-    pub(crate) fn cluster(&self) -> Arc<ClusterKey> {
+    pub(crate) fn newest_cluster_key(&self) -> Arc<ClusterKey> {
         self.ring().newest.clone()
     }
 
     /// Returns the cluster key of an epoch, if this node has it.
-    pub(crate) fn cluster_of(&self, epoch: u32) -> Option<Arc<ClusterKey>> {
+    pub(crate) fn cluster_key_for_epoch(&self, epoch: u32) -> Option<Arc<ClusterKey>> {
         self.ring().keys.get(&epoch).cloned()
     }
 
@@ -150,12 +150,12 @@ impl Keys {
     }
 
     /// Returns which servers are nodes of this cluster. While the cluster key is being replaced, some still have the old one.
-    pub(crate) fn trusted(&self) -> TrustAnchor {
+    pub(crate) fn trusted_servers(&self) -> TrustAnchor {
         TrustAnchor::Cluster(self.ring().trusted)
     }
 
-    /// Returns the admin token, for the servers that are [`trusted`](Self::trusted).
-    pub(crate) fn token(&self) -> Token {
+    /// Returns the admin token, for the servers that are [`trusted`](Self::trusted_servers).
+    pub(crate) fn admin_token(&self) -> Token {
         let ring = self.ring();
         let mut token = ring.newest.admin_token();
         token.cluster = ring.trusted;
@@ -173,7 +173,7 @@ impl Keys {
     }
 
     /// Returns all cluster keys by epoch.
-    pub(crate) fn all(&self) -> Vec<(u32, Arc<ClusterKey>)> {
+    pub(crate) fn all_cluster_keys(&self) -> Vec<(u32, Arc<ClusterKey>)> {
         let ring = self.ring();
         ring.keys.iter().map(|(epoch, key)| (*epoch, key.clone())).collect()
     }
@@ -183,7 +183,7 @@ impl Keys {
     /// # Errors
     /// The key cannot be stored or used. Then nothing changes.
     pub(crate) fn add(&self, epoch: u32, key: ClusterKey) -> io::Result<()> {
-        self.change(|keys| {
+        self.update_keys(|keys| {
             keys.retain(|_, known| known.fingerprint() != key.fingerprint());
             keys.insert(epoch, Arc::new(key));
         })
@@ -194,26 +194,26 @@ impl Keys {
     ///
     /// # Errors
     /// As [`add`](Self::add).
-    pub(crate) fn follow(&self, trust: &ClusterKeyRecord) -> io::Result<bool> {
+    pub(crate) fn sync_with_trust(&self, trust: &ClusterKeyRecord) -> io::Result<bool> {
         let Some(newest) = trust.keys.get(&trust.epoch()) else {
             return Ok(false);
         };
-        self.change(|keys| *keys = sorted(keys, trust))?;
+        self.update_keys(|keys| *keys = assign_recorded_epochs(keys, trust))?;
         let has_newest = self.ring().keys.values().any(|key| key.fingerprint().0 == *newest);
         Ok(!has_newest)
     }
 
-    fn change(&self, change: impl FnOnce(&mut ByEpoch)) -> io::Result<()> {
+    fn update_keys(&self, change: impl FnOnce(&mut KeysByEpoch)) -> io::Result<()> {
         let mut ring = self.ring.write();
         let mut keys = ring.keys.clone();
         change(&mut keys);
-        let fingerprints = |keys: &ByEpoch| -> Vec<(u32, Fingerprint)> {
+        let fingerprints = |keys: &KeysByEpoch| -> Vec<(u32, Fingerprint)> {
             keys.iter().map(|(epoch, key)| (*epoch, key.fingerprint())).collect()
         };
         if fingerprints(&keys) == fingerprints(&ring.keys) {
             return Ok(());
         }
-        let next = Ring::new(keys, &self.own, self.node).map_err(io::Error::other)?;
+        let next = KeyRing::new(keys, &self.own, self.node).map_err(io::Error::other)?;
         if let Some(folder) = &self.folder {
             folder.store(&next.keys).map_err(io::Error::other)?;
         }
@@ -234,9 +234,9 @@ impl Keys {
 /// Returns the keys under their recorded epochs.
 ///
 /// A key without a record is either invalid, or about to be recorded. The latter has a higher epoch than all others, or this node has lost them.
-fn sorted(keys: &ByEpoch, trust: &ClusterKeyRecord) -> ByEpoch {
+fn assign_recorded_epochs(keys: &KeysByEpoch, trust: &ClusterKeyRecord) -> KeysByEpoch {
     let recorded = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
-    let mut sorted: ByEpoch = keys
+    let mut sorted: KeysByEpoch = keys
         .values()
         .filter_map(|key| Some((recorded(key)?, key.clone())))
         .collect();

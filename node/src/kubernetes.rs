@@ -10,9 +10,9 @@ use std::time::Duration;
 use std::{env, fs};
 
 /// Where Kubernetes puts the credentials of a pod's service account.
-pub(crate) const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+pub(crate) const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Name of the key's entry in the Secret.
-const ENTRY: &str = "cluster.key";
+const SECRET_ENTRY_NAME: &str = "cluster.key";
 /// Timeout of a request. A pod that stops has time for several.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -24,14 +24,14 @@ pub(crate) struct Api {
 }
 
 fn read_account(name: &str) -> Result<String, String> {
-    let path = Path::new(ACCOUNT).join(name);
+    let path = Path::new(SERVICE_ACCOUNT_DIR).join(name);
     let text = fs::read_to_string(&path).map_err(|e| format!("{}: {e}", path.display()))?;
     Ok(text.trim().to_owned())
 }
 
 impl Api {
     /// Connects with the service account of this pod, at the first request.
-    pub(crate) fn of_pod() -> Result<Self, String> {
+    pub(crate) fn in_cluster() -> Result<Self, String> {
         let variable = |name| env::var(name).map_err(|_| format!("{name} is not set"));
         let (host, port) = (
             variable("KUBERNETES_SERVICE_HOST")?,
@@ -60,18 +60,18 @@ impl Api {
     }
 
     /// Returns the cluster key in a Secret, or `None` if the Secret does not exist.
-    pub(crate) async fn key(&self, secret: &str) -> Result<Option<ClusterKey>, String> {
+    pub(crate) async fn read_key(&self, secret: &str) -> Result<Option<ClusterKey>, String> {
         let path = format!("/api/v1/namespaces/{}/secrets/{secret}", self.namespace);
         let missing = StatusCode::NOT_FOUND;
         let (status, answer) = self.call(Method::GET, &path, String::new(), Some(missing)).await?;
         if status == missing {
             return Ok(None);
         }
-        let encoded = answer["data"][ENTRY].as_str().unwrap_or_default();
+        let encoded = answer["data"][SECRET_ENTRY_NAME].as_str().unwrap_or_default();
         let text = BASE64.decode(encoded.as_bytes()).unwrap_or_default();
         let key = ClusterKey::from_pem(&String::from_utf8_lossy(&text));
         key.map(Some)
-            .map_err(|e| format!("entry {ENTRY} of the Secret {secret}: {e}"))
+            .map_err(|e| format!("entry {SECRET_ENTRY_NAME} of the Secret {secret}: {e}"))
     }
 
     /// Creates a Secret with a cluster key. A Secret that exists stays as it is.
@@ -81,7 +81,7 @@ impl Api {
             "apiVersion": "v1",
             "kind": "Secret",
             "metadata": { "name": secret, "labels": { "app.kubernetes.io/name": "sched" } },
-            "stringData": { ENTRY: key.to_pem().as_str() },
+            "stringData": { SECRET_ENTRY_NAME: key.to_pem().as_str() },
         });
         let created = self.call(Method::POST, &path, body.to_string(), Some(StatusCode::CONFLICT));
         created.await.map(drop)

@@ -25,13 +25,13 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const NAME: &str = "schednode";
 /// Exit code of a node that its cluster has removed or refused. Restarting it on the same folder is useless, and systemd is configured not to.
-const REMOVED: u8 = 78;
+const EXIT_REMOVED: u8 = 78;
 const REMOVED_ADVICE: &str =
     "this node was removed from the cluster; to add it again, empty its data folder and use --join";
 /// Default data folder of `dev`.
 const DEV_FOLDER: &str = "sched-dev";
 /// Number of ports that `dev` tries.
-const DEV_PORTS: u16 = 100;
+const DEV_PORT_TRIES: u16 = 100;
 
 /// The daemon of sched: a replicated task scheduler.
 #[derive(Parser)]
@@ -47,16 +47,16 @@ enum Command {
     #[command(after_help = "Example, each on its own terminal or machine:\n  \
         schednode run --data-dir D --initial-cluster 127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502 \\\n    \
         --listen 127.0.0.1:7400 --peer-listen 127.0.0.1:7500")]
-    Run(Source),
+    Run(SettingsArgs),
     /// Runs a single-node cluster for trying things out; needs no flags.
     #[command(after_help = "Example:\n  schednode dev\n\n\
         Its data is in ./sched-dev unless --data-dir says otherwise; delete the folder to start afresh.")]
-    Dev(Source),
+    Dev(SettingsArgs),
     /// Prints the configuration from file, environment and flags, with documentation for each setting.
     #[command(after_help = "Example:\n  schednode config --data-dir /var/lib/sched > /etc/sched/node.toml")]
     Config {
         #[command(flatten)]
-        source: Source,
+        source: SettingsArgs,
         /// Prints JSON instead of TOML.
         #[arg(long)]
         json: bool,
@@ -92,7 +92,7 @@ enum Command {
 }
 
 #[derive(clap::Args)]
-struct Source {
+struct SettingsArgs {
     /// Settings file in TOML format; see `schednode config`.
     #[arg(long = "config", env = "SCHED_CONFIG", value_name = "FILE")]
     file: Option<PathBuf>,
@@ -100,7 +100,7 @@ struct Source {
     settings: Settings,
 }
 
-impl Source {
+impl SettingsArgs {
     fn settings(self) -> Result<Settings, ConfigError> {
         match &self.file {
             Some(path) => Ok(self.settings.or(config::read_file(path)?)),
@@ -147,11 +147,11 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             serve(config, listeners, false)
         }
         Command::Dev(source) => {
-            let (config, listeners) = dev(source.settings()?)?;
+            let (config, listeners) = prepare_dev_cluster(source.settings()?)?;
             serve(config, listeners, true)
         }
         Command::Config { source, json } => {
-            let config = settings_shown(source.settings()?)?;
+            let config = resolve_for_display(source.settings()?)?;
             print(&if json {
                 config::to_json(&config) + "\n"
             } else {
@@ -170,12 +170,12 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             file,
             data_dir,
             passphrase_file,
-        } => restored(&file, &data_dir, passphrase_file.as_deref()),
+        } => run_restore(&file, &data_dir, passphrase_file.as_deref()),
     }
 }
 
 /// Resolves settings for display only. A missing data folder, which has no default, is shown as empty.
-fn settings_shown(mut settings: Settings) -> Result<Config, ConfigError> {
+fn resolve_for_display(mut settings: Settings) -> Result<Config, ConfigError> {
     let is_given = settings
         .data_dir
         .as_ref()
@@ -216,7 +216,7 @@ fn check(data_dir: &Path) -> Result<ExitCode, Failure> {
     })
 }
 
-fn restored(file: &Path, data_dir: &Path, passphrase_file: Option<&Path>) -> Result<ExitCode, Failure> {
+fn run_restore(file: &Path, data_dir: &Path, passphrase_file: Option<&Path>) -> Result<ExitCode, Failure> {
     umask::keep_files_private();
     let read = |path: &Path| std::fs::read(path).map_err(|e| Failure(EXIT_USAGE, format!("{}: {e}", path.display())));
     let passphrase = passphrase_file.map(read).transpose()?;
@@ -251,7 +251,7 @@ fn restored(file: &Path, data_dir: &Path, passphrase_file: Option<&Path>) -> Res
 }
 
 /// Completes the settings of a single-node cluster: default data folder, first free ports.
-fn dev(mut settings: Settings) -> Result<(Config, Listeners), Failure> {
+fn prepare_dev_cluster(mut settings: Settings) -> Result<(Config, Listeners), Failure> {
     let folder = settings.data_dir.get_or_insert_with(|| PathBuf::from(DEV_FOLDER));
     if let Ok(absolute) = std::path::absolute(&*folder) {
         *folder = absolute;
@@ -269,7 +269,7 @@ fn dev(mut settings: Settings) -> Result<(Config, Listeners), Failure> {
 /// meanwhile.
 fn free_address(first: u16) -> String {
     let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    let port = (first..first + DEV_PORTS).find(is_free).unwrap_or(first);
+    let port = (first..first + DEV_PORT_TRIES).find(is_free).unwrap_or(first);
     SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string()
 }
 
@@ -293,7 +293,7 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
             // A node can wait for the cluster key.
             _ = signals.wait_for_stop() => return Ok(ExitCode::SUCCESS),
         };
-        greet(&node, dev);
+        print_banner(&node, dev);
         daemon::announce_ready();
         let mut ends_runs = false;
         let ended = tokio::select! {
@@ -302,15 +302,15 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
                 if name == HANG_UP {
                     // No user waits at the terminal for the node to end.
                     tokio::select! {
-                        () = node.runs_ended() => {}
+                        () = node.drain_worker() => {}
                         _ = signals.wait_for_stop() => {}
                     }
                 }
                 Ok(ExitCode::SUCCESS)
             }
-            () = node.removed() => Err(Failure(REMOVED, REMOVED_ADVICE.to_owned())),
-            reason = node.refused() => Err(Failure(REMOVED, reason)),
-            () = announce(&node, dev) => Ok(ExitCode::SUCCESS),
+            () = node.wait_until_removed() => Err(Failure(EXIT_REMOVED, REMOVED_ADVICE.to_owned())),
+            reason = node.wait_until_refused() => Err(Failure(EXIT_REMOVED, reason)),
+            () = announce_when_ready(&node, dev) => Ok(ExitCode::SUCCESS),
         };
         exit_on_next_signal(NAME, signals);
         if ends_runs && let count @ 1.. = node.end_runs().await {
@@ -319,19 +319,20 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
                 format_args!("runs that were ended: {count}; the lines above name them"),
             );
         }
-        node.leave().await;
+        node.leave_if_scaled_down().await;
         let config = node.config();
         let discarded = (node.is_removed() && !config.stateful_set.is_empty()).then(|| config.data_dir.clone());
         node.stop().await;
         let Some(folder) = discarded else { return ended };
-        stateful_set::discard(&folder).map_err(|e| Failure(EXIT_FAILED, format!("{}: {e}", folder.display())))?;
+        stateful_set::discard_data_dir(&folder)
+            .map_err(|e| Failure(EXIT_FAILED, format!("{}: {e}", folder.display())))?;
         tracing::info!("this node was removed, and its data discarded; its pod can join as a new node");
         Ok(ExitCode::SUCCESS)
     })
 }
 
 /// Prints the node's identity, data folder and addresses, and the next command to try.
-fn greet(node: &Node, dev: bool) {
+fn print_banner(node: &Node, dev: bool) {
     let config = node.config();
     out!(
         "schednode {}, node {}, name {}",
@@ -343,12 +344,12 @@ fn greet(node: &Node, dev: bool) {
     out!(
         "  clients  {}{}",
         config.listen,
-        advertised(&config.listen, &config.advertise)
+        format_advertised_suffix(&config.listen, &config.advertise)
     );
     out!(
         "  peers    {}{}",
         config.peer_listen,
-        advertised(&config.peer_listen, &config.peer_advertise)
+        format_advertised_suffix(&config.peer_listen, &config.peer_advertise)
     );
     out!(
         "  worker   {}",
@@ -358,19 +359,19 @@ fn greet(node: &Node, dev: bool) {
             None => format!("{} slots", config.slots),
         }
     );
-    out!("  zones    {}", node.zone_data());
+    out!("  zones    {}", node.zone_data_version());
     out!("  cluster  {}", node.fingerprint());
     if !dev {
         out!(
             "next: {}schedcli --endpoint {} status",
-            credentials(config),
+            credentials_env_prefix(config),
             config.advertise
         );
     }
 }
 
 /// Returns the variable with which `schedcli` finds the cluster key. On a cluster of this machine it finds the user's key.
-fn credentials(config: &Config) -> String {
+fn credentials_env_prefix(config: &Config) -> String {
     if config.is_local() && config.cluster_key_file.as_os_str().is_empty() {
         String::new()
     } else {
@@ -378,7 +379,7 @@ fn credentials(config: &Config) -> String {
     }
 }
 
-fn advertised(bound: &SocketAddr, name: &str) -> String {
+fn format_advertised_suffix(bound: &SocketAddr, name: &str) -> String {
     if bound.to_string() == name {
         String::new()
     } else {
@@ -387,7 +388,7 @@ fn advertised(bound: &SocketAddr, name: &str) -> String {
 }
 
 /// Prints a message when the node is ready, then waits forever.
-async fn announce(node: &Node, dev: bool) {
+async fn announce_when_ready(node: &Node, dev: bool) {
     node.wait_until_ready().await;
     if dev {
         let endpoint = &node.config().advertise;

@@ -21,17 +21,17 @@ use prometheus_client::registry::{Registry, Unit};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use text::Form;
+use text::TextFormat;
 
 /// Labels of a series.
 type Labels = Vec<(&'static str, String)>;
 
 /// Returns the page, in the form that the caller accepts.
-pub(crate) async fn answer(shared: Arc<Shared>, term: Option<Arc<Term>>, headers: &HeaderMap) -> Response {
+pub(crate) async fn handle_scrape(shared: Arc<Shared>, term: Option<Arc<Term>>, headers: &HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
-    let form = Form::of(accepted.unwrap_or_default());
+    let form = TextFormat::from_accept_header(accepted.unwrap_or_default());
     // It reads tasks, and can wait for the disk.
-    match offload(move || form.write(&page(&shared, term.as_deref()))).await {
+    match offload(move || form.render(&collect_metrics(&shared, term.as_deref()))).await {
         Ok(text) => {
             let kind = HeaderValue::from_static(form.content_type());
             ([(header::CONTENT_TYPE, kind)], text).into_response()
@@ -41,11 +41,11 @@ pub(crate) async fn answer(shared: Arc<Shared>, term: Option<Arc<Term>>, headers
 }
 
 /// Collects all metrics.
-fn page(shared: &Shared, term: Option<&Term>) -> Registry {
-    let mut page = Page(Registry::with_prefix("sched"));
-    this_node(shared, &mut page);
-    cluster(shared, &mut page);
-    replica(shared, &mut page);
+fn collect_metrics(shared: &Shared, term: Option<&Term>) -> Registry {
+    let mut page = MetricsPage(Registry::with_prefix("sched"));
+    add_node_metrics(shared, &mut page);
+    add_cluster_metrics(shared, &mut page);
+    add_replica_metrics(shared, &mut page);
     shared.counters.register(&mut page.0);
     page.counter(
         "spans_exported",
@@ -58,16 +58,16 @@ fn page(shared: &Shared, term: Option<&Term>) -> Registry {
         shared.tracer.dropped_count(),
     );
     if let Some(term) = term {
-        leader(term, &mut page);
+        add_leader_metrics(term, &mut page);
     }
-    monitored::add(shared, &mut page);
+    monitored::add_metrics(shared, &mut page);
     page.0
 }
 
 /// A page of metrics under construction. The library adds the full stop to help texts.
-struct Page(Registry);
+struct MetricsPage(Registry);
 
-impl Page {
+impl MetricsPage {
     fn gauge(&mut self, name: &str, help: &str, value: u64) {
         self.0.register(name, help, ConstGauge::new(value));
     }
@@ -91,21 +91,21 @@ impl Page {
     }
 
     /// Adds gauges that differ by their labels.
-    fn series<N: Number>(&mut self, name: &str, help: &str, values: Vec<(Labels, N)>) {
+    fn series<N: GaugeValue>(&mut self, name: &str, help: &str, values: Vec<(Labels, N)>) {
         self.0.register(name, help, Series(values));
     }
 }
 
 /// A value of a gauge.
-trait Number: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static {}
+trait GaugeValue: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static {}
 
-impl<T: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static> Number for T {}
+impl<T: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static> GaugeValue for T {}
 
 /// Gauges that differ by their labels, in the given order.
 #[derive(Debug)]
 struct Series<N>(Vec<(Labels, N)>);
 
-impl<N: Number> EncodeMetric for Series<N> {
+impl<N: GaugeValue> EncodeMetric for Series<N> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         for (labels, value) in &self.0 {
             encoder.encode_family(labels)?.encode_gauge(value)?;
@@ -122,7 +122,7 @@ impl<N: Number> EncodeMetric for Series<N> {
     }
 }
 
-fn this_node(shared: &Shared, page: &mut Page) {
+fn add_node_metrics(shared: &Shared, page: &mut MetricsPage) {
     let identity: Labels = vec![
         ("node", shared.replica.node().to_string()),
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
@@ -154,7 +154,7 @@ fn this_node(shared: &Shared, page: &mut Page) {
 }
 
 /// Adds the cluster's metrics from this node's tables.
-fn cluster(shared: &Shared, page: &mut Page) {
+fn add_cluster_metrics(shared: &Shared, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let meta = state::meta(&view).or_stop();
     page.gauge("tasks", "Tasks kept", meta.tasks);
@@ -164,7 +164,7 @@ fn cluster(shared: &Shared, page: &mut Page) {
         "Replies kept for repeated calls of the clients",
         meta.requests,
     );
-    let keys = state::request_keys(&view).or_stop();
+    let keys = state::request_key_counts(&view).or_stop();
     let keys = keys.into_iter().map(|(_, keys)| keys).max().unwrap_or(0);
     page.gauge("request_keys", "Request keys of the namespace that has most", keys);
     let most = sched_core::config::Config::read(&view).or_stop().request_keys_max();
@@ -194,11 +194,11 @@ fn cluster(shared: &Shared, page: &mut Page) {
 }
 
 /// Adds the metrics that only the leader knows.
-fn leader(term: &Term, page: &mut Page) {
+fn add_leader_metrics(term: &Term, page: &mut MetricsPage) {
     page.flag(
         "clocks_apart",
         "1 while this leader fires nothing because no majority's clocks confirm its own",
-        term.clocks_apart(),
+        term.has_clock_skew(),
     );
     page.flag(
         "work_refused",
@@ -209,7 +209,7 @@ fn leader(term: &Term, page: &mut Page) {
     page.gauge("workers", "Workers connected to this leader", workers.into());
     page.gauge("worker_slots", "Slots of the connected workers", slots);
     page.gauge("worker_slots_free", "Free slots of the connected workers", free);
-    let clocks = term.clocks();
+    let clocks = term.clock_skews();
     let ahead = clocks
         .iter()
         .map(|clock| (vec![("node", clock.node.to_string())], clock.ahead_ms as f64 / 1000.0));
@@ -217,7 +217,7 @@ fn leader(term: &Term, page: &mut Page) {
     page.series("voter_clock_ahead_seconds", help, ahead.collect());
 }
 
-fn replica(shared: &Shared, page: &mut Page) {
+fn add_replica_metrics(shared: &Shared, page: &mut MetricsPage) {
     let m = shared.replica.metrics();
     for (name, help, value) in [
         ("log_last_index", "Newest entry of the log", m.last_log_index),
@@ -286,7 +286,7 @@ fn replica(shared: &Shared, page: &mut Page) {
     );
     if let Some(holds) = shared.holds.get() {
         let help = "Most processor time that the thread of consensus has spent without a break";
-        page.seconds("consensus_longest_hold", help, holds.longest());
+        page.seconds("consensus_longest_hold", help, holds.longest_step());
         let help = "Times that the thread of consensus computed for 250 ms or more without a break";
         page.counter("consensus_stalls", help, holds.stalls());
     }

@@ -2,12 +2,12 @@
 
 use crate::clock::{self, Clock};
 use crate::config::Config;
-use crate::consensus::Consensus;
-use crate::embedded::Embedded;
-use crate::enroll::Entrance;
-use crate::key_upkeep::upkeep;
+use crate::consensus::ConsensusThread;
+use crate::embedded::EmbeddedWorker;
+use crate::enroll::EnrollmentService;
+use crate::key_upkeep::maintain_keys;
 use crate::keys::{KeyError, Keys};
-use crate::open_files::Sockets;
+use crate::open_files::SocketLimits;
 use crate::services::Services;
 use crate::shared::Shared;
 use crate::stateful_set::StatefulSet;
@@ -101,7 +101,7 @@ impl Listeners {
         };
         let client = bind("listen", config.listen)?;
         let peers = bind("peer_listen", config.peer_listen)?;
-        Self::bound(config, client, peers)
+        Self::from_sockets(config, client, peers)
     }
 
     /// Takes ports that the caller has bound, for a node that must know its address before it is configured. They replace `listen` and
@@ -109,7 +109,7 @@ impl Listeners {
     ///
     /// # Errors
     /// A listener has no address.
-    pub fn bound(config: &mut Config, client: TcpListener, peers: TcpListener) -> Result<Self, StartError> {
+    pub fn from_sockets(config: &mut Config, client: TcpListener, peers: TcpListener) -> Result<Self, StartError> {
         let address = |setting, listener: &TcpListener, address| {
             listener.local_addr().map_err(|source| StartError::Bind {
                 setting,
@@ -121,7 +121,7 @@ impl Listeners {
             address("listen", &client, config.listen)?,
             address("peer_listen", &peers, config.peer_listen)?,
         );
-        config.bound(bound, peers_bound);
+        config.set_bound_addresses(bound, peers_bound);
         Ok(Self { client, peers })
     }
 }
@@ -129,7 +129,7 @@ impl Listeners {
 /// A running node.
 pub struct Node {
     services: Services,
-    worker: Option<Embedded>,
+    worker: Option<EmbeddedWorker>,
     server: JoinHandle<()>,
     server_stop: CancellationToken,
     disk: JoinHandle<()>,
@@ -137,7 +137,7 @@ pub struct Node {
     catch_up: JoinHandle<()>,
     /// Signals that the data folder is released.
     released: oneshot::Receiver<()>,
-    _consensus: Consensus,
+    _consensus: ConsensusThread,
 }
 
 impl Node {
@@ -156,14 +156,14 @@ impl Node {
     /// # Errors
     /// See [`start`](Self::start).
     pub async fn start_with(mut config: Config, listeners: Listeners, supervisor: PathBuf) -> Result<Self, StartError> {
-        let sockets = Sockets::within_limit(config.connections_max);
+        let sockets = SocketLimits::from_rlimit(config.connections_max);
         config.connections_max = sockets.connections_max;
         let storage = StorageOptions {
             disk_reserve_bytes: config.disk_reserve_mib << 20,
             ..StorageOptions::for_memory(config.memory)
         };
         let data = DataDir::open_with(&config.data_dir, storage)?;
-        let set = StatefulSet::of(&config).map_err(KeyError::Kubernetes)?;
+        let set = StatefulSet::from_config(&config).map_err(KeyError::Kubernetes)?;
         let is_new = data.identity().cluster.is_none();
         if is_new && set.is_none() && config.initial_cluster.is_empty() && config.join.is_empty() {
             return Err(StartError::NoCluster {
@@ -179,7 +179,7 @@ impl Node {
         let keys = Arc::new(Keys::load(&config, identity.node, identity.cluster.is_some()).await?);
         let web = Arc::new(web_certificate(&config, &keys).map_err(KeyError::Trust)?);
         let clock = Arc::new(Clock::default());
-        let consensus = Consensus::start().map_err(StartError::Thread)?;
+        let consensus = ConsensusThread::start().map_err(StartError::Thread)?;
         let peers = {
             // A socket belongs to the runtime in which it is registered.
             let _within = consensus.handle.enter();
@@ -190,8 +190,8 @@ impl Node {
             address: config.peer_listen,
             source,
         })?;
-        let entrance = Arc::new(Entrance::new(keys.clone()));
-        let mut options = options(&config, peers, clock.clone());
+        let entrance = Arc::new(EnrollmentService::new(keys.clone()));
+        let mut options = raft_options(&config, peers, clock.clone());
         options.key_holder = Some(entrance.clone());
         if let Some(set) = &set {
             options.initial_cluster = set.peers(&config, is_new).await;
@@ -199,10 +199,10 @@ impl Node {
         }
         let replica = consensus.handle.spawn(Replica::start(data.clone(), options)).await;
         let replica = replica.map_err(|e| RaftError::Stopped(e.to_string()))??;
-        consensus.measure_from_now().await;
+        consensus.start_measuring().await;
         let listener = async_listener(&config, listeners.client)?;
         let zones = Arc::new(SystemZones::open());
-        let connect = channels::connect(keys.clone());
+        let connect = channels::tls_connector(keys.clone());
         let services = Services::start(config, replica, clock, zones, keys, connect);
         let shared = &services.api.shared;
         shared.holds.get_or_init(|| consensus.holds.clone());
@@ -210,12 +210,12 @@ impl Node {
             shared.stateful_set.get_or_init(|| set);
         }
         entrance.open(shared);
-        let plain = server::plain(shared);
+        let plain = server::plaintext_responder(shared);
         let tls = shared.keys.tls().with_web(web.clone());
         let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
         let disk = tokio::spawn(disk::watch(shared.disk.clone(), shared.config.data_dir.clone()));
-        let upkeep = tokio::spawn(upkeep(shared.clone(), web, plain));
+        let upkeep = tokio::spawn(maintain_keys(shared.clone(), web, plain));
         let catch_up = tokio::spawn(catch_up(shared.clone()));
         let server = tokio::spawn({
             let (api, stop) = (services.api.clone(), server_stop.clone());
@@ -228,7 +228,7 @@ impl Node {
         });
         let worker = match shared.config.slots {
             0 => None,
-            _ => worker(shared, &data, supervisor)?,
+            _ => start_worker(shared, &data, supervisor)?,
         };
         Ok(Self {
             services,
@@ -264,7 +264,7 @@ impl Node {
     }
 
     /// Returns the version of the time-zone data in use.
-    pub fn zone_data(&self) -> String {
+    pub fn zone_data_version(&self) -> String {
         self.services.api.zones.version().to_string()
     }
 
@@ -281,7 +281,7 @@ impl Node {
     }
 
     /// Waits until this node cannot become part of a cluster, and returns the reason and the remedy.
-    pub async fn refused(&self) -> String {
+    pub async fn wait_until_refused(&self) -> String {
         let mut bootstrap = self.services.api.replica.bootstrap();
         loop {
             if let BootstrapState::Failed { reason } = &*bootstrap.borrow_and_update() {
@@ -294,9 +294,9 @@ impl Node {
 
     /// Waits until this node was removed from the cluster and its worker's runs have ended. The node is useless then: [`stop`](Self::stop)
     /// it.
-    pub async fn removed(&self) {
+    pub async fn wait_until_removed(&self) {
         self.services.api.replica.wait_removed().await;
-        self.runs_ended().await;
+        self.drain_worker().await;
     }
 
     /// Whether this node knows that it was removed from the cluster.
@@ -305,16 +305,16 @@ impl Node {
     }
 
     /// Waits some seconds for the removal of this node, if its StatefulSet has shrunk below it. Call it before [`stop`](Self::stop).
-    pub async fn leave(&self) {
+    pub async fn leave_if_scaled_down(&self) {
         if let Some(set) = self.services.api.stateful_set.get() {
-            set.leave(&self.services.api.replica).await;
+            set.leave_if_scaled_down(&self.services.api.replica).await;
         }
     }
 
     /// Lets the worker take no new runs, and waits until its current ones have ended.
-    pub async fn runs_ended(&self) {
+    pub async fn drain_worker(&self) {
         if let Some(worker) = &self.worker {
-            worker.finish().await;
+            worker.drain().await;
         }
     }
 
@@ -354,10 +354,10 @@ impl Node {
             let _ = worker.await;
         }
         self.services.stop_duties();
-        finish("the duties", CLOSE_TIMEOUT, self.services.duties).await;
+        join_or_abort("the duties", CLOSE_TIMEOUT, self.services.duties).await;
         shared.tracer.flush().await;
         self.server_stop.cancel();
-        finish("the client port", SERVE_TIMEOUT, self.server).await;
+        join_or_abort("the client port", SERVE_TIMEOUT, self.server).await;
         if timeout(CLOSE_TIMEOUT, shared.replica.shutdown()).await.is_err() {
             tracing::warn!("log not closed in time");
         }
@@ -378,7 +378,8 @@ async fn catch_up(shared: Arc<Shared>) {
     shared.replica.wait_caught_up().await;
     shared.has_caught_up.store(true, Ordering::Relaxed);
     if let Some(set) = shared.stateful_set.get() {
-        set.keep_key(&shared.config, &shared.keys.cluster()).await;
+        set.ensure_key_secret(&shared.config, &shared.keys.newest_cluster_key())
+            .await;
     }
 }
 
@@ -395,8 +396,12 @@ fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, Trust
 
 /// Starts the worker. If it cannot read its journal, the node runs without it, because the cluster relies on the node's vote and its copy
 /// of the data.
-fn worker(shared: &Arc<Shared>, data: &DataDir, supervisor: PathBuf) -> Result<Option<Embedded>, WorkerError> {
-    match Embedded::start(shared, data, supervisor) {
+fn start_worker(
+    shared: &Arc<Shared>,
+    data: &DataDir,
+    supervisor: PathBuf,
+) -> Result<Option<EmbeddedWorker>, WorkerError> {
+    match EmbeddedWorker::start(shared, data, supervisor) {
         Ok(worker) => Ok(Some(worker)),
         Err(WorkerError::Journal(error @ (JournalError::Damaged { .. } | JournalError::Io { .. }))) => {
             tracing::error!(%error, "worker not started; the node runs without it");
@@ -408,14 +413,14 @@ fn worker(shared: &Arc<Shared>, data: &DataDir, supervisor: PathBuf) -> Result<O
 }
 
 /// Waits for a task to end, and aborts it after a timeout.
-async fn finish(what: &str, within: Duration, mut task: JoinHandle<()>) {
+async fn join_or_abort(what: &str, within: Duration, mut task: JoinHandle<()>) {
     if timeout(within, &mut task).await.is_err() {
         tracing::info!("{what} did not stop in time, aborting");
         task.abort();
     }
 }
 
-fn options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
+fn raft_options(config: &Config, peers: Tcp, clock: Arc<Clock>) -> Options {
     let now = Arc::new(move || clock.entry_timestamp());
     let mut options = Options::new(peers, config.peer_advertise.clone(), config.advertise.clone(), now);
     options.name.clone_from(&config.name);

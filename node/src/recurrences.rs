@@ -5,24 +5,24 @@ use sched_core::schedule::Recurrence;
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum number of cached schedules, of some KiB each: some tens of MiB in total.
-const KEPT_MAX: usize = 4096;
+const CACHED_SCHEDULES_MAX: usize = 4096;
 
 /// Retry delay, in milliseconds, for a schedule that does not compile or whose search fails. A system update may bring back its time zone,
 /// or a new release may fix the bug.
-pub(crate) const TRY_AGAIN_MS: i64 = 60 * 60 * 1000;
+pub(crate) const SEARCH_RETRY_DELAY_MS: i64 = 60 * 60 * 1000;
 
 /// Cache of the most recently used schedules. The key has the task's generation, so a changed task gets a new entry.
 #[derive(Debug, Default)]
-pub(crate) struct Recurrences {
+pub(crate) struct RecurrenceCache {
     kept: HashMap<(TaskId, u64), (Recurrence, u64)>,
     /// Uses, oldest first. Only the last use of each key counts.
     uses: VecDeque<((TaskId, u64), u64)>,
     clock: u64,
 }
 
-impl Recurrences {
+impl RecurrenceCache {
     /// Returns the cached schedule, or the result of `compile`.
-    pub(crate) fn get<E>(
+    pub(crate) fn get_or_compile<E>(
         &mut self,
         key: (TaskId, u64),
         compile: impl FnOnce() -> Result<Recurrence, E>,
@@ -47,7 +47,7 @@ impl Recurrences {
 
     /// Evicts the least recently used schedules. Keeps the list of uses within twice the limit.
     fn trim(&mut self) {
-        while self.kept.len() > KEPT_MAX || self.uses.len() > 2 * KEPT_MAX {
+        while self.kept.len() > CACHED_SCHEDULES_MAX || self.uses.len() > 2 * CACHED_SCHEDULES_MAX {
             let Some((key, used)) = self.uses.pop_front() else {
                 return;
             };
@@ -82,18 +82,18 @@ mod tests {
 
     #[test]
     fn the_cache_is_bounded_and_keeps_used_schedules() {
-        let mut kept = Recurrences::default();
+        let mut kept = RecurrenceCache::default();
         let mut compiled = 0;
-        for task in 0..3 * KEPT_MAX as u64 {
+        for task in 0..3 * CACHED_SCHEDULES_MAX as u64 {
             for id in [task, 0] {
-                let found: Result<_, ()> = kept.get((TaskId(id), 1), || {
+                let found: Result<_, ()> = kept.get_or_compile((TaskId(id), 1), || {
                     compiled += 1;
                     Ok(every(1000))
                 });
                 assert!(found.is_ok());
             }
         }
-        assert!(kept.kept.len() <= KEPT_MAX && kept.uses.len() <= 2 * KEPT_MAX);
-        assert_eq!(compiled, 3 * KEPT_MAX, "task 0 was compiled once");
+        assert!(kept.kept.len() <= CACHED_SCHEDULES_MAX && kept.uses.len() <= 2 * CACHED_SCHEDULES_MAX);
+        assert_eq!(compiled, 3 * CACHED_SCHEDULES_MAX, "task 0 was compiled once");
     }
 }

@@ -1,7 +1,7 @@
 //! Each node reports to the leader its own events: refused calls for the audit log, tokens that were used, and which cluster key it has
 //! stored.
 
-use crate::auth::{Gate, own_call};
+use crate::auth::{Authenticator, internal_request};
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use sched_core::NodeId;
@@ -17,29 +17,29 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Refused calls and used tokens.
-type Notes = (Vec<Refusal>, Vec<u64>);
+type UsageReport = (Vec<Refusal>, Vec<u64>);
 
 /// Interval between checks of the cluster keys. It delays the end of a rotation.
-const PERIOD: Duration = Duration::from_secs(1);
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between reports of refused calls and used tokens. Refused calls within it share a line of the audit log.
-const NOTES_PERIOD: Duration = Duration::from_secs(60);
+const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the leader's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports to the leader, whichever node that is, until it is aborted.
-pub(crate) async fn run(auth: Arc<Gate>) {
+pub(crate) async fn run(auth: Arc<Authenticator>) {
     let shared = &auth.shared;
-    let mut notes = Notes::default();
-    let mut notes_at = Instant::now() + NOTES_PERIOD;
+    let mut notes = UsageReport::default();
+    let mut notes_at = Instant::now() + USAGE_REPORT_INTERVAL;
     loop {
-        sleep(PERIOD).await;
+        sleep(KEY_CHECK_INTERVAL).await;
         // Notes that could not be delivered are kept until they are, so an unreachable leader costs no memory.
-        if notes == Notes::default() && Instant::now() >= notes_at {
-            notes_at = Instant::now() + NOTES_PERIOD;
-            notes = auth.notes().take();
+        if notes == UsageReport::default() && Instant::now() >= notes_at {
+            notes_at = Instant::now() + USAGE_REPORT_INTERVAL;
+            notes = auth.usage().take();
         }
-        let key_epoch = new_key(shared);
-        if key_epoch.is_none() && notes == Notes::default() {
+        let key_epoch = unreported_key_epoch(shared);
+        if key_epoch.is_none() && notes == UsageReport::default() {
             continue;
         }
         let (refused, tokens_used) = &notes;
@@ -50,14 +50,14 @@ pub(crate) async fn run(auth: Arc<Gate>) {
             refused: refused.iter().map(refusal_to_wire).collect(),
         };
         match deliver(shared, report).await {
-            Ok(()) => notes = Notes::default(),
+            Ok(()) => notes = UsageReport::default(),
             Err(problem) => tracing::debug!(problem, "report not delivered, retrying"),
         }
     }
 }
 
 /// Returns the epoch of the newest cluster key if this node has stored it and the state does not know that.
-fn new_key(shared: &Shared) -> Option<u32> {
+fn unreported_key_epoch(shared: &Shared) -> Option<u32> {
     let trust = state::trust(&shared.replica.view()).or_stop();
     let (epoch, newest) = trust.keys.last_key_value()?;
     let is_new = shared.keys.fingerprint().0 == *newest && !trust.stored_by.contains(&shared.replica.node());
@@ -69,10 +69,10 @@ async fn deliver(shared: &Shared, report: ReportRequest) -> Result<(), String> {
     if is_leading {
         return record(shared, &report).await.map_err(|e| e.to_string());
     }
-    let leader = shared.leader_elsewhere().ok_or("no leader is known")?;
+    let leader = shared.remote_leader_address().ok_or("no leader is known")?;
     let channel = shared.channels.get(&leader).ok_or("the leader's address is invalid")?;
     let mut leader = AccessClient::new(channel);
-    let answer = timeout(ANSWER_TIMEOUT, leader.report(own_call(shared, report))).await;
+    let answer = timeout(ANSWER_TIMEOUT, leader.report(internal_request(shared, report))).await;
     match answer {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => Err(status.message().to_owned()),

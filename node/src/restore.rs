@@ -4,7 +4,7 @@
 //! while the old one lives. No worker continues the runs that were in progress at the backup: they are lost or due again, according to
 //! their policies.
 
-use crate::backup::{CHUNK_BYTES, Head, MAGIC, StoredKeys, store};
+use crate::backup::{BackupHeader, CHUNK_BYTES, MAGIC, StoredKeys, store};
 use crate::clock::wall;
 use crate::{keys, state};
 use ring::digest::{Context, SHA256};
@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use tokio::sync::oneshot;
 
 /// First bytes of the backups of all releases.
-const MAGIC_ANY: &[u8] = b"sched backup ";
+const MAGIC_PREFIX: &[u8] = b"sched backup ";
 
 /// Why a backup was not restored. Then nothing is left of it in the data folder.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub enum RestoreError {
 
 /// A restored cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// Its only node.
     pub node: NodeId,
     /// Time of the state.
@@ -71,16 +71,16 @@ pub struct Restored {
 ///
 /// # Errors
 /// The file is damaged, truncated or not a backup; the folder contains something or cannot be written; the passphrase is missing or wrong.
-pub async fn restore(file: &Path, data_dir: &Path, passphrase: Option<&[u8]>) -> Result<Restored, RestoreError> {
+pub async fn restore(file: &Path, data_dir: &Path, passphrase: Option<&[u8]>) -> Result<RestoreSummary, RestoreError> {
     let mut backup = Backup::open(file).await?;
-    let keys = unlock(&backup.head.keys, passphrase)?;
+    let keys = decrypt_keys(&backup.head.keys, passphrase)?;
     backup.verify()?;
     let is_new = !data_dir.exists();
     let restored = match DataDir::open_to_restore(data_dir) {
         Ok(data) => {
             let (released, is_released) = oneshot::channel::<()>();
             data.on_release(move || drop(released));
-            let restored = fill(data, data_dir, &mut backup, &keys).await;
+            let restored = populate_data_dir(data, data_dir, &mut backup, &keys).await;
             // The databases are closed by then.
             let _ = is_released.await;
             restored
@@ -98,7 +98,7 @@ pub async fn restore(file: &Path, data_dir: &Path, passphrase: Option<&[u8]>) ->
 }
 
 /// Returns the cluster keys as PEM, by epoch.
-fn unlock(keys: &StoredKeys, passphrase: Option<&[u8]>) -> Result<Vec<(u32, String)>, RestoreError> {
+fn decrypt_keys(keys: &StoredKeys, passphrase: Option<&[u8]>) -> Result<Vec<(u32, String)>, RestoreError> {
     let parse = |text: &[u8]| {
         let keys = serde_json::from_slice(text);
         keys.map_err(|e| TrustError::Key(format!("the cluster keys in the backup: {e}")).into())
@@ -114,12 +114,12 @@ fn unlock(keys: &StoredKeys, passphrase: Option<&[u8]>) -> Result<Vec<(u32, Stri
     }
 }
 
-async fn fill(
+async fn populate_data_dir(
     data: DataDir,
     path: &Path,
     backup: &mut Backup,
     keys: &[(u32, String)],
-) -> Result<Restored, RestoreError> {
+) -> Result<RestoreSummary, RestoreError> {
     let group = data.group(0)?;
     backup.install(&group)?;
     let message = format!(
@@ -132,7 +132,7 @@ async fn fill(
     sched_raft::create_cluster_from_restore(&data, &group, rand::random(), index, key).await?;
     let meta = state::meta(&group.state.view())?;
     data.finish_restore()?;
-    Ok(Restored {
+    Ok(RestoreSummary {
         node: data.identity().node,
         at: backup.head.at,
         has_key: !keys.is_empty(),
@@ -152,13 +152,13 @@ fn first_index(now: Timestamp) -> u64 {
 
 /// Shuts the scheduler down, and takes back all runs from the workers of the old cluster.
 fn end_sessions(group: &Group, message: String) -> Result<(), RestoreError> {
-    let mut tables = Tables::new(group)?;
-    tables.change(Command::Restored { message })?;
+    let mut tables = OfflineTables::new(group)?;
+    tables.apply(Command::Restored { message })?;
     let sessions = state::sessions(&group.state.view())?;
     for (session, record) in sessions {
         let bound = record.bound;
         while matches!(
-            tables.change(Command::SessionExpire {
+            tables.apply(Command::SessionExpire {
                 session,
                 bound,
                 silent_ms: u64::MAX
@@ -170,13 +170,13 @@ fn end_sessions(group: &Group, message: String) -> Result<(), RestoreError> {
 }
 
 /// Changes restored tables as if their log continued.
-struct Tables<'a> {
+struct OfflineTables<'a> {
     group: &'a Group,
     membership: Vec<u8>,
     last: LogPosition,
 }
 
-impl<'a> Tables<'a> {
+impl<'a> OfflineTables<'a> {
     fn new(group: &'a Group) -> Result<Self, RestoreError> {
         let AppliedState { last, membership } = group.state.applied()?;
         let last = last.ok_or_else(|| Fault::Inconsistent("nothing was ever applied".to_owned()))?;
@@ -187,7 +187,7 @@ impl<'a> Tables<'a> {
         })
     }
 
-    fn change(&mut self, command: Command) -> Result<Reply, RestoreError> {
+    fn apply(&mut self, command: Command) -> Result<Reply, RestoreError> {
         self.last.index += 1;
         let at = Position {
             index: self.last.index,
@@ -218,7 +218,7 @@ impl<'a> Tables<'a> {
 struct Backup {
     path: PathBuf,
     file: File,
-    head: Head,
+    head: BackupHeader,
     manifest: Manifest,
     /// Where the first file begins.
     files_at: u64,
@@ -232,7 +232,7 @@ impl Backup {
             problem,
         };
         let failed = |error: io::Error| bad(error.to_string());
-        let mut file = match path.to_str().and_then(|path| path.strip_prefix(store::BUCKET)) {
+        let mut file = match path.to_str().and_then(|path| path.strip_prefix(store::S3_URL_PREFIX)) {
             Some(place) => {
                 let mut copy = tempfile::tempfile().map_err(failed)?;
                 store::download(place, &mut copy).await.map_err(bad)?;
@@ -249,18 +249,19 @@ impl Backup {
         let read = (&mut file).take(MAGIC.len() as u64).read_to_end(&mut magic);
         read.map_err(failed)?;
         if magic != MAGIC {
-            return Err(bad(if magic.starts_with(MAGIC_ANY) {
+            return Err(bad(if magic.starts_with(MAGIC_PREFIX) {
                 "has a newer format; restore it with the release that wrote it".to_owned()
             } else {
                 "not a backup of a sched cluster".to_owned()
             }));
         }
-        let mut next = || match part(&mut file) {
+        let mut next = || match read_length_prefixed(&mut file) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(bad("cut off in its head".to_owned())),
             read => read.map_err(failed),
         };
         let (head, manifest) = (next()?, next()?);
-        let head: Head = codec::decode(Kind::Backup, &head).map_err(|e| bad(format!("damaged: its head: {e}")))?;
+        let head: BackupHeader =
+            codec::decode(Kind::Backup, &head).map_err(|e| bad(format!("damaged: its head: {e}")))?;
         if head.level > LEVEL {
             return Err(bad(format!(
                 "made at feature level {} by release {}, this release supports {LEVEL}; use that release or a newer one",
@@ -286,7 +287,7 @@ impl Backup {
     /// Compares all files with their hashes.
     fn verify(&mut self) -> Result<(), RestoreError> {
         let (path, mut hash) = (self.path.clone(), Context::new(&SHA256));
-        self.read(|file, offset, bytes| {
+        self.for_each_chunk(|file, offset, bytes| {
             hash.update(bytes);
             if offset + (bytes.len() as u64) < file.size {
                 return Ok(());
@@ -305,13 +306,13 @@ impl Backup {
     /// Makes the files the tables of a group.
     fn install(&mut self, group: &Group) -> Result<(), RestoreError> {
         let mut writer = group.snapshots.begin_receive(self.manifest.clone())?;
-        self.read(|file, offset, bytes| Ok(writer.write_chunk(&file.name, offset, bytes)?))?;
+        self.for_each_chunk(|file, offset, bytes| Ok(writer.write_chunk(&file.name, offset, bytes)?))?;
         writer.finish()?.install()?;
         Ok(())
     }
 
     /// Reads all files in pieces, and calls `each` with the file, the offset and the bytes. An empty file has one piece.
-    fn read(
+    fn for_each_chunk(
         &mut self,
         mut each: impl FnMut(&ManifestFile, u64, &[u8]) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
@@ -341,7 +342,7 @@ impl Backup {
 }
 
 /// Reads a length and as many bytes.
-fn part(file: &mut File) -> io::Result<Vec<u8>> {
+fn read_length_prefixed(file: &mut File) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     file.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;

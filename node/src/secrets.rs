@@ -13,14 +13,14 @@ use zeroize::Zeroizing;
 
 /// The place of a value.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place<'a> {
+pub(crate) struct SecretId<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) name: &'a str,
     pub(crate) version: u64,
 }
 
-impl Place<'_> {
-    fn key(self, cluster: &ClusterKey, salt: &[u8]) -> Option<LessSafeKey> {
+impl SecretId<'_> {
+    fn derive_key(self, cluster: &ClusterKey, salt: &[u8]) -> Option<LessSafeKey> {
         let key = cluster.secret_key(salt, self.namespace, self.name, self.version);
         let key = UnboundKey::new(&AES_256_GCM, &key[..]).ok()?;
         Some(LessSafeKey::new(key))
@@ -33,9 +33,9 @@ fn nonce() -> Nonce {
 }
 
 /// Encrypts a value with a cluster key and its epoch. Returns `None` only for values that are far too large.
-pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: Place<'_>, value: &[u8]) -> Option<SealedValue> {
+pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: SecretId<'_>, value: &[u8]) -> Option<SealedValue> {
     let salt: [u8; 16] = rand::random();
-    let key = place.key(cluster, &salt)?;
+    let key = place.derive_key(cluster, &salt)?;
     // With capacity for the tag, so that no copy of the value is left behind.
     let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
     ciphertext.extend_from_slice(value);
@@ -49,8 +49,8 @@ pub(crate) fn seal((epoch, cluster): (u32, &ClusterKey), place: Place<'_>, value
 }
 
 /// Decrypts a value. Returns `None` if it was encrypted with another key, or for another place.
-pub(crate) fn open(cluster: &ClusterKey, place: Place<'_>, sealed: &SealedValue) -> Option<Zeroizing<Vec<u8>>> {
-    let key = place.key(cluster, &sealed.salt)?;
+pub(crate) fn open(cluster: &ClusterKey, place: SecretId<'_>, sealed: &SealedValue) -> Option<Zeroizing<Vec<u8>>> {
+    let key = place.derive_key(cluster, &sealed.salt)?;
     let mut value = Zeroizing::new(sealed.ciphertext.clone());
     let length = key.open_in_place(nonce(), Aad::empty(), &mut value).ok()?.len();
     value.truncate(length);
@@ -59,9 +59,12 @@ pub(crate) fn open(cluster: &ClusterKey, place: Place<'_>, sealed: &SealedValue)
 
 /// Returns the cluster key of an epoch, if this node has it. Its own epochs can differ for a moment from the recorded ones, which take
 /// precedence.
-pub(crate) fn key_of(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Option<Arc<ClusterKey>> {
+pub(crate) fn key_for_epoch(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Option<Arc<ClusterKey>> {
     let fingerprint = trust.keys.get(&epoch)?;
-    let mut candidates = keys.cluster_of(epoch).into_iter().chain([keys.cluster()]);
+    let mut candidates = keys
+        .cluster_key_for_epoch(epoch)
+        .into_iter()
+        .chain([keys.newest_cluster_key()]);
     candidates.find(|key| key.fingerprint().0 == *fingerprint)
 }
 
@@ -71,7 +74,7 @@ pub(crate) fn key_of(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Optio
 /// This node does not have it yet.
 pub(crate) fn newest_key(keys: &Keys, trust: &ClusterKeyRecord) -> Result<(u32, Arc<ClusterKey>), Reject> {
     let epoch = trust.epoch();
-    key_of(keys, trust, epoch)
+    key_for_epoch(keys, trust, epoch)
         .map(|key| (epoch, key))
         .ok_or_else(|| Reject::Overloaded {
             what: "the leader does not have the newest cluster key yet; if a node was lost with it, run `schedcli trust rotate`".to_owned(),
@@ -92,7 +95,7 @@ mod tests {
         let mut trust = ClusterKeyRecord::default();
         assert!(newest_key(&keys, &trust).is_err(), "the first key is not recorded yet");
         trust.keys.extend([(4, old_is.0), (5, new_is.0)]);
-        assert_eq!(key_of(&keys, &trust, 4).unwrap().fingerprint(), old_is);
+        assert_eq!(key_for_epoch(&keys, &trust, 4).unwrap().fingerprint(), old_is);
         assert!(newest_key(&keys, &trust).is_err());
         keys.add(5, new).unwrap();
         let (epoch, newest) = newest_key(&keys, &trust).unwrap();
@@ -100,9 +103,9 @@ mod tests {
     }
 
     #[test]
-    fn a_value_opens_only_in_its_place_and_with_its_key() {
+    fn secret_decrypts_only_with_its_key_namespace_name_and_version() {
         let (cluster, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
-        let place = Place {
+        let place = SecretId {
             namespace: "shop",
             name: "db",
             version: 1,
@@ -113,12 +116,12 @@ mod tests {
         assert_eq!(open(&cluster, place, &sealed).unwrap().as_slice(), b"canary");
         assert!(open(&other, place, &sealed).is_none());
         for moved in [
-            Place {
+            SecretId {
                 namespace: "office",
                 ..place
             },
-            Place { name: "api", ..place },
-            Place { version: 2, ..place },
+            SecretId { name: "api", ..place },
+            SecretId { version: 2, ..place },
         ] {
             assert!(open(&cluster, moved, &sealed).is_none(), "{moved:?}");
         }

@@ -4,7 +4,7 @@
 
 use crate::api;
 use crate::api::ApiContext;
-use crate::auth::Gate;
+use crate::auth::Authenticator;
 use crate::channels::Channels;
 use crate::clock::Clock;
 use crate::config::Config;
@@ -66,10 +66,10 @@ impl Services {
             config,
         });
         // Ends with the replica.
-        tokio::spawn(follow(changes, shared.watchers.clone(), shared.events.clone()));
+        tokio::spawn(publish_effects(changes, shared.watchers.clone(), shared.events.clone()));
         let duties_stop = CancellationToken::new();
-        let leadership = Arc::new(Leadership::new(Arc::new(Gate::new(shared))));
-        let duties = tokio::spawn(leader::watch(leadership.clone(), duties_stop.clone()));
+        let leadership = Arc::new(Leadership::new(Arc::new(Authenticator::new(shared))));
+        let duties = tokio::spawn(leader::supervise_duties(leadership.clone(), duties_stop.clone()));
         Self {
             api: Arc::new(ApiContext::new(leadership)),
             duties,
@@ -90,14 +90,14 @@ impl Services {
 
 /// Notifies watchers of changes, and collects events, until the effects end. One task does both, because each task that wakes up for an
 /// entry costs processor time on every node.
-async fn follow(mut effects: Receiver<Arc<[Effect]>>, watchers: Arc<Watchers>, events: Arc<Events>) {
+async fn publish_effects(mut effects: Receiver<Arc<[Effect]>>, watchers: Arc<Watchers>, events: Arc<Events>) {
     loop {
         match effects.recv().await {
             Ok(batch) => {
-                watchers.tell(&batch);
+                watchers.notify(&batch);
                 events.add(&batch);
             }
-            Err(RecvError::Lagged(_)) => watchers.tell_all(),
+            Err(RecvError::Lagged(_)) => watchers.notify_all(),
             Err(RecvError::Closed) => return,
         }
     }

@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a call waits for a majority's clocks to be compared after an election (retried every 200 ms). Clients wait longer for an answer
 /// (1.5 s), so they get the reason.
-const CONFIRM_PATIENCE: Duration = Duration::from_secs(1);
+const CLOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by the leader's duties and the APIs.
 pub(crate) struct Shared {
@@ -54,7 +54,7 @@ pub(crate) struct Shared {
     /// Set if this node is a pod of one.
     pub(crate) stateful_set: std::sync::OnceLock<Arc<crate::stateful_set::StatefulSet>>,
     /// Absent in the simulation, where consensus has no thread of its own.
-    pub(crate) holds: std::sync::OnceLock<Arc<crate::consensus::Holds>>,
+    pub(crate) holds: std::sync::OnceLock<Arc<crate::consensus::StallMonitor>>,
 }
 
 /// The fault that keeps this node's own worker from taking runs, if any.
@@ -73,7 +73,7 @@ impl WorkerFault {
     }
 }
 
-fn unconfirmed() -> Reject {
+fn unconfirmed_clock_error() -> Reject {
     Reject::overloaded("the clocks of a majority of nodes do not confirm the leader's", 500)
 }
 
@@ -83,11 +83,15 @@ impl Shared {
     /// Until a majority's clocks confirm leader time, the state's time stands still. That is harmless if the state's time is recent. After
     /// a long standstill, request keys would seem to come from the future, so calls wait, and are then rejected with a temporary error.
     pub(crate) async fn propose(&self, origin: Origin, items: Vec<Item>) -> Vec<Result<Reply, ProposeError>> {
-        let mut confirmed = self.clock.confirmed();
+        let mut confirmed = self.clock.watch_confirmed();
         // Do not check for leadership here: a leader accepts proposals shortly before its duties start.
-        let held = !*confirmed.borrow_and_update() && self.stands_still();
-        if held && timeout(CONFIRM_PATIENCE, confirmed.wait_for(|yes| *yes)).await.is_err() {
-            return vec![Err(ProposeError::Reject(unconfirmed())); items.len()];
+        let held = !*confirmed.borrow_and_update() && self.is_state_time_stale();
+        if held
+            && timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes))
+                .await
+                .is_err()
+        {
+            return vec![Err(ProposeError::Reject(unconfirmed_clock_error())); items.len()];
         }
         self.replica.propose(origin, items).await
     }
@@ -97,7 +101,7 @@ impl Shared {
     /// # Errors
     /// A majority's clocks do not confirm leader time within the limit for a call, or another node leads now.
     pub(crate) async fn leader_time(&self) -> Result<Timestamp, Reject> {
-        let mut confirmed = self.clock.confirmed();
+        let mut confirmed = self.clock.watch_confirmed();
         if *confirmed.borrow() {
             return Ok(self.clock.now());
         }
@@ -106,16 +110,16 @@ impl Shared {
         let deposed = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.node != this);
         tokio::select! {
             biased;
-            yes = timeout(CONFIRM_PATIENCE, confirmed.wait_for(|yes| *yes)) => match yes {
+            yes = timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes)) => match yes {
                 Ok(_) => Ok(self.clock.now()),
-                Err(_) => Err(unconfirmed()),
+                Err(_) => Err(unconfirmed_clock_error()),
             },
             _ = roles.wait_for(deposed) => Err(Reject::overloaded("another node leads now", 1)),
         }
     }
 
-    fn stands_still(&self) -> bool {
-        far_apart(self.clock.now(), state::meta(&self.replica.shared_view()).or_stop().now)
+    fn is_state_time_stale(&self) -> bool {
+        is_skew_too_large(self.clock.now(), state::meta(&self.replica.shared_view()).or_stop().now)
     }
 
     /// Returns the fault of this node's own worker.
@@ -138,11 +142,11 @@ impl Shared {
     /// Returns the mail options, for this node's worker and for notifications.
     pub(crate) fn mail_options(&self) -> MailOptions {
         let bootstrap = self.replica.bootstrap();
-        self.config.mail.options(move || cluster_of(&bootstrap.borrow()))
+        self.config.mail.options(move || cluster_id_hex(&bootstrap.borrow()))
     }
 
     /// Returns the leader's client address, if the leader is another node and accepts this node's messages.
-    pub(crate) fn leader_elsewhere(&self) -> Option<String> {
+    pub(crate) fn remote_leader_address(&self) -> Option<String> {
         let leader = self.replica.roles().borrow().leader.clone()?;
         let elsewhere = leader.node != self.replica.node() && !self.is_refused_by(leader.node);
         elsewhere.then_some(leader.client_address)
@@ -159,13 +163,13 @@ impl Shared {
 
 /// Whether leader time and the state's time differ too much for a call, in either direction. For example, a leader whose clock is years
 /// behind would resolve "in 2 s" to a time long past.
-fn far_apart(leader: Timestamp, state: Timestamp) -> bool {
+fn is_skew_too_large(leader: Timestamp, state: Timestamp) -> bool {
     let ahead_ms = leader.as_millis().saturating_sub(state.as_millis());
     ahead_ms.saturating_abs() > REQUEST_TTL_MS
 }
 
 /// Returns the cluster id in hexadecimal, or an empty string before the cluster is bootstrapped.
-pub(crate) fn cluster_of(bootstrap: &BootstrapState) -> String {
+pub(crate) fn cluster_id_hex(bootstrap: &BootstrapState) -> String {
     match bootstrap {
         BootstrapState::Done { cluster } => hex(cluster),
         BootstrapState::Waiting { .. } | BootstrapState::Failed { .. } => String::new(),
@@ -214,8 +218,12 @@ mod tests {
             (-REQUEST_TTL_MS - 1, true),
             (-94_608_000_000, true),
         ] {
-            assert_eq!(far_apart(state.plus_millis(ahead_ms), state), expected, "{ahead_ms}");
+            assert_eq!(
+                is_skew_too_large(state.plus_millis(ahead_ms), state),
+                expected,
+                "{ahead_ms}"
+            );
         }
-        assert!(far_apart(Timestamp::MIN, Timestamp::MAX));
+        assert!(is_skew_too_large(Timestamp::MIN, Timestamp::MAX));
     }
 }

@@ -16,7 +16,7 @@ use sched_core::tables::{
 use sched_core::task::{Task, TaskStatus};
 
 /// Greater than every key: the end of a full table scan.
-pub(crate) const END: [u8; 33] = [0xff; 33];
+pub(crate) const END_KEY: [u8; 33] = [0xff; 33];
 
 /// Scan limit, far above the number of a cluster's workers or of a worker's slots.
 const RECORDS_MAX: usize = 1 << 20;
@@ -62,7 +62,7 @@ pub(crate) fn spool_op(view: &impl View, seq: u64) -> Result<Option<SpoolOp>, Fa
 }
 
 /// Returns the id of a task that is given by id or name.
-pub(crate) fn resolve(view: &impl View, task: &TaskRef) -> Result<Option<TaskId>, Fault> {
+pub(crate) fn resolve_task(view: &impl View, task: &TaskRef) -> Result<Option<TaskId>, Fault> {
     match task {
         TaskRef::Id(id) => Ok(Some(*id)),
         TaskRef::Name { namespace, name } => read_record(view, &Key::Name(namespace, name), Kind::NameEntry),
@@ -82,9 +82,9 @@ pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, Fa
 }
 
 /// Returns the oldest ready run of each class of demands and each priority.
-pub(crate) fn first_ready(view: &impl View) -> Result<Vec<ReadyPosition>, Fault> {
+pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, Fault> {
     let (mut found, mut from) = (Vec::new(), Vec::new());
-    while let Some((key, _)) = view.scan(Table::Ready, &from, &END, 1)?.pop() {
+    while let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.pop() {
         let first = decode_ready(&key).ok_or_else(|| Fault::Inconsistent("key of the ready list".into()))?;
         from = Key::ready_priority_end(first);
         found.push(first);
@@ -93,7 +93,7 @@ pub(crate) fn first_ready(view: &impl View) -> Result<Vec<ReadyPosition>, Fault>
 }
 
 /// Returns the namespaces and names of all calendars with a source, and the status of their readings.
-pub(crate) fn sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, Fault> {
+pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, Fault> {
     let (from, to) = Key::source_statuses_range();
     let most = usize::try_from(CALENDARS_TOTAL_MAX).unwrap_or(usize::MAX);
     let pairs = view.scan(Table::Calendars, &from, &to, most)?;
@@ -107,7 +107,7 @@ pub(crate) fn sources(view: &impl View) -> Result<Vec<(String, String, SourceSta
 }
 
 /// Returns namespaces with the numbers of their callers' request keys, by name. Reads as many namespaces as may have rules.
-pub(crate) fn request_keys(view: &impl View) -> Result<Vec<(String, u64)>, Fault> {
+pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>, Fault> {
     let (from, to) = Key::key_counts_range();
     let mut counts = Vec::new();
     for (key, value) in view.scan(Table::Requests, &from, &to, NAMESPACES_MAX as usize)? {
@@ -118,7 +118,7 @@ pub(crate) fn request_keys(view: &impl View) -> Result<Vec<(String, u64)>, Fault
 }
 
 /// Returns the drained workers, at most `DRAINED_WORKERS_MAX`.
-pub(crate) fn drained(view: &impl View) -> Result<Vec<DrainedWorker>, Fault> {
+pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, Fault> {
     let (from, to) = Key::drained_workers_range();
     let pairs = view.scan(Table::Sessions, &from, &to, DRAINED_WORKERS_MAX)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Sessions, key, Kind::Drained, value);
@@ -126,14 +126,14 @@ pub(crate) fn drained(view: &impl View) -> Result<Vec<DrainedWorker>, Fault> {
 }
 
 /// Returns the runs that a session holds, at most one per slot.
-pub(crate) fn held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, Fault> {
+pub(crate) fn runs_held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, Fault> {
     let (from, to) = Key::session_runs_range(session);
     let pairs = view.scan(Table::Running, &from, &to, RECORDS_MAX)?;
-    pairs.iter().map(|(key, _)| run_in(key)).collect()
+    pairs.iter().map(|(key, _)| decode_run_id(key)).collect()
 }
 
 /// Returns the run at the end of an index key.
-pub(crate) fn run_in(key: &[u8]) -> Result<RunId, Fault> {
+pub(crate) fn decode_run_id(key: &[u8]) -> Result<RunId, Fault> {
     decode_run(key).ok_or_else(|| Fault::Inconsistent("an index key holds no run".into()))
 }
 
@@ -144,7 +144,7 @@ mod tests {
     use sched_core::tables::{Change, MemTables};
 
     #[test]
-    fn first_ready_finds_an_old_run_behind_a_higher_priority() {
+    fn oldest_ready_runs_include_those_behind_a_higher_priority() {
         let places = [
             (1, 9, 500),
             (1, 9, 600),
@@ -165,6 +165,6 @@ mod tests {
         };
         let mut tables = MemTables::new();
         tables.write(places.map(put).into());
-        assert_eq!(first_ready(&tables).unwrap(), [places[0], places[2], places[4]]);
+        assert_eq!(oldest_ready_runs(&tables).unwrap(), [places[0], places[2], places[4]]);
     }
 }

@@ -19,7 +19,7 @@ use std::{fs, io};
 use tokio::time::{sleep, timeout};
 
 /// Pause before the API is asked again.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time that a pod waits for its removal. The grace period of the chart includes it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -36,12 +36,12 @@ impl StatefulSet {
     ///
     /// # Errors
     /// The node has no service account.
-    pub(crate) fn of(config: &Config) -> Result<Option<Arc<Self>>, String> {
+    pub(crate) fn from_config(config: &Config) -> Result<Option<Arc<Self>>, String> {
         let Some(ordinal) = ordinal(&config.stateful_set, &config.name).filter(|_| !config.stateful_set.is_empty())
         else {
             return Ok(None);
         };
-        let (name, api) = (config.stateful_set.clone(), Api::of_pod()?);
+        let (name, api) = (config.stateful_set.clone(), Api::in_cluster()?);
         Ok(Some(Arc::new(Self { name, ordinal, api })))
     }
 
@@ -60,7 +60,7 @@ impl StatefulSet {
         };
         // A node that was stopped while it joined needs only one member that answers.
         let pods = match is_new {
-            true => persist("the number of pods", read).await,
+            true => retry_until_ok("the number of pods", read).await,
             false => VOTERS_MAX as u64,
         };
         let name = |pod| format!("{}-{pod}", self.name);
@@ -68,36 +68,36 @@ impl StatefulSet {
         (0..pods.min(VOTERS_MAX as u64)).map(address).collect()
     }
 
-    fn secret(&self) -> String {
+    fn secret_name(&self) -> String {
         format!("{}-key", self.name)
     }
 
     /// Waits for the cluster key. Only the first pod creates one, because it may have been restored with the key of a backup.
-    pub(crate) async fn key(&self) -> ClusterKey {
-        persist("the cluster key", || async {
+    pub(crate) async fn wait_for_key(&self) -> ClusterKey {
+        retry_until_ok("the cluster key", || async {
             if self.ordinal == 0 {
-                self.publish(&ClusterKey::generate().map_err(|e| e.to_string())?)
+                self.publish_key(&ClusterKey::generate().map_err(|e| e.to_string())?)
                     .await?;
             }
-            let key = self.api.key(&self.secret()).await?;
-            key.ok_or_else(|| format!("{}-0 has not created the Secret {} yet", self.name, self.secret()))
+            let key = self.api.read_key(&self.secret_name()).await?;
+            key.ok_or_else(|| format!("{}-0 has not created the Secret {} yet", self.name, self.secret_name()))
         })
         .await
     }
 
-    async fn publish(&self, key: &ClusterKey) -> Result<(), String> {
-        self.api.create_key(&self.secret(), key).await
+    async fn publish_key(&self, key: &ClusterKey) -> Result<(), String> {
+        self.api.create_key(&self.secret_name(), key).await
     }
 
     /// Creates the Secret from the key of the first pod, if it is missing. Reports one with another key.
-    pub(crate) async fn keep_key(&self, config: &Config, own: &ClusterKey) {
+    pub(crate) async fn ensure_key_secret(&self, config: &Config, own: &ClusterKey) {
         if self.ordinal > 0 || !config.cluster_key_file.as_os_str().is_empty() {
             return;
         }
-        let secret = self.secret();
-        let stored = persist("the Secret", || async {
-            self.publish(own).await?;
-            self.api.key(&secret).await
+        let secret = self.secret_name();
+        let stored = retry_until_ok("the Secret", || async {
+            self.publish_key(own).await?;
+            self.api.read_key(&secret).await
         });
         if stored.await.is_some_and(|stored| stored.to_pem() != own.to_pem()) {
             tracing::error!(
@@ -108,10 +108,11 @@ impl StatefulSet {
     }
 
     /// Waits for the removal of this node, if the set has shrunk below it. A set without pods keeps its members.
-    pub(crate) async fn leave(&self, replica: &Replica) {
+    pub(crate) async fn leave_if_scaled_down(&self, replica: &Replica) {
         let removed = async {
             // No answer means unknown. The first pod is the last to go, so it need not ask.
-            if self.ordinal > 0 && (1..=self.ordinal).contains(&persist("the number of pods", || self.replicas()).await)
+            if self.ordinal > 0
+                && (1..=self.ordinal).contains(&retry_until_ok("the number of pods", || self.replicas()).await)
             {
                 replica.wait_removed().await;
             }
@@ -125,7 +126,7 @@ impl StatefulSet {
 }
 
 /// Repeats a request until it succeeds, and logs each new reason why it does not.
-async fn persist<T, F: Future<Output = Result<T, String>>>(what: &str, request: impl Fn() -> F) -> T {
+async fn retry_until_ok<T, F: Future<Output = Result<T, String>>>(what: &str, request: impl Fn() -> F) -> T {
     let mut logged = String::new();
     loop {
         match request().await {
@@ -136,7 +137,7 @@ async fn persist<T, F: Future<Output = Result<T, String>>>(what: &str, request: 
                 logged = reason;
             }
         }
-        sleep(ASK_AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -144,7 +145,7 @@ async fn persist<T, F: Future<Output = Result<T, String>>>(what: &str, request: 
 ///
 /// # Errors
 /// The folder cannot be renamed, as when it is the root of its volume, or deleted.
-pub fn discard(data_dir: &Path) -> io::Result<()> {
+pub fn discard_data_dir(data_dir: &Path) -> io::Result<()> {
     let removed = data_dir.with_extension("removed");
     if removed.exists() {
         fs::remove_dir_all(&removed)?;
@@ -173,12 +174,12 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_discarded_also_after_an_interrupted_try() {
+    fn data_dir_is_discarded_even_after_an_interrupted_discard() {
         let volume = tempfile::tempdir().unwrap();
         for folder in ["data/keys", "data.removed/groups"] {
             fs::create_dir_all(volume.path().join(folder)).unwrap();
         }
-        discard(&volume.path().join("data")).unwrap();
+        discard_data_dir(&volume.path().join("data")).unwrap();
         assert_eq!(fs::read_dir(volume.path()).unwrap().count(), 0);
     }
 }

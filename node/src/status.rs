@@ -18,13 +18,13 @@ impl From<Status> for ApiError {
 
 impl From<Reject> for ApiError {
     fn from(reject: Reject) -> Self {
-        Self(rejected(&reject))
+        Self(from_reject(&reject))
     }
 }
 
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
-        Self(refuse(&error))
+        Self(from_propose_error(&error))
     }
 }
 
@@ -35,7 +35,7 @@ impl From<ApiError> for Status {
 }
 
 /// Returns the failure that a client gets for a failed proposal.
-pub(crate) fn failure(e: &ProposeError) -> Failure {
+pub(crate) fn to_failure(e: &ProposeError) -> Failure {
     match e {
         ProposeError::Reject(reject) => convert::failure_from_reject(reject),
         ProposeError::NotLeader { leader } => {
@@ -52,14 +52,14 @@ pub(crate) fn failure(e: &ProposeError) -> Failure {
 }
 
 /// Returns the status for a failed proposal.
-pub(crate) fn refuse(e: &ProposeError) -> Status {
-    convert::status_from_failure(&failure(e))
+pub(crate) fn from_propose_error(e: &ProposeError) -> Status {
+    convert::status_from_failure(&to_failure(e))
 }
 
 /// Returns the status for a read that no quorum confirmed.
-pub(crate) fn unconfirmed(e: &ProposeError) -> Status {
+pub(crate) fn no_quorum(e: &ProposeError) -> Status {
     match e {
-        ProposeError::Stopped => refuse(e),
+        ProposeError::Stopped => from_propose_error(e),
         _ => {
             let text = format!("no quorum confirmed that this node is up to date: {e}");
             convert::status_from_failure(&convert::failure(FailureKind::NoQuorum, text))
@@ -68,18 +68,18 @@ pub(crate) fn unconfirmed(e: &ProposeError) -> Status {
 }
 
 /// Returns the status for a reject.
-pub(crate) fn rejected(reject: &Reject) -> Status {
+pub(crate) fn from_reject(reject: &Reject) -> Status {
     convert::reject_status(reject)
 }
 
 /// Returns the status for something that does not exist.
 pub(crate) fn not_found(what: impl Into<String>) -> Status {
-    rejected(&Reject::not_found(what))
+    from_reject(&Reject::not_found(what))
 }
 
 /// Returns the status for an invalid field.
 pub(crate) fn invalid(field: &str, problem: impl Into<String>) -> Status {
-    rejected(&Reject::invalid(field, problem))
+    from_reject(&Reject::invalid(field, problem))
 }
 
 /// Returns the status for an internal error, and logs it.
@@ -90,10 +90,10 @@ pub(crate) fn internal(text: &str) -> Status {
 
 /// Returns the status for calls to a node that is stopping.
 pub(crate) fn stopping() -> Status {
-    refuse(&ProposeError::Stopped)
+    from_propose_error(&ProposeError::Stopped)
 }
 
 /// Returns the status for a call over a limit.
 pub(crate) fn overloaded(what: &str, retry_after_ms: u64) -> Status {
-    rejected(&Reject::overloaded(what, retry_after_ms))
+    from_reject(&Reject::overloaded(what, retry_after_ms))
 }

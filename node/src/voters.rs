@@ -16,7 +16,7 @@ const LAG_ENTRIES_MAX: u64 = 1000;
 pub(crate) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks that a member can vote without delaying the others.
-pub(crate) fn votes_next(member: &Member) -> Result<(), Reject> {
+pub(crate) fn check_can_vote(member: &Member) -> Result<(), Reject> {
     let node = member.node.0;
     match member {
         Member { voter: true, .. } => Ok(()),
@@ -29,19 +29,19 @@ pub(crate) fn votes_next(member: &Member) -> Result<(), Reject> {
             reachable: Some(true),
             lag_entries: Some(lag),
             ..
-        } => Err(wrong(
+        } => Err(wrong_node_state(
             node,
             &format!("{lag} entries behind"),
             &format!("it may vote when it is within {LAG_ENTRIES_MAX}; wait and try again"),
         )),
         Member {
             reachable: Some(true), ..
-        } => Err(wrong(
+        } => Err(wrong_node_state(
             node,
             "without data",
             "it may vote when it has received a copy; wait and try again",
         )),
-        _ => Err(wrong(node, "not reachable", "start it, wait and try again")),
+        _ => Err(wrong_node_state(node, "not reachable", "start it, wait and try again")),
     }
 }
 
@@ -75,6 +75,6 @@ pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<No
     Ok(())
 }
 
-fn wrong(node: u64, state: &str, expected: &str) -> Reject {
+fn wrong_node_state(node: u64, state: &str, expected: &str) -> Reject {
     Reject::wrong_state(format!("node {node}"), state, expected)
 }

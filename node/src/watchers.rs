@@ -21,11 +21,11 @@ impl Watchers {
     }
 
     /// Returns a handle that is notified of every change of the task or its runs, until it is dropped.
-    pub(crate) fn watch(self: &Arc<Self>, task: TaskId) -> Watch {
+    pub(crate) fn watch(self: &Arc<Self>, task: TaskId) -> TaskWatcher {
         let mut by_task = self.lock();
         let (notify, watchers) = by_task.entry(task).or_default();
         *watchers += 1;
-        Watch {
+        TaskWatcher {
             watchers: self.clone(),
             task,
             notify: notify.clone(),
@@ -33,7 +33,7 @@ impl Watchers {
     }
 
     /// Whether a task has a watcher on this node.
-    pub(crate) fn has(&self, task: TaskId) -> bool {
+    pub(crate) fn is_watched(&self, task: TaskId) -> bool {
         self.lock().contains_key(&task)
     }
 
@@ -43,13 +43,13 @@ impl Watchers {
     }
 
     /// Notifies all watchers, because effects were missed.
-    pub(crate) fn tell_all(&self) {
+    pub(crate) fn notify_all(&self) {
         self.lock().values().for_each(|(notify, _)| notify.notify_waiters());
         self.access.send_modify(|changes| *changes += 1);
     }
 
     /// Notifies the watchers of the changed records.
-    pub(crate) fn tell(&self, batch: &[Effect]) {
+    pub(crate) fn notify(&self, batch: &[Effect]) {
         if batch.contains(&Effect::AccessChanged) {
             self.access.send_modify(|changes| *changes += 1);
         }
@@ -71,13 +71,13 @@ impl Watchers {
 }
 
 /// One watcher of a task.
-pub(crate) struct Watch {
+pub(crate) struct TaskWatcher {
     watchers: Arc<Watchers>,
     task: TaskId,
     notify: Arc<Notify>,
 }
 
-impl Watch {
+impl TaskWatcher {
     /// Returns a future that completes at the next change. It notices changes only after its first `enable`: call that, check the state,
     /// then await it.
     pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
@@ -85,7 +85,7 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for TaskWatcher {
     fn drop(&mut self) {
         let mut by_task = self.watchers.lock();
         if let Some((_, watchers)) = by_task.get_mut(&self.task) {
@@ -110,7 +110,7 @@ mod tests {
         {
             let mut changed = pin!(watch.changed());
             changed.as_mut().enable();
-            watchers.tell(&[
+            watchers.notify(&[
                 Effect::TaskChanged { task: TaskId(2) },
                 Effect::TaskChanged { task: TaskId(1) },
             ]);

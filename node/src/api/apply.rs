@@ -3,11 +3,11 @@
 //! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
 //! of the tables that is thrown away, so it refuses what the real call refuses.
 
-use super::changes::{CONFLICTS_MAX, Seen, look, other_call, stored_reply};
-use super::idempotency::Asked;
+use super::changes::{CONFLICTS_MAX, TaskSnapshot, key_reused_error, load_task, stored_reply};
+use super::idempotency::RequestContext;
 use super::{ApiContext, definitions, reads, submit};
 use crate::auth::{Caller, origin};
-use crate::calendars::Compiled;
+use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
 use crate::shared::OrStop;
 use crate::status::ApiError;
@@ -35,9 +35,9 @@ struct Plan {
 }
 
 pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     for _ in 0..CONFLICTS_MAX {
-        reads::barrier(api).await?;
+        reads::read_barrier(api).await?;
         // Before any precondition: the first request has changed their subject.
         if let Some(stored) = stored_reply(&api.replica.view(), &asked).filter(|_| !call.dry_run) {
             let first_call = stored.call;
@@ -65,7 +65,7 @@ pub(super) async fn apply(api: &ApiContext, caller: &Caller, mut call: ApplyRequ
 async fn plan(
     api: &ApiContext,
     caller: &Caller,
-    asked: &Asked,
+    asked: &RequestContext,
     call: &ApplyRequest,
     now: Timestamp,
 ) -> Result<Plan, ApiError> {
@@ -75,7 +75,7 @@ async fn plan(
     let (mut items, stored) = match stored {
         Some(ended) if has_outlived_parents(&ended, &wanted.spec, is_parent_alive) => {
             let task = TaskRef::Id(ended.id);
-            let dequeue = asked.item(Command::Dequeue { task, kill: false });
+            let dequeue = asked.to_item(Command::Dequeue { task, kill: false });
             (
                 vec![Item {
                     request: None,
@@ -102,7 +102,7 @@ async fn plan(
     {
         drop_future_parents(spec, call);
     }
-    items.push(asked.item(command));
+    items.push(asked.to_item(command));
     Ok(Plan { result, changed, items })
 }
 
@@ -112,7 +112,7 @@ async fn wanted_and_stored(
     caller: &Caller,
     call: &ApplyRequest,
     now: Timestamp,
-) -> Result<(Task, Option<Seen>), ApiError> {
+) -> Result<(Task, Option<TaskSnapshot>), ApiError> {
     let definition = call.definition.clone();
     let definition =
         definition.ok_or_else(|| status::invalid("definition", "is absent; expected a spec, a document or a patch"))?;
@@ -122,7 +122,7 @@ async fn wanted_and_stored(
         .map(|task| from_wire::task_ref(Some(task)))
         .transpose()?;
     let patched_task = match (&definition, &target) {
-        (Definition::Patch(_), Some(target)) => Some(look(api, caller, target)?),
+        (Definition::Patch(_), Some(target)) => Some(load_task(api, caller, target)?),
         _ => None,
     };
     let (zones, base) = (
@@ -146,7 +146,7 @@ async fn wanted_and_stored(
     let namespace = wanted.spec.namespace.clone();
     let stored = match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
         _ if patched_task.is_some() => patched_task,
-        Some(target) => match look(api, caller, &target) {
+        Some(target) => match load_task(api, caller, &target) {
             Err(ApiError(status))
                 if status.code() == tonic::Code::NotFound && matches!(target, TaskRef::Name { .. }) =>
             {
@@ -159,7 +159,7 @@ async fn wanted_and_stored(
     Ok((wanted, stored))
 }
 
-fn check_preconditions(call: &ApplyRequest, stored: Option<&Seen>) -> Result<(), ApiError> {
+fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Result<(), ApiError> {
     let generation = stored.map_or(0, |stored| stored.status.generation);
     if call.generation.is_none_or(|expected| expected == generation) && (stored.is_some() || !call.must_exist) {
         return Ok(());
@@ -176,7 +176,7 @@ fn check_preconditions(call: &ApplyRequest, stored: Option<&Seen>) -> Result<(),
 }
 
 /// Whether a task has ended with the tasks that it followed, and there are runs to follow again.
-fn has_outlived_parents(stored: &Seen, wanted: &TaskSpec, is_alive: impl Fn(&TaskRef) -> bool) -> bool {
+fn has_outlived_parents(stored: &TaskSnapshot, wanted: &TaskSpec, is_alive: impl Fn(&TaskRef) -> bool) -> bool {
     let Schedule::After {
         parents, each: true, ..
     } = &wanted.schedule
@@ -189,7 +189,7 @@ fn has_outlived_parents(stored: &Seen, wanted: &TaskSpec, is_alive: impl Fn(&Tas
 
 fn is_alive(api: &ApiContext, caller: &Caller, task: &TaskRef) -> bool {
     let view = api.replica.view();
-    let id = reads::resolve(&view, &caller.access, task).ok();
+    let id = reads::resolve_task(&view, &caller.access, task).ok();
     let status = id.and_then(|id| state::status(&view, id).or_stop());
     status.is_some_and(|status| !status.state.is_ended())
 }
@@ -211,18 +211,21 @@ fn drop_future_parents(spec: &mut TaskSpec, call: &ApplyRequest) {
 async fn submit_command(
     api: &ApiContext,
     caller: &Caller,
-    asked: &Asked,
+    asked: &RequestContext,
     wanted: Task,
     now: Timestamp,
 ) -> Result<Command, ApiError> {
     disk_guard::check(&api.leadership)?;
-    let (basis, asked) = (submit::Basis::new(api, caller, api.replica.view(), now), asked.clone());
+    let (basis, asked) = (
+        submit::SubmitContext::new(api, caller, api.replica.view(), now),
+        asked.clone(),
+    );
     let request = v1::SubmitRequest {
         task: Some(wanted.to_message()),
         late_ok: wanted.late_ok,
         ..Default::default()
     };
-    let work = move || basis.command(&mut Compiled::default(), &asked, request);
+    let work = move || basis.command(&mut CalendarCache::default(), &asked, request);
     Ok(api.auth.effort.run(caller.principal, work).await??)
 }
 
@@ -231,9 +234,9 @@ async fn submit_command(
 async fn update_command(
     api: &ApiContext,
     caller: &Caller,
-    asked: &Asked,
+    asked: &RequestContext,
     mut wanted: Task,
-    stored: Seen,
+    stored: TaskSnapshot,
     now: Timestamp,
 ) -> Result<(Command, Vec<String>), ApiError> {
     let (id, state, spec) = (stored.id, stored.status.state, &stored.task.spec);
@@ -252,9 +255,9 @@ async fn update_command(
         late_ok: wanted.late_ok,
         ..Default::default()
     };
-    let basis = definitions::Basis::read(api, caller, request.spec.as_ref())?;
+    let basis = definitions::UpdateContext::read(api, caller, request.spec.as_ref())?;
     let (zones, asked) = (api.zones.clone(), asked.clone());
-    let work = move || basis.updated(&zones, stored, &request, &asked, now);
+    let work = move || basis.build_update_command(&zones, stored, &request, &asked, now);
     let command = api.auth.effort.run(caller.principal, work).await??;
     Ok((command, changed.into_iter().map(str::to_owned).collect()))
 }
@@ -274,7 +277,7 @@ async fn describe(
         ..
     } = *reply
     else {
-        return Err(other_call());
+        return Err(key_reused_error());
     };
     let result = match (is_created, unchanged) {
         (true, _) => ApplyResult::Created,

@@ -2,12 +2,12 @@
 //!
 //! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong address.
 
-use super::changes::{change, other_call, remembered};
-use super::idempotency::Asked;
-use super::reads::barrier;
+use super::changes::{key_reused_error, propose_change, remembered};
+use super::idempotency::RequestContext;
+use super::reads::read_barrier;
 use super::{ApiContext, redact};
 use crate::auth::Caller;
-use crate::calendar_fetch::{self, Reading};
+use crate::calendar_fetch::{self, FetchedCalendar};
 use crate::leader::disk_guard;
 use crate::shared::OrStop;
 use crate::status;
@@ -31,9 +31,9 @@ use tokio::sync::Semaphore;
 /// Maximum number of a calendar's users in a reply.
 const USERS_MAX: usize = 100;
 /// Sources that calls read at the same time, each of up to 16 MiB.
-const READINGS_MAX: usize = 4;
+const CONCURRENT_FETCHES_MAX: usize = 4;
 
-static READINGS: Semaphore = Semaphore::const_new(READINGS_MAX);
+static FETCH_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_FETCHES_MAX);
 
 pub(super) async fn set(
     api: &ApiContext,
@@ -41,15 +41,15 @@ pub(super) async fn set(
     mut call: SetCalendarRequest,
 ) -> Result<SetCalendarReply, ApiError> {
     disk_guard::check(&api.leadership)?;
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
     validate::calendar(&calendar)?;
     if let Some(source) = calendar.source.take() {
         if let Some(reply) = remembered(&api.replica.view(), &asked, Call::SetCalendar)? {
-            return set_reply(api, (&namespace, &name), &reply, warnings);
+            return build_set_reply(api, (&namespace, &name), &reply, warnings);
         }
-        Reading { calendar, warnings } = follow(api, caller, &namespace, (calendar, *source)).await?;
+        FetchedCalendar { calendar, warnings } = fetch_source(api, caller, &namespace, (calendar, *source)).await?;
     }
     ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Reject::Invalid {
         field: "calendar.zone".into(),
@@ -61,18 +61,18 @@ pub(super) async fn set(
         calendar: Box::new(calendar),
         generation: call.generation,
     };
-    let reply = change(api, &asked, command).await?;
-    set_reply(api, (&namespace, &name), &reply, warnings)
+    let reply = propose_change(api, &asked, command).await?;
+    build_set_reply(api, (&namespace, &name), &reply, warnings)
 }
 
 /// Returns the answer to a change. The calendar may have changed again since.
-fn set_reply(
+fn build_set_reply(
     api: &ApiContext,
     (namespace, name): (&str, &str),
     reply: &Reply,
     warnings: Vec<String>,
 ) -> Result<SetCalendarReply, ApiError> {
-    let reply = to_wire::set_calendar_reply(reply).ok_or_else(other_call)?;
+    let reply = to_wire::set_calendar_reply(reply).ok_or_else(key_reused_error)?;
     let key = Key::Calendar(namespace, name);
     let stored: Option<Calendar> = read_record(&api.replica.view(), &key, Kind::Calendar).or_stop();
     let stored = stored.map(|calendar| to_wire::calendar_summary(name, &calendar));
@@ -85,25 +85,25 @@ fn set_reply(
 }
 
 /// Reads the source of a new calendar, on behalf of its caller.
-async fn follow(
+async fn fetch_source(
     api: &ApiContext,
     caller: &Caller,
     namespace: &str,
     (calendar, source): (CalendarSpec, CalendarSource),
-) -> Result<Reading, ApiError> {
+) -> Result<FetchedCalendar, ApiError> {
     if calendar.entry_count() > 0 {
         let problem = "come from the address; leave them out, or leave out the address";
         return Err(Reject::invalid("days", format!("days and intervals {problem}")).into());
     }
     let rules = {
         let view = api.replica.view();
-        let access = caller.on(&view, Call::SetCalendar)?;
+        let access = caller.authorize(&view, Call::SetCalendar)?;
         access.check_call(Call::SetCalendar, Some(namespace))?;
         access.check_calendar_source(&source)?;
         NamespaceRules::read(&view, namespace).or_stop()
     };
     let now = api.leader_time().await?;
-    let Ok(_place) = READINGS.try_acquire() else {
+    let Ok(_place) = FETCH_PERMITS.try_acquire() else {
         return Err(status::overloaded("the leader is reading other calendars", 500).into());
     };
     let reading = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now).await;
@@ -111,7 +111,7 @@ async fn follow(
 }
 
 /// Returns the source of a calendar as the caller may see it, if it has one.
-fn source_of(
+fn visible_source(
     view: &impl View,
     access: &Access,
     (namespace, name): (&str, &str),
@@ -120,7 +120,7 @@ fn source_of(
     let source = calendar.source.as_deref()?;
     let key = Key::SourceStatus(namespace, name);
     let status: Option<SourceStatus> = read_record(view, &key, Kind::SourceStatus).or_stop();
-    Some(redact::source(
+    Some(redact::redact_source(
         access,
         to_wire::calendar_source(source, status.as_ref()),
     ))
@@ -131,14 +131,14 @@ pub(super) async fn delete(
     caller: &Caller,
     mut call: DeleteCalendarRequest,
 ) -> Result<DeleteCalendarReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let command = Command::DeleteCalendar {
         namespace,
         name,
         generation: call.generation,
     };
-    change(api, &asked, command).await?;
+    propose_change(api, &asked, command).await?;
     Ok(DeleteCalendarReply {})
 }
 
@@ -148,16 +148,16 @@ pub(super) async fn get(
     call: GetCalendarRequest,
 ) -> Result<GetCalendarReply, ApiError> {
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
-    barrier(api).await?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::GetCalendar)?;
+    let access = caller.authorize(&view, Call::GetCalendar)?;
     access.check_call(Call::GetCalendar, Some(&namespace))?;
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key, Kind::Calendar).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
     let (from, to) = Key::calendar_uses_range(&namespace, &name);
     let users = view.scan(Table::Calendars, &from, &to, USERS_MAX).or_stop();
-    let source = source_of(&view, &access, (&namespace, &name), &calendar.spec);
+    let source = visible_source(&view, &access, (&namespace, &name), &calendar.spec);
     Ok(GetCalendarReply {
         calendar: Some(v1::Calendar {
             source,
@@ -180,9 +180,9 @@ pub(super) async fn list(
 ) -> Result<ListCalendarsReply, ApiError> {
     // The name is a placeholder; only the namespace is used.
     let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
-    barrier(api).await?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::ListCalendars)?;
+    let access = caller.authorize(&view, Call::ListCalendars)?;
     access.check_call(Call::ListCalendars, Some(&namespace))?;
     let (from, to) = Key::calendars_range(&namespace);
     let most = usize::try_from(CALENDARS_MAX).unwrap_or(usize::MAX);
@@ -191,7 +191,7 @@ pub(super) async fn list(
         let calendar: Calendar = decode_record(Table::Calendars, &key, Kind::Calendar, &value).or_stop();
         let (_, name) = decode_calendar(&key).unwrap_or_default();
         calendars.push(v1::CalendarSummary {
-            source: source_of(&view, &access, (&namespace, name), &calendar.spec),
+            source: visible_source(&view, &access, (&namespace, name), &calendar.spec),
             ..to_wire::calendar_summary(name, &calendar)
         });
     }

@@ -1,10 +1,10 @@
 //! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
 
 use super::ApiContext;
-use super::idempotency::Asked;
-use super::reads::{self, after_pause, task_and_status};
+use super::idempotency::RequestContext;
+use super::reads::{self, adjust_reply_for_pause, task_and_status};
 use crate::auth::{Caller, origin};
-use crate::calendars::Compiled;
+use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
 use crate::shared::OrStop;
 use crate::status::ApiError;
@@ -33,19 +33,23 @@ use sched_raft::ProposeError;
 /// Attempts to compute a change while the task keeps changing.
 pub(super) const CONFLICTS_MAX: usize = 5;
 
-pub(super) async fn propose(api: &ApiContext, asked: &Asked, command: Command) -> Result<Reply, ProposeError> {
-    api.propose(origin::current(), vec![asked.item(command)])
+pub(super) async fn propose(api: &ApiContext, asked: &RequestContext, command: Command) -> Result<Reply, ProposeError> {
+    api.propose(origin::current(), vec![asked.to_item(command)])
         .await
         .pop()
         .unwrap_or(Err(ProposeError::Stopped))
 }
 
-pub(super) async fn change(api: &ApiContext, asked: &Asked, command: Command) -> Result<Reply, ApiError> {
+pub(super) async fn propose_change(
+    api: &ApiContext,
+    asked: &RequestContext,
+    command: Command,
+) -> Result<Reply, ApiError> {
     Ok(propose(api, asked, command).await?)
 }
 
 /// Returns the stored reply to an earlier call with the same request key.
-pub(super) fn stored_reply(view: &impl View, asked: &Asked) -> Option<StoredReply> {
+pub(super) fn stored_reply(view: &impl View, asked: &RequestContext) -> Option<StoredReply> {
     let key = Key::Request(asked.key.as_ref()?, asked.principal.request_owner());
     read_record(view, &key, Kind::Reply).or_stop()
 }
@@ -54,22 +58,22 @@ pub(super) fn stored_reply(view: &impl View, asked: &Asked) -> Option<StoredRepl
 ///
 /// # Errors
 /// The key was used for another call, or for other content.
-pub(super) fn remembered(view: &impl View, asked: &Asked, call: Call) -> Result<Option<Reply>, ApiError> {
+pub(super) fn remembered(view: &impl View, asked: &RequestContext, call: Call) -> Result<Option<Reply>, ApiError> {
     Ok(stored_reply(view, asked)
         .map(|known| known.into_matching_reply(call, asked.content))
         .transpose()?)
 }
 
 pub(super) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
-    to_wire::task_reply(reply).ok_or_else(other_call)
+    to_wire::task_reply(reply).ok_or_else(key_reused_error)
 }
 
 fn run_reply(reply: &Reply) -> Result<RunReply, ApiError> {
-    to_wire::run_reply(reply).ok_or_else(other_call)
+    to_wire::run_reply(reply).ok_or_else(key_reused_error)
 }
 
 /// Returns the error for a request key whose stored reply belongs to another call.
-pub(super) fn other_call() -> ApiError {
+pub(super) fn key_reused_error() -> ApiError {
     Reject::invalid("request", "this request key was used for another call; use a new one").into()
 }
 
@@ -78,33 +82,33 @@ pub(super) async fn dequeue(
     caller: &Caller,
     mut call: DequeueRequest,
 ) -> Result<TaskReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    task_reply(&change(api, &asked, Command::Dequeue { task, kill: call.kill }).await?)
+    task_reply(&propose_change(api, &asked, Command::Dequeue { task, kill: call.kill }).await?)
 }
 
 pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
     disk_guard::check(&api.leadership)?;
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::params(call.params);
     validate::params(&params).and_then(|()| check_params_not_redacted(&params))?;
-    run_reply(&change(api, &asked, Command::Trigger { task, params }).await?)
+    run_reply(&propose_change(api, &asked, Command::Trigger { task, params }).await?)
 }
 
 pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, ApiError> {
     disk_guard::check(&api.leadership)?;
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&change(api, &asked, Command::Retry { run }).await?)
+    run_reply(&propose_change(api, &asked, Command::Retry { run }).await?)
 }
 
 pub(super) async fn resolve(api: &ApiContext, caller: &Caller, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
     let resolution = from_wire::resolution(call.resolution)?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
-    run_reply(&change(api, &asked, Command::Resolve { run, resolution }).await?)
+    run_reply(&propose_change(api, &asked, Command::Resolve { run, resolution }).await?)
 }
 
 /// Sets the state's time back to leader time, which a majority's clocks confirm.
@@ -113,8 +117,8 @@ pub(super) async fn reset_clock(
     caller: &Caller,
     mut call: ResetClockRequest,
 ) -> Result<ResetClockReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
-    let Some(to) = api.leadership.term().and_then(|term| term.state_ahead_of(api)) else {
+    let asked = RequestContext::from_request(caller, &mut call)?;
+    let Some(to) = api.leadership.term().and_then(|term| term.rewind_target(api)) else {
         return Err(Reject::wrong_state(
             "the time of the state",
             "not known to be ahead of the clocks of a majority",
@@ -123,16 +127,16 @@ pub(super) async fn reset_clock(
         .into());
     };
     tracing::warn!(%to, "state's time set back by an operator");
-    change(api, &asked, Command::ResetClock { to }).await?;
+    propose_change(api, &asked, Command::ResetClock { to }).await?;
     Ok(ResetClockReply {
         now_unix_ms: to.as_millis(),
     })
 }
 
 pub(super) async fn cancel(api: &ApiContext, caller: &Caller, mut call: CancelRequest) -> Result<RunReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&change(api, &asked, Command::Cancel { run }).await?)
+    run_reply(&propose_change(api, &asked, Command::Cancel { run }).await?)
 }
 
 pub(super) async fn cancel_all(
@@ -140,17 +144,17 @@ pub(super) async fn cancel_all(
     caller: &Caller,
     mut call: CancelAllRequest,
 ) -> Result<CancelAllReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let Reply::Runs(runs) = change(api, &asked, Command::CancelAll { task }).await? else {
-        return Err(other_call());
+    let Reply::Runs(runs) = propose_change(api, &asked, Command::CancelAll { task }).await? else {
+        return Err(key_reused_error());
     };
     let runs = runs.into_iter().map(to_wire::run_id).collect();
     Ok(CancelAllReply { runs })
 }
 
 pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequest) -> Result<TaskReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let until = call
         .until_unix_ms
@@ -158,8 +162,8 @@ pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequ
         .transpose()?;
     validate::text("note", &call.note)?;
     let note = call.note;
-    let reply = change(api, &asked, Command::Pause { task, until, note }).await?;
-    Ok(after_pause(api, task_reply(&reply)?).await?)
+    let reply = propose_change(api, &asked, Command::Pause { task, until, note }).await?;
+    Ok(adjust_reply_for_pause(api, task_reply(&reply)?).await?)
 }
 
 pub(super) async fn shutdown(
@@ -167,16 +171,16 @@ pub(super) async fn shutdown(
     caller: &Caller,
     mut call: ShutdownRequest,
 ) -> Result<ShutdownReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     validate::text("message", &call.message)?;
-    change(api, &asked, Command::Shutdown { message: call.message })
+    propose_change(api, &asked, Command::Shutdown { message: call.message })
         .await
         .map(|_| ShutdownReply {})
 }
 
 pub(super) async fn start(api: &ApiContext, caller: &Caller, mut call: StartRequest) -> Result<StartReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
-    change(api, &asked, Command::Start).await.map(|_| StartReply {})
+    let asked = RequestContext::from_request(caller, &mut call)?;
+    propose_change(api, &asked, Command::Start).await.map(|_| StartReply {})
 }
 
 pub(super) async fn drain_worker(
@@ -184,11 +188,11 @@ pub(super) async fn drain_worker(
     caller: &Caller,
     mut call: DrainWorkerRequest,
 ) -> Result<DrainWorkerReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     validate::name("worker", &call.worker)?;
     validate::text("note", &call.note)?;
     let (worker, note) = (call.worker, call.note);
-    change(api, &asked, Command::DrainWorker { worker, note })
+    propose_change(api, &asked, Command::DrainWorker { worker, note })
         .await
         .map(|_| DrainWorkerReply {})
 }
@@ -198,9 +202,9 @@ pub(super) async fn undrain_worker(
     caller: &Caller,
     mut call: UndrainWorkerRequest,
 ) -> Result<UndrainWorkerReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     validate::name("worker", &call.worker)?;
-    change(api, &asked, Command::UndrainWorker { worker: call.worker })
+    propose_change(api, &asked, Command::UndrainWorker { worker: call.worker })
         .await
         .map(|_| UndrainWorkerReply {})
 }
@@ -212,7 +216,7 @@ pub(super) async fn clear_spool(
     caller: &Caller,
     mut call: ClearSpoolRequest,
 ) -> Result<ClearSpoolReply, ApiError> {
-    let mut asked = Asked::read(caller, &mut call)?;
+    let mut asked = RequestContext::from_request(caller, &mut call)?;
     let upto = state::meta(&api.replica.view()).or_stop().spool_tail;
     let mut removed = 0;
     loop {
@@ -225,14 +229,14 @@ pub(super) async fn clear_spool(
                     return Ok(ClearSpoolReply { removed });
                 }
             }
-            _ => return Err(other_call()),
+            _ => return Err(key_reused_error()),
         }
     }
 }
 
 /// Snapshot of a task, from which a change is computed.
 #[derive(Clone)]
-pub(super) struct Seen {
+pub(super) struct TaskSnapshot {
     pub(super) id: TaskId,
     pub(super) task: Task,
     pub(super) status: TaskStatus,
@@ -240,14 +244,14 @@ pub(super) struct Seen {
 }
 
 /// Returns a task as the caller may see it.
-pub(super) fn look(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Result<Seen, ApiError> {
+pub(super) fn load_task(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Result<TaskSnapshot, ApiError> {
     let view = &api.replica.view();
-    let id = reads::resolve(view, &caller.access, task)?;
+    let id = reads::resolve_task(view, &caller.access, task)?;
     let (task, status) = task_and_status(view, id)?;
-    let calendars = Compiled::default()
-        .of(view, &*api.zones, &status.namespace, &status.bounds.calendars)
+    let calendars = CalendarCache::default()
+        .get_or_compile(view, &*api.zones, &status.namespace, &status.bounds.calendars)
         .or_stop();
-    Ok(Seen {
+    Ok(TaskSnapshot {
         id,
         task,
         status,
@@ -256,19 +260,19 @@ pub(super) fn look(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Result<
 }
 
 /// Computes and proposes a change. Retries if the task changed meanwhile. A repeated call computes nothing.
-pub(super) async fn computed<T>(
+pub(super) async fn propose_with_retry<T>(
     api: &ApiContext,
-    (caller, asked): (&Caller, &Asked),
+    (caller, asked): (&Caller, &RequestContext),
     task: TaskRef,
     (call, pinned): (Call, bool),
     on_wire: fn(&Reply) -> Result<T, ApiError>,
-    compute: impl Fn(&SystemZones, Seen, Timestamp) -> Result<Command, Reject> + Clone + Send + 'static,
+    compute: impl Fn(&SystemZones, TaskSnapshot, Timestamp) -> Result<Command, Reject> + Clone + Send + 'static,
 ) -> Result<T, ApiError> {
     for _ in 0..CONFLICTS_MAX {
         if let Some(reply) = remembered(&api.replica.view(), asked, call)? {
             return on_wire(&reply);
         }
-        let seen = look(api, caller, &task)?;
+        let seen = load_task(api, caller, &task)?;
         let now = api.leader_time().await?;
         let (compute, zones) = (compute.clone(), api.zones.clone());
         let work = move || compute(&zones, seen, now);
@@ -282,13 +286,13 @@ pub(super) async fn computed<T>(
 }
 
 pub(super) async fn move_task(api: &ApiContext, caller: &Caller, mut call: MoveRequest) -> Result<TaskReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let start = call
         .start
         .ok_or_else(|| status::invalid("start", "is absent; expected an instant or a delay"))?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
-    let reply = computed(
+    let reply = propose_with_retry(
         api,
         (caller, &asked),
         task,
@@ -305,23 +309,23 @@ pub(super) async fn move_task(api: &ApiContext, caller: &Caller, mut call: MoveR
                     }
                 }
             };
-            moved(zones, seen, pinned, at, late_ok, now)
+            build_move_command(zones, seen, pinned, at, late_ok, now)
         },
     )
     .await?;
-    Ok(after_pause(api, reply).await?)
+    Ok(adjust_reply_for_pause(api, reply).await?)
 }
 
 /// Returns the command that moves a task's start.
-fn moved(
+fn build_move_command(
     zones: &SystemZones,
-    seen: Seen,
+    seen: TaskSnapshot,
     pinned: Option<u64>,
     at: Timestamp,
     late_ok: bool,
     now: Timestamp,
 ) -> Result<Command, Reject> {
-    let Seen {
+    let TaskSnapshot {
         id,
         mut task,
         status,
@@ -372,9 +376,9 @@ fn moved(
 }
 
 pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    computed(
+    propose_with_retry(
         api,
         (caller, &asked),
         task,
@@ -412,13 +416,13 @@ pub(super) async fn backfill(
     mut call: BackfillRequest,
 ) -> Result<BackfillReply, ApiError> {
     disk_guard::check(&api.leadership)?;
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let from = from_wire::instant("from", call.from_unix_ms)?;
     let to = from_wire::instant("to", call.to_unix_ms)?;
     let at_once = call.at_once;
-    let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(other_call);
-    computed(
+    let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
+    propose_with_retry(
         api,
         (caller, &asked),
         task,

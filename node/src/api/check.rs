@@ -1,12 +1,12 @@
 //! Checks the cluster for problems and says how to fix them.
 
 use super::ApiContext;
-use super::members::hear;
-use super::overview::{self, forwarded, leader_elsewhere};
+use super::members::wait_for_member_contact;
+use super::overview::{self, forwarded_request, remote_leader_client};
 use crate::auth::Caller;
 use crate::leader::{self, clocks};
 use crate::shared::{OrStop, offload};
-use crate::state::{self, END};
+use crate::state::{self, END_KEY};
 use crate::status;
 use sched_core::access::Access;
 use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
@@ -35,9 +35,9 @@ const RECORDS_MAX: u64 = 200_000;
 /// The same for a quick check, which the dashboard repeats after each change.
 const QUICK_RECORDS_MAX: u64 = 4_000;
 /// Runs that are ready for longer than this are reported.
-const READY_MS_MAX: i64 = 60_000;
+const READY_WAIT_MS_MAX: i64 = 60_000;
 /// Clock differences above this are reported. Above five times this, nothing is fired.
-const CLOCK_MS_NOTE: i64 = 100;
+const CLOCK_SKEW_WARNING_MS: i64 = 100;
 /// Maximum lag of a follower, in log entries.
 const LAG_ENTRIES_MAX: u64 = 10_000;
 /// Maximum number of findings per area. Further ones are only counted.
@@ -58,12 +58,12 @@ pub(super) async fn check(
     call: CheckRequest,
 ) -> Result<CheckReply, Status> {
     let mut findings = Findings::default();
-    if let Some(mut leader) = leader_elsewhere(api, metadata) {
-        let request = forwarded(api, metadata, call);
+    if let Some(mut leader) = remote_leader_client(api, metadata) {
+        let request = forwarded_request(api, metadata, call);
         let asked = timeout(LEADER_TIMEOUT, leader.check(request)).await;
         if let Ok(Ok(reply)) = asked {
             // The leader does not know this node's disk.
-            disk(api, &mut findings);
+            check_disk(api, &mut findings);
             let mut reply = reply.into_inner();
             reply.findings.extend(findings.0);
             reply
@@ -79,34 +79,36 @@ pub(super) async fn check(
             "see the leader's log; try again",
         );
     } else if is_forwarded(metadata) && !api.replica.roles().borrow().leading {
-        return Err(status::refuse(&sched_raft::ProposeError::NotLeader { leader: None }));
+        return Err(status::from_propose_error(&sched_raft::ProposeError::NotLeader {
+            leader: None,
+        }));
     }
-    quorum(api, &mut findings).await;
-    hear(api).await;
-    members(api, &mut findings);
-    zone_data(api, api.clock.now(), &mut findings);
-    clock_differences(api, &mut findings).await;
-    disk(api, &mut findings);
+    check_quorum(api, &mut findings).await;
+    wait_for_member_contact(api).await;
+    check_members(api, &mut findings);
+    check_zone_data(api, api.clock.now(), &mut findings);
+    check_clock_skew(api, &mut findings).await;
+    check_disk(api, &mut findings);
     let view = api.replica.view();
-    let access = caller.on(&view, Call::Check)?;
+    let access = caller.authorize(&view, Call::Check)?;
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::meta(&view).or_stop();
-    workers(api, &meta, &mut findings);
+    check_workers(api, &meta, &mut findings);
     if sees_all {
-        alarms(&view, &mut findings).or_stop();
+        report_alarms(&view, &mut findings).or_stop();
     }
     let now = api.clock.now();
     let (runs, complete) = offload(move || {
         let mut found = Findings::default();
         let seen = (&view, &access);
-        let complete = runs(seen, &meta, now, &mut found).or_stop();
+        let complete = check_runs(seen, &meta, now, &mut found).or_stop();
         if !call.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_RECORDS_MAX {
-            searches(seen, &meta, &mut found).or_stop();
+            check_schedule_searches(seen, &meta, &mut found).or_stop();
         }
-        calendars(seen, now, &mut found).or_stop();
-        sources(seen, &mut found).or_stop();
+        check_calendars(seen, now, &mut found).or_stop();
+        check_calendar_sources(seen, &mut found).or_stop();
         // They concern all namespaces.
-        let all = !call.quick && (!sees_all || invariants(&view, &meta, &mut found).or_stop());
+        let all = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut found).or_stop());
         (found, complete && all)
     })
     .await?;
@@ -155,7 +157,7 @@ impl Findings {
     }
 }
 
-async fn quorum(api: &ApiContext, findings: &mut Findings) {
+async fn check_quorum(api: &ApiContext, findings: &mut Findings) {
     match &*api.replica.bootstrap().borrow() {
         BootstrapState::Done { .. } => {}
         BootstrapState::Waiting { waiting } => {
@@ -180,7 +182,7 @@ async fn quorum(api: &ApiContext, findings: &mut Findings) {
     }
 }
 
-fn members(api: &ApiContext, findings: &mut Findings) {
+fn check_members(api: &ApiContext, findings: &mut Findings) {
     for member in api.replica.members() {
         let (node, address) = (format!("{} ({})", member.name, member.node), &member.peer_address);
         if let Some(why) = &member.refuses {
@@ -220,7 +222,7 @@ fn members(api: &ApiContext, findings: &mut Findings) {
 }
 
 /// Checks time zone data. If it differs between nodes, a new leader would compute other run times.
-fn zone_data(api: &ApiContext, now: Timestamp, findings: &mut Findings) {
+fn check_zone_data(api: &ApiContext, now: Timestamp, findings: &mut Findings) {
     let role = api.replica.roles().borrow().clone();
     let nodes = overview::members(api, &role);
     let known = nodes.iter().filter(|node| !node.zone_data.is_empty());
@@ -246,8 +248,8 @@ fn zone_data(api: &ApiContext, now: Timestamp, findings: &mut Findings) {
     }
 }
 
-async fn clock_differences(api: &ApiContext, findings: &mut Findings) {
-    if api.leadership.term().is_some_and(|term| term.clocks_apart()) {
+async fn check_clock_skew(api: &ApiContext, findings: &mut Findings) {
+    if api.leadership.term().is_some_and(|term| term.has_clock_skew()) {
         let text = "no majority of the voters' clocks confirms leader time: no scheduled tasks are fired".to_owned();
         findings.error(
             "clock",
@@ -255,17 +257,17 @@ async fn clock_differences(api: &ApiContext, findings: &mut Findings) {
             "correct the wrong clocks (NTP), or start the voters that are down",
         );
     }
-    for difference in clocks::compare(api, usize::MAX).await {
+    for difference in clocks::measure_skews(api, usize::MAX).await {
         let ms = difference.ahead_ms;
-        if ms.saturating_abs() > CLOCK_MS_NOTE {
+        if ms.saturating_abs() > CLOCK_SKEW_WARNING_MS {
             let text = format!(
                 "the clock of node {} at {} is {} {}",
                 difference.node,
                 difference.address,
                 format_approx_duration(ms.unsigned_abs()),
-                ahead(ms)
+                describe_skew_direction(ms)
             );
-            let severity = if ms.saturating_abs() > 5 * CLOCK_MS_NOTE {
+            let severity = if ms.saturating_abs() > 5 * CLOCK_SKEW_WARNING_MS {
                 Severity::Error
             } else {
                 Severity::Warning
@@ -275,7 +277,7 @@ async fn clock_differences(api: &ApiContext, findings: &mut Findings) {
     }
 }
 
-fn ahead(ms: i64) -> &'static str {
+fn describe_skew_direction(ms: i64) -> &'static str {
     if ms > 0 {
         "ahead of leader time"
     } else {
@@ -283,7 +285,7 @@ fn ahead(ms: i64) -> &'static str {
     }
 }
 
-fn disk(api: &ApiContext, findings: &mut Findings) {
+fn check_disk(api: &ApiContext, findings: &mut Findings) {
     let folder = &api.config.data_dir;
     let path = folder.display();
     match rustix::fs::statvfs(folder) {
@@ -314,8 +316,8 @@ fn disk(api: &ApiContext, findings: &mut Findings) {
     }
 }
 
-fn workers(api: &ApiContext, meta: &Meta, findings: &mut Findings) {
-    for (node, fault) in super::workers::faults(api) {
+fn check_workers(api: &ApiContext, meta: &Meta, findings: &mut Findings) {
+    for (node, fault) in super::workers::worker_faults(api) {
         let text = format!(
             "worker {:?} of node {node} takes no runs: {}",
             fault.worker, fault.reason
@@ -338,10 +340,10 @@ fn workers(api: &ApiContext, meta: &Meta, findings: &mut Findings) {
 }
 
 /// Repeats the alarms that a check does not find by itself.
-fn alarms(view: &impl View, findings: &mut Findings) -> Result<(), Fault> {
-    for alarm in leader::alarms::current(view)? {
+fn report_alarms(view: &impl View, findings: &mut Findings) -> Result<(), Fault> {
+    for alarm in leader::alarms::active_alarms(view)? {
         let kind = alarm.name.split(':').next().unwrap_or_default();
-        if leader::alarms::NOT_CHECKED.contains(&kind) {
+        if leader::alarms::KINDS_REPEATED_BY_CHECK.contains(&kind) {
             let text = format!("{} (since {})", alarm.text, alarm.since);
             findings.error("alarms", text, &alarm.advice);
         }
@@ -350,7 +352,7 @@ fn alarms(view: &impl View, findings: &mut Findings) -> Result<(), Fault> {
 }
 
 /// Checks for runs that are stuck. Returns false if not all runs were checked.
-fn runs(
+fn check_runs(
     (view, access): (&impl View, &Access),
     meta: &Meta,
     now: Timestamp,
@@ -361,12 +363,12 @@ fn runs(
         findings.note("scheduler", text, "start it with `schedcli start`");
     } else {
         let mut waiting = Vec::new();
-        let mut oldest = state::first_ready(view)?;
+        let mut oldest = state::oldest_ready_runs(view)?;
         oldest.sort_by_key(|place| (place.class, place.due));
         oldest.dedup_by_key(|place| place.class);
         for ReadyPosition { due, run: id, .. } in oldest {
             let late = now.millis_since(due);
-            if late > READY_MS_MAX {
+            if late > READY_WAIT_MS_MAX {
                 waiting.extend(
                     state::run(view, id)?
                         .filter(|run| access.can_access_namespace(&run.namespace))
@@ -413,7 +415,7 @@ fn runs(
     let complete = running.len() < RUNNING_READ_MAX;
     let mut stuck = 0;
     for (key, _) in running {
-        let id = state::run_in(&key)?;
+        let id = state::decode_run_id(&key)?;
         let run = state::run(view, id)?.filter(|run| access.can_access_namespace(&run.namespace));
         let (Some(run), Some(status)) = (run, state::status(view, id.task)?) else {
             continue;
@@ -456,7 +458,11 @@ fn runs(
 }
 
 /// Checks for tasks whose search for the next run time gave up. They do not run until a search succeeds.
-fn searches((view, access): (&impl View, &Access), meta: &Meta, findings: &mut Findings) -> Result<(), Fault> {
+fn check_schedule_searches(
+    (view, access): (&impl View, &Access),
+    meta: &Meta,
+    findings: &mut Findings,
+) -> Result<(), Fault> {
     let waiting = meta.waiting + meta.delayed + meta.lost;
     if waiting > RECORDS_MAX {
         // There are too many to check. The finding about invariants says so.
@@ -464,7 +470,7 @@ fn searches((view, access): (&impl View, &Access), meta: &Meta, findings: &mut F
     }
     let limit = usize::try_from(waiting).unwrap_or(usize::MAX);
     let mut given_up = 0;
-    for (key, _) in view.scan(Table::Waiting, &[], &END, limit)? {
+    for (key, _) in view.scan(Table::Waiting, &[], &END_KEY, limit)? {
         let Some((_, WaitingEntry::Task(id))) = decode_waiting(&key) else {
             continue;
         };
@@ -492,19 +498,23 @@ fn searches((view, access): (&impl View, &Access), meta: &Meta, findings: &mut F
 }
 
 /// Checks for calendars that do not follow their sources any more.
-fn sources((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), Fault> {
-    let failing = state::sources(view)?
+fn check_calendar_sources((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), Fault> {
+    let failing = state::calendar_sources(view)?
         .into_iter()
         .filter(|(namespace, _, status)| status.is_failing() && access.can_access_namespace(namespace));
     for (namespace, name, status) in failing.take(FINDINGS_PER_AREA_MAX) {
-        let text = leader::alarms::unread(&namespace, &name, &status);
-        findings.warn("calendars", text, leader::alarms::UNREAD_ADVICE);
+        let text = leader::alarms::describe_unreadable_source(&namespace, &name, &status);
+        findings.warn("calendars", text, leader::alarms::UNREADABLE_SOURCE_ADVICE);
     }
     Ok(())
 }
 
 /// Checks for calendars without future closed days. Most likely the next year was not added yet.
-fn calendars((view, access): (&impl View, &Access), now: Timestamp, findings: &mut Findings) -> Result<(), Fault> {
+fn check_calendars(
+    (view, access): (&impl View, &Access),
+    now: Timestamp,
+    findings: &mut Findings,
+) -> Result<(), Fault> {
     let (mut from, to) = Key::all_calendar_uses_range();
     let mut used = BTreeSet::new();
     while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
@@ -548,7 +558,7 @@ fn calendars((view, access): (&impl View, &Access), now: Timestamp, findings: &m
 }
 
 /// Checks the invariants of the state. Returns false if there are too many records.
-fn invariants(view: &impl View, meta: &Meta, findings: &mut Findings) -> Result<bool, Fault> {
+fn check_invariants(view: &impl View, meta: &Meta, findings: &mut Findings) -> Result<bool, Fault> {
     let runs = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
     if meta.tasks + runs > RECORDS_MAX {
         let text = format!("the invariants were not checked: more than {RECORDS_MAX} records");
@@ -608,7 +618,7 @@ mod tests {
         let mut findings = Findings::default();
         let admin = Principal::Key { epoch: 0 };
         let access = Access::read(&tables, admin).unwrap().unwrap();
-        searches((&tables, &access), &state::meta(&tables).unwrap(), &mut findings).unwrap();
+        check_schedule_searches((&tables, &access), &state::meta(&tables).unwrap(), &mut findings).unwrap();
         let [finding] = &findings.0[..] else {
             panic!("{:?}", findings.0);
         };

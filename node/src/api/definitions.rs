@@ -1,11 +1,11 @@
 //! Updates of task definitions, deletion of history, and cluster settings.
 
-use super::changes::{Seen, computed, other_call, propose, task_reply};
-use super::idempotency::Asked;
-use super::submit::seed;
+use super::changes::{TaskSnapshot, key_reused_error, propose, propose_with_retry, task_reply};
+use super::idempotency::RequestContext;
+use super::submit::jitter_seed;
 use super::{ApiContext, reads};
 use crate::auth::Caller;
-use crate::calendars::Compiled;
+use crate::calendars::CalendarCache;
 use crate::rules::check_task;
 use crate::shared::{OrStop, offload};
 use crate::state;
@@ -30,32 +30,32 @@ use sched_proto::v1::{
 };
 
 /// Index entries of ended runs read per round.
-const READ_MAX: usize = 4096;
+const INDEX_READS_PER_ROUND_MAX: usize = 4096;
 
 pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task.clone())?;
     if call.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
         return Err(Reject::invalid("generation", problem).into());
     }
-    let basis = Basis::read(api, caller, call.spec.as_ref())?;
+    let basis = UpdateContext::read(api, caller, call.spec.as_ref())?;
     let by = asked.clone();
-    let reply = computed(
+    let reply = propose_with_retry(
         api,
         (caller, &asked),
         task,
         (Call::Update, true),
         task_reply,
-        move |zones, seen, now| basis.updated(zones, seen, &call, &by, now),
+        move |zones, seen, now| basis.build_update_command(zones, seen, &call, &by, now),
     )
     .await?;
-    Ok(reads::after_pause(api, reply).await?)
+    Ok(reads::adjust_reply_for_pause(api, reply).await?)
 }
 
 /// What the leader needs to know to settle a new definition.
 #[derive(Clone)]
-pub(super) struct Basis {
+pub(super) struct UpdateContext {
     /// Default policies.
     defaults: Policy,
     rules: NamespaceRules,
@@ -63,7 +63,7 @@ pub(super) struct Basis {
     calendars: Calendars,
 }
 
-impl Basis {
+impl UpdateContext {
     pub(super) fn read(api: &ApiContext, caller: &Caller, spec: Option<&v1::TaskSpec>) -> Result<Self, ApiError> {
         let view = api.replica.view();
         // The name is a placeholder; only the namespace is used.
@@ -76,26 +76,28 @@ impl Basis {
         Ok(Self {
             defaults: Config::read(&view).or_stop().policy_defaults(),
             rules: NamespaceRules::read(&view, &namespace).or_stop(),
-            calendars: Compiled::default().of(&view, &*api.zones, &namespace, names).or_stop(),
+            calendars: CalendarCache::default()
+                .get_or_compile(&view, &*api.zones, &namespace, names)
+                .or_stop(),
         })
     }
 
     /// Returns the command that updates a task's definition.
-    pub(super) fn updated(
+    pub(super) fn build_update_command(
         &self,
         zones: &SystemZones,
-        seen: Seen,
+        seen: TaskSnapshot,
         call: &UpdateRequest,
-        asked: &Asked,
+        asked: &RequestContext,
         now: Timestamp,
     ) -> Result<Command, Reject> {
         let stored = seen.task.spec;
-        let mut spec = from_wire::task_spec(with_dtstart(call.spec.clone().unwrap_or_default(), &stored), now)?;
+        let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), &stored), now)?;
         if let Some(jitter) = &mut spec.bounds.jitter {
             // Keep the seed, so that a renamed task keeps its times.
             jitter.seed = match stored.bounds.jitter {
                 Some(before) => before.seed,
-                None => seed(spec.name.as_deref(), asked),
+                None => jitter_seed(spec.name.as_deref(), asked),
             };
         }
         if spec == stored {
@@ -133,7 +135,7 @@ impl Basis {
 }
 
 /// Keeps the stored start of recurrence rules that do not state one.
-fn with_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpec {
+fn keep_stored_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpec {
     if let (Some(v1::schedule::Form::Rrule(rule)), Schedule::Rrule { dtstart, .. }) = (
         wire.schedule.as_mut().and_then(|schedule| schedule.form.as_mut()),
         &stored.schedule,
@@ -150,18 +152,18 @@ pub(super) async fn delete_history(
     caller: &Caller,
     mut call: DeleteHistoryRequest,
 ) -> Result<DeleteHistoryReply, ApiError> {
-    let mut asked = Asked::read(caller, &mut call)?;
+    let mut asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let before = call
         .before_unix_ms
         .map(|ms| from_wire::instant("before", ms))
         .transpose()?;
-    let outcomes = outcomes(call.state)?;
+    let outcomes = outcomes_for_state(call.state)?;
     let before = before.unwrap_or(Timestamp::MAX);
     // Delete ledger lines only together with runs of all outcomes: lines about missed and skipped occurrences have no outcome.
     let mut lines_before = (outcomes.len() == 2).then_some(before);
-    let id = reads::resolve(&api.replica.view(), &caller.access, &task)?;
-    let mut scan = Scan {
+    let id = reads::resolve_task(&api.replica.view(), &caller.access, &task)?;
+    let mut scan = HistoryScan {
         task: id,
         outcomes,
         before,
@@ -170,7 +172,7 @@ pub(super) async fn delete_history(
     let mut reply = DeleteHistoryReply::default();
     loop {
         let view = api.replica.view();
-        let (runs, kept) = offload(move || scan.step(&view).map(|runs| (runs, scan)))
+        let (runs, kept) = offload(move || scan.next_batch(&view).map(|runs| (runs, scan)))
             .await?
             .or_stop();
         scan = kept;
@@ -188,7 +190,7 @@ pub(super) async fn delete_history(
                     reply.runs += runs;
                     reply.ledger_lines += lines;
                 }
-                _ => return Err(other_call()),
+                _ => return Err(key_reused_error()),
             }
         }
         if is_last {
@@ -198,7 +200,7 @@ pub(super) async fn delete_history(
     }
 }
 
-fn outcomes(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
+fn outcomes_for_state(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
     match RunState::try_from(state) {
         Ok(RunState::Unspecified) => Ok(vec![RunOutcome::Finished, RunOutcome::Failed]),
         Ok(RunState::Finished) => Ok(vec![RunOutcome::Finished]),
@@ -212,7 +214,7 @@ fn outcomes(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
 }
 
 /// Scan of a task's ended runs.
-struct Scan {
+struct HistoryScan {
     task: TaskId,
     /// Outcomes still to scan, starting with the last.
     outcomes: Vec<RunOutcome>,
@@ -221,16 +223,16 @@ struct Scan {
     from: Option<Vec<u8>>,
 }
 
-impl Scan {
+impl HistoryScan {
     /// Returns the numbers of the next runs to delete.
-    fn step(&mut self, view: &impl View) -> Result<Vec<u64>, Fault> {
+    fn next_batch(&mut self, view: &impl View) -> Result<Vec<u64>, Fault> {
         let Some(outcome) = self.outcomes.last().copied() else {
             return Ok(Vec::new());
         };
         let (first, to) = Key::task_ended_runs_range(self.task, outcome);
         let from = self.from.take().unwrap_or(first);
         let (mut numbers, mut read, mut last) = (Vec::new(), 0, None);
-        for (key, _) in view.scan(Table::Ended, &from, &to, READ_MAX)? {
+        for (key, _) in view.scan(Table::Ended, &from, &to, INDEX_READS_PER_ROUND_MAX)? {
             if numbers.len() == ROUND_ITEMS_MAX {
                 break;
             }
@@ -244,7 +246,7 @@ impl Scan {
             last = Some(key);
         }
         match last {
-            Some(mut last) if read == READ_MAX || numbers.len() == ROUND_ITEMS_MAX => {
+            Some(mut last) if read == INDEX_READS_PER_ROUND_MAX || numbers.len() == ROUND_ITEMS_MAX => {
                 last.push(0);
                 self.from = Some(last);
             }
@@ -259,9 +261,9 @@ pub(super) async fn get_config(
     caller: &Caller,
     _: GetConfigRequest,
 ) -> Result<ConfigReply, ApiError> {
-    reads::barrier(api).await?;
+    reads::read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::GetConfig)?;
+    let access = caller.authorize(&view, Call::GetConfig)?;
     let mut reply = to_wire::config(&Config::read(&view).or_stop());
     if access.check_call(Call::SetConfig, None).is_err() {
         for setting in reply
@@ -281,14 +283,14 @@ pub(super) async fn set_config(
     caller: &Caller,
     mut call: SetConfigRequest,
 ) -> Result<ConfigReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
     let command = Command::Configure {
         set: Box::new(set),
         unset,
     };
     let done = propose(api, &asked, command).await;
-    let reply = to_wire::config_reply(&done?).ok_or_else(other_call)?;
+    let reply = to_wire::config_reply(&done?).ok_or_else(key_reused_error)?;
     for param in &call.set {
         let value = if param.key == ALARMS { HIDDEN } else { &param.value };
         tracing::info!(setting = param.key, value, "setting changed");

@@ -5,7 +5,7 @@
 
 use super::ApiContext;
 use crate::auth::Caller;
-use crate::auth::origin::{self, Source};
+use crate::auth::origin::{self, CallSource};
 use crate::status;
 use http::{HeaderValue, Request, Response};
 use sched_core::call::{AnsweredBy, Call, Length};
@@ -24,7 +24,7 @@ use tonic::codegen::BoxFuture;
 use tower::ServiceExt;
 
 /// How long a call waits for an election. The client's deadline may be shorter.
-const LEADER_WAIT: Duration = Duration::from_secs(2);
+const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Retry delay for calls rejected because of overload.
 const RETRY_AFTER_MS: u64 = 250;
 
@@ -35,13 +35,13 @@ pub(crate) fn has_one_message(path: &str) -> bool {
 }
 
 /// Admits a call, and has it answered by `service` or by the leader. `calls` limits the short calls of all services together.
-pub(super) async fn answer(
+pub(super) async fn dispatch(
     api: &ApiContext,
     calls: &Arc<Semaphore>,
     request: Request<Body>,
     service: impl FnOnce(Request<Body>) -> BoxFuture<Response<Body>, Infallible>,
 ) -> Response<Body> {
-    let mut response = handle(api, calls, request, service)
+    let mut response = admit_and_route(api, calls, request, service)
         .await
         .unwrap_or_else(Status::into_http);
     if let Some(leader) = api.leader_address()
@@ -52,7 +52,7 @@ pub(super) async fn answer(
     response
 }
 
-async fn handle(
+async fn admit_and_route(
     api: &ApiContext,
     calls: &Arc<Semaphore>,
     request: Request<Body>,
@@ -68,8 +68,8 @@ async fn handle(
         place = AnsweredBy::AnyNode;
     }
     let unconfirmed = request.headers().contains_key(UNCONFIRMED_READ);
-    let source = Source::of(request.headers(), request.extensions().get());
-    let source = source.of_flow(api.auth.flows.flow(caller));
+    let source = CallSource::from_request(request.headers(), request.extensions().get());
+    let source = source.with_flow(api.auth.flows.flow(caller));
     let origin = source.origin();
     let _admitted = match call.length() {
         // Long calls are limited where they are answered.
@@ -86,7 +86,7 @@ async fn handle(
         AnsweredBy::Leader => Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?,
     };
     match elsewhere {
-        None => origin::reading(unconfirmed, origin::answering(origin, service(request)))
+        None => origin::with_unconfirmed_reads(unconfirmed, origin::with_origin(origin, service(request)))
             .await
             .map_err(|never| match never {}),
         Some(leader) => Box::pin(forward(api, request, leader, origin)).await,
@@ -102,7 +102,7 @@ async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>
         let soon = !role.leading && role.leader.as_ref().is_some_and(|leader| leader.node == this);
         role.leading || (role.leader.is_some() && !soon)
     };
-    let known = timeout(LEADER_WAIT, roles.wait_for(decided)).await;
+    let known = timeout(ELECTION_WAIT_TIMEOUT, roles.wait_for(decided)).await;
     let role = match known {
         Ok(Ok(role)) => role.clone(),
         Ok(Err(_)) => return Err(status::stopping()),
@@ -135,7 +135,7 @@ async fn forward(
     let address = leader.client_address;
     let channel = match request.extensions().get::<Call>() {
         // Streams of workers last, and would use up those of the shared connection.
-        Some(Call::Connect) => api.channels.separate(&address),
+        Some(Call::Connect) => api.channels.connect_dedicated(&address),
         _ => api.channels.get(&address),
     };
     let Some(channel) = channel else {
@@ -150,14 +150,14 @@ async fn forward(
     let answer = channel.oneshot(request);
     tokio::select! {
         answer = answer => answer.map_err(|e| unknown(format!("the leader at {address} did not answer: {}", e.message()))),
-        () = deposed(api.replica.roles(), &address) => {
+        () = wait_for_other_leader(api.replica.roles(), &address) => {
             Err(unknown(format!("the leader at {address} was deposed before it answered")))
         }
     }
 }
 
 /// Waits until another node leads.
-async fn deposed(mut roles: watch::Receiver<Role>, address: &str) {
+async fn wait_for_other_leader(mut roles: watch::Receiver<Role>, address: &str) {
     let other = |role: &Role| {
         role.leader
             .as_ref()

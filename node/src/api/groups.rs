@@ -2,8 +2,8 @@
 
 use super::ApiContext;
 use super::lists::{Page, page_size};
-use super::reads::barrier;
-use super::task_lists::{cursor_of, position_in};
+use super::reads::read_barrier;
+use super::task_lists::{decode_cursor, encode_cursor};
 use crate::auth::Caller;
 use crate::shared::OrStop;
 use sched_core::Fault;
@@ -21,15 +21,15 @@ pub(super) async fn list(
     call: ListGroupsRequest,
 ) -> Result<ListGroupsReply, Status> {
     let limit = page_size(call.limit)?;
-    let (_, after) = position_in(&call.cursor)?;
-    barrier(api).await?;
+    let (_, after) = decode_cursor(&call.cursor)?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::ListGroups)?;
-    Ok(page(&view, &access, after, limit).or_stop())
+    let access = caller.authorize(&view, Call::ListGroups)?;
+    Ok(read_page(&view, &access, after, limit).or_stop())
 }
 
 /// Returns the groups after a key, which is empty in the beginning.
-fn page(view: &impl View, access: &Access, mut after: Vec<u8>, limit: usize) -> Result<ListGroupsReply, Fault> {
+fn read_page(view: &impl View, access: &Access, mut after: Vec<u8>, limit: usize) -> Result<ListGroupsReply, Fault> {
     let (first, to) = Key::groups_range();
     let mut page = Page::new(limit);
     loop {
@@ -40,7 +40,7 @@ fn page(view: &impl View, access: &Access, mut after: Vec<u8>, limit: usize) -> 
             if page.is_full() {
                 return Ok(ListGroupsReply {
                     groups: page.into_items(),
-                    cursor: cursor_of(&(0, after)),
+                    cursor: encode_cursor(&(0, after)),
                 });
             }
             page.count_read();
@@ -95,8 +95,8 @@ mod tests {
         let shop = access(AllowList::from_names(["shop"]));
         let (mut pages, mut cursor) = (Vec::new(), String::new());
         loop {
-            let (_, after) = position_in(&cursor).unwrap();
-            let page = page(&tables, &shop, after, 2).unwrap();
+            let (_, after) = decode_cursor(&cursor).unwrap();
+            let page = read_page(&tables, &shop, after, 2).unwrap();
             let names = page.groups.into_iter().map(|group| group.name);
             pages.push(names.collect::<Vec<_>>().concat());
             if page.cursor.is_empty() {

@@ -4,7 +4,7 @@
 
 use super::access::AccessApi;
 use super::maintenance::MaintenanceApi;
-use super::service::Api;
+use super::service::SchedulerApi;
 use super::{ApiContext, forwarding};
 use crate::auth;
 use crate::leader::Gateway;
@@ -28,7 +28,7 @@ use tower::Service as _;
 /// Maximum message size of workers: a batch of results with their output tails.
 const WORKER_MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Retry delay for a worker whose stream is not passed on.
-const RELAY_AGAIN_MS: u64 = 1000;
+const RELAY_RETRY_AFTER_MS: u64 = 1000;
 
 /// A gRPC service of the client port.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(crate) enum Service {
 
 impl Service {
     /// Returns the service that a path names.
-    pub(crate) fn of(path: &str) -> Option<Self> {
+    pub(crate) fn from_path(path: &str) -> Option<Self> {
         let (name, _method) = path.strip_prefix('/')?.split_once('/')?;
         match name {
             scheduler_server::SERVICE_NAME => Some(Self::Scheduler),
@@ -55,7 +55,7 @@ impl Service {
 
 /// How the caller of a service is known.
 #[derive(Clone, Copy)]
-pub(crate) enum Callers {
+pub(crate) enum AuthMode {
     /// By the token of each call.
     WithToken,
     /// Only this process can call, as an admin.
@@ -63,21 +63,21 @@ pub(crate) enum Callers {
 }
 
 /// The services for clients and workers.
-pub(crate) struct Grpc {
+pub(crate) struct GrpcServices {
     api: Arc<ApiContext>,
-    callers: Callers,
+    callers: AuthMode,
     /// Limits the short calls of all services together.
     short: Arc<Semaphore>,
     /// Limits the streams of workers that this node passes on. Each takes a connection, here and on the leader.
     relays: Arc<Semaphore>,
-    scheduler: SchedulerServer<Api>,
+    scheduler: SchedulerServer<SchedulerApi>,
     access: AccessServer<AccessApi>,
     maintenance: MaintenanceServer<MaintenanceApi>,
     workers: WorkerGatewayServer<Gateway>,
 }
 
-impl Grpc {
-    pub(crate) fn new(api: &Arc<ApiContext>, callers: Callers) -> Arc<Self> {
+impl GrpcServices {
+    pub(crate) fn new(api: &Arc<ApiContext>, callers: AuthMode) -> Arc<Self> {
         let limit = || Arc::new(Semaphore::new(api.config.calls_max as usize));
         let long = limit();
         Arc::new(Self {
@@ -85,7 +85,7 @@ impl Grpc {
             callers,
             short: limit(),
             relays: Arc::new(Semaphore::new(api.config.connections_max.div_ceil(4) as usize)),
-            scheduler: SchedulerServer::new(Api::new(api.clone(), long.clone()))
+            scheduler: SchedulerServer::new(SchedulerApi::new(api.clone(), long.clone()))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
             access: AccessServer::new(AccessApi::new(api.clone(), long.clone()))
@@ -99,7 +99,7 @@ impl Grpc {
     }
 
     /// Answers a call.
-    pub(crate) async fn answer(&self, service: Service, mut request: Request<Body>) -> Response<Body> {
+    pub(crate) async fn handle(&self, service: Service, mut request: Request<Body>) -> Response<Body> {
         let admitted = |request: Request<Body>| async move {
             match service {
                 // Any node answers a worker, with a redirect if need be, unless it asks to be passed on.
@@ -113,8 +113,8 @@ impl Grpc {
             }
         };
         match self.callers {
-            Callers::WithToken => auth::check(&self.api.auth, request, admitted).await,
-            Callers::WithinProcess => match auth::admit_admin(&self.api, &mut request) {
+            AuthMode::WithToken => auth::authenticate_request(&self.api.auth, request, admitted).await,
+            AuthMode::WithinProcess => match auth::admit_admin(&self.api, &mut request) {
                 Ok(()) => Box::pin(admitted(request)).await,
                 Err(status) => status.into_http(),
             },
@@ -122,14 +122,14 @@ impl Grpc {
     }
 
     async fn forward(&self, service: Service, request: Request<Body>) -> Response<Body> {
-        forwarding::answer(&self.api, &self.short, request, |request| self.call(service, request)).await
+        forwarding::dispatch(&self.api, &self.short, request, |request| self.call(service, request)).await
     }
 
     /// Passes on the stream of a worker, which counts until the leader's side of it ends.
     async fn relay(&self, request: Request<Body>) -> Response<Body> {
         let Ok(permit) = self.relays.clone().try_acquire_owned() else {
             let problem = "this node passes on too many workers; let them reach the leader, or raise connections_max";
-            return crate::status::overloaded(problem, RELAY_AGAIN_MS).into_http();
+            return crate::status::overloaded(problem, RELAY_RETRY_AFTER_MS).into_http();
         };
         let counted = move |frame| {
             let _held = &permit;
@@ -151,8 +151,8 @@ impl Grpc {
 
     /// Answers a call that has no connection of its own.
     pub(crate) async fn route(&self, request: Request<Body>) -> Response<Body> {
-        match Service::of(request.uri().path()) {
-            Some(service) => self.answer(service, request).await,
+        match Service::from_path(request.uri().path()) {
+            Some(service) => self.handle(service, request).await,
             None => Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http(),
         }
     }

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 /// Who asks for a change, and under which request key.
 #[derive(Clone, Debug)]
-pub(super) struct Asked {
+pub(super) struct RequestContext {
     pub(super) principal: Principal,
     address: Option<IpAddr>,
     trace: Option<TraceContext>,
@@ -22,12 +22,12 @@ pub(super) struct Asked {
     pub(super) content: u64,
 }
 
-impl Asked {
+impl RequestContext {
     /// Takes the request key out of a message.
     ///
     /// # Errors
     /// There is no valid one.
-    pub(super) fn read(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Reject> {
+    pub(super) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Reject> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
         Ok(Self {
             principal: caller.principal,
@@ -40,7 +40,7 @@ impl Asked {
     }
 
     /// Returns the command as it is proposed.
-    pub(super) fn item(&self, command: Command) -> Item {
+    pub(super) fn to_item(&self, command: Command) -> Item {
         Item {
             request: self.key.clone(),
             content: self.content,
@@ -60,7 +60,7 @@ mod tests {
     use sched_proto::v1;
 
     #[test]
-    fn the_content_does_not_depend_on_the_key() {
+    fn content_hash_ignores_the_request_key() {
         let principal = Principal::Key { epoch: 0 };
         let caller = Caller {
             principal,
@@ -78,10 +78,10 @@ mod tests {
                 kill,
                 ..v1::DequeueRequest::default()
             };
-            Asked::read(&caller, &mut request).unwrap().content
+            RequestContext::from_request(&caller, &mut request).unwrap().content
         };
         assert_eq!(read("a", true), read("b", true));
         assert_ne!(read("a", true), read("a", false));
-        assert!(Asked::read(&caller, &mut v1::DequeueRequest::default()).is_err());
+        assert!(RequestContext::from_request(&caller, &mut v1::DequeueRequest::default()).is_err());
     }
 }

@@ -1,12 +1,12 @@
 //! Paged lists. Each page reads a bounded number of records, however few match the filters or are in a namespace of the caller.
 
-use super::reads::{barrier, progress, resolve};
+use super::reads::{progress, read_barrier, resolve_task};
 use super::task_lists::Filter;
 use super::{ApiContext, redact};
 use crate::auth::Caller;
 use crate::clock::Clock;
 use crate::shared::{OrStop, offload};
-use crate::state::{self, run_in};
+use crate::state::{self, decode_run_id};
 use crate::status;
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -26,13 +26,13 @@ use std::time::Duration;
 use tonic::Status;
 
 /// Maximum number of records read per page, including filtered ones.
-const READ_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
+const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
 /// Maximum size of a page in bytes. Large payloads make pages shorter.
 const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Time after which a search returns what it has found.
-const SEARCH_TIME: Duration = Duration::from_millis(50);
+const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
 /// Records without a match that a search always reads, so that a slow moment does not cut the answers of small clusters.
-const SEARCHED_MIN: usize = 256;
+const SEARCHED_RECORDS_MIN: usize = 256;
 
 pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
     match limit {
@@ -49,7 +49,7 @@ pub(super) fn bad_cursor() -> Status {
     status::invalid("cursor", "invalid; omit it to get the first page")
 }
 
-fn cursor_number(cursor: &str) -> Result<Option<u64>, Status> {
+fn parse_numeric_cursor(cursor: &str) -> Result<Option<u64>, Status> {
     match cursor {
         "" => Ok(None),
         text => text.parse().map(Some).map_err(|_| bad_cursor()),
@@ -57,9 +57,9 @@ fn cursor_number(cursor: &str) -> Result<Option<u64>, Status> {
 }
 
 /// Reads an instant that may be absent.
-pub(super) fn instant(field: &str, unix_ms: Option<i64>) -> Result<Option<Timestamp>, Status> {
+pub(super) fn parse_optional_instant(field: &str, unix_ms: Option<i64>) -> Result<Option<Timestamp>, Status> {
     let instant = unix_ms.map(|ms| from_wire::instant(field, ms)).transpose();
-    instant.map_err(|e| status::rejected(&e))
+    instant.map_err(|e| status::from_reject(&e))
 }
 
 /// Time limit of a search for records that match a filter.
@@ -71,13 +71,13 @@ pub(super) struct SearchLimit {
 
 impl SearchLimit {
     pub(super) fn new(clock: Arc<Clock>) -> Self {
-        let until = clock.boot() + SEARCH_TIME;
+        let until = clock.since_boot() + SEARCH_TIME_MAX;
         Self { clock, until }
     }
 
     /// Whether the search ends, after it has read this number of records without a match.
-    pub(super) fn is_over(&self, searched: usize) -> bool {
-        searched >= SEARCHED_MIN && self.clock.boot() > self.until
+    pub(super) fn is_exceeded(&self, searched: usize) -> bool {
+        searched >= SEARCHED_RECORDS_MIN && self.clock.since_boot() > self.until
     }
 }
 
@@ -115,7 +115,7 @@ impl<T: prost::Message> Page<T> {
 
     /// Whether the page ends before the next record.
     pub(super) fn is_full(&self) -> bool {
-        self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX || self.read >= READ_MAX
+        self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX || self.read >= READS_PER_PAGE_MAX
     }
 }
 
@@ -127,7 +127,7 @@ type Position = Vec<u8>;
 /// Length of a position.
 const POSITION_BYTES: usize = 24;
 
-fn position_in(cursor: &str) -> Result<Position, Status> {
+fn decode_cursor(cursor: &str) -> Result<Position, Status> {
     let digits: Option<Vec<u8>> = cursor.chars().map(|c| Some(c.to_digit(16)? as u8)).collect();
     let position: Vec<u8> = digits
         .ok_or_else(bad_cursor)?
@@ -141,7 +141,7 @@ fn position_in(cursor: &str) -> Result<Position, Status> {
     }
 }
 
-fn cursor_of(position: &[u8]) -> String {
+fn encode_cursor(position: &[u8]) -> String {
     position.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -160,17 +160,17 @@ struct RunFilter {
 }
 
 impl RunFilter {
-    fn takes(&self, run: &Run) -> bool {
+    fn matches(&self, run: &Run) -> bool {
         let worker = || run.attempts.last().map(|attempt| attempt.worker.as_str());
         (self.worker.is_empty() || worker() == Some(self.worker.as_str()))
             && (self.states.is_empty() || self.states.contains(&to_wire::run_state(run.state)))
             && (self.queue.is_none() || self.queue == run.queue)
-            && !self.is_before(run.scheduled_at)
+            && !self.is_before_range(run.scheduled_at)
             && self.until.is_none_or(|until| run.scheduled_at < until)
     }
 
     /// Whether a time is before all wanted runs.
-    fn is_before(&self, due: Timestamp) -> bool {
+    fn is_before_range(&self, due: Timestamp) -> bool {
         self.since.is_some_and(|since| due < since)
     }
 }
@@ -184,7 +184,7 @@ pub(super) fn position_at(due: Timestamp) -> Position {
 
 /// Returns up to `limit` runs between two positions, those due last first. It reads the indexes that can hold runs in these states (all if
 /// empty), so some of the runs may be in others.
-fn latest(
+fn scan_latest_runs(
     view: &impl View,
     states: &[RunState],
     (oldest, below): (&[u8], &[u8]),
@@ -197,9 +197,9 @@ fn latest(
     let wants = |of: &[RunState]| states.is_empty() || states.iter().any(|state| of.contains(state));
     let meta = state::meta(view)?;
     // They must be found among any number of runs that wait.
-    let only_held = !wants(&[Pending]) && meta.running + meta.lost <= READ_MAX as u64;
+    let only_held = !wants(&[Pending]) && meta.running + meta.lost <= READS_PER_PAGE_MAX as u64;
     let mut found = match only_held && wants(&[Assigned, Running, Lost]) {
-        true => held(view, (oldest, below))?,
+        true => scan_held_runs(view, (oldest, below))?,
         false => Vec::new(),
     };
     for (is_wanted, table, (prefix, end)) in [
@@ -230,7 +230,7 @@ fn latest(
         for (key, _) in view.scan_back(table, &[&prefix, oldest].concat(), &to, limit)? {
             let position = key.get(prefix.len()..prefix.len() + POSITION_BYTES);
             let position = position.ok_or_else(|| Fault::Inconsistent("key of a run in a list".into()))?;
-            found.push((position.to_vec(), run_in(position)?));
+            found.push((position.to_vec(), decode_run_id(position)?));
         }
     }
     found.sort_unstable_by(|a, b| b.cmp(a));
@@ -239,12 +239,12 @@ fn latest(
 }
 
 /// Returns the runs between two positions that a worker has, or had when it was lost.
-fn held(view: &impl View, (oldest, below): (&[u8], &[u8])) -> Result<Vec<(Position, RunId)>, Fault> {
+fn scan_held_runs(view: &impl View, (oldest, below): (&[u8], &[u8])) -> Result<Vec<(Position, RunId)>, Fault> {
     let (prefix, _) = Key::unfinished_runs_range();
     let mut found = Vec::new();
     for (from, to) in [Key::running_runs_range(), Key::lost_runs_range()] {
-        for (key, _) in view.scan(Table::Running, &from, &to, READ_MAX)? {
-            let id = run_in(&key)?;
+        for (key, _) in view.scan(Table::Running, &from, &to, READS_PER_PAGE_MAX)? {
+            let id = decode_run_id(&key)?;
             if let Some(run) = state::run(view, id)? {
                 let position = Key::Unfinished(run.scheduled_at, id).encode().split_off(prefix.len());
                 if position.as_slice() >= oldest && (below.is_empty() || position.as_slice() < below) {
@@ -256,7 +256,11 @@ fn held(view: &impl View, (oldest, below): (&[u8], &[u8])) -> Result<Vec<(Positi
     Ok(found)
 }
 
-pub(super) async fn runs(api: &ApiContext, caller: &Caller, call: ListRunsRequest) -> Result<ListRunsReply, Status> {
+pub(super) async fn list_runs(
+    api: &ApiContext,
+    caller: &Caller,
+    call: ListRunsRequest,
+) -> Result<ListRunsReply, Status> {
     let limit = page_size(call.limit)?;
     let mut states = Vec::new();
     for number in call.states {
@@ -267,12 +271,12 @@ pub(super) async fn runs(api: &ApiContext, caller: &Caller, call: ListRunsReques
     }
     let task = call
         .task
-        .map(|task| from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e)))
+        .map(|task| from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e)))
         .transpose()?;
     let filter = RunFilter {
         states,
-        since: instant("since", call.since_unix_ms)?,
-        until: instant("until", call.until_unix_ms)?,
+        since: parse_optional_instant("since", call.since_unix_ms)?,
+        until: parse_optional_instant("until", call.until_unix_ms)?,
         tasks: Filter::new(call.namespace, call.labels, "")?,
         worker: call.worker,
         queue: call.queue,
@@ -280,41 +284,41 @@ pub(super) async fn runs(api: &ApiContext, caller: &Caller, call: ListRunsReques
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor());
     }
-    barrier(api).await?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::ListRuns)?;
-    filter.tasks.check(&access, Call::ListRuns)?;
-    let task = task.map(|task| resolve(&view, &access, &task)).transpose()?;
+    let access = caller.authorize(&view, Call::ListRuns)?;
+    filter.tasks.check_access(&access, Call::ListRuns)?;
+    let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let term = api.leadership.term();
     let sessions = api.replica.view();
     let shown = move |run: &Run, task: &RunTaskInfo| {
         let shown = v1::Run {
             progress: progress(term.as_deref(), run),
-            ..super::reads::with_contact(&sessions, run, task)
+            ..super::reads::run_with_contact_note(&sessions, run, task)
         };
         access
             .can_access_namespace(&run.namespace)
-            .then(|| redact::run(&access, shown))
+            .then(|| redact::redact_run(&access, shown))
     };
     match task {
         Some(id) => {
-            let below = cursor_number(&call.cursor)?.unwrap_or(u64::MAX);
-            offload(move || runs_of_task(&view, id, &filter, below, limit, shown).or_stop()).await
+            let below = parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX);
+            offload(move || list_task_runs(&view, id, &filter, below, limit, shown).or_stop()).await
         }
         None => {
-            let mut below = position_in(&call.cursor)?;
+            let mut below = decode_cursor(&call.cursor)?;
             if below.is_empty()
                 && let Some(until) = filter.until
             {
                 below = position_at(until);
             }
-            offload(move || runs_of_all(&view, &filter, below, limit, shown).or_stop()).await
+            offload(move || list_all_runs(&view, &filter, below, limit, shown).or_stop()).await
         }
     }
 }
 
 /// Returns runs of one task, in descending order, below a run number. `shown` leaves out those that the caller may not see.
-fn runs_of_task(
+fn list_task_runs(
     view: &impl View,
     task: TaskId,
     filter: &RunFilter,
@@ -323,7 +327,7 @@ fn runs_of_task(
     shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
 ) -> Result<ListRunsReply, Fault> {
     let mut tasks = HashMap::new();
-    let of_task = of_task(view, &mut tasks, task, &filter.tasks)?;
+    let of_task = cached_task_info(view, &mut tasks, task, &filter.tasks)?;
     let mut page = Page::new(limit);
     let (mut below, mut cursor) = (below, String::new());
     let (from, _) = Key::task_runs_range(task, 0);
@@ -336,10 +340,10 @@ fn runs_of_task(
                 cursor = below.to_string();
                 break 'pages;
             }
-            let id = run_in(&key)?;
+            let id = decode_run_id(&key)?;
             below = id.number;
             page.read += 1;
-            if let Some(run) = state::run(view, id)?.filter(|run| filter.takes(run))
+            if let Some(run) = state::run(view, id)?.filter(|run| filter.matches(run))
                 && let Some(of_task) = of_task
                 && let Some(shown) = shown(&run, of_task)
             {
@@ -357,7 +361,7 @@ fn runs_of_task(
 }
 
 /// Returns runs of all tasks below a position, those due last first. `shown` leaves out those that the caller may not see.
-fn runs_of_all(
+fn list_all_runs(
     view: &impl View,
     filter: &RunFilter,
     mut below: Position,
@@ -368,18 +372,18 @@ fn runs_of_all(
     let oldest = filter.since.map(position_at).unwrap_or_default();
     let mut page = Page::new(limit);
     loop {
-        let found = latest(view, &filter.states, (&oldest, &below), limit + 1)?;
+        let found = scan_latest_runs(view, &filter.states, (&oldest, &below), limit + 1)?;
         let all = found.len() <= limit;
         for (position, id) in found {
             if page.is_full() {
                 return Ok(ListRunsReply {
                     runs: page.items,
-                    cursor: cursor_of(&below),
+                    cursor: encode_cursor(&below),
                 });
             }
             page.read += 1;
-            if let Some(run) = state::run(view, id)?.filter(|run| filter.takes(run))
-                && let Some(of_task) = of_task(view, &mut tasks, id.task, &filter.tasks)?
+            if let Some(run) = state::run(view, id)?.filter(|run| filter.matches(run))
+                && let Some(of_task) = cached_task_info(view, &mut tasks, id.task, &filter.tasks)?
                 && let Some(shown) = shown(&run, of_task)
             {
                 page.push(shown);
@@ -396,7 +400,7 @@ fn runs_of_all(
 }
 
 /// Returns what runs show of their task, unless the filter leaves it out. Of a deleted task, nothing is known.
-fn of_task<'a>(
+fn cached_task_info<'a>(
     view: &impl View,
     known: &'a mut HashMap<TaskId, Option<RunTaskInfo>>,
     id: TaskId,
@@ -405,9 +409,9 @@ fn of_task<'a>(
     let of_task = match known.entry(id) {
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(new) => new.insert(match state::task(view, id)? {
-            Some(task) if !filter.takes(&task) => None,
+            Some(task) if !filter.matches(&task) => None,
             Some(task) => Some(RunTaskInfo::from(&task.spec).with_usual_duration(state::status(view, id)?.as_ref())),
-            None => filter.is_any().then(RunTaskInfo::default),
+            None => filter.matches_all().then(RunTaskInfo::default),
         }),
     };
     Ok(of_task.as_ref())
@@ -415,12 +419,16 @@ fn of_task<'a>(
 
 // ---- spool ----
 
-pub(super) async fn spool(api: &ApiContext, caller: &Caller, call: ShowSpoolRequest) -> Result<ShowSpoolReply, Status> {
+pub(super) async fn show_spool(
+    api: &ApiContext,
+    caller: &Caller,
+    call: ShowSpoolRequest,
+) -> Result<ShowSpoolReply, Status> {
     let limit = page_size(call.limit)?;
-    let first = cursor_number(&call.cursor)?.unwrap_or(0);
-    barrier(api).await?;
+    let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::ShowSpool)?;
+    let access = caller.authorize(&view, Call::ShowSpool)?;
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }
 
@@ -465,14 +473,14 @@ pub(super) mod tests {
     use sched_core::{AttemptToken, Item, SessionId, Timestamp};
 
     /// Returns a limit that is over as soon as possible.
-    pub(in crate::api) fn no_time() -> SearchLimit {
+    pub(in crate::api) fn expired_search_limit() -> SearchLimit {
         SearchLimit {
             clock: Arc::default(),
             until: Duration::ZERO,
         }
     }
 
-    fn in_states(states: &[RunState]) -> RunFilter {
+    fn state_filter(states: &[RunState]) -> RunFilter {
         RunFilter {
             states: states.to_vec(),
             ..RunFilter::default()
@@ -480,7 +488,7 @@ pub(super) mod tests {
     }
 
     /// Shows all runs, as an admin sees them.
-    fn all(run: &Run, task: &RunTaskInfo) -> Option<v1::Run> {
+    fn show_unredacted(run: &Run, task: &RunTaskInfo) -> Option<v1::Run> {
         Some(to_wire::run(run, task))
     }
 
@@ -513,7 +521,7 @@ pub(super) mod tests {
         }
     }
 
-    fn first(task: u64) -> RunId {
+    fn first_run_id(task: u64) -> RunId {
         RunId::new(TaskId(task), 1)
     }
 
@@ -524,7 +532,7 @@ pub(super) mod tests {
             policy: PolicySpec::parse([("delivery", "at-most-once")]).unwrap(),
             ..TaskSpec::new(Schedule::Now, EncodedAction::default())
         };
-        let run = first(1);
+        let run = first_run_id(1);
         let token = |index| AttemptToken { index, position: 0 };
         let session = SessionId(token(2));
         let commands = [
@@ -560,7 +568,7 @@ pub(super) mod tests {
             apply(&mut tables, index, 5, command);
         }
         for states in [&[][..], &[RunState::Lost], &[RunState::Pending, RunState::Lost]] {
-            let listed = runs_of_all(&tables, &in_states(states), Position::new(), 10, all);
+            let listed = list_all_runs(&tables, &state_filter(states), Position::new(), 10, show_unredacted);
             let listed = listed.unwrap().runs;
             let listed: Vec<_> = listed.iter().map(v1::Run::state).collect();
             assert_eq!(listed, [RunState::Lost], "{states:?}");
@@ -570,33 +578,40 @@ pub(super) mod tests {
     #[test]
     fn cursors_round_trip_and_invalid_ones_are_rejected() {
         let position = [0, 255, 7, 16].repeat(POSITION_BYTES / 4);
-        assert_eq!(position_in(&cursor_of(&position)).unwrap(), position);
-        assert!(position_in("").unwrap().is_empty());
+        assert_eq!(decode_cursor(&encode_cursor(&position)).unwrap(), position);
+        assert!(decode_cursor("").unwrap().is_empty());
         for bad in ["z00", "e0", "e0é", "\u{1F600}", &"0".repeat(49), &"é".repeat(24)] {
-            assert!(position_in(bad).is_err(), "{bad}");
+            assert!(decode_cursor(bad).is_err(), "{bad}");
         }
-        assert!(cursor_number("12").unwrap() == Some(12) && cursor_number("-1").is_err());
+        assert!(parse_numeric_cursor("12").unwrap() == Some(12) && parse_numeric_cursor("-1").is_err());
         assert!(page_size(1001).is_err() && page_size(0).unwrap() == 100);
     }
 
     /// Reads runs page by page, and cancels a run after the first page.
-    fn listed(tables: &mut MemTables, states: &[RunState], cancel: Option<u64>) -> Vec<u64> {
+    fn list_all_pages(tables: &mut MemTables, states: &[RunState], cancel: Option<u64>) -> Vec<u64> {
         let (mut below, mut tasks) = (Position::new(), Vec::new());
         loop {
-            let page = runs_of_all(&*tables, &in_states(states), below, 1, all).unwrap();
+            let page = list_all_runs(&*tables, &state_filter(states), below, 1, show_unredacted).unwrap();
             tasks.extend(page.runs.iter().map(|run| run.id.unwrap().task));
             if let (Some(task), 1) = (cancel, tasks.len()) {
-                apply(tables, 60, 60, Command::Cancel { run: first(task) });
+                apply(
+                    tables,
+                    60,
+                    60,
+                    Command::Cancel {
+                        run: first_run_id(task),
+                    },
+                );
             }
             if page.cursor.is_empty() {
                 return tasks;
             }
-            below = position_in(&page.cursor).unwrap();
+            below = decode_cursor(&page.cursor).unwrap();
         }
     }
 
     #[test]
-    fn runs_are_listed_by_their_due_time_whatever_their_state() {
+    fn runs_are_listed_by_due_time_regardless_of_state() {
         let mut tables = MemTables::new();
         for task in 1..=5 {
             let spec = TaskSpec::new(Schedule::Manual, EncodedAction::default());
@@ -606,10 +621,10 @@ pub(super) mod tests {
             let (task, params) = (TaskRef::Id(TaskId(task)), Vec::new());
             apply(&mut tables, second, second as i64, Command::Trigger { task, params });
         }
-        apply(&mut tables, 55, 55, Command::Cancel { run: first(5) });
-        assert_eq!(listed(&mut tables, &[], None), [3, 1, 5, 2, 4]);
+        apply(&mut tables, 55, 55, Command::Cancel { run: first_run_id(5) });
+        assert_eq!(list_all_pages(&mut tables, &[], None), [3, 1, 5, 2, 4]);
         assert_eq!(
-            listed(&mut tables, &[], Some(2)),
+            list_all_pages(&mut tables, &[], Some(2)),
             [3, 1, 5, 2, 4],
             "each once, though one has ended meanwhile"
         );
@@ -626,13 +641,18 @@ pub(super) mod tests {
                 ..RunFilter::default()
             };
             let below = until.map(position_at).unwrap_or_default();
-            let runs = runs_of_all(&tables, &filter, below, 10, all).unwrap().runs;
+            let runs = list_all_runs(&tables, &filter, below, 10, show_unredacted)
+                .unwrap()
+                .runs;
             let tasks: Vec<_> = runs.iter().map(|run| run.id.unwrap().task).collect();
             assert_eq!(tasks, expected, "{since:?} {until:?}");
         }
-        assert_eq!(listed(&mut tables, &[RunState::Pending], None), [3, 1, 4]);
-        assert_eq!(listed(&mut tables, &[RunState::Terminated], None), [5, 2]);
-        assert_eq!(listed(&mut tables, &[RunState::Running, RunState::Lost], None), [0; 0]);
+        assert_eq!(list_all_pages(&mut tables, &[RunState::Pending], None), [3, 1, 4]);
+        assert_eq!(list_all_pages(&mut tables, &[RunState::Terminated], None), [5, 2]);
+        assert_eq!(
+            list_all_pages(&mut tables, &[RunState::Running, RunState::Lost], None),
+            [0; 0]
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Output of runs. It is read from the worker that has it, through the leader, at the reader's pace.
 
 use super::ApiContext;
-use super::reads::{barrier, find_run};
+use super::reads::{find_run, read_barrier};
 use crate::auth::Caller;
 use crate::leader::OutputError;
 use crate::status;
@@ -29,13 +29,13 @@ const FOLLOW_WAIT: Duration = Duration::from_secs(10);
 /// Timeout for a worker's answer, in addition to that wait.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a busy or absent worker is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a reader that follows a running attempt waits for its worker to reconnect: longer than the worker's lease.
-const ABSENT_MAX: Duration = Duration::from_secs(15);
+const WORKER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of a tail, which is kept in memory while the output is read.
 const TAIL_BYTES_MAX: u64 = 1024 * 1024;
 /// Buffered chunks per reader.
-const CHUNKS: usize = 4;
+const BUFFERED_CHUNKS_MAX: usize = 4;
 
 type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 
@@ -46,16 +46,16 @@ pub(super) async fn stream(
     call: LogsRequest,
     permit: OwnedSemaphorePermit,
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
-    let id = from_wire::run_id(call.run).map_err(|e| status::rejected(&e))?;
+    let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
     if let Some(tail) = call.tail.filter(|tail| *tail > TAIL_BYTES_MAX) {
         return Err(status::invalid(
             "tail",
             format!("{tail}; expected at most {TAIL_BYTES_MAX}"),
         ));
     }
-    barrier(&api).await?;
+    read_barrier(&api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::Logs)?;
+    let access = caller.authorize(&view, Call::Logs)?;
     let run = find_run(&view, &access, id)?;
     drop(view);
     if call.attempt > run.attempts_count {
@@ -65,7 +65,7 @@ pub(super) async fn stream(
         );
         return Err(status::not_found(text));
     }
-    let (tx, rx) = mpsc::channel(CHUNKS);
+    let (tx, rx) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     tokio::spawn(async move {
         let _held = permit;
         let reader = Reader {
@@ -78,8 +78,8 @@ pub(super) async fn stream(
         };
         let read = async {
             match call.tail {
-                Some(tail) => reader.tail(tail).await,
-                None => reader.from(call.offset).await,
+                Some(tail) => reader.send_tail(tail).await,
+                None => reader.send_from_offset(call.offset).await,
             }
         };
         tokio::select! {
@@ -105,7 +105,7 @@ struct Reader {
 }
 
 /// A piece of output, from the worker or from the run's record.
-enum Piece {
+enum OutputPiece {
     Chunk(OutputChunk),
     /// The worker has no output, or is out of reach. This is what the run's record has of it.
     Record {
@@ -119,14 +119,14 @@ enum Piece {
 
 impl Reader {
     /// Sends all output from an offset on.
-    async fn from(&self, mut offset: u64) -> Result<(), Status> {
-        let attempt = self.started().await?;
+    async fn send_from_offset(&self, mut offset: u64) -> Result<(), Status> {
+        let attempt = self.wait_for_attempt().await?;
         if attempt == 0 {
             return self.send(0, offset, Bytes::new(), true, false).await;
         }
         loop {
             match self.read(attempt, offset, self.follow).await? {
-                Piece::Chunk(chunk) => {
+                OutputPiece::Chunk(chunk) => {
                     offset = chunk.next_offset.max(chunk.offset + chunk.data.len() as u64);
                     // Without `follow`, an empty chunk means that all current output was read.
                     let end = chunk.end || (!self.follow && chunk.data.is_empty());
@@ -137,7 +137,7 @@ impl Reader {
                         return Ok(());
                     }
                 }
-                Piece::Record { output, tail_only } => {
+                OutputPiece::Record { output, tail_only } => {
                     let from = usize::try_from(offset).unwrap_or(usize::MAX).min(output.len());
                     let rest = match tail_only && offset > 0 {
                         true => Bytes::new(),
@@ -145,20 +145,20 @@ impl Reader {
                     };
                     return self.send(attempt, offset, rest, true, tail_only).await;
                 }
-                Piece::Nothing if self.follow => {}
-                Piece::Nothing => return self.send(attempt, offset, Bytes::new(), true, false).await,
+                OutputPiece::Nothing if self.follow => {}
+                OutputPiece::Nothing => return self.send(attempt, offset, Bytes::new(), true, false).await,
             }
         }
     }
 
     /// Sends the last bytes, then continues if following. It reads all output, because the worker does not tell its size.
-    async fn tail(&self, bytes: u64) -> Result<(), Status> {
-        let attempt = self.started().await?;
+    async fn send_tail(&self, bytes: u64) -> Result<(), Status> {
+        let attempt = self.wait_for_attempt().await?;
         let keep = usize::try_from(bytes).unwrap_or(usize::MAX);
         let (mut offset, mut kept, mut ended) = (0, Vec::new(), attempt == 0);
         while !ended {
             match self.read(attempt, offset, false).await? {
-                Piece::Chunk(chunk) => {
+                OutputPiece::Chunk(chunk) => {
                     offset = chunk.next_offset.max(chunk.offset + chunk.data.len() as u64);
                     ended = chunk.end;
                     if chunk.data.is_empty() {
@@ -168,12 +168,12 @@ impl Reader {
                     let over = kept.len().saturating_sub(keep);
                     kept.drain(..over);
                 }
-                Piece::Record { output, tail_only } => {
+                OutputPiece::Record { output, tail_only } => {
                     let from = output.len().saturating_sub(keep);
                     let offset = if tail_only { 0 } else { from as u64 };
                     return self.send(attempt, offset, output.slice(from..), true, tail_only).await;
                 }
-                Piece::Nothing => break,
+                OutputPiece::Nothing => break,
             }
         }
         let ended = ended || !self.follow;
@@ -187,7 +187,11 @@ impl Reader {
             at = next;
         }
         self.send(attempt, at, rest, ended, false).await?;
-        if ended { Ok(()) } else { self.from(offset).await }
+        if ended {
+            Ok(())
+        } else {
+            self.send_from_offset(offset).await
+        }
     }
 
     async fn send(&self, attempt: u32, offset: u64, data: Bytes, end: bool, tail_only: bool) -> Result<(), Status> {
@@ -203,17 +207,17 @@ impl Reader {
         Ok(())
     }
 
-    fn run(&self) -> Result<Run, Status> {
+    fn load_run(&self) -> Result<Run, Status> {
         find_run(&self.api.replica.view(), &self.access, self.id)
     }
 
     /// Returns the attempt number, or 0 if there is no attempt and the reader does not follow.
-    async fn started(&self) -> Result<u32, Status> {
+    async fn wait_for_attempt(&self) -> Result<u32, Status> {
         let watch = self.api.watchers.watch(self.id.task);
         loop {
             let mut changed = pin!(watch.changed());
             changed.as_mut().enable();
-            let run = self.run()?;
+            let run = self.load_run()?;
             if self.attempt > 0 {
                 return Ok(self.attempt);
             }
@@ -228,21 +232,21 @@ impl Reader {
     }
 
     /// Reads a piece at an offset. With `wait`, waits until there is one.
-    async fn read(&self, attempt: u32, offset: u64, wait: bool) -> Result<Piece, Status> {
+    async fn read(&self, attempt: u32, offset: u64, wait: bool) -> Result<OutputPiece, Status> {
         let mut absent = Duration::ZERO;
         loop {
-            let run = self.run()?;
+            let run = self.load_run()?;
             let newest = attempt == run.attempts_count;
             // An attempt has ended if its run no longer has a holder.
             let live = newest && run.state.holder().is_some();
-            match self.ask(&run, attempt, offset, wait && live).await {
+            match self.request_output(&run, attempt, offset, wait && live).await {
                 Ok(chunk) => match chunk.status() {
-                    OutputStatus::Ok => return Ok(Piece::Chunk(chunk)),
-                    OutputStatus::NotFound if live && !wait => return Ok(Piece::Nothing),
+                    OutputStatus::Ok => return Ok(OutputPiece::Chunk(chunk)),
+                    OutputStatus::NotFound if live && !wait => return Ok(OutputPiece::Nothing),
                     // The attempt is about to start, or has no output.
-                    OutputStatus::NotFound if live => self.changed().await?,
-                    OutputStatus::NotFound => return Ok(record(newest.then_some(run.output_tail))),
-                    OutputStatus::Busy => sleep(ASK_AGAIN).await,
+                    OutputStatus::NotFound if live => self.wait_for_change().await?,
+                    OutputStatus::NotFound => return Ok(piece_from_record(newest.then_some(run.output_tail))),
+                    OutputStatus::Busy => sleep(RETRY_DELAY).await,
                     OutputStatus::Failed | OutputStatus::Unspecified => {
                         let text = format!("the worker cannot read the output of run {}: {}", self.id, chunk.reason);
                         return Err(convert::status_from_failure(&convert::failure(
@@ -251,19 +255,21 @@ impl Reader {
                         )));
                     }
                 },
-                Err(OutputError::Busy) => sleep(ASK_AGAIN).await,
-                Err(OutputError::Unreachable) if !live && newest => return Ok(record(Some(run.output_tail))),
-                Err(OutputError::Unreachable) if live && wait && absent < ABSENT_MAX => {
-                    sleep(ASK_AGAIN).await;
-                    absent += ASK_AGAIN;
+                Err(OutputError::Busy) => sleep(RETRY_DELAY).await,
+                Err(OutputError::Unreachable) if !live && newest => {
+                    return Ok(piece_from_record(Some(run.output_tail)));
                 }
-                Err(OutputError::Unreachable) => return Err(self.unreachable(&run, attempt)),
+                Err(OutputError::Unreachable) if live && wait && absent < WORKER_RECONNECT_TIMEOUT => {
+                    sleep(RETRY_DELAY).await;
+                    absent += RETRY_DELAY;
+                }
+                Err(OutputError::Unreachable) => return Err(self.unreachable_error(&run, attempt)),
             }
         }
     }
 
-    fn unreachable(&self, run: &Run, attempt: u32) -> Status {
-        let text = match worker_of(run, attempt) {
+    fn unreachable_error(&self, run: &Run, attempt: u32) -> Status {
+        let text = match attempt_worker(run, attempt) {
             Some(worker) => format!(
                 "worker {worker:?}, which has the output of run {}, does not answer",
                 self.id
@@ -277,18 +283,24 @@ impl Reader {
     }
 
     /// Waits briefly for a change of the task. New output does not cause one.
-    async fn changed(&self) -> Result<(), Status> {
+    async fn wait_for_change(&self) -> Result<(), Status> {
         let watch = self.api.watchers.watch(self.id.task);
         tokio::select! {
-            _ = timeout(ASK_AGAIN, watch.changed()) => Ok(()),
+            _ = timeout(RETRY_DELAY, watch.changed()) => Ok(()),
             () = self.api.stopping.cancelled() => Err(status::stopping()),
         }
     }
 
-    async fn ask(&self, run: &Run, attempt: u32, offset: u64, wait: bool) -> Result<OutputChunk, OutputError> {
-        let worker = worker_of(run, attempt).ok_or(OutputError::Unreachable)?;
+    async fn request_output(
+        &self,
+        run: &Run,
+        attempt: u32,
+        offset: u64,
+        wait: bool,
+    ) -> Result<OutputChunk, OutputError> {
+        let worker = attempt_worker(run, attempt).ok_or(OutputError::Unreachable)?;
         let term = self.api.leadership.term().ok_or(OutputError::Unreachable)?;
-        let link = term.registry.link_of_worker(worker).ok_or(OutputError::Unreachable)?;
+        let link = term.registry.worker_link(worker).ok_or(OutputError::Unreachable)?;
         let wait = if wait { FOLLOW_WAIT } else { Duration::ZERO };
         let request = OutputRequest {
             request: 0,
@@ -298,7 +310,7 @@ impl Reader {
             limit: u32::try_from(LOGS_CHUNK_BYTES_MAX).unwrap_or(u32::MAX),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
-        let answer = timeout(wait + ANSWER_TIMEOUT, link.output(request)).await;
+        let answer = timeout(wait + ANSWER_TIMEOUT, link.request_output(request)).await;
         let mut chunk = answer.map_err(|_| OutputError::Unreachable)??;
         // Truncate answers that are larger than requested, to limit the size of the reader's messages.
         if chunk.data.len() > LOGS_CHUNK_BYTES_MAX {
@@ -311,17 +323,17 @@ impl Reader {
 }
 
 /// Returns the worker of an attempt, if the run's record still has the attempt.
-fn worker_of(run: &Run, attempt: u32) -> Option<&str> {
+fn attempt_worker(run: &Run, attempt: u32) -> Option<&str> {
     let from_end = run.attempts_count.checked_sub(attempt)?;
     let at = run.attempts.len().checked_sub(1 + usize::try_from(from_end).ok()?)?;
     run.attempts.get(at).map(|attempt| attempt.worker.as_str())
 }
 
 /// Returns the output from the run's record, which has only the tail of the newest attempt: all of it, if it is short.
-fn record(tail: Option<Vec<u8>>) -> Piece {
+fn piece_from_record(tail: Option<Vec<u8>>) -> OutputPiece {
     let output = Bytes::from(tail.unwrap_or_default());
     let tail_only = output.is_empty() || output.len() >= OUTPUT_TAIL_BYTES_MAX;
-    Piece::Record { output, tail_only }
+    OutputPiece::Record { output, tail_only }
 }
 
 #[cfg(test)]
@@ -338,7 +350,7 @@ mod tests {
             (None, true),
         ] {
             let len = tail.as_ref().map_or(0, Vec::len);
-            let Piece::Record { output, tail_only } = record(tail) else {
+            let OutputPiece::Record { output, tail_only } = piece_from_record(tail) else {
                 panic!("{len} bytes are not from the record")
             };
             assert_eq!((output.len(), tail_only), (len, expected));

@@ -1,13 +1,13 @@
 //! The gRPC service for backups and upgrades.
 
 use super::ApiContext;
-use super::changes::change;
-use super::idempotency::Asked;
-use super::overview::forwarded;
-use super::service::{Answer, admit_long};
-use crate::auth::{Caller, split, until_revoked};
-use crate::backup::{self, Pieces};
-use crate::leader::upgrade::supported;
+use super::changes::propose_change;
+use super::idempotency::RequestContext;
+use super::overview::forwarded_request;
+use super::service::{RpcResult, admit_long_call};
+use crate::auth::{Caller, split_request, until_revoked};
+use crate::backup::{self, ChunkStream};
+use crate::leader::upgrade::common_supported_level;
 use crate::shared::OrStop;
 use crate::status::ApiError;
 use crate::{state, status};
@@ -42,17 +42,17 @@ impl MaintenanceApi {
 
 #[tonic::async_trait]
 impl Maintenance for MaintenanceApi {
-    type BackupStream = Pieces;
+    type BackupStream = ChunkStream;
 
-    async fn backup(&self, request: Request<BackupRequest>) -> Answer<Self::BackupStream> {
-        let permit = admit_long(&self.api, &self.long)?;
+    async fn backup(&self, request: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
+        let permit = admit_long_call(&self.api, &self.long)?;
         let only = self.copies.clone().try_acquire_owned();
         let only = only.map_err(|_| status::overloaded("this node already makes a backup", 5000))?;
         let metadata = request.metadata().clone();
-        let (caller, call) = split(request)?;
-        caller.on(&self.api.replica.view(), Call::Backup)?;
+        let (caller, call) = split_request(request)?;
+        caller.authorize(&self.api.replica.view(), Call::Backup)?;
         tracing::info!(by = caller.access.name, "backup");
-        let call = forwarded(&self.api, &metadata, call);
+        let call = forwarded_request(&self.api, &metadata, call);
         let pieces = backup::open(&self.api.shared, call, is_forwarded(&metadata)).await?;
         let pieces = until_revoked(self.api.shared.clone(), caller.principal, Call::Backup, pieces);
         Ok(Response::new(Box::pin(pieces.map(move |piece| {
@@ -62,15 +62,15 @@ impl Maintenance for MaintenanceApi {
         }))))
     }
 
-    async fn upgrade(&self, request: Request<UpgradeRequest>) -> Answer<UpgradeReply> {
-        let (caller, call) = split(request)?;
+    async fn upgrade(&self, request: Request<UpgradeRequest>) -> RpcResult<UpgradeReply> {
+        let (caller, call) = split_request(request)?;
         Ok(Response::new(upgrade(&self.api, &caller, call).await?))
     }
 }
 
 /// Raises the feature level to the highest one that all members support. Does nothing if the cluster uses it already.
 async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) -> Result<UpgradeReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let Some(term) = api.leadership.term() else {
         return Err(ProposeError::NotLeader { leader: None }.into());
     };
@@ -83,8 +83,8 @@ async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) ->
     if current >= LEVEL {
         return Ok(already);
     }
-    let level = supported(api, &term).map_err(|silent| {
-        status::rejected(&Reject::wrong_state(
+    let level = common_supported_level(api, &term).map_err(|silent| {
+        status::from_reject(&Reject::wrong_state(
             "the cluster",
             format!("waiting for nodes that do not answer: {}", silent.join(", ")),
             "start them with the new release, or remove them",
@@ -93,6 +93,6 @@ async fn upgrade(api: &ApiContext, caller: &Caller, mut call: UpgradeRequest) ->
     if level <= current {
         return Ok(already);
     }
-    change(api, &asked, Command::Upgrade { level, now: true }).await?;
+    propose_change(api, &asked, Command::Upgrade { level, now: true }).await?;
     Ok(UpgradeReply { level, raised: true })
 }

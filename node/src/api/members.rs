@@ -4,7 +4,7 @@
 use super::ApiContext;
 use crate::auth::Caller;
 use crate::status;
-use crate::voters::{HAND_OVER_TIMEOUT, check_quorum, votes_next};
+use crate::voters::{HAND_OVER_TIMEOUT, check_can_vote, check_quorum};
 use sched_core::call::Call;
 use sched_core::{NodeId, Reject};
 use sched_proto::convert;
@@ -17,13 +17,13 @@ use tokio::time::Instant;
 use tonic::Status;
 
 /// A new leader hears from every running member within this time, two of the longest election timeouts. Clients wait longer for an answer.
-const HEARD: Duration = Duration::from_secs(1);
+const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of checks for members; heartbeats are as frequent.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Steps of a membership change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Steps {
+struct MembershipPlan {
     /// The new set of voters, or `None` if it stays the same.
     voters: Option<BTreeSet<NodeId>>,
     /// Node to remove permanently.
@@ -39,62 +39,62 @@ struct Steps {
 /// leader.
 pub(super) async fn change(api: &ApiContext, caller: &Caller, call: ChangeMembersRequest) -> Result<(), Status> {
     // A change of members is no command, so `apply` does not decide about it.
-    caller.on(&api.replica.view(), Call::ChangeMembers)?;
+    caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
     let change = call
         .change
         .ok_or_else(|| status::invalid("change", "none; expected promote, demote, remove, replace or hand_over"))?;
     let replica = &api.replica;
-    hear(api).await;
+    wait_for_member_contact(api).await;
     let members = replica.members();
     // In joint consensus both nodes vote, and the repeated call completes the change.
     if let Change::Replace(nodes) = change
         && !replica.is_joint_consensus()
     {
-        check_roles(&members, nodes).map_err(|reject| status::rejected(&reject))?;
+        check_roles(&members, nodes).map_err(|reject| status::from_reject(&reject))?;
     }
-    let steps = steps(&members, replica.node(), change).map_err(|reject| status::rejected(&reject))?;
+    let steps = plan_change(&members, replica.node(), change).map_err(|reject| status::from_reject(&reject))?;
     tracing::info!(?change, ?steps, by = caller.access.name, "changing the membership");
     let only_hand_over = matches!(change, Change::HandOver(_));
     if steps.hand_over {
         replica
             .transfer_leadership(HAND_OVER_TIMEOUT)
             .await
-            .map_err(|e| refused(&e))?;
+            .map_err(|e| raft_error_status(&e))?;
         if only_hand_over {
             return Ok(());
         }
         // The new leader does the rest. The client repeats the call there.
-        let leader = api.leader_elsewhere();
+        let leader = api.remote_leader_address();
         return Err(convert::status_from_failure(&convert::not_leader(leader.as_deref())));
     }
     if let Some(voters) = steps.voters {
         let voters = voters.into_iter().collect();
         if matches!(change, Change::Replace(_)) {
             // One change. Between two, a repeated call would look like one with swapped nodes.
-            return replica.replace_voters(voters).await.map_err(|e| refused(&e));
+            return replica.replace_voters(voters).await.map_err(|e| raft_error_status(&e));
         }
-        replica.change_voters(voters).await.map_err(|e| refused(&e))?;
+        replica.change_voters(voters).await.map_err(|e| raft_error_status(&e))?;
     }
     if let Some(node) = steps.leaves {
-        replica.remove(node).await.map_err(|e| refused(&e))?;
+        replica.remove(node).await.map_err(|e| raft_error_status(&e))?;
     }
     Ok(())
 }
 
 /// Lets a newly elected leader hear from its members first. Until then it does not know which of them are reachable, and what they have.
-pub(super) async fn hear(api: &ApiContext) {
-    let (until, this) = (Instant::now() + HEARD, api.replica.node());
+pub(super) async fn wait_for_member_contact(api: &ApiContext) {
+    let (until, this) = (Instant::now() + MEMBER_CONTACT_TIMEOUT, api.replica.node());
     let is_silent =
         |member: &Member| member.reachable != Some(true) || (member.lag_entries.is_none() && member.node != this);
-    while leads_newly(api) && Instant::now() < until && api.replica.members().iter().any(is_silent) {
-        tokio::time::sleep(LOOK_AGAIN).await;
+    while is_new_leader(api) && Instant::now() < until && api.replica.members().iter().any(is_silent) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Whether this node has led for so short a time that running members may still be silent.
-fn leads_newly(api: &ApiContext) -> bool {
+fn is_new_leader(api: &ApiContext) -> bool {
     match api.leadership.term() {
-        Some(term) => term.began.elapsed() < HEARD,
+        Some(term) => term.began.elapsed() < MEMBER_CONTACT_TIMEOUT,
         // If it leads, its duties are about to start.
         None => {
             let role = api.replica.roles().borrow().clone();
@@ -103,7 +103,7 @@ fn leads_newly(api: &ApiContext) -> bool {
     }
 }
 
-fn refused(error: &RaftError) -> Status {
+fn raft_error_status(error: &RaftError) -> Status {
     let kind = match error {
         RaftError::NotLeader { leader } => {
             let address = leader.as_ref().map(|leader| leader.client_address.as_str());
@@ -117,21 +117,21 @@ fn refused(error: &RaftError) -> Status {
 }
 
 /// Plans the steps, given the members as the leader `this` sees them.
-fn steps(members: &[Member], this: NodeId, change: Change) -> Result<Steps, Reject> {
+fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<MembershipPlan, Reject> {
     let voters: BTreeSet<NodeId> = members.iter().filter(|m| m.voter).map(|m| m.node).collect();
     let mut after = voters.clone();
     let mut leaves = None;
     match change {
         Change::Promote(node) => {
-            votes_next(find(members, node)?)?;
+            check_can_vote(find_member(members, node)?)?;
             after.insert(NodeId(node));
         }
         Change::Demote(node) => {
-            find(members, node)?;
+            find_member(members, node)?;
             after.remove(&NodeId(node));
         }
         Change::Remove(node) => {
-            find(members, node)?;
+            find_member(members, node)?;
             after.remove(&NodeId(node));
             leaves = Some(NodeId(node));
         }
@@ -140,10 +140,10 @@ fn steps(members: &[Member], this: NodeId, change: Change) -> Result<Steps, Reje
             return Err(Reject::invalid("change", problem));
         }
         Change::Replace(ReplaceMember { old, new }) => {
-            votes_next(find(members, new)?)?;
+            check_can_vote(find_member(members, new)?)?;
             after.insert(NodeId(new));
             // If it is gone already, this call repeats one whose reply was lost.
-            if find(members, old).is_ok() {
+            if find_member(members, old).is_ok() {
                 after.remove(&NodeId(old));
                 leaves = Some(NodeId(old));
             }
@@ -154,15 +154,15 @@ fn steps(members: &[Member], this: NodeId, change: Change) -> Result<Steps, Reje
             return Err(Reject::invalid("from", problem));
         }
         Change::HandOver(HandOver { from }) => {
-            return Ok(Steps {
+            return Ok(MembershipPlan {
                 hand_over: NodeId(from) == this,
-                ..Steps::default()
+                ..MembershipPlan::default()
             });
         }
     }
     check_quorum(members, this, &after)?;
     let gone = voters.contains(&this) && !after.contains(&this);
-    Ok(Steps {
+    Ok(MembershipPlan {
         voters: (after != voters && !gone).then_some(after),
         leaves: leaves.filter(|_| !gone),
         hand_over: gone,
@@ -171,8 +171,8 @@ fn steps(members: &[Member], this: NodeId, change: Change) -> Result<Steps, Reje
 
 /// Checks that a learner replaces a voter. Swapped nodes would remove the healthy one for good.
 fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) -> Result<(), Reject> {
-    let new = find(members, new)?;
-    let old = match find(members, old) {
+    let new = find_member(members, new)?;
+    let old = match find_member(members, old) {
         Ok(old) if old.node != new.node => old,
         Err(unknown) if !new.voter => return Err(unknown),
         // A repeated call, or one that `steps` rejects.
@@ -190,7 +190,7 @@ fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) ->
     Err(Reject::invalid("change", problem))
 }
 
-fn find(members: &[Member], node: u64) -> Result<&Member, Reject> {
+fn find_member(members: &[Member], node: u64) -> Result<&Member, Reject> {
     let found = members.iter().find(|member| member.node.0 == node);
     found.ok_or_else(|| Reject::NotFound {
         what: format!("node {node}"),
@@ -249,12 +249,12 @@ mod tests {
             (Change::HandOver(HandOver { from: 2 }), None, None, false),
         ];
         for (change, voters, leaves, hand_over) in table {
-            let expected = Steps {
+            let expected = MembershipPlan {
                 voters: voters.clone(),
                 leaves: leaves.map(NodeId),
                 hand_over: *hand_over,
             };
-            assert_eq!(steps(&members(), NodeId(1), *change), Ok(expected), "{change:?}");
+            assert_eq!(plan_change(&members(), NodeId(1), *change), Ok(expected), "{change:?}");
         }
     }
 
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn a_transfer_of_leadership_names_the_leader() {
         let unnamed = Change::HandOver(HandOver { from: 0 });
-        let error = steps(&members(), NodeId(1), unnamed).unwrap_err().to_string();
+        let error = plan_change(&members(), NodeId(1), unnamed).unwrap_err().to_string();
         assert!(error.starts_with("from: is missing"), "{error}");
     }
 
@@ -295,19 +295,25 @@ mod tests {
             (replace(2, 2), "name two nodes"),
         ];
         for (change, why) in table {
-            let error = steps(&members(), NodeId(1), change).unwrap_err().to_string();
+            let error = plan_change(&members(), NodeId(1), change).unwrap_err().to_string();
             assert!(error.contains(why), "{change:?}: {error}");
         }
         let alone = &members()[..1];
-        let error = steps(alone, NodeId(1), Change::Remove(1)).unwrap_err().to_string();
+        let error = plan_change(alone, NodeId(1), Change::Remove(1))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("no voter would be left"), "{error}");
         let mut new = members();
         new[3].lag_entries = None;
-        let error = steps(&new, NodeId(1), Change::Promote(4)).unwrap_err().to_string();
+        let error = plan_change(&new, NodeId(1), Change::Promote(4))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("without data"), "{error}");
         let mut down = members();
         down[3].reachable = Some(false);
-        let error = steps(&down, NodeId(1), Change::Promote(4)).unwrap_err().to_string();
+        let error = plan_change(&down, NodeId(1), Change::Promote(4))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("not reachable"), "{error}");
     }
 }

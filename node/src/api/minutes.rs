@@ -3,13 +3,13 @@
 //! The past is a short record for each minute. The future is computed from the schedules on request, and kept for a minute.
 
 use super::ApiContext;
-use super::reads::barrier;
-use super::timeline::{occurrences, range};
+use super::reads::read_barrier;
+use super::timeline::{parse_range, upcoming_occurrences};
 use crate::auth::Caller;
-use crate::calendars::Compiled;
+use crate::calendars::CalendarCache;
 use crate::clock::Clock;
 use crate::shared::{OrStop, offload};
-use crate::state::{self, END};
+use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
@@ -25,50 +25,50 @@ use tokio::sync::Mutex;
 use tonic::Status;
 
 /// Records of past minutes that there can be.
-const PAST_MAX: usize = (RETENTION_MS / MINUTE_MS) as usize + 2;
+const PAST_MINUTES_MAX: usize = (RETENTION_MS / MINUTE_MS) as usize + 2;
 /// Up to this number, all tasks are looked at.
-const ALL_MAX: u64 = 10_000;
+const FULL_SCAN_TASKS_MAX: u64 = 10_000;
 /// Tasks looked at when there are more.
-const SAMPLE: u64 = 2000;
+const SAMPLE_SIZE: u64 = 2000;
 /// Tasks are looked at in this many passes over the ids, so that those seen until time is up are an even sample.
-const PASSES: usize = 16;
+const SAMPLE_PASSES: usize = 16;
 /// Time for looking at tasks. The rest is estimated.
-const LOOK_MAX: Duration = Duration::from_millis(200);
+const FORECAST_TIME_MAX: Duration = Duration::from_millis(200);
 /// Starts of one task that are counted one by one. Denser ones are assumed to go on at the same rate.
 const STARTS_MAX: usize = 1500;
 /// How long the expected starts are kept.
-const KEPT: Duration = Duration::from_secs(60);
+const FORECAST_TTL: Duration = Duration::from_secs(60);
 
 /// The expected starts, while they are fresh.
 #[derive(Default)]
-pub(crate) struct Forecast(Mutex<Option<Kept>>);
+pub(crate) struct Forecast(Mutex<Option<CachedForecast>>);
 
-struct Kept {
+struct CachedForecast {
     /// Time since boot at which it was computed.
     at: Duration,
     until: Timestamp,
-    ahead: Ahead,
+    ahead: ExpectedStarts,
 }
 
 /// Expected starts by minute.
 #[derive(Clone, Default)]
-struct Ahead {
+struct ExpectedStarts {
     starts: BTreeMap<Timestamp, u64>,
     estimated: bool,
 }
 
 /// Answers `Minutes`.
 pub(super) async fn list(api: &ApiContext, caller: &Caller, call: MinutesRequest) -> Result<MinutesReply, Status> {
-    let (from, to) = range(call.from_unix_ms, call.to_unix_ms)?;
-    barrier(api).await?;
+    let (from, to) = parse_range(call.from_unix_ms, call.to_unix_ms)?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    caller.on(&view, Call::Minutes)?;
-    let past = past(&view, from, to).or_stop();
+    caller.authorize(&view, Call::Minutes)?;
+    let past = read_past_minutes(&view, from, to).or_stop();
     let now = api.clock.now();
     let ahead = if to > now {
-        ahead(api, now, to).await?
+        cached_expected_starts(api, now, to).await?
     } else {
-        Ahead::default()
+        ExpectedStarts::default()
     };
     let starts = ahead.starts.range(start_of_minute(from.max(now))..to);
     Ok(MinutesReply {
@@ -85,24 +85,24 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: MinutesRequest
 }
 
 /// Returns the totals of the minutes that have begun.
-fn past(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minute>, Fault> {
+fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result<Vec<v1::Minute>, Fault> {
     let (first, end) = Key::minutes_range(start_of_minute(from), to);
     let mut minutes = Vec::new();
-    for (key, value) in view.scan(Table::Meta, &first, &end, PAST_MAX)? {
+    for (key, value) in view.scan(Table::Meta, &first, &end, PAST_MINUTES_MAX)? {
         let begins = decode_minute(&key).ok_or_else(|| Fault::Inconsistent("key of a minute".into()))?;
-        minutes.push(on_wire(
+        minutes.push(minute_to_wire(
             begins,
             &decode_record(Table::Meta, &key, Kind::Minute, &value)?,
         ));
     }
     let meta = state::meta(view)?;
     if meta.minute_began >= start_of_minute(from) && meta.minute_began < to {
-        minutes.push(on_wire(meta.minute_began, &meta.minute));
+        minutes.push(minute_to_wire(meta.minute_began, &meta.minute));
     }
     Ok(minutes)
 }
 
-fn on_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
+fn minute_to_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
     v1::Minute {
         begins_unix_ms: begins.as_millis(),
         started: minute.started.to_vec(),
@@ -115,15 +115,18 @@ fn on_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
 }
 
 /// Returns the expected starts, computed at most a minute ago. Further callers wait for the one that computes them.
-async fn ahead(api: &ApiContext, now: Timestamp, to: Timestamp) -> Result<Ahead, Status> {
+async fn cached_expected_starts(api: &ApiContext, now: Timestamp, to: Timestamp) -> Result<ExpectedStarts, Status> {
     let mut kept = api.forecast.0.lock().await;
-    let boot = api.clock.boot();
-    if let Some(kept) = kept.as_ref().filter(|kept| kept.until >= to && boot < kept.at + KEPT) {
+    let boot = api.clock.since_boot();
+    if let Some(kept) = kept
+        .as_ref()
+        .filter(|kept| kept.until >= to && boot < kept.at + FORECAST_TTL)
+    {
         return Ok(kept.ahead.clone());
     }
     let (view, zones, clock) = (api.replica.view(), api.zones.clone(), api.clock.clone());
-    let ahead = offload(move || expected(&view, &zones, &clock, (now, to)).or_stop()).await?;
-    *kept = Some(Kept {
+    let ahead = offload(move || compute_expected_starts(&view, &zones, &clock, (now, to)).or_stop()).await?;
+    *kept = Some(CachedForecast {
         at: boot,
         until: to,
         ahead: ahead.clone(),
@@ -131,20 +134,20 @@ async fn ahead(api: &ApiContext, now: Timestamp, to: Timestamp) -> Result<Ahead,
     Ok(ahead)
 }
 
-fn expected(
+fn compute_expected_starts(
     view: &impl View,
     zones: &SystemZones,
     clock: &Clock,
     (now, to): (Timestamp, Timestamp),
-) -> Result<Ahead, Fault> {
-    let look_until = clock.boot() + LOOK_MAX;
+) -> Result<ExpectedStarts, Fault> {
+    let look_until = clock.since_boot() + FORECAST_TIME_MAX;
     let all = state::meta(view)?.tasks;
-    let tasks = sample(view, all)?;
-    let mut calendars = Compiled::default();
+    let tasks = sample_tasks(view, all)?;
+    let mut calendars = CalendarCache::default();
     let (mut starts, mut seen) = (BTreeMap::new(), 0u64);
-    for pass in 0..PASSES {
-        for (id, status) in tasks.iter().skip(pass).step_by(PASSES) {
-            if clock.boot() > look_until {
+    for pass in 0..SAMPLE_PASSES {
+        for (id, status) in tasks.iter().skip(pass).step_by(SAMPLE_PASSES) {
+            if clock.since_boot() > look_until {
                 break;
             }
             seen += 1;
@@ -153,18 +156,18 @@ fn expected(
                 continue;
             }
             let Some(task) = state::task(view, *id)? else { continue };
-            let closed = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
-            let (found, more) = occurrences(zones, &closed, (&task, status), (now, to), STARTS_MAX);
+            let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
+            let (found, more) = upcoming_occurrences(zones, &closed, (&task, status), (now, to), STARTS_MAX);
             for at in &found {
                 *starts.entry(start_of_minute(*at)).or_default() += 1;
             }
             if let (true, Some(last)) = (more, found.last()) {
-                go_on(&mut starts, now, *last, to);
+                extrapolate_starts(&mut starts, now, *last, to);
             }
         }
     }
     let scaled = |count: u64| (count * all).div_ceil(seen.max(1));
-    Ok(Ahead {
+    Ok(ExpectedStarts {
         starts: starts
             .into_iter()
             .map(|(begins, count)| (begins, scaled(count)))
@@ -174,7 +177,7 @@ fn expected(
 }
 
 /// Adds the starts of a dense schedule after those that were counted, at the same rate.
-fn go_on(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, last: Timestamp, to: Timestamp) {
+fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, last: Timestamp, to: Timestamp) {
     let counted_ms = last.millis_since(now).max(1);
     let per_minute = (STARTS_MAX as i64 * MINUTE_MS / counted_ms).max(1).unsigned_abs();
     let mut begins = start_of_minute(last).plus_millis(MINUTE_MS);
@@ -185,21 +188,26 @@ fn go_on(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, last: Timestamp,
 }
 
 /// Returns all tasks, or if there are too many, an even sample of them by id.
-fn sample(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>, Fault> {
+fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>, Fault> {
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let id = decode_task(key).ok_or_else(|| Fault::Inconsistent("key of a task".into()))?;
         Ok((id, decode_record(Table::Status, key, Kind::TaskStatus, value)?))
     };
-    if all <= ALL_MAX {
-        let pairs = view.scan(Table::Status, &[], &END, usize::try_from(ALL_MAX).unwrap_or(usize::MAX))?;
+    if all <= FULL_SCAN_TASKS_MAX {
+        let pairs = view.scan(
+            Table::Status,
+            &[],
+            &END_KEY,
+            usize::try_from(FULL_SCAN_TASKS_MAX).unwrap_or(usize::MAX),
+        )?;
         return pairs.iter().map(decode).collect();
     }
     let last = state::meta(view)?.last_task;
     let mut tasks: Vec<(TaskId, TaskStatus)> = Vec::new();
-    for n in 0..SAMPLE {
+    for n in 0..SAMPLE_SIZE {
         // Ids are far below 2^53, so the product fits.
-        let first = TaskId((last * n / SAMPLE).max(tasks.last().map_or(0, |(id, _)| id.0 + 1)));
-        let next = view.scan(Table::Status, &Key::Status(first).encode(), &END, 1)?;
+        let first = TaskId((last * n / SAMPLE_SIZE).max(tasks.last().map_or(0, |(id, _)| id.0 + 1)));
+        let next = view.scan(Table::Status, &Key::Status(first).encode(), &END_KEY, 1)?;
         tasks.extend(next.iter().map(decode).collect::<Result<Vec<_>, Fault>>()?);
     }
     Ok(tasks)
@@ -225,7 +233,7 @@ mod tests {
             apply(&mut tables, index, second, Command::Beat);
         }
         let begins = |from, to| -> Vec<i64> {
-            let minutes = past(&tables, from, to).unwrap();
+            let minutes = read_past_minutes(&tables, from, to).unwrap();
             minutes.iter().map(|minute| minute.begins_unix_ms / MINUTE_MS).collect()
         };
         assert_eq!(begins(minute(0), minute(9)), [0, 1, 2, 5]);
@@ -233,18 +241,18 @@ mod tests {
     }
 
     #[test]
-    fn expected_starts_are_counted_by_minute_and_dense_ones_go_on() {
+    fn expected_starts_are_counted_by_minute_and_dense_schedules_extrapolated() {
         let mut tables = MemTables::new();
         let spec = |schedule| TaskSpec::new(schedule, EncodedAction::default());
         for (index, minutes) in (1..).zip([10, 10, 40]) {
             apply(&mut tables, index, 1, submit(spec(Schedule::At(minute(minutes)))));
         }
         let zones = SystemZones::open();
-        let ahead = expected(&tables, &zones, &Clock::default(), (minute(0), minute(30))).unwrap();
+        let ahead = compute_expected_starts(&tables, &zones, &Clock::default(), (minute(0), minute(30))).unwrap();
         assert!(!ahead.estimated);
         assert_eq!(ahead.starts, BTreeMap::from([(minute(10), 2)]));
         let mut starts = BTreeMap::new();
-        go_on(&mut starts, minute(0), minute(25), minute(28));
+        extrapolate_starts(&mut starts, minute(0), minute(25), minute(28));
         assert_eq!(starts, BTreeMap::from([(minute(26), 60), (minute(27), 60)]));
     }
 }

@@ -27,9 +27,9 @@ mod watch;
 mod workers;
 
 pub(crate) use forwarding::has_one_message;
-pub(crate) use grpc::{Callers, Grpc, Service};
+pub(crate) use grpc::{AuthMode, GrpcServices, Service};
 
-use crate::auth::Gate;
+use crate::auth::Authenticator;
 use crate::leader::Leadership;
 use crate::shared::Shared;
 use std::ops::Deref;
@@ -39,7 +39,7 @@ use tonic::service::Routes;
 /// What the handlers of calls work with. It dereferences to the state that all layers share.
 pub(crate) struct ApiContext {
     pub(crate) shared: Arc<Shared>,
-    pub(crate) auth: Arc<Gate>,
+    pub(crate) auth: Arc<Authenticator>,
     pub(crate) leadership: Arc<Leadership>,
     /// Expected starts, for charts.
     forecast: minutes::Forecast,
@@ -66,5 +66,5 @@ impl Deref for ApiContext {
 
 /// Returns the gRPC services for callers within this process, who are admins.
 pub(crate) fn grpc(api: &Arc<ApiContext>) -> Routes {
-    Routes::from(Grpc::new(api, Callers::WithinProcess).into_router())
+    Routes::from(GrpcServices::new(api, AuthMode::WithinProcess).into_router())
 }

@@ -2,12 +2,12 @@
 //! it. The leader is asked with the caller's token, so it decides what the caller may see.
 
 use super::ApiContext;
-use super::members::hear;
+use super::members::wait_for_member_contact;
 use super::problems::find_problems;
 use crate::auth::Caller;
 use crate::auth::origin::is_unconfirmed;
 use crate::channels::Channel;
-use crate::shared::{OrStop, cluster_of};
+use crate::shared::{OrStop, cluster_id_hex};
 use crate::state;
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -26,23 +26,23 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 /// Metadata with the caller's token and address.
-const OF_CALLER: [&str; 2] = ["authorization", ADDRESS];
+const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", ADDRESS];
 /// Timeout for the leader's answer, and for a quorum's. It is short enough for this node to answer in time without them.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns a connection to the leader, if that is another node and the call was not forwarded.
-pub(super) fn leader_elsewhere(api: &ApiContext, metadata: &MetadataMap) -> Option<SchedulerClient<Channel>> {
+pub(super) fn remote_leader_client(api: &ApiContext, metadata: &MetadataMap) -> Option<SchedulerClient<Channel>> {
     if is_forwarded(metadata) {
         return None;
     }
-    let leader = api.leader_elsewhere()?;
+    let leader = api.remote_leader_address()?;
     Some(SchedulerClient::new(api.channels.get(&leader)?))
 }
 
 /// Marks a call as forwarded. `metadata` is that of the caller's own call.
-pub(super) fn forwarded<T>(api: &ApiContext, metadata: &MetadataMap, message: T) -> Request<T> {
+pub(super) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    for name in OF_CALLER {
+    for name in CALLER_METADATA_KEYS {
         if let Some(value) = metadata.get(name) {
             request.metadata_mut().insert(name, value.clone());
         }
@@ -61,22 +61,22 @@ pub(super) async fn status(api: &ApiContext, caller: &Caller, metadata: &Metadat
 async fn read_status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
     if is_unconfirmed() {
         let view = api.replica.view();
-        let access = caller.on(&view, Call::Status)?;
+        let access = caller.authorize(&view, Call::Status)?;
         return Ok(local_status(api, &view, &access, false));
     }
-    if let Some(mut leader) = leader_elsewhere(api, metadata) {
-        let request = forwarded(api, metadata, StatusRequest {});
+    if let Some(mut leader) = remote_leader_client(api, metadata) {
+        let request = forwarded_request(api, metadata, StatusRequest {});
         let asked = timeout(ANSWER_TIMEOUT, leader.status(request)).await;
         if let Ok(Ok(reply)) = asked {
-            return Ok(with_this_node(api, reply.into_inner()));
+            return Ok(add_local_node_data(api, reply.into_inner()));
         }
     }
     // A forwarded call asks for this node's own view, so do not wait for a quorum.
     let confirmed = !is_forwarded(metadata) || api.replica.roles().borrow().leading;
     let confirmed = confirmed && is_confirmed(api).await;
-    hear(api).await;
+    wait_for_member_contact(api).await;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::Status)?;
+    let access = caller.authorize(&view, Call::Status)?;
     Ok(local_status(api, &view, &access, confirmed))
 }
 
@@ -85,7 +85,7 @@ async fn is_confirmed(api: &ApiContext) -> bool {
 }
 
 /// Adds this node's own data to the leader's reply.
-fn with_this_node(api: &ApiContext, mut reply: StatusReply) -> StatusReply {
+fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply {
     let this = api.replica.node().0;
     reply.node = this;
     reply.version = env!("CARGO_PKG_VERSION").to_owned();
@@ -143,7 +143,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         node: api.replica.node().0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         zone_data: api.zones.version().to_string(),
-        cluster: cluster_of(&api.replica.bootstrap().borrow()),
+        cluster: cluster_id_hex(&api.replica.bootstrap().borrow()),
         now_unix_ms: api.clock.now().as_millis(),
         workers: u32::try_from(sessions).unwrap_or(u32::MAX),
         slots: u32::try_from(slots).unwrap_or(u32::MAX),
@@ -159,14 +159,14 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
             .map(|(late_ms_max, runs)| LatenessBucket { late_ms_max, runs })
             .collect(),
         refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
-        clocks_apart: api.leadership.term().is_some_and(|term| term.clocks_apart()),
+        clocks_apart: api.leadership.term().is_some_and(|term| term.has_clock_skew()),
         counts_hidden: false,
         failing,
         paused,
         tasks,
         state_unix_ms: now.as_millis(),
         problems: Vec::new(),
-        replica: Some(replica(view)),
+        replica: Some(replica_state(view)),
     };
     if access.rights.namespaces.is_any() {
         reply
@@ -175,7 +175,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
     }
 }
 
-fn replica(view: &impl View) -> ReplicaState {
+fn replica_state(view: &impl View) -> ReplicaState {
     let meta = state::meta(view).or_stop();
     let points = meta.compare.iter().filter(|point| point.index > 0);
     let on_wire = |point: &tables::ComparePoint| ComparePoint {
@@ -213,15 +213,15 @@ fn without_counts(reply: StatusReply) -> StatusReply {
 }
 
 pub(super) async fn nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesReply {
-    if let Some(mut leader) = leader_elsewhere(api, metadata) {
-        let request = forwarded(api, metadata, NodesRequest {});
+    if let Some(mut leader) = remote_leader_client(api, metadata) {
+        let request = forwarded_request(api, metadata, NodesRequest {});
         let asked = timeout(ANSWER_TIMEOUT, leader.nodes(request)).await;
         if let Ok(Ok(reply)) = asked {
             return reply.into_inner();
         }
     }
     let confirmed = is_confirmed(api).await;
-    hear(api).await;
+    wait_for_member_contact(api).await;
     let role = api.replica.roles().borrow().clone();
     NodesReply {
         nodes: members(api, &role),
@@ -244,12 +244,15 @@ pub(super) fn members(api: &ApiContext, role: &Role) -> Vec<Node> {
             needs_snapshot: false,
             refuses: None,
         };
-        return vec![node(api, role, itself)];
+        return vec![member_to_wire(api, role, itself)];
     }
-    members.into_iter().map(|member| node(api, role, member)).collect()
+    members
+        .into_iter()
+        .map(|member| member_to_wire(api, role, member))
+        .collect()
 }
 
-fn node(api: &ApiContext, role: &Role, member: Member) -> Node {
+fn member_to_wire(api: &ApiContext, role: &Role, member: Member) -> Node {
     let leads = role.leader.as_ref().is_some_and(|leader| leader.node == member.node);
     let is_this = member.node == api.replica.node();
     let term = api.leadership.term();
@@ -276,7 +279,7 @@ fn node(api: &ApiContext, role: &Role, member: Member) -> Node {
         reachable: is_this || member.reachable.unwrap_or(false),
         lag_entries: member.lag_entries,
         needs_snapshot: member.needs_snapshot,
-        disk_low: disk_low(api, member.node.0),
+        disk_low: is_disk_low(api, member.node.0),
         worker_fault: if is_this {
             api.worker_fault()
         } else {
@@ -286,7 +289,7 @@ fn node(api: &ApiContext, role: &Role, member: Member) -> Node {
         zone_data,
         name: member.name,
         clock_ahead_ms: term.and_then(|term| {
-            let clocks = term.clocks();
+            let clocks = term.clock_skews();
             let clock = clocks.iter().find(|clock| clock.node == member.node.0)?;
             Some(clock.ahead_ms)
         }),
@@ -294,7 +297,7 @@ fn node(api: &ApiContext, role: &Role, member: Member) -> Node {
 }
 
 /// Whether a node's disk is low. Every node knows this of itself, and the leader of all voters.
-fn disk_low(api: &ApiContext, node: u64) -> bool {
+fn is_disk_low(api: &ApiContext, node: u64) -> bool {
     if node == api.replica.node().0 {
         return api.disk.is_low();
     }

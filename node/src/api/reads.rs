@@ -4,8 +4,8 @@
 
 use super::{ApiContext, redact};
 use crate::auth::origin::is_unconfirmed;
-use crate::auth::{Caller, revoked};
-use crate::calendars::Compiled;
+use crate::auth::{Caller, wait_for_revocation};
+use crate::calendars::CalendarCache;
 use crate::leader::Term;
 use crate::shared::{OrStop, offload};
 use crate::zones::SystemZones;
@@ -37,28 +37,28 @@ use tonic::Status;
 const EXPLAINED_RUNS_MAX: usize = 10;
 
 /// Waits until this node has applied everything acknowledged before the call, unless the caller takes the tables as they are.
-pub(super) async fn barrier(api: &ApiContext) -> Result<(), Status> {
+pub(super) async fn read_barrier(api: &ApiContext) -> Result<(), Status> {
     if is_unconfirmed() {
         return Ok(());
     }
-    api.replica.read_barrier().await.map_err(|e| status::unconfirmed(&e))
+    api.replica.read_barrier().await.map_err(|e| status::no_quorum(&e))
 }
 
 /// Returns the id of an existing task that is given by id or name.
-pub(super) fn resolve(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
+pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
     if let TaskRef::Name { namespace, .. } = task {
         access
             .check_call(Call::GetTask, Some(namespace))
-            .map_err(|e| status::rejected(&e))?;
+            .map_err(|e| status::from_reject(&e))?;
     }
-    let found = state::resolve(view, task).or_stop();
+    let found = state::resolve_task(view, task).or_stop();
     let sees = |id: &TaskId| {
         let status = state::status(view, *id).or_stop();
         status.is_some_and(|status| access.can_access_namespace(&status.namespace))
     };
     found
         .filter(sees)
-        .ok_or_else(|| status::rejected(&Reject::unknown_task(task)))
+        .ok_or_else(|| status::from_reject(&Reject::unknown_task(task)))
 }
 
 pub(super) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
@@ -68,13 +68,13 @@ pub(super) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, Tas
 }
 
 /// Returns a task in wire form as the caller may see it, with a flag for whether its runs are waiting.
-pub(super) fn on_wire(
+pub(super) fn task_to_wire(
     view: &impl View,
     access: &Access,
     id: TaskId,
     (task, status): (&Task, &TaskStatus),
 ) -> Result<v1::Task, Fault> {
-    let mut shown = redact::task(access, to_wire::task(id, task, status));
+    let mut shown = redact::redact_task(access, to_wire::task(id, task, status));
     if status.state == TaskState::Running {
         shown.waiting = true;
         for number in &status.live {
@@ -92,18 +92,18 @@ pub(super) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<R
         .ok_or_else(|| status::not_found(format!("run {id}")))
 }
 
-pub(super) fn run_on_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
+pub(super) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
     let task = state::task(view, run.id.task).or_stop();
     let status = state::status(view, run.id.task).or_stop();
     let task = task.map(|task| RunTaskInfo::from(&task.spec)).unwrap_or_default();
-    redact::run(
+    redact::redact_run(
         access,
-        with_contact(view, run, &task.with_usual_duration(status.as_ref())),
+        run_with_contact_note(view, run, &task.with_usual_duration(status.as_ref())),
     )
 }
 
 /// Returns a run in wire form. If its worker is silent, its reason says since when.
-pub(super) fn with_contact(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
+pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
     let session = run
         .state
@@ -123,11 +123,11 @@ pub(super) fn progress(term: Option<&Term>, run: &Run) -> Option<v1::Progress> {
 }
 
 pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskRequest) -> Result<GetTaskReply, Status> {
-    let task = from_wire::task_ref(call.task).map_err(|e| status::rejected(&e))?;
-    barrier(api).await?;
+    let task = from_wire::task_ref(call.task).map_err(|e| status::from_reject(&e))?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::GetTask)?;
-    let id = resolve(&view, &access, &task)?;
+    let access = caller.authorize(&view, Call::GetTask)?;
+    let id = resolve_task(&view, &access, &task)?;
     let (task, status) = task_and_status(&view, id)?;
     let (from, to) = Key::ledger_range(id, 0);
     let lines = usize::try_from(LEDGER_LINES_MAX).unwrap_or(usize::MAX);
@@ -136,25 +136,25 @@ pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskReq
         let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value).or_stop();
         ledger.push(to_wire::ledger_line(&line));
     }
-    let ahead = ahead(api, id).await?;
-    let task = on_wire(&view, &access, id, (&task, &status)).or_stop();
+    let ahead = load_next_occurrence(api, id).await?;
+    let task = task_to_wire(&view, &access, id, (&task, &status)).or_stop();
     Ok(GetTaskReply {
-        task: Some(with_ahead(task, ahead)),
+        task: Some(with_next_occurrence(task, ahead)),
         ledger,
     })
 }
 
 pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunRequest) -> Result<GetRunReply, Status> {
-    let id = from_wire::run_id(call.run).map_err(|e| status::rejected(&e))?;
-    barrier(api).await?;
+    let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::GetRun)?;
+    let access = caller.authorize(&view, Call::GetRun)?;
     let run = find_run(&view, &access, id)?;
     let progress = progress(api.leadership.term().as_deref(), &run);
     Ok(GetRunReply {
         run: Some(v1::Run {
             progress,
-            ..run_on_wire(&view, &access, &run)
+            ..run_to_wire(&view, &access, &run)
         }),
         output_tail: run.output_tail.into(),
         result: run.result.into(),
@@ -162,14 +162,14 @@ pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunReque
 }
 
 pub(super) async fn explain(api: &ApiContext, caller: &Caller, call: ExplainRequest) -> Result<ExplainReply, Status> {
-    barrier(api).await?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::Explain)?;
+    let access = caller.authorize(&view, Call::Explain)?;
     let (mut lines, runs) = match call.subject {
         Some(explain_request::Subject::Task(task)) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e))?;
-            let id = resolve(&view, &access, &task)?;
-            let ahead = ahead(api, id).await?;
+            let task = from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))?;
+            let id = resolve_task(&view, &access, &task)?;
+            let ahead = load_next_occurrence(api, id).await?;
             let lines = explain::task(&view, id, &ahead).or_stop();
             let lines = lines.ok_or_else(|| status::not_found(format!("task {id}")))?;
             let live = task_and_status(&view, id)?.1.live;
@@ -177,7 +177,7 @@ pub(super) async fn explain(api: &ApiContext, caller: &Caller, call: ExplainRequ
             (lines, shown.map(|number| RunId::new(id, *number)).collect())
         }
         Some(explain_request::Subject::Run(run)) => {
-            let id = from_wire::run_id(Some(run)).map_err(|e| status::rejected(&e))?;
+            let id = from_wire::run_id(Some(run)).map_err(|e| status::from_reject(&e))?;
             find_run(&view, &access, id)?;
             let lines = explain::run(&view, id).or_stop();
             (lines.ok_or_else(|| status::not_found(format!("run {id}")))?, vec![id])
@@ -193,17 +193,17 @@ pub(super) async fn explain(api: &ApiContext, caller: &Caller, call: ExplainRequ
 }
 
 /// Computes what a task's pause and calendars make of its next occurrence. This depends on zone data.
-pub(super) fn look_ahead(
+pub(super) fn compute_next_occurrence(
     view: &impl View,
     zones: &SystemZones,
-    calendars: &mut Compiled,
+    calendars: &mut CalendarCache,
     task: &Task,
     status: &TaskStatus,
 ) -> Result<NextRunOutlook, Fault> {
     if status.state.is_ended() || status.pause.is_none() && status.bounds.calendars.is_empty() {
         return Ok(NextRunOutlook::default());
     }
-    let calendars = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
+    let calendars = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
     let look = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         Some(NextRunOutlook::compute(
@@ -223,18 +223,22 @@ pub(super) fn task_on_wire(
     id: TaskId,
 ) -> Result<v1::Task, Status> {
     let (task, status) = task_and_status(view, id)?;
-    let ahead = look_ahead(view, zones, &mut Compiled::default(), &task, &status).or_stop();
-    Ok(with_ahead(on_wire(view, access, id, (&task, &status)).or_stop(), ahead))
+    let ahead = compute_next_occurrence(view, zones, &mut CalendarCache::default(), &task, &status).or_stop();
+    Ok(with_next_occurrence(
+        task_to_wire(view, access, id, (&task, &status)).or_stop(),
+        ahead,
+    ))
 }
 
-async fn ahead(api: &ApiContext, id: TaskId) -> Result<NextRunOutlook, Status> {
+async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextRunOutlook, Status> {
     let (view, zones) = (api.replica.view(), api.zones.clone());
     let (task, status) = task_and_status(&view, id)?;
-    offload(move || look_ahead(&view, &zones, &mut Compiled::default(), &task, &status).or_stop()).await
+    offload(move || compute_next_occurrence(&view, &zones, &mut CalendarCache::default(), &task, &status).or_stop())
+        .await
 }
 
 /// Adds to a task what its pause and calendars make of its next occurrence.
-pub(super) fn with_ahead(mut task: v1::Task, ahead: NextRunOutlook) -> v1::Task {
+pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextRunOutlook) -> v1::Task {
     if let Some(next) = ahead.after_pause {
         task.next_run = Some(to_wire::next_run(next));
     }
@@ -247,9 +251,9 @@ pub(super) fn with_ahead(mut task: v1::Task, ahead: NextRunOutlook) -> v1::Task 
 }
 
 /// Corrects the next run time of a paused task in the reply to a change.
-pub(super) async fn after_pause(api: &ApiContext, mut reply: TaskReply) -> Result<TaskReply, Status> {
+pub(super) async fn adjust_reply_for_pause(api: &ApiContext, mut reply: TaskReply) -> Result<TaskReply, Status> {
     // The task may be gone by now.
-    if let Ok(ahead) = ahead(api, TaskId(reply.id)).await
+    if let Ok(ahead) = load_next_occurrence(api, TaskId(reply.id)).await
         && let Some(next) = ahead.after_pause
     {
         reply.next_run = Some(to_wire::next_run(next));
@@ -258,7 +262,7 @@ pub(super) async fn after_pause(api: &ApiContext, mut reply: TaskReply) -> Resul
 }
 
 #[derive(Clone, Copy)]
-enum Subject {
+enum WaitTarget {
     Task(TaskId),
     Run(RunId),
 }
@@ -271,31 +275,31 @@ pub(super) async fn wait(api: &ApiContext, caller: &Caller, call: WaitRequest) -
         ));
     }
     let until = Instant::now() + Duration::from_millis(call.timeout_ms);
-    barrier(api).await?;
+    read_barrier(api).await?;
     let subject = match call.subject {
         Some(wait_request::Subject::Task(task)) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e))?;
+            let task = from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))?;
             let view = api.replica.view();
-            Subject::Task(resolve(&view, &caller.on(&view, Call::Wait)?, &task)?)
+            WaitTarget::Task(resolve_task(&view, &caller.authorize(&view, Call::Wait)?, &task)?)
         }
         Some(wait_request::Subject::Run(run)) => {
-            Subject::Run(from_wire::run_id(Some(run)).map_err(|e| status::rejected(&e))?)
+            WaitTarget::Run(from_wire::run_id(Some(run)).map_err(|e| status::from_reject(&e))?)
         }
         None => return Err(status::invalid("subject", "is absent; expected a task or a run")),
     };
     let watch = api.watchers.watch(match subject {
-        Subject::Task(task) => task,
-        Subject::Run(run) => run.task,
+        WaitTarget::Task(task) => task,
+        WaitTarget::Run(run) => run.task,
     });
     // Its result may be waiting for an entry.
     api.replica.flush();
     let mut timer = pin!(sleep_until(until));
-    let mut refused = pin!(revoked(api, caller.principal, Call::Wait));
+    let mut refused = pin!(wait_for_revocation(api, caller.principal, Call::Wait));
     loop {
         // Enable this before reading the state, so that no change is missed.
         let mut changed = pin!(watch.changed());
         changed.as_mut().enable();
-        let reply = look(&api.replica.view(), caller, subject)?;
+        let reply = build_wait_reply(&api.replica.view(), caller, subject)?;
         if reply.ended {
             return Ok(reply);
         }
@@ -308,26 +312,26 @@ pub(super) async fn wait(api: &ApiContext, caller: &Caller, call: WaitRequest) -
     }
 }
 
-fn look(view: &impl View, caller: &Caller, subject: Subject) -> Result<WaitReply, Status> {
-    let access = caller.on(view, Call::Wait)?;
+fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> Result<WaitReply, Status> {
+    let access = caller.authorize(view, Call::Wait)?;
     match subject {
-        Subject::Run(id) => {
+        WaitTarget::Run(id) => {
             let run = find_run(view, &access, id)?;
             let ended = run.state.is_terminal();
             Ok(WaitReply {
                 ended,
                 task: None,
-                run: Some(run_on_wire(view, &access, &run)),
+                run: Some(run_to_wire(view, &access, &run)),
             })
         }
-        Subject::Task(id) => {
+        WaitTarget::Task(id) => {
             let (task, status) = task_and_status(view, id)?;
             let newest = RunId::new(id, status.runs_created);
             let run = state::run(view, newest).or_stop();
             Ok(WaitReply {
                 ended: status.state.is_ended(),
-                task: Some(on_wire(view, &access, id, (&task, &status)).or_stop()),
-                run: run.map(|run| redact::run(&access, to_wire::run(&run, &RunTaskInfo::from(&task.spec)))),
+                task: Some(task_to_wire(view, &access, id, (&task, &status)).or_stop()),
+                run: run.map(|run| redact::redact_run(&access, to_wire::run(&run, &RunTaskInfo::from(&task.spec)))),
             })
         }
     }

@@ -5,7 +5,7 @@ use sched_proto::redact::{redact, redact_text};
 use sched_proto::v1;
 
 /// Returns a task as the caller may see it.
-pub(super) fn task(access: &Access, mut task: v1::Task) -> v1::Task {
+pub(super) fn redact_task(access: &Access, mut task: v1::Task) -> v1::Task {
     if !access.rights.role.can_read_sensitive_values()
         && let Some(spec) = &mut task.spec
     {
@@ -15,7 +15,7 @@ pub(super) fn task(access: &Access, mut task: v1::Task) -> v1::Task {
 }
 
 /// Returns a run as the caller may see it. Its parameters are inputs, too.
-pub(super) fn run(access: &Access, mut run: v1::Run) -> v1::Run {
+pub(super) fn redact_run(access: &Access, mut run: v1::Run) -> v1::Run {
     if !access.rights.role.can_read_sensitive_values() {
         run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
     }
@@ -23,7 +23,7 @@ pub(super) fn run(access: &Access, mut run: v1::Run) -> v1::Run {
 }
 
 /// Returns the source of a calendar as the caller may see it. The address of a private calendar is enough to read it.
-pub(super) fn source(access: &Access, mut source: v1::CalendarSource) -> v1::CalendarSource {
+pub(super) fn redact_source(access: &Access, mut source: v1::CalendarSource) -> v1::CalendarSource {
     if !access.rights.role.can_read_sensitive_values() {
         redact_text(&mut source.url);
     }
@@ -41,7 +41,7 @@ mod tests {
     use sched_proto::redact::HIDDEN;
 
     #[test]
-    fn viewers_see_no_values() {
+    fn secret_values_are_redacted_for_viewers() {
         let canary = || "canary".to_owned();
         let actions = [
             Action::Command(CommandAction {
@@ -86,7 +86,7 @@ mod tests {
                     }),
                     ..v1::TaskSpec::default()
                 };
-                let shown = task(
+                let shown = redact_task(
                     &access,
                     v1::Task {
                         spec: Some(spec),
@@ -106,7 +106,7 @@ mod tests {
                 policy: policy.map(|(name, text)| v1::Param::new(name, text)).into(),
                 ..v1::TaskSpec::default()
             };
-            let shown = task(
+            let shown = redact_task(
                 &access,
                 v1::Task {
                     spec: Some(spec),
@@ -123,7 +123,7 @@ mod tests {
             // A viewer's command line reads it like any other.
             assert!(PolicySpec::parse(shown.iter().map(|param| (&param.key, &param.value))).is_ok());
             let params = vec![v1::Param::new("key", "canary")];
-            let shown = run(
+            let shown = redact_run(
                 &access,
                 v1::Run {
                     params,
@@ -131,7 +131,7 @@ mod tests {
                 },
             );
             assert_eq!(shown.params[0].value == "canary", role == Role::Submitter);
-            let shown = source(
+            let shown = redact_source(
                 &access,
                 v1::CalendarSource {
                     url: "https://example.org/canary.ics".to_owned(),

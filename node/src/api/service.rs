@@ -4,7 +4,7 @@ use super::{
     ApiContext, apply, calendars, changes, check, definitions, groups, lists, logs, members, minutes, overview, reads,
     submit, task_lists, timeline, watch, workers,
 };
-use crate::auth::{split, until_revoked};
+use crate::auth::{split_request, until_revoked};
 use crate::status;
 use futures::Stream;
 use sched_core::call::Call;
@@ -17,31 +17,31 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
 /// The scheduler service, called after leader forwarding.
-pub(super) struct Api {
+pub(super) struct SchedulerApi {
     api: Arc<ApiContext>,
     long: Arc<Semaphore>,
 }
 
-impl Api {
+impl SchedulerApi {
     /// `long` limits the calls that last as long as the caller wants.
     pub(super) fn new(api: Arc<ApiContext>, long: Arc<Semaphore>) -> Self {
         Self { api, long }
     }
 
-    fn long(&self) -> Result<OwnedSemaphorePermit, Status> {
-        admit_long(&self.api, &self.long)
+    fn acquire_long_call_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
+        admit_long_call(&self.api, &self.long)
     }
 }
 
 /// Admits a call that lasts as long as the caller wants.
-pub(super) fn admit_long(api: &ApiContext, long: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
+pub(super) fn admit_long_call(api: &ApiContext, long: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
     long.clone().try_acquire_owned().map_err(|_| {
         api.counters.overloaded.add(1);
         status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
     })
 }
 
-pub(super) type Answer<T> = Result<Response<T>, Status>;
+pub(super) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Defines a service. A row is a call that one function answers: `call(Request) -> Reply = function;`. All other calls follow in full.
 macro_rules! serve {
@@ -51,8 +51,8 @@ macro_rules! serve {
     $($others:tt)*) => {
         #[tonic::async_trait]
         impl $service for $api {
-            $(async fn $call(&self, request: Request<$request>) -> Answer<$reply> {
-                let (caller, request) = split(request)?;
+            $(async fn $call(&self, request: Request<$request>) -> RpcResult<$reply> {
+                let (caller, request) = split_request(request)?;
                 Ok(Response::new($($function)::+(&self.api, &caller, request).await?))
             })*
             $($others)*
@@ -62,9 +62,9 @@ macro_rules! serve {
 pub(super) use serve;
 
 serve! {
-    Scheduler for Api {
-        submit(SubmitRequest) -> SubmitReply = submit::one;
-        submit_many(SubmitManyRequest) -> SubmitManyReply = submit::many;
+    Scheduler for SchedulerApi {
+        submit(SubmitRequest) -> SubmitReply = submit::submit_one;
+        submit_many(SubmitManyRequest) -> SubmitManyReply = submit::submit_many;
         dequeue(DequeueRequest) -> TaskReply = changes::dequeue;
         r#move(MoveRequest) -> TaskReply = changes::move_task;
         trigger(TriggerRequest) -> RunReply = changes::trigger;
@@ -85,10 +85,10 @@ serve! {
         get_task(GetTaskRequest) -> GetTaskReply = reads::get_task;
         list_tasks(ListTasksRequest) -> ListTasksReply = task_lists::list;
         get_run(GetRunRequest) -> GetRunReply = reads::get_run;
-        list_runs(ListRunsRequest) -> ListRunsReply = lists::runs;
+        list_runs(ListRunsRequest) -> ListRunsReply = lists::list_runs;
         minutes(MinutesRequest) -> MinutesReply = minutes::list;
         timeline(TimelineRequest) -> TimelineReply = timeline::read;
-        show_spool(ShowSpoolRequest) -> ShowSpoolReply = lists::spool;
+        show_spool(ShowSpoolRequest) -> ShowSpoolReply = lists::show_spool;
         clear_spool(ClearSpoolRequest) -> ClearSpoolReply = changes::clear_spool;
         shutdown(ShutdownRequest) -> ShutdownReply = changes::shutdown;
         start(StartRequest) -> StartReply = changes::start;
@@ -109,60 +109,60 @@ serve! {
     async fn submit_stream(
         &self,
         request: Request<Streaming<SubmitStreamRequest>>,
-    ) -> Answer<Self::SubmitStreamStream> {
-        let permit = self.long()?;
-        let (caller, requests) = split(request)?;
+    ) -> RpcResult<Self::SubmitStreamStream> {
+        let permit = self.acquire_long_call_permit()?;
+        let (caller, requests) = split_request(request)?;
         let principal = caller.principal;
-        let answers = submit::streamed(self.api.clone(), caller, requests, permit);
+        let answers = submit::submit_stream(self.api.clone(), caller, requests, permit);
         let answers = until_revoked(self.api.shared.clone(), principal, Call::SubmitStream, answers);
         Ok(Response::new(Box::pin(answers)))
     }
 
-    async fn logs(&self, request: Request<LogsRequest>) -> Answer<Self::LogsStream> {
-        let permit = self.long()?;
-        let (caller, call) = split(request)?;
+    async fn logs(&self, request: Request<LogsRequest>) -> RpcResult<Self::LogsStream> {
+        let permit = self.acquire_long_call_permit()?;
+        let (caller, call) = split_request(request)?;
         let principal = caller.principal;
         let answers = logs::stream(self.api.clone(), caller, call, permit).await?;
         let answers = until_revoked(self.api.shared.clone(), principal, Call::Logs, answers);
         Ok(Response::new(Box::pin(answers)))
     }
 
-    async fn wait(&self, request: Request<WaitRequest>) -> Answer<WaitReply> {
-        let _permit = self.long()?;
-        let (caller, call) = split(request)?;
+    async fn wait(&self, request: Request<WaitRequest>) -> RpcResult<WaitReply> {
+        let _permit = self.acquire_long_call_permit()?;
+        let (caller, call) = split_request(request)?;
         Ok(Response::new(reads::wait(&self.api, &caller, call).await?))
     }
 
-    async fn status(&self, request: Request<StatusRequest>) -> Answer<StatusReply> {
+    async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusReply> {
         let metadata = request.metadata().clone();
-        let (caller, _) = split(request)?;
+        let (caller, _) = split_request(request)?;
         Ok(Response::new(overview::status(&self.api, &caller, &metadata).await?))
     }
 
-    async fn nodes(&self, request: Request<NodesRequest>) -> Answer<NodesReply> {
+    async fn nodes(&self, request: Request<NodesRequest>) -> RpcResult<NodesReply> {
         let metadata = request.metadata().clone();
-        split(request)?;
+        split_request(request)?;
         Ok(Response::new(overview::nodes(&self.api, &metadata).await))
     }
 
-    async fn check(&self, request: Request<CheckRequest>) -> Answer<CheckReply> {
+    async fn check(&self, request: Request<CheckRequest>) -> RpcResult<CheckReply> {
         let metadata = request.metadata().clone();
-        let (caller, call) = split(request)?;
+        let (caller, call) = split_request(request)?;
         Ok(Response::new(check::check(&self.api, &caller, &metadata, call).await?))
     }
 
-    async fn change_members(&self, request: Request<ChangeMembersRequest>) -> Answer<NodesReply> {
+    async fn change_members(&self, request: Request<ChangeMembersRequest>) -> RpcResult<NodesReply> {
         let mut metadata = request.metadata().clone();
-        let (caller, call) = split(request)?;
+        let (caller, call) = split_request(request)?;
         members::change(&self.api, &caller, call).await?;
         // Another node may lead now, and knows more.
         metadata.remove(FORWARDED_FOR);
         Ok(Response::new(overview::nodes(&self.api, &metadata).await))
     }
 
-    async fn watch(&self, request: Request<WatchRequest>) -> Answer<Self::WatchStream> {
-        let permit = self.long()?;
-        let (caller, call) = split(request)?;
+    async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {
+        let permit = self.acquire_long_call_permit()?;
+        let (caller, call) = split_request(request)?;
         let principal = caller.principal;
         let events = watch::stream(self.api.clone(), caller, call, permit).await?;
         let events = until_revoked(self.api.shared.clone(), principal, Call::Watch, events);

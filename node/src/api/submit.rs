@@ -1,9 +1,9 @@
 //! Submission of tasks: one, several, or a stream.
 
 use super::ApiContext;
-use super::idempotency::Asked;
+use super::idempotency::RequestContext;
 use crate::auth::{Caller, origin};
-use crate::calendars::Compiled;
+use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
 use crate::rules::check_task;
 use crate::shared::OrStop;
@@ -39,7 +39,7 @@ const STREAM_BATCHES_MAX: usize = 16;
 
 /// When the run of a task for now is assigned.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Assign {
+enum AssignMode {
     /// In the entry that accepts the task, if a slot is free. Only for a single task.
     Now,
     /// By the dispatcher. Many tasks share its entry, and a stream that its client does not read must not keep slots.
@@ -47,8 +47,12 @@ enum Assign {
 }
 
 /// Submits one task.
-pub(super) async fn one(api: &ApiContext, caller: &Caller, request: SubmitRequest) -> Result<SubmitReply, Status> {
-    match batch(api, caller, vec![request], Assign::Now).await.pop() {
+pub(super) async fn submit_one(
+    api: &ApiContext,
+    caller: &Caller,
+    request: SubmitRequest,
+) -> Result<SubmitReply, Status> {
+    match submit_batch(api, caller, vec![request], AssignMode::Now).await.pop() {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(failure)) => Err(convert::status_from_failure(&failure)),
         None => Err(status::internal("a submit without a result")),
@@ -56,7 +60,7 @@ pub(super) async fn one(api: &ApiContext, caller: &Caller, request: SubmitReques
 }
 
 /// Submits several tasks, each of which is accepted or rejected separately.
-pub(super) async fn many(
+pub(super) async fn submit_many(
     api: &ApiContext,
     caller: &Caller,
     request: SubmitManyRequest,
@@ -65,25 +69,25 @@ pub(super) async fn many(
         let problem = format!("{} given, at most {SUBMIT_MANY_ITEMS_MAX}", request.items.len());
         return Err(status::invalid("items", problem));
     }
-    let results = batch(api, caller, request.items, Assign::Later).await;
+    let results = submit_batch(api, caller, request.items, AssignMode::Later).await;
     Ok(SubmitManyReply {
-        results: results.into_iter().map(result).collect(),
+        results: results.into_iter().map(to_submit_result).collect(),
     })
 }
 
 /// Submits tasks as they arrive, and replies as results are known. `permit` is held until the stream ends.
-pub(super) fn streamed(
+pub(super) fn submit_stream(
     api: Arc<ApiContext>,
     caller: Caller,
     requests: Streaming<SubmitStreamRequest>,
     permit: OwnedSemaphorePermit,
 ) -> impl Stream<Item = Result<SubmitStreamReply, Status>> {
     let origin = origin::current();
-    batches(requests)
+    into_batches(requests)
         .map(move |chunk| {
             let (api, caller) = (api.clone(), caller.clone());
-            let chunk = async move { stream::iter(chunk_of(&api, &caller, chunk).await) };
-            origin::answering(origin, chunk)
+            let chunk = async move { stream::iter(submit_stream_chunk(&api, &caller, chunk).await) };
+            origin::with_origin(origin, chunk)
         })
         .buffer_unordered(STREAM_BATCHES_MAX)
         .flatten()
@@ -95,14 +99,14 @@ pub(super) fn streamed(
 
 /// Collects what has arrived into batches. Before each batch, the other tasks of this thread run, including calls that have just arrived. A
 /// stream that never runs out of requests would otherwise prepare all its batches at once.
-fn batches<T>(requests: impl Stream<Item = T>) -> impl Stream<Item = Vec<T>> {
+fn into_batches<T>(requests: impl Stream<Item = T>) -> impl Stream<Item = Vec<T>> {
     requests.ready_chunks(STREAM_BATCH_MAX).then(|batch| async move {
         yield_now().await;
         batch
     })
 }
 
-async fn chunk_of(
+async fn submit_stream_chunk(
     api: &ApiContext,
     caller: &Caller,
     chunk: Vec<Result<SubmitStreamRequest, Status>>,
@@ -117,17 +121,17 @@ async fn chunk_of(
             Err(status) => broken = Some(status),
         }
     }
-    let results = batch(api, caller, items, Assign::Later).await;
+    let results = submit_batch(api, caller, items, AssignMode::Later).await;
     let replies = numbers.into_iter().zip(results).map(|(seq, item)| {
         Ok(SubmitStreamReply {
             seq,
-            result: Some(result(item)),
+            result: Some(to_submit_result(item)),
         })
     });
     replies.chain(broken.map(Err)).collect()
 }
 
-fn result(item: Result<SubmitReply, Failure>) -> SubmitResult {
+fn to_submit_result(item: Result<SubmitReply, Failure>) -> SubmitResult {
     let result = match item {
         Ok(reply) => submit_result::Result::Accepted(reply),
         Err(failure) => submit_result::Result::Refused(failure),
@@ -136,11 +140,11 @@ fn result(item: Result<SubmitReply, Failure>) -> SubmitResult {
 }
 
 /// Validates tasks, proposes the valid ones together, and returns one result per task, in order.
-async fn batch(
+async fn submit_batch(
     api: &ApiContext,
     caller: &Caller,
     requests: Vec<SubmitRequest>,
-    assign: Assign,
+    assign: AssignMode,
 ) -> Vec<Result<SubmitReply, Failure>> {
     let count = requests.len();
     if let Err(full) = disk_guard::check(&api.leadership) {
@@ -158,12 +162,12 @@ async fn batch(
         api.clock.now()
     };
     // The leader's tables contain everything acknowledged.
-    let basis = Basis::new(api, caller, api.replica.shared_view(), now);
+    let basis = SubmitContext::new(api, caller, api.replica.shared_view(), now);
     let is_expensive = requests.iter().flatten().any(is_expensive);
-    let mut calendars = Compiled::default();
+    let mut calendars = CalendarCache::default();
     let prepare = move |request: Result<_, _>| basis.prepare(&mut calendars, request?);
     let prepared = if is_expensive {
-        match api.auth.effort.each(caller.principal, requests, prepare).await {
+        match api.auth.effort.run_each(caller.principal, requests, prepare).await {
             Ok(prepared) => prepared,
             Err(_) => return vec![Err(unprepared()); count],
         }
@@ -180,10 +184,10 @@ async fn batch(
             Err(reject) => Some(convert::failure_from_reject(&reject)),
         });
     }
-    let term = api.leadership.term().filter(|_| assign == Assign::Now);
+    let term = api.leadership.term().filter(|_| assign == AssignMode::Now);
     let reservation = term
         .as_ref()
-        .and_then(|term| term.registry.reserve(&demands_now(items.first()?)?));
+        .and_then(|term| term.registry.reserve(&immediate_run_demands(items.first()?)?));
     let sessions = reservation.iter().map(|reservation| reservation.session);
     items.extend(sessions.map(|session| Item::internal(Command::AssignSubmitted { session })));
     let mut results = if items.is_empty() {
@@ -194,7 +198,7 @@ async fn batch(
     .into_iter();
     answers
         .into_iter()
-        .map(|refused| refused.map_or_else(|| accepted(api, results.next()), Err))
+        .map(|refused| refused.map_or_else(|| to_submit_reply(api, results.next()), Err))
         .collect()
 }
 
@@ -226,11 +230,11 @@ async fn read_documents(
         }
         Ok(request)
     };
-    api.auth.effort.each(caller.principal, requests, read).await
+    api.auth.effort.run_each(caller.principal, requests, read).await
 }
 
 /// Returns the demands of a task whose run is ready as soon as it is accepted.
-fn demands_now(item: &Item) -> Option<WorkerRequirements> {
+fn immediate_run_demands(item: &Item) -> Option<WorkerRequirements> {
     let Command::Submit { spec, policy, .. } = &item.command else {
         return None;
     };
@@ -239,14 +243,17 @@ fn demands_now(item: &Item) -> Option<WorkerRequirements> {
         .then(|| WorkerRequirements::for_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
 }
 
-fn accepted(api: &ApiContext, result: Option<Result<Reply, sched_raft::ProposeError>>) -> Result<SubmitReply, Failure> {
+fn to_submit_reply(
+    api: &ApiContext,
+    result: Option<Result<Reply, sched_raft::ProposeError>>,
+) -> Result<SubmitReply, Failure> {
     match result {
         Some(Ok(reply)) => {
             api.counters.submitted.add(1);
             to_wire::submit_reply(&reply)
                 .ok_or_else(|| convert::failure(FailureKind::Invalid, "the request key was used for another call"))
         }
-        Some(Err(e)) => Err(status::failure(&e)),
+        Some(Err(e)) => Err(status::to_failure(&e)),
         None => Err(convert::failure(
             FailureKind::OutcomeUnknown,
             "the proposal was not answered",
@@ -287,7 +294,7 @@ fn is_expensive(request: &SubmitRequest) -> bool {
 }
 
 /// What the leader needs to know to settle the tasks of a caller.
-pub(super) struct Basis<V> {
+pub(super) struct SubmitContext<V> {
     caller: Caller,
     now: Timestamp,
     /// Default policies.
@@ -296,7 +303,7 @@ pub(super) struct Basis<V> {
     zones: Arc<SystemZones>,
 }
 
-impl<V: View> Basis<V> {
+impl<V: View> SubmitContext<V> {
     pub(super) fn new(api: &ApiContext, caller: &Caller, view: V, now: Timestamp) -> Self {
         Self {
             caller: caller.clone(),
@@ -308,16 +315,16 @@ impl<V: View> Basis<V> {
     }
 
     /// Converts a request into the item that is proposed.
-    fn prepare(&self, calendars: &mut Compiled, mut request: SubmitRequest) -> Result<Item, Reject> {
-        let asked = Asked::read(&self.caller, &mut request)?;
-        Ok(asked.item(self.command(calendars, &asked, request)?))
+    fn prepare(&self, calendars: &mut CalendarCache, mut request: SubmitRequest) -> Result<Item, Reject> {
+        let asked = RequestContext::from_request(&self.caller, &mut request)?;
+        Ok(asked.to_item(self.command(calendars, &asked, request)?))
     }
 
     /// Converts a request into a command: validates it, resolves relative times, and computes the first run time.
     pub(super) fn command(
         &self,
-        calendars: &mut Compiled,
-        asked: &Asked,
+        calendars: &mut CalendarCache,
+        asked: &RequestContext,
         request: SubmitRequest,
     ) -> Result<Command, Reject> {
         let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
@@ -327,14 +334,14 @@ impl<V: View> Basis<V> {
         let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();
         check_task(&rules, &spec, &policy)?;
         if let Some(jitter) = &mut spec.bounds.jitter {
-            jitter.seed = seed(spec.name.as_deref(), asked);
+            jitter.seed = jitter_seed(spec.name.as_deref(), asked);
         }
         let recurrence = compile_schedule(&spec, &*self.zones)?;
         // `Now` stays as it is: such a task becomes ready in the log entry that accepts it.
         if matches!(spec.schedule, Schedule::In { .. }) {
             spec.schedule = spec.schedule.resolve_delay(self.now);
         }
-        let calendars = calendars.of(&self.view, &*self.zones, &spec.namespace, &spec.bounds.calendars);
+        let calendars = calendars.get_or_compile(&self.view, &*self.zones, &spec.namespace, &spec.bounds.calendars);
         let calendars = calendars.or_stop();
         let occurrences = Occurrences::new(&recurrence, &calendars);
         let first = first_run(&spec.schedule, &occurrences, &policy, request.late_ok, self.now)?;
@@ -347,7 +354,7 @@ impl<V: View> Basis<V> {
 }
 
 /// Returns the seed of a task's jitter: from its name, so that a task submitted again keeps its times, otherwise from the request key.
-pub(super) fn seed(name: Option<&str>, asked: &Asked) -> u64 {
+pub(super) fn jitter_seed(name: Option<&str>, asked: &RequestContext) -> u64 {
     let bytes = match (name, &asked.key) {
         (Some(name), _) => name.as_bytes().to_vec(),
         (None, Some(RequestKey::Client { nonce, .. })) => nonce.to_be_bytes().to_vec(),
@@ -394,7 +401,7 @@ mod tests {
     fn prepare(request: SubmitRequest) -> Result<Item, String> {
         let (view, principal) = (MemTables::new(), Principal::Key { epoch: 0 });
         let access = Access::read(&view, principal).unwrap().unwrap();
-        let basis = Basis {
+        let basis = SubmitContext {
             caller: Caller {
                 principal,
                 access,
@@ -406,11 +413,11 @@ mod tests {
             view,
             zones: Arc::new(SystemZones::open()),
         };
-        let prepared = basis.prepare(&mut Compiled::default(), request);
+        let prepared = basis.prepare(&mut CalendarCache::default(), request);
         prepared.map_err(|e| e.to_string())
     }
 
-    fn first(form: Form, late_ok: bool) -> Result<NextRun, String> {
+    fn first_run_time(form: Form, late_ok: bool) -> Result<NextRun, String> {
         let request = SubmitRequest {
             late_ok,
             ..request(form)
@@ -425,12 +432,12 @@ mod tests {
     fn relative_times_are_resolved_and_past_times_are_rejected() {
         let at = |ms| NextRun::At(Timestamp::from_millis(ms));
         assert_eq!(
-            first(Form::In(InSchedule { delay_ms: 5 }), false),
+            first_run_time(Form::In(InSchedule { delay_ms: 5 }), false),
             Ok(at(1_000_000_005))
         );
-        assert_eq!(first(Form::Now(NowSchedule {}), false), Ok(at(1_000_000_000)));
+        assert_eq!(first_run_time(Form::Now(NowSchedule {}), false), Ok(at(1_000_000_000)));
         assert_eq!(
-            first(
+            first_run_time(
                 Form::At(AtSchedule {
                     at_unix_ms: 1_000_000_001
                 }),
@@ -439,17 +446,17 @@ mod tests {
             Ok(at(1_000_000_001))
         );
         let past = Form::At(AtSchedule { at_unix_ms: 1 });
-        assert!(first(past.clone(), false).unwrap_err().contains("in the past"));
-        assert_eq!(first(past, true), Ok(at(1_000_000_000)));
+        assert!(first_run_time(past.clone(), false).unwrap_err().contains("in the past"));
+        assert_eq!(first_run_time(past, true), Ok(at(1_000_000_000)));
         let never = CronSchedule {
             expr: "0 0 30 2 *".into(),
             ..CronSchedule::default()
         };
-        assert!(first(Form::Cron(never), false).is_err());
+        assert!(first_run_time(Form::Cron(never), false).is_err());
     }
 
     #[tokio::test]
-    async fn others_have_their_turn_before_each_batch_of_a_stream() {
+    async fn stream_yields_to_other_tasks_before_each_batch() {
         let turns = Arc::new(AtomicUsize::new(0));
         let counter = turns.clone();
         let others = tokio::spawn(async move {
@@ -459,7 +466,7 @@ mod tests {
             }
         });
         let requests = stream::iter(0..5 * STREAM_BATCH_MAX);
-        let seen = batches(requests).map(|batch| (batch.len(), turns.load(Ordering::Relaxed)));
+        let seen = into_batches(requests).map(|batch| (batch.len(), turns.load(Ordering::Relaxed)));
         let seen: Vec<_> = seen.collect().await;
         others.abort();
         assert_eq!(seen.len(), 5, "{seen:?}");

@@ -1,13 +1,13 @@
 //! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the state
 //! QUEUED, which most tasks have.
 
-use super::lists::{Page, SearchLimit, bad_cursor, instant, page_size};
-use super::reads::{barrier, look_ahead, on_wire, with_ahead};
+use super::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
+use super::reads::{compute_next_occurrence, read_barrier, task_to_wire, with_next_occurrence};
 use super::{ApiContext, redact};
 use crate::auth::Caller;
-use crate::calendars::Compiled;
+use crate::calendars::CalendarCache;
 use crate::shared::{OrStop, offload};
-use crate::state::{self, END, run_in};
+use crate::state::{self, END_KEY, decode_run_id};
 use crate::status;
 use crate::zones::SystemZones;
 use data_encoding::BASE64URL_NOPAD;
@@ -36,7 +36,7 @@ use tonic::Status;
 /// Names compared with a text per page. Each is a short key.
 const NAMES_READ_MAX: usize = 50_000;
 /// Index entries read at once.
-pub(super) const STEP: usize = 1024;
+pub(super) const INDEX_PAGE_SIZE: usize = 1024;
 /// Ended runs of a task read to find the newest one that failed: the others were cancelled.
 const FAILURES_READ_MAX: usize = 8;
 
@@ -73,20 +73,20 @@ impl Filter {
     }
 
     /// Whether the filter lets every task through.
-    pub(super) fn is_any(&self) -> bool {
+    pub(super) fn matches_all(&self) -> bool {
         self.namespace.is_none() && self.labels.is_empty() && self.text.is_empty()
     }
 
     /// Whether the filter lets a task through.
-    pub(super) fn takes(&self, task: &Task) -> bool {
+    pub(super) fn matches(&self, task: &Task) -> bool {
         let (spec, name) = (&task.spec, task.spec.name.as_deref().unwrap_or_default());
         let namespace = self.namespace.as_ref();
         namespace.is_none_or(|namespace| *namespace == spec.namespace)
-            && self.takes_name(name)
+            && self.matches_name(name)
             && has_labels(task, &self.labels)
     }
 
-    fn takes_name(&self, name: &str) -> bool {
+    fn matches_name(&self, name: &str) -> bool {
         self.text.is_empty() || name.to_lowercase().contains(&self.text)
     }
 
@@ -94,11 +94,11 @@ impl Filter {
     ///
     /// # Errors
     /// It has not.
-    pub(super) fn check(&self, access: &Access, call: Call) -> Result<(), Status> {
+    pub(super) fn check_access(&self, access: &Access, call: Call) -> Result<(), Status> {
         match &self.namespace {
             Some(namespace) => access
                 .check_call(call, Some(namespace))
-                .map_err(|refusal| status::rejected(&refusal)),
+                .map_err(|refusal| status::from_reject(&refusal)),
             None => Ok(()),
         }
     }
@@ -153,7 +153,7 @@ impl Index {
     }
 
     /// Returns the task of an entry; `None` for entries that belong to something else.
-    fn read(self, key: &[u8], value: &[u8]) -> Result<Option<Entry>, Fault> {
+    fn decode_entry(self, key: &[u8], value: &[u8]) -> Result<Option<Entry>, Fault> {
         let damaged = || Fault::Inconsistent(format!("key of a task in table {}", self.table().name()));
         let task = match self {
             Index::Tasks => decode_task(key).ok_or_else(damaged)?,
@@ -165,7 +165,7 @@ impl Index {
                 WaitingEntry::Run(_) => return Ok(None),
             },
             Index::Unfinished => {
-                let run = run_in(key)?;
+                let run = decode_run_id(key)?;
                 return Ok(Some(Entry {
                     task: run.task,
                     run: Some(run.number),
@@ -181,7 +181,7 @@ impl Index {
 }
 
 /// A range of an index to read, for tasks in one state or in any.
-struct Walk {
+struct IndexScan {
     index: Index,
     range: (Vec<u8>, Vec<u8>),
     state: Option<TaskState>,
@@ -189,7 +189,7 @@ struct Walk {
     prefix: String,
 }
 
-impl Walk {
+impl IndexScan {
     fn new(index: Index, range: (Vec<u8>, Vec<u8>)) -> Self {
         Self {
             index,
@@ -199,7 +199,7 @@ impl Walk {
         }
     }
 
-    fn in_state(self, state: TaskState) -> Self {
+    fn with_state(self, state: TaskState) -> Self {
         Self {
             state: Some(state),
             ..self
@@ -207,14 +207,14 @@ impl Walk {
     }
 
     /// Returns the next entries after a key, which is empty in the beginning.
-    fn entries(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, Fault> {
+    fn next_entries(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, Fault> {
         if !self.prefix.is_empty() {
-            return self.names(view, after);
+            return self.next_names(view, after);
         }
         let (from, to, table) = (self.range.0.as_slice(), self.range.1.as_slice(), self.index.table());
         if self.index.is_newest_first() {
             let end = if after.is_empty() { to } else { to.min(after) };
-            return view.scan_back(table, from, end, STEP);
+            return view.scan_back(table, from, end, INDEX_PAGE_SIZE);
         }
         let next = [after, &[0]].concat();
         let begin = if after.is_empty() {
@@ -223,30 +223,30 @@ impl Walk {
             from.max(next.as_slice())
         };
         match self.index {
-            Index::Due => scan_waiting(view, begin, to, STEP),
-            _ => view.scan(table, begin, to, STEP),
+            Index::Due => scan_waiting(view, begin, to, INDEX_PAGE_SIZE),
+            _ => view.scan(table, begin, to, INDEX_PAGE_SIZE),
         }
     }
 
     /// Returns the next names with the prefix, from one namespace after the other. The first name of each namespace is always included, because
     /// reading it is how the namespace is found.
-    fn names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, Fault> {
+    fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, Fault> {
         let (mut found, mut after) = (Vec::new(), after.to_vec());
-        while found.len() < STEP {
+        while found.len() < INDEX_PAGE_SIZE {
             let mut from = Vec::new();
             if !after.is_empty() {
-                let namespace = namespace_in(&after);
+                let namespace = decode_key_namespace(&after);
                 let (first, end) = Key::task_names_range(&namespace, &self.prefix);
                 let next = first.max([after.as_slice(), &[0]].concat());
                 if next < end {
-                    found.extend(view.scan(Table::Names, &next, &end, STEP - found.len())?);
+                    found.extend(view.scan(Table::Names, &next, &end, INDEX_PAGE_SIZE - found.len())?);
                 }
                 (_, from) = Key::task_names_range(&namespace, "");
             }
-            if found.len() == STEP {
+            if found.len() == INDEX_PAGE_SIZE {
                 break;
             }
-            let Some((key, value)) = view.scan(Table::Names, &from, &END, 1)?.pop() else {
+            let Some((key, value)) = view.scan(Table::Names, &from, &END_KEY, 1)?.pop() else {
                 break;
             };
             after.clone_from(&key);
@@ -256,29 +256,29 @@ impl Walk {
     }
 
     /// Whether the walk has a task here. One that is in the index several times is listed once: with its newest run.
-    fn has(&self, entry: &Entry, status: &TaskStatus) -> bool {
+    fn includes(&self, entry: &Entry, status: &TaskStatus) -> bool {
         let newest = status.live.iter().chain(&status.deferred).max();
         self.state.is_none_or(|state| state == status.state) && (entry.run.is_none() || entry.run.as_ref() == newest)
     }
 }
 
 /// Returns the ranges to read, one after the other.
-fn walks(access: &Access, wanted: &Wanted) -> Vec<Walk> {
+fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     let (filter, states) = (&wanted.filter, &wanted.states);
     let scopes = filter.scopes(access);
     let list = |list: TaskList| {
         let range = |namespace: &Option<String>| Key::task_list_range(list, namespace.as_deref());
-        let walk = |namespace| Walk::new(Index::List, range(namespace));
-        scopes.iter().map(walk).collect::<Vec<Walk>>()
+        let walk = |namespace| IndexScan::new(Index::List, range(namespace));
+        scopes.iter().map(walk).collect::<Vec<IndexScan>>()
     };
-    let all = || Walk::new(Index::Tasks, (Vec::new(), END.to_vec()));
+    let all = || IndexScan::new(Index::Tasks, (Vec::new(), END_KEY.to_vec()));
     match wanted.order() {
         TaskOrder::Name => {
             let walk = |namespace: &Option<String>| match namespace {
-                Some(namespace) => Walk::new(Index::Names, Key::task_names_range(namespace, &wanted.prefix)),
-                None => Walk {
+                Some(namespace) => IndexScan::new(Index::Names, Key::task_names_range(namespace, &wanted.prefix)),
+                None => IndexScan {
                     prefix: wanted.prefix.clone(),
-                    ..Walk::new(Index::Names, (Vec::new(), END.to_vec()))
+                    ..IndexScan::new(Index::Names, (Vec::new(), END_KEY.to_vec()))
                 },
             };
             return scopes.iter().map(walk).collect();
@@ -288,12 +288,12 @@ fn walks(access: &Access, wanted: &Wanted) -> Vec<Walk> {
         TaskOrder::Paused => return list(TaskList::Paused),
         TaskOrder::Due => {
             let until = wanted.due_before.unwrap_or(Timestamp::MAX).plus_millis(-1);
-            return vec![Walk::new(Index::Due, Key::waiting_range_until(until))];
+            return vec![IndexScan::new(Index::Due, Key::waiting_range_until(until))];
         }
         TaskOrder::Unspecified => {}
     }
     if let (Some(namespace), Some((label, value))) = (&filter.namespace, filter.labels.iter().next()) {
-        return vec![Walk::new(
+        return vec![IndexScan::new(
             Index::Labels,
             Key::label_value_range(namespace, label, value, TaskId(0)),
         )];
@@ -303,15 +303,18 @@ fn walks(access: &Access, wanted: &Wanted) -> Vec<Walk> {
     }
     let of_state = |state: &TaskState| {
         let walks = match state {
-            TaskState::Spooled => vec![Walk::new(Index::Spool, (Vec::new(), END.to_vec()))],
+            TaskState::Spooled => vec![IndexScan::new(Index::Spool, (Vec::new(), END_KEY.to_vec()))],
             TaskState::Queued => vec![all()],
-            TaskState::Running => vec![Walk::new(Index::Unfinished, Key::unfinished_runs_range())],
+            TaskState::Running => vec![IndexScan::new(Index::Unfinished, Key::unfinished_runs_range())],
             TaskState::Failed => list(TaskList::Failed),
-            TaskState::Finished => vec![Walk::new(Index::Ended, Key::ended_tasks_range_until(Timestamp::MAX))],
+            TaskState::Finished => vec![IndexScan::new(
+                Index::Ended,
+                Key::ended_tasks_range_until(Timestamp::MAX),
+            )],
             TaskState::Terminated => list(TaskList::Terminated),
         };
         let state = *state;
-        walks.into_iter().map(move |walk| walk.in_state(state))
+        walks.into_iter().map(move |walk| walk.with_state(state))
     };
     states.iter().flat_map(of_state).collect()
 }
@@ -323,7 +326,7 @@ pub(super) type Position = (usize, Vec<u8>);
 ///
 /// # Errors
 /// No page has given it.
-pub(super) fn position_in(cursor: &str) -> Result<Position, Status> {
+pub(super) fn decode_cursor(cursor: &str) -> Result<Position, Status> {
     if cursor.is_empty() {
         return Ok((0, Vec::new()));
     }
@@ -336,29 +339,29 @@ pub(super) fn position_in(cursor: &str) -> Result<Position, Status> {
 }
 
 /// Returns the cursor for a position.
-pub(super) fn cursor_of((walk, key): &Position) -> String {
+pub(super) fn encode_cursor((walk, key): &Position) -> String {
     format!("{walk}.{}", BASE64URL_NOPAD.encode(key))
 }
 
 /// Answers `ListTasks`.
 pub(super) async fn list(api: &ApiContext, caller: &Caller, call: ListTasksRequest) -> Result<ListTasksReply, Status> {
     let limit = page_size(call.limit)?;
-    let position = position_in(&call.cursor)?;
+    let position = decode_cursor(&call.cursor)?;
     let order = TaskOrder::try_from(call.order)
         .map_err(|_| status::invalid("order", format!("{} is not an order that this node knows", call.order)))?;
     let states = call.states.into_iter().map(from_wire::task_state);
     let mut states: Vec<TaskState> = states
         .collect::<Result<_, _>>()
-        .map_err(|refusal| status::rejected(&refusal))?;
+        .map_err(|refusal| status::from_reject(&refusal))?;
     states.sort_unstable();
     states.dedup();
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
-    let due_before = instant("due_before", call.due_before_unix_ms)?;
-    barrier(api).await?;
+    let due_before = parse_optional_instant("due_before", call.due_before_unix_ms)?;
+    read_barrier(api).await?;
     let (view, zones) = (api.replica.view(), api.zones.clone());
-    let access = caller.on(&view, Call::ListTasks)?;
-    filter.check(&access, Call::ListTasks)?;
-    let wanted = Wanted {
+    let access = caller.authorize(&view, Call::ListTasks)?;
+    filter.check_access(&access, Call::ListTasks)?;
+    let wanted = TaskQuery {
         filter,
         order,
         states,
@@ -369,12 +372,12 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: ListTasksReque
         now: api.clock.now(),
     };
     let search = SearchLimit::new(api.clock.clone());
-    offload(move || page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await
+    offload(move || read_page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await
 }
 
 /// What a list is asked for.
 #[derive(Default)]
-struct Wanted {
+struct TaskQuery {
     filter: Filter,
     order: TaskOrder,
     /// None means every state.
@@ -388,7 +391,7 @@ struct Wanted {
     now: Timestamp,
 }
 
-impl Wanted {
+impl TaskQuery {
     /// Returns the order of the list. Without one, a filter that has an index decides.
     fn order(&self) -> TaskOrder {
         match self.order {
@@ -400,11 +403,11 @@ impl Wanted {
         }
     }
 
-    fn takes_name(&self, name: &str) -> bool {
-        name.starts_with(&self.prefix) && self.filter.takes_name(name)
+    fn matches_name(&self, name: &str) -> bool {
+        name.starts_with(&self.prefix) && self.filter.matches_name(name)
     }
 
-    fn takes(&self, task: &Task, status: &TaskStatus) -> bool {
+    fn matches(&self, task: &Task, status: &TaskStatus) -> bool {
         let name = task.spec.name.as_deref().unwrap_or_default();
         let is_due = |before: Timestamp| matches!(status.next, NextRun::At(at) if at < before);
         (self.states.is_empty() || self.states.contains(&status.state))
@@ -412,33 +415,33 @@ impl Wanted {
             && (!self.paused || status.pause.is_some())
             && self.due_before.is_none_or(is_due)
             && name.starts_with(&self.prefix)
-            && self.filter.takes(task)
+            && self.filter.matches(task)
     }
 }
 
-fn page(
+fn read_page(
     (view, access): (&impl View, &Access),
     zones: &SystemZones,
-    wanted: &Wanted,
+    wanted: &TaskQuery,
     (mut number, mut after): Position,
     limit: usize,
     search: &SearchLimit,
 ) -> Result<ListTasksReply, Fault> {
-    let (walks, order) = (walks(access, wanted), wanted.order());
-    let mut calendars = Compiled::default();
+    let (walks, order) = (plan_scans(access, wanted), wanted.order());
+    let mut calendars = CalendarCache::default();
     let (mut page, mut names, mut shown_count) = (Page::new(limit), 0, 0);
     while let Some(walk) = walks.get(number) {
-        let entries = walk.entries(view, &after)?;
-        let is_last = entries.len() < STEP;
+        let entries = walk.next_entries(view, &after)?;
+        let is_last = entries.len() < INDEX_PAGE_SIZE;
         for (key, value) in entries {
-            if page.is_full() || names == NAMES_READ_MAX || search.is_over(names - shown_count) {
+            if page.is_full() || names == NAMES_READ_MAX || search.is_exceeded(names - shown_count) {
                 return Ok(ListTasksReply {
                     tasks: page.into_items(),
-                    cursor: cursor_of(&(number, after)),
+                    cursor: encode_cursor(&(number, after)),
                 });
             }
-            let is_other = walk.index == Index::Names && !wanted.takes_name(&name_in(&key));
-            let entry = walk.index.read(&key, &value)?.filter(|_| !is_other);
+            let is_other = walk.index == Index::Names && !wanted.matches_name(&decode_key_name(&key));
+            let entry = walk.index.decode_entry(&key, &value)?.filter(|_| !is_other);
             after = key;
             names += 1;
             let Some(entry) = entry else { continue };
@@ -447,11 +450,11 @@ fn page(
                 continue;
             };
             if access.can_access_namespace(&status.namespace)
-                && walk.has(&entry, &status)
-                && wanted.takes(&task, &status)
+                && walk.includes(&entry, &status)
+                && wanted.matches(&task, &status)
             {
-                let ahead = look_ahead(view, zones, &mut calendars, &task, &status)?;
-                let mut shown = with_ahead(on_wire(view, access, entry.task, (&task, &status))?, ahead);
+                let ahead = compute_next_occurrence(view, zones, &mut calendars, &task, &status)?;
+                let mut shown = with_next_occurrence(task_to_wire(view, access, entry.task, (&task, &status))?, ahead);
                 if order == TaskOrder::Failing {
                     shown.last_failure = last_failure(view, access, entry.task, (&task, &status))?;
                 }
@@ -474,30 +477,30 @@ fn page(
 }
 
 /// Returns up to `limit` tasks whose names begin with a text, from the index of names.
-pub(super) fn named(
+pub(super) fn find_by_name_prefix(
     view: &impl View,
     access: &Access,
     filter: &Filter,
     text: &str,
     limit: usize,
 ) -> Result<Vec<TaskId>, Fault> {
-    let wanted = Wanted {
+    let wanted = TaskQuery {
         filter: Filter {
             namespace: filter.namespace.clone(),
             ..Filter::default()
         },
         order: TaskOrder::Name,
         prefix: text.to_owned(),
-        ..Wanted::default()
+        ..TaskQuery::default()
     };
     let mut found = Vec::new();
-    for walk in walks(access, &wanted) {
-        for (key, value) in walk.entries(view, &[])? {
+    for walk in plan_scans(access, &wanted) {
+        for (key, value) in walk.next_entries(view, &[])? {
             if found.len() == limit {
                 return Ok(found);
             }
-            if wanted.takes_name(&name_in(&key)) {
-                found.extend(walk.index.read(&key, &value)?.map(|entry| entry.task));
+            if wanted.matches_name(&decode_key_name(&key)) {
+                found.extend(walk.index.decode_entry(&key, &value)?.map(|entry| entry.task));
             }
         }
     }
@@ -505,17 +508,17 @@ pub(super) fn named(
 }
 
 /// Returns a text in a key of the index of names: the namespace or the name. Each ends with a terminator.
-fn text_in(key: &[u8], place: usize) -> String {
+fn name_key_part(key: &[u8], place: usize) -> String {
     let mut parts = key.split(|byte| *byte == 0);
     String::from_utf8_lossy(parts.nth(place).unwrap_or_default()).into_owned()
 }
 
-fn namespace_in(key: &[u8]) -> String {
-    text_in(key, 0)
+fn decode_key_namespace(key: &[u8]) -> String {
+    name_key_part(key, 0)
 }
 
-fn name_in(key: &[u8]) -> String {
-    text_in(key, 1)
+fn decode_key_name(key: &[u8]) -> String {
+    name_key_part(key, 1)
 }
 
 /// Returns the newest run of a task that failed or is LOST.
@@ -534,7 +537,7 @@ fn last_failure(
     for number in numbers {
         if let Some(run) = state::run(view, RunId::new(id, number))?.filter(failed) {
             let of_task = RunTaskInfo::from(&task.spec).with_usual_duration(Some(status));
-            return Ok(Some(redact::run(access, to_wire::run(&run, &of_task))));
+            return Ok(Some(redact::redact_run(access, to_wire::run(&run, &of_task))));
         }
     }
     Ok(None)
@@ -544,11 +547,11 @@ fn last_failure(
 fn missed_in_pause(
     view: &impl View,
     zones: &SystemZones,
-    calendars: &mut Compiled,
+    calendars: &mut CalendarCache,
     (task, status): (&Task, &TaskStatus),
     now: Timestamp,
 ) -> Result<Option<v1::LedgerMissed>, Fault> {
-    let calendars = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
+    let calendars = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
     let search = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         missed_during_pause(status, &mut Occurrences::new(&recurrence, &calendars), now)
@@ -564,7 +567,7 @@ fn missed_in_pause(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::lists::tests::{access, apply, no_time, submit};
+    use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
     use sched_core::access::AllowList;
     use sched_core::command::{Command, FireItem};
     use sched_core::ids::TaskRef;
@@ -573,12 +576,20 @@ mod tests {
     use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 
     /// Returns the ids on all pages of a list.
-    fn listed(tables: &MemTables, access: &Access, wanted: &Wanted, limit: usize) -> Vec<u64> {
+    fn list_all_pages(tables: &MemTables, access: &Access, wanted: &TaskQuery, limit: usize) -> Vec<u64> {
         let zones = SystemZones::open();
         let (mut ids, mut cursor) = (Vec::new(), String::new());
         loop {
-            let position = position_in(&cursor).unwrap();
-            let page = page((tables, access), &zones, wanted, position, limit, &no_time()).unwrap();
+            let position = decode_cursor(&cursor).unwrap();
+            let page = read_page(
+                (tables, access),
+                &zones,
+                wanted,
+                position,
+                limit,
+                &expired_search_limit(),
+            )
+            .unwrap();
             ids.extend(page.tasks.iter().map(|task| task.id));
             if page.cursor.is_empty() {
                 return ids;
@@ -587,12 +598,12 @@ mod tests {
         }
     }
 
-    fn wanted(order: TaskOrder, states: &[TaskState], text: &str) -> Wanted {
-        Wanted {
+    fn task_query(order: TaskOrder, states: &[TaskState], text: &str) -> TaskQuery {
+        TaskQuery {
             filter: Filter::new(None, BTreeMap::new(), text).unwrap(),
             order,
             states: states.to_vec(),
-            ..Wanted::default()
+            ..TaskQuery::default()
         }
     }
 
@@ -647,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn each_state_and_each_order_has_its_tasks() {
+    fn list_returns_matching_tasks_for_each_state_and_order() {
         let tables = tables();
         let everywhere = access(AllowList::ANY);
         use TaskState::{Failed, Finished, Queued, Running, Spooled, Terminated};
@@ -669,7 +680,7 @@ mod tests {
             (TaskOrder::Due, &[], "", &[1]),
         ] {
             for limit in [1, 2, 100] {
-                let listed = listed(&tables, &everywhere, &wanted(order, states, name), limit);
+                let listed = list_all_pages(&tables, &everywhere, &task_query(order, states, name), limit);
                 assert_eq!(listed, expected, "{order:?} {states:?} {name:?}, {limit} a page");
             }
         }
@@ -681,7 +692,7 @@ mod tests {
             (TaskOrder::Paused, &[]),
         ] {
             assert_eq!(
-                listed(&tables, &shop, &wanted(order, &[], ""), 1),
+                list_all_pages(&tables, &shop, &task_query(order, &[], ""), 1),
                 expected,
                 "{order:?}"
             );
@@ -689,12 +700,12 @@ mod tests {
     }
 
     #[test]
-    fn filters_use_the_index_that_they_have() {
+    fn indexed_filters_return_matching_tasks() {
         let (tables, everywhere) = (tables(), access(AllowList::ANY));
-        let of = |change: fn(&mut Wanted)| {
-            let mut wanted = Wanted::default();
+        let of = |change: fn(&mut TaskQuery)| {
+            let mut wanted = TaskQuery::default();
             change(&mut wanted);
-            listed(&tables, &everywhere, &wanted, 2)
+            list_all_pages(&tables, &everywhere, &wanted, 2)
         };
         assert_eq!(of(|wanted| wanted.failing = true), [2]);
         assert_eq!(of(|wanted| wanted.paused = true), [6]);
@@ -721,18 +732,26 @@ mod tests {
             apply(&mut tables, id, 1, submit(spec));
         }
         let (zones, everywhere) = (SystemZones::open(), access(AllowList::ANY));
-        let first_page = |wanted: &Wanted| {
-            let page = page((&tables, &everywhere), &zones, wanted, (0, Vec::new()), 10, &no_time()).unwrap();
+        let first_page = |wanted: &TaskQuery| {
+            let page = read_page(
+                (&tables, &everywhere),
+                &zones,
+                wanted,
+                (0, Vec::new()),
+                10,
+                &expired_search_limit(),
+            )
+            .unwrap();
             let ids: Vec<_> = page.tasks.iter().map(|task| task.id).collect();
             (ids, page.cursor.is_empty())
         };
-        let within = wanted(TaskOrder::Name, &[], "port");
+        let within = task_query(TaskOrder::Name, &[], "port");
         assert_eq!(first_page(&within), (vec![], false));
-        assert_eq!(listed(&tables, &everywhere, &within, 10), [500, 1000]);
+        assert_eq!(list_all_pages(&tables, &everywhere, &within, 10), [500, 1000]);
         // The index leads to beginnings of names, in every namespace.
-        let beginning = Wanted {
+        let beginning = TaskQuery {
             prefix: "report".to_owned(),
-            ..Wanted::default()
+            ..TaskQuery::default()
         };
         assert_eq!(first_page(&beginning), (vec![500, 1000], true));
     }
@@ -740,21 +759,21 @@ mod tests {
     #[test]
     fn invalid_cursors_are_rejected() {
         let position = (3, vec![0, 255, 7]);
-        assert_eq!(position_in(&cursor_of(&position)).unwrap(), position);
+        assert_eq!(decode_cursor(&encode_cursor(&position)).unwrap(), position);
         for bad in ["x", "1", ".", "-1.AA", "1.A", "1.é", &format!("1.{}", "A".repeat(2000))] {
-            assert!(position_in(bad).is_err(), "{bad}");
+            assert!(decode_cursor(bad).is_err(), "{bad}");
         }
         // One that no list has given leads to the end.
         let far = (99, Vec::new());
         let zones = SystemZones::open();
-        let wanted = wanted(TaskOrder::Due, &[], "");
-        let page = page(
+        let wanted = task_query(TaskOrder::Due, &[], "");
+        let page = read_page(
             (&tables(), &access(AllowList::ANY)),
             &zones,
             &wanted,
             far,
             10,
-            &no_time(),
+            &expired_search_limit(),
         )
         .unwrap();
         assert!(page.tasks.is_empty() && page.cursor.is_empty());

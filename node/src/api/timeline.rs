@@ -2,10 +2,10 @@
 
 use super::ApiContext;
 use super::lists::{SearchLimit, page_size, position_at};
-use super::reads::{barrier, resolve};
-use super::task_lists::{Filter, STEP, cursor_of, named, position_in};
+use super::reads::{read_barrier, resolve_task};
+use super::task_lists::{Filter, INDEX_PAGE_SIZE, decode_cursor, encode_cursor, find_by_name_prefix};
 use crate::auth::Caller;
-use crate::calendars::Compiled;
+use crate::calendars::CalendarCache;
 use crate::shared::{OrStop, offload};
 use crate::zones::SystemZones;
 use crate::{state, status};
@@ -34,14 +34,14 @@ const PAST_READ_MAX: usize = 20_000;
 /// Tasks read for one answer, however few match the filter.
 const TASKS_READ_MAX: usize = 4000;
 /// Runs and occurrences of one task. More would not be told apart on a screen.
-const MARKS_MAX: usize = 60;
+const MARKS_PER_TASK_MAX: usize = 60;
 
 /// Returns the instants of a range.
 ///
 /// # Errors
 /// The range is empty or too long.
-pub(super) fn range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), Status> {
-    let instant = |field, ms| from_wire::instant(field, ms).map_err(|refusal| status::rejected(&refusal));
+pub(super) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), Status> {
+    let instant = |field, ms| from_wire::instant(field, ms).map_err(|refusal| status::from_reject(&refusal));
     let (from, to) = (instant("from", from_unix_ms)?, instant("to", to_unix_ms)?);
     match to.millis_since(from) {
         1..=RANGE_MS_MAX => Ok((from, to)),
@@ -54,38 +54,38 @@ pub(super) fn range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Ti
 
 /// Answers `Timeline`.
 pub(super) async fn read(api: &ApiContext, caller: &Caller, call: TimelineRequest) -> Result<TimelineReply, Status> {
-    let range = range(call.from_unix_ms, call.to_unix_ms)?;
+    let range = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let limit = page_size(call.limit)?;
     let task = call.task.map(|task| from_wire::task_ref(Some(task))).transpose();
-    let task = task.map_err(|refusal| status::rejected(&refusal))?;
+    let task = task.map_err(|refusal| status::from_reject(&refusal))?;
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
-    let (_, after) = position_in(&call.cursor)?;
-    barrier(api).await?;
+    let (_, after) = decode_cursor(&call.cursor)?;
+    read_barrier(api).await?;
     let (view, zones) = (api.replica.view(), api.zones.clone());
-    let access = caller.on(&view, Call::Timeline)?;
-    filter.check(&access, Call::Timeline)?;
-    let task = task.map(|task| resolve(&view, &access, &task)).transpose()?;
+    let access = caller.authorize(&view, Call::Timeline)?;
+    filter.check_access(&access, Call::Timeline)?;
+    let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let search = SearchLimit::new(api.clock.clone());
     let read = move || {
         let past = match task {
-            Some(id) => Past::of_task(&view, id, range)?,
-            None if call.only_ahead => Past::default().with_waiting(&view, range.1, &after)?,
+            Some(id) => TimelineRows::read_task(&view, id, range)?,
+            None if call.only_ahead => TimelineRows::default().with_due_tasks(&view, range.1, &after)?,
             None => {
-                let past = Past::of_all(&view, range, &search)?.with_waiting(&view, range.1, &[])?;
+                let past = TimelineRows::read_all(&view, range, &search)?.with_due_tasks(&view, range.1, &[])?;
                 match call.text.as_str() {
                     "" => past,
-                    text => past.beginning_with(&named(&view, &access, &filter, text, limit)?),
+                    text => past.with_tasks_first(&find_by_name_prefix(&view, &access, &filter, text, limit)?),
                 }
             }
         };
-        tasks(&view, &zones, past, (&access, &filter), range, limit, &search)
+        build_reply(&view, &zones, past, (&access, &filter), range, limit, &search)
     };
     offload(move || read().or_stop()).await
 }
 
 /// Runs in a range, by task, and the tasks that are due there.
 #[derive(Default)]
-struct Past {
+struct TimelineRows {
     /// Tasks in the order in which they are shown if there are too many: those with failures first, then the latest, then those that are due, with
     /// their keys in the waiting queue.
     order: Vec<(TaskId, Option<Vec<u8>>)>,
@@ -103,8 +103,8 @@ struct Row {
     failed: u32,
 }
 
-impl Past {
-    fn add(&mut self, run: RunId, due: Timestamp, ended_at: Option<Timestamp>, state: RunState) {
+impl TimelineRows {
+    fn add_run(&mut self, run: RunId, due: Timestamp, ended_at: Option<Timestamp>, state: RunState) {
         let row = self.rows.entry(run.task).or_insert_with(|| {
             self.order.push((run.task, None));
             Row::default()
@@ -120,12 +120,12 @@ impl Past {
     }
 
     /// Reads the newest runs of one task.
-    fn of_task(view: &impl View, task: TaskId, (from, to): (Timestamp, Timestamp)) -> Result<Self, Fault> {
+    fn read_task(view: &impl View, task: TaskId, (from, to): (Timestamp, Timestamp)) -> Result<Self, Fault> {
         let mut past = Self::default();
         past.order.push((task, None));
         past.rows.insert(task, Row::default());
         let (first, end) = Key::task_runs_range(task, 0);
-        for (key, value) in view.scan_back(Table::Runs, &first, &end, MARKS_MAX)? {
+        for (key, value) in view.scan_back(Table::Runs, &first, &end, MARKS_PER_TASK_MAX)? {
             let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
             if run.scheduled_at < from || run.scheduled_at >= to {
                 continue;
@@ -135,13 +135,13 @@ impl Past {
                 run::RunState::Finished => RunState::Finished,
                 _ => RunState::Failed,
             };
-            past.add(run.id, run.scheduled_at, run.ended_at, state);
+            past.add_run(run.id, run.scheduled_at, run.ended_at, state);
         }
         Ok(past)
     }
 
     /// Reads the newest runs of all tasks.
-    fn of_all(view: &impl View, (from, to): (Timestamp, Timestamp), search: &SearchLimit) -> Result<Self, Fault> {
+    fn read_all(view: &impl View, (from, to): (Timestamp, Timestamp), search: &SearchLimit) -> Result<Self, Fault> {
         let mut past = Self::default();
         for (state, table, (prefix, _)) in [
             (
@@ -159,9 +159,9 @@ impl Past {
             let at = |at: Timestamp| [prefix.as_slice(), &position_at(at)].concat();
             let (first, mut below, mut read) = (at(from), at(to), 0);
             loop {
-                let keys = view.scan_back(table, &first, &below, STEP)?;
+                let keys = view.scan_back(table, &first, &below, INDEX_PAGE_SIZE)?;
                 read += keys.len();
-                let is_last = keys.len() < STEP;
+                let is_last = keys.len() < INDEX_PAGE_SIZE;
                 for (key, _) in keys {
                     let damaged = || Fault::Inconsistent("key of a run in a list".into());
                     let due = decode_due_time(&key).ok_or_else(damaged)?;
@@ -171,13 +171,13 @@ impl Past {
                             .map(|(at, run)| (Some(at), run))
                             .ok_or_else(damaged)?,
                     };
-                    past.add(run, due, ended_at, state);
+                    past.add_run(run, due, ended_at, state);
                     below = key;
                 }
                 if is_last {
                     break;
                 }
-                if read >= PAST_READ_MAX || search.is_over(read) {
+                if read >= PAST_READ_MAX || search.is_exceeded(read) {
                     past.more = true;
                     break;
                 }
@@ -187,7 +187,7 @@ impl Past {
     }
 
     /// Puts tasks first, so that they are found among any number of others.
-    fn beginning_with(mut self, tasks: &[TaskId]) -> Self {
+    fn with_tasks_first(mut self, tasks: &[TaskId]) -> Self {
         let first: HashSet<TaskId> = tasks.iter().copied().collect();
         let others = self.order.into_iter().filter(|(id, _)| !first.contains(id));
         self.order = tasks.iter().map(|id| (*id, None)).chain(others).collect();
@@ -195,7 +195,7 @@ impl Past {
     }
 
     /// Adds the tasks that are due before an instant, from behind a key of the waiting queue on.
-    fn with_waiting(mut self, view: &impl View, to: Timestamp, after: &[u8]) -> Result<Self, Fault> {
+    fn with_due_tasks(mut self, view: &impl View, to: Timestamp, after: &[u8]) -> Result<Self, Fault> {
         let (mut first, end) = Key::waiting_range_until(to.plus_millis(-1));
         if !after.is_empty() {
             first = [after, &[0]].concat();
@@ -219,20 +219,20 @@ impl Past {
     }
 }
 
-fn tasks(
+fn build_reply(
     view: &impl View,
     zones: &SystemZones,
-    mut past: Past,
+    mut past: TimelineRows,
     (access, filter): (&Access, &Filter),
     range: (Timestamp, Timestamp),
     limit: usize,
     search: &SearchLimit,
 ) -> Result<TimelineReply, Fault> {
-    let mut calendars = Compiled::default();
+    let mut calendars = CalendarCache::default();
     let mut tasks: Vec<TimelineTask> = Vec::new();
     let (mut last, mut read_last) = (past.last, None);
     for (read, (id, key)) in past.order.into_iter().enumerate() {
-        if tasks.len() == limit || read == TASKS_READ_MAX || search.is_over(read - tasks.len()) {
+        if tasks.len() == limit || read == TASKS_READ_MAX || search.is_exceeded(read - tasks.len()) {
             past.more = true;
             last = read_last;
             break;
@@ -241,18 +241,18 @@ fn tasks(
         let (Some(status), Some(task)) = (state::status(view, id)?, state::task(view, id)?) else {
             continue;
         };
-        if !access.can_access_namespace(&status.namespace) || !filter.takes(&task) {
+        if !access.can_access_namespace(&status.namespace) || !filter.matches(&task) {
             continue;
         }
-        let closed = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
-        let (ahead, more_ahead) = occurrences(zones, &closed, (&task, &status), range, MARKS_MAX);
+        let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
+        let (ahead, more_ahead) = upcoming_occurrences(zones, &closed, (&task, &status), range, MARKS_PER_TASK_MAX);
         let mut row = past.rows.remove(&id).unwrap_or_default();
         if row.runs.is_empty() && ahead.is_empty() {
             continue;
         }
         row.runs
             .sort_unstable_by_key(|run| std::cmp::Reverse(run.scheduled_at_unix_ms));
-        row.runs.truncate(MARKS_MAX);
+        row.runs.truncate(MARKS_PER_TASK_MAX);
         tasks.push(TimelineTask {
             id: id.0,
             zone: task.spec.time_zone().unwrap_or_default().to_owned(),
@@ -270,13 +270,13 @@ fn tasks(
     Ok(TimelineReply {
         tasks,
         more: past.more,
-        cursor: last.map(|key| cursor_of(&(0, key))).unwrap_or_default(),
+        cursor: last.map(|key| encode_cursor(&(0, key))).unwrap_or_default(),
     })
 }
 
 /// Returns the occurrences of a task in a range that no calendar closes, and whether there are more than `most`. A schedule that cannot be
 /// compiled, for example because its time zone is missing, has none.
-pub(super) fn occurrences(
+pub(super) fn upcoming_occurrences(
     zones: &SystemZones,
     calendars: &Calendars,
     (task, status): (&Task, &TaskStatus),
@@ -288,12 +288,12 @@ pub(super) fn occurrences(
     }
     let search = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
-        Some(search(&recurrence, calendars, status, range, most))
+        Some(search_occurrences(&recurrence, calendars, status, range, most))
     };
     catch_panic(search).flatten().unwrap_or_default()
 }
 
-fn search(
+fn search_occurrences(
     recurrence: &Recurrence,
     calendars: &Calendars,
     status: &TaskStatus,
@@ -337,7 +337,7 @@ fn search(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::lists::tests::{access, apply, no_time, submit};
+    use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
     use sched_core::access::AllowList;
     use sched_core::command::{Command, FireItem};
     use sched_core::schedule::Schedule;
@@ -345,7 +345,7 @@ mod tests {
     use sched_core::task::{EncodedAction, TaskSpec};
     use std::collections::BTreeMap;
 
-    fn t(second: i64) -> Timestamp {
+    fn at_second(second: i64) -> Timestamp {
         Timestamp::from_millis(second * 1000)
     }
 
@@ -364,20 +364,20 @@ mod tests {
             Command::Submit { spec, policy, .. } => Command::Submit {
                 spec,
                 policy,
-                first: NextRun::At(t(at)),
+                first: NextRun::At(at_second(at)),
             },
             other => other,
         };
         apply(&mut tables, 1, 5, first(submit(spec("b", every(100))), 100));
         apply(&mut tables, 2, 5, first(submit(spec("dense", every(1))), 200));
-        apply(&mut tables, 3, 5, submit(spec("a", Schedule::At(t(350)))));
+        apply(&mut tables, 3, 5, submit(spec("a", Schedule::At(at_second(350)))));
         let fire = FireItem {
             task: TaskId(1),
             generation: 1,
-            cursor: t(100),
-            runs: vec![t(100)],
+            cursor: at_second(100),
+            runs: vec![at_second(100)],
             missed: None,
-            next: NextRun::At(t(200)),
+            next: NextRun::At(at_second(200)),
             closed: None,
             calendars: 0,
         };
@@ -392,32 +392,55 @@ mod tests {
         apply(&mut tables, 5, 101, cancel);
         let zones = SystemZones::open();
         let read = |range, limit| {
-            let past = Past::of_all(&tables, range, &no_time()).unwrap();
-            let past = past.with_waiting(&tables, range.1, &[]).unwrap();
+            let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
+            let past = past.with_due_tasks(&tables, range.1, &[]).unwrap();
             let (access, filter) = (access(AllowList::ANY), Filter::default());
-            tasks(&tables, &zones, past, (&access, &filter), range, limit, &no_time()).unwrap()
+            build_reply(
+                &tables,
+                &zones,
+                past,
+                (&access, &filter),
+                range,
+                limit,
+                &expired_search_limit(),
+            )
+            .unwrap()
         };
-        let all = read((t(50), t(401)), 10);
+        let all = read((at_second(50), at_second(401)), 10);
         let names: Vec<_> = all.tasks.iter().map(|task| task.name.clone().unwrap()).collect();
         assert_eq!((names, all.more), (vec!["a".into(), "b".into(), "dense".into()], false));
         assert_eq!(all.tasks[0].ahead_unix_ms, [350_000]);
         let b = &all.tasks[1];
         assert_eq!((b.ended, b.failed, b.runs.len()), (1, 1, 1));
         assert_eq!(b.ahead_unix_ms, [200_000, 300_000, 400_000]);
-        assert!(all.tasks[2].more_ahead && all.tasks[2].ahead_unix_ms.len() == MARKS_MAX);
+        assert!(all.tasks[2].more_ahead && all.tasks[2].ahead_unix_ms.len() == MARKS_PER_TASK_MAX);
         // The range begins after the next occurrence.
-        let later = read((t(250), t(301)), 1);
+        let later = read((at_second(250), at_second(301)), 1);
         assert!(later.more && later.tasks.len() == 1, "{later:?}");
-        assert_eq!(read((t(250), t(301)), 10).tasks[0].ahead_unix_ms, [300_000]);
+        assert_eq!(
+            read((at_second(250), at_second(301)), 10).tasks[0].ahead_unix_ms,
+            [300_000]
+        );
 
         // What is to come has pages, in the order of the next occurrences.
-        let range = (t(150), t(401));
+        let range = (at_second(150), at_second(401));
         let (mut found, mut cursor) = (Vec::new(), String::new());
         loop {
-            let (_, after) = position_in(&cursor).unwrap();
-            let past = Past::default().with_waiting(&tables, range.1, &after).unwrap();
+            let (_, after) = decode_cursor(&cursor).unwrap();
+            let past = TimelineRows::default()
+                .with_due_tasks(&tables, range.1, &after)
+                .unwrap();
             let (access, filter) = (access(AllowList::ANY), Filter::default());
-            let page = tasks(&tables, &zones, past, (&access, &filter), range, 1, &no_time()).unwrap();
+            let page = build_reply(
+                &tables,
+                &zones,
+                past,
+                (&access, &filter),
+                range,
+                1,
+                &expired_search_limit(),
+            )
+            .unwrap();
             found.extend(page.tasks.iter().map(|task| task.id));
             if page.cursor.is_empty() {
                 break;
@@ -437,16 +460,29 @@ mod tests {
                 } else {
                     format!("backup-{id}")
                 }),
-                ..TaskSpec::new(Schedule::At(t(100 + id as i64)), EncodedAction::default())
+                ..TaskSpec::new(Schedule::At(at_second(100 + id as i64)), EncodedAction::default())
             };
             apply(&mut tables, id, 5, submit(spec));
         }
-        let (zones, access, range) = (SystemZones::open(), access(AllowList::ANY), (t(50), t(1000)));
+        let (zones, access, range) = (
+            SystemZones::open(),
+            access(AllowList::ANY),
+            (at_second(50), at_second(1000)),
+        );
         let filter = Filter::new(None, BTreeMap::new(), "report").unwrap();
-        let past = Past::of_all(&tables, range, &no_time()).unwrap();
-        let past = past.with_waiting(&tables, range.1, &[]).unwrap();
-        let past = past.beginning_with(&named(&tables, &access, &filter, "report", 10).unwrap());
-        let found = tasks(&tables, &zones, past, (&access, &filter), range, 10, &no_time()).unwrap();
+        let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
+        let past = past.with_due_tasks(&tables, range.1, &[]).unwrap();
+        let past = past.with_tasks_first(&find_by_name_prefix(&tables, &access, &filter, "report", 10).unwrap());
+        let found = build_reply(
+            &tables,
+            &zones,
+            past,
+            (&access, &filter),
+            range,
+            10,
+            &expired_search_limit(),
+        )
+        .unwrap();
         let ids: Vec<_> = found.tasks.iter().map(|task| task.id).collect();
         assert_eq!(
             (ids, found.more),
@@ -457,9 +493,9 @@ mod tests {
 
     #[test]
     fn ranges_are_bounded() {
-        assert!(range(0, RANGE_MS_MAX).is_ok());
+        assert!(parse_range(0, RANGE_MS_MAX).is_ok());
         for (from, to) in [(0, 0), (1, 0), (0, RANGE_MS_MAX + 1), (i64::MIN, i64::MAX)] {
-            assert!(range(from, to).is_err(), "{from} {to}");
+            assert!(parse_range(from, to).is_err(), "{from} {to}");
         }
     }
 }

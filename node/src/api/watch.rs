@@ -3,10 +3,10 @@
 //! An event names what has changed, and the record is read when the event is sent. So a watcher always gets the newest state, and several
 //! changes of one record may show the same.
 
-use super::reads::{find_run, on_wire, resolve, run_on_wire};
+use super::reads::{find_run, resolve_task, run_to_wire, task_to_wire};
 use super::{ApiContext, task_lists};
 use crate::auth::Caller;
-use crate::events::{Change, Place};
+use crate::events::{Change, EventId};
 use crate::shared::OrStop;
 use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 /// Events read at once.
-const BATCH: usize = 256;
+const EVENTS_PER_BATCH_MAX: usize = 256;
 /// Longest silence. Proxies close silent connections.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// How long a node may need to catch up with the one on which a watcher stopped.
@@ -47,7 +47,7 @@ struct Watcher {
     caller: Caller,
     filter: Filter,
     /// The place after the last event that was sent.
-    place: Place,
+    place: EventId,
     /// Nothing was sent yet.
     is_first: bool,
     _permit: OwnedSemaphorePermit,
@@ -62,7 +62,7 @@ pub(super) async fn stream(
 ) -> Result<impl Stream<Item = Result<WatchEvent, Status>>, Status> {
     let place = match call.after.as_str() {
         "" => None,
-        text => Some(text.parse::<Place>().map_err(|_| {
+        text => Some(text.parse::<EventId>().map_err(|_| {
             let problem = format!(
                 "{:?} is not the id of an event; omit it to begin now",
                 truncate_for_message(text)
@@ -72,13 +72,13 @@ pub(super) async fn stream(
     };
     let tasks = task_lists::Filter::new(call.namespace, call.labels, "")?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::Watch)?;
-    tasks.check(&access, Call::Watch)?;
+    let access = caller.authorize(&view, Call::Watch)?;
+    tasks.check_access(&access, Call::Watch)?;
     let task = match call.task {
         None => None,
         Some(task) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| status::rejected(&e))?;
-            Some(resolve(&view, &access, &task)?)
+            let task = from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))?;
+            Some(resolve_task(&view, &access, &task)?)
         }
     };
     let mut kinds = Vec::new();
@@ -90,10 +90,10 @@ pub(super) async fn stream(
     }
     if let Some(place) = place {
         // After the timeout, the place counts as lost: it may be one of another cluster.
-        let _ = timeout(CATCH_UP_TIMEOUT, api.events.reached(place)).await;
+        let _ = timeout(CATCH_UP_TIMEOUT, api.events.wait_until_applied(place)).await;
     }
     let watcher = Watcher {
-        place: place.unwrap_or_else(|| api.events.newest()),
+        place: place.unwrap_or_else(|| api.events.newest_id()),
         api,
         caller,
         filter: Filter { task, tasks, kinds },
@@ -117,12 +117,12 @@ impl Watcher {
             // Says where the watcher can continue, also when nothing happens for long.
             return Ok(vec![event(self.place, None)]);
         }
-        let mut changes = self.api.events.changes();
+        let mut changes = self.api.events.subscribe();
         let mut heartbeat = std::pin::pin!(tokio::time::sleep(HEARTBEAT_INTERVAL));
         loop {
             changes.borrow_and_update();
-            let newest = self.api.events.newest();
-            let found = match self.api.events.after(self.place, BATCH) {
+            let newest = self.api.events.newest_id();
+            let found = match self.api.events.read_after(self.place, EVENTS_PER_BATCH_MAX) {
                 Some(found) if self.place <= newest => found,
                 _ => {
                     self.place = newest;
@@ -132,7 +132,7 @@ impl Watcher {
             };
             let (events, upto) = found;
             self.place = upto;
-            let events = self.seen(&events)?;
+            let events = self.visible_events(&events)?;
             if !events.is_empty() {
                 return Ok(events);
             }
@@ -151,21 +151,21 @@ impl Watcher {
     }
 
     /// Returns those of the changes that the caller has asked for and may see.
-    fn seen(&self, changes: &[(Place, Change)]) -> Result<Vec<WatchEvent>, Status> {
+    fn visible_events(&self, changes: &[(EventId, Change)]) -> Result<Vec<WatchEvent>, Status> {
         if changes.is_empty() {
             return Ok(Vec::new());
         }
         let view = self.api.replica.view();
-        let access = self.caller.on(&view, Call::Watch)?;
+        let access = self.caller.authorize(&view, Call::Watch)?;
         let seen = changes.iter().filter_map(|(place, change)| {
-            let found = self.filter.apply(&view, &access, *change)?;
+            let found = self.filter.event_for_change(&view, &access, *change)?;
             Some(event(*place, Some(found)))
         });
         Ok(seen.collect())
     }
 }
 
-fn event(place: Place, event: Option<Event>) -> WatchEvent {
+fn event(place: EventId, event: Option<Event>) -> WatchEvent {
     WatchEvent {
         id: place.to_string(),
         event,
@@ -173,7 +173,7 @@ fn event(place: Place, event: Option<Event>) -> WatchEvent {
 }
 
 impl Filter {
-    fn wants(&self, change: Change) -> bool {
+    fn matches(&self, change: Change) -> bool {
         let kind = match change {
             Change::Task(_) => WatchKind::Task,
             Change::Run(_) => WatchKind::Run,
@@ -183,14 +183,14 @@ impl Filter {
     }
 
     /// Returns the event for a change, unless the caller did not ask for it or may not see it.
-    fn apply(&self, view: &impl View, access: &Access, change: Change) -> Option<Event> {
-        if !self.wants(change) {
+    fn event_for_change(&self, view: &impl View, access: &Access, change: Change) -> Option<Event> {
+        if !self.matches(change) {
             return None;
         }
         let id = change.task();
         let known = state::task(view, id).or_stop().zip(state::status(view, id).or_stop());
         // The namespace and the labels of a deleted task are unknown.
-        let is_open = access.rights.namespaces.is_any() && self.tasks.is_any();
+        let is_open = access.rights.namespaces.is_any() && self.tasks.matches_all();
         let gone = |run: u64| is_open.then_some(Event::Gone(WatchGone { task: id.0, run }));
         let Some((task, status)) = known else {
             let run = match change {
@@ -199,13 +199,13 @@ impl Filter {
             };
             return gone(run);
         };
-        if !access.can_access_namespace(&status.namespace) || !self.tasks.takes(&task) {
+        if !access.can_access_namespace(&status.namespace) || !self.tasks.matches(&task) {
             return None;
         }
         match change {
-            Change::Task(id) => Some(Event::Task(on_wire(view, access, id, (&task, &status)).or_stop())),
+            Change::Task(id) => Some(Event::Task(task_to_wire(view, access, id, (&task, &status)).or_stop())),
             Change::Run(run) => match find_run(view, access, run) {
-                Ok(found) => Some(Event::Run(run_on_wire(view, access, &found))),
+                Ok(found) => Some(Event::Run(run_to_wire(view, access, &found))),
                 Err(_) => Some(Event::Gone(WatchGone {
                     task: id.0,
                     run: run.number,

@@ -2,7 +2,7 @@
 
 use super::ApiContext;
 use super::lists::page_size;
-use super::reads::barrier;
+use super::reads::read_barrier;
 use crate::auth::Caller;
 use crate::leader::registry::SessionContact;
 use crate::shared::OrStop;
@@ -21,28 +21,28 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(status::invalid("cursor", "invalid; omit it to get the first page"));
     }
-    barrier(api).await?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    caller.on(&view, Call::Workers)?;
+    caller.authorize(&view, Call::Workers)?;
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
     let mut sessions = Vec::new();
     for (id, session) in state::sessions(&view).or_stop() {
         let contact = api.leadership.term().and_then(|term| term.registry.contact(id));
         sessions.push((session.worker.clone(), id));
         // If a name has two sessions, the newer one wins, which comes later.
-        let worker = worker(id, session, contact);
+        let worker = session_to_worker(id, session, contact);
         found.insert(worker.name.clone(), worker);
     }
-    for drained in state::drained(&view).or_stop() {
+    for drained in state::drained_workers(&view).or_stop() {
         let gone = || Worker {
             name: drained.worker.clone(),
             state: WorkerState::Gone.into(),
             ..Worker::default()
         };
         let worker = found.entry(drained.worker.clone()).or_insert_with(gone);
-        worker.drain = Some(drain(drained));
+        worker.drain = Some(drain_to_wire(drained));
     }
-    for (node, fault) in faults(api) {
+    for (node, fault) in worker_faults(api) {
         let named = || Worker {
             name: fault.worker.clone(),
             node: Some(node),
@@ -69,21 +69,21 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
     // The runs of an older session may still run on that machine.
     for (name, id) in sessions {
         if let Ok(row) = workers.binary_search_by(|worker| worker.name.cmp(&name)) {
-            workers[row].running += u32::try_from(state::held_by(&view, id).or_stop().len()).unwrap_or(0);
+            workers[row].running += u32::try_from(state::runs_held_by(&view, id).or_stop().len()).unwrap_or(0);
         }
     }
     Ok(WorkersReply { workers, cursor })
 }
 
 /// Returns the faults that keep members' own workers from taking runs, by node id.
-pub(super) fn faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
+pub(super) fn worker_faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
     let term = api.leadership.term();
     let mut faults = term.map(|term| term.faulty_workers().clone()).unwrap_or_default();
     faults.extend(api.worker_fault().map(|fault| (api.replica.node().0, fault)));
     faults
 }
 
-fn worker(id: SessionId, session: Session, contact: Option<SessionContact>) -> Worker {
+fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionContact>) -> Worker {
     let state = match contact {
         _ if session.silence.is_some() => WorkerState::Disconnected,
         Some(SessionContact { leaving: true, .. }) => WorkerState::Leaving,
@@ -107,7 +107,7 @@ fn worker(id: SessionId, session: Session, contact: Option<SessionContact>) -> W
     }
 }
 
-fn drain(drained: DrainedWorker) -> Drain {
+fn drain_to_wire(drained: DrainedWorker) -> Drain {
     Drain {
         since_unix_ms: drained.since.as_millis(),
         principal: drained.by,

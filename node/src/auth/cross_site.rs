@@ -15,16 +15,16 @@ use std::net::IpAddr;
 use tonic::Status;
 
 /// Common prefix of the gRPC service paths.
-const GRPC_PATHS: &str = "/sched.";
-const GRPC: &str = "application/grpc";
+const GRPC_PATH_PREFIX: &str = "/sched.";
+const GRPC_CONTENT_TYPE: &str = "application/grpc";
 /// Browser header that tells which site's page sent a request.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
 /// Names of this node that a request may use, besides IP addresses and `localhost`.
 #[derive(Clone, Debug)]
-pub(crate) struct WebNames(Vec<String>);
+pub(crate) struct AllowedHosts(Vec<String>);
 
-impl WebNames {
+impl AllowedHosts {
     /// Returns the configured names of this node.
     pub(crate) fn new(config: &Config) -> Self {
         let advertised = config.advertise.rsplit_once(':').map(|(host, _)| host);
@@ -42,8 +42,8 @@ impl WebNames {
     }
 
     /// Returns the error response for a request that must be rejected.
-    pub(crate) fn refuse(&self, request: &request::Parts) -> Option<Response> {
-        let (status, text) = self.judge(request).err()?;
+    pub(crate) fn rejection_response(&self, request: &request::Parts) -> Option<Response> {
+        let (status, text) = self.check_request(request).err()?;
         let is_grpc = is_grpc(&request.headers);
         tracing::debug!(path = request.uri.path(), %status, text, "request refused");
         Some(if is_grpc {
@@ -56,25 +56,25 @@ impl WebNames {
         })
     }
 
-    fn judge(&self, request: &request::Parts) -> Result<(), (StatusCode, String)> {
+    fn check_request(&self, request: &request::Parts) -> Result<(), (StatusCode, String)> {
         let misdirected = |host: &str| {
             let text = format!("{host:.200?} is not a name of this node; add it with --web-names");
             (StatusCode::MISDIRECTED_REQUEST, text)
         };
         let mut host = request.uri.authority().cloned();
         if let Some(authority) = &host
-            && !self.names_this_node(authority)
+            && !self.allows_authority(authority)
         {
             return Err(misdirected(authority.as_str()));
         }
         for value in request.headers.get_all(HOST) {
             let named = Authority::try_from(value.as_bytes()).ok();
-            let Some(named) = named.filter(|named| self.names_this_node(named)) else {
+            let Some(named) = named.filter(|named| self.allows_authority(named)) else {
                 return Err(misdirected(&String::from_utf8_lossy(value.as_bytes())));
             };
             host = Some(named);
         }
-        if is_foreign(&request.headers, host.as_ref()) && !is_visit(request) {
+        if is_cross_site(&request.headers, host.as_ref()) && !is_page_navigation(request) {
             let origin = request.headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
             let (origin, host) = (
                 origin.unwrap_or("missing"),
@@ -86,23 +86,23 @@ impl WebNames {
             );
             return Err((StatusCode::FORBIDDEN, text));
         }
-        if !request.uri.path().starts_with(GRPC_PATHS) {
+        if !request.uri.path().starts_with(GRPC_PATH_PREFIX) {
             return Ok(());
         }
         if is_grpc(&request.headers) && request.version == Version::HTTP_2 && request.method == Method::POST {
             return Ok(());
         }
-        let text = format!("this path accepts only gRPC calls: POST, HTTP/2, content type {GRPC}");
+        let text = format!("this path accepts only gRPC calls: POST, HTTP/2, content type {GRPC_CONTENT_TYPE}");
         Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
     }
 
-    fn names_this_node(&self, authority: &Authority) -> bool {
+    fn allows_authority(&self, authority: &Authority) -> bool {
         !authority.as_str().contains('@') && self.contains(authority.host())
     }
 }
 
 /// Whether the browser headers show that another site's page sent the request.
-fn is_foreign(headers: &HeaderMap, host: Option<&Authority>) -> bool {
+fn is_cross_site(headers: &HeaderMap, host: Option<&Authority>) -> bool {
     let is_own = |origin: &[u8]| {
         let origin = Uri::try_from(origin).ok();
         origin.is_some_and(|origin| origin.authority().is_some() && origin.authority() == host)
@@ -116,7 +116,7 @@ fn is_foreign(headers: &HeaderMap, host: Option<&Authority>) -> bool {
 
 /// Whether a browser opens a page of the dashboard. Links in notifications and chats work, because such a request changes nothing, and the
 /// other site cannot read the page.
-fn is_visit(request: &request::Parts) -> bool {
+fn is_page_navigation(request: &request::Parts) -> bool {
     let has = |name: &str, value: &str| request.headers.get(name).is_some_and(|given| given == value);
     let path = request.uri.path();
     request.method == Method::GET
@@ -129,7 +129,7 @@ fn is_visit(request: &request::Parts) -> bool {
 /// Whether a gRPC client sent the request.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
-    let rest = kind.and_then(|kind| kind.strip_prefix(GRPC.as_bytes()));
+    let rest = kind.and_then(|kind| kind.strip_prefix(GRPC_CONTENT_TYPE.as_bytes()));
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
@@ -138,15 +138,15 @@ mod tests {
     use super::*;
     use axum::http::Request;
 
-    const CALL: &str = "/sched.v1.Scheduler/Submit";
+    const SUBMIT_PATH: &str = "/sched.v1.Scheduler/Submit";
 
-    fn judged(version: Version, method: &str, uri: &str, headers: &[(&str, &str)]) -> u16 {
+    fn response_status(version: Version, method: &str, uri: &str, headers: &[(&str, &str)]) -> u16 {
         let mut request = Request::builder().version(version).method(method).uri(uri);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let names = WebNames(vec!["node1".into(), CLUSTER_HOST.into()]);
-        let judged = names.judge(&request.body(()).unwrap().into_parts().0);
+        let names = AllowedHosts(vec!["node1".into(), CLUSTER_HOST.into()]);
+        let judged = names.check_request(&request.body(()).unwrap().into_parts().0);
         judged.err().map_or(200, |(status, _)| status.as_u16())
     }
 
@@ -168,20 +168,20 @@ mod tests {
         ] {
             let headers = kind.map(|kind| ("content-type", kind));
             assert_eq!(
-                judged(version, method, CALL, headers.as_slice()),
+                response_status(version, method, SUBMIT_PATH, headers.as_slice()),
                 status,
                 "{version:?} {method} {kind:?}"
             );
         }
         assert_eq!(
-            judged(Version::HTTP_2, "POST", "/sched.worker.v1.WorkerGateway/Work", &[grpc]),
+            response_status(Version::HTTP_2, "POST", "/sched.worker.v1.WorkerGateway/Work", &[grpc]),
             200
         );
-        assert_eq!(judged(Version::HTTP_11, "GET", "/livez", &[]), 200);
+        assert_eq!(response_status(Version::HTTP_11, "GET", "/livez", &[]), 200);
     }
 
     #[test]
-    fn a_request_must_name_this_node() {
+    fn request_with_unknown_host_is_rejected() {
         for (host, status) in [
             ("127.0.0.1:7400", 200),
             ("127.0.0.1", 200),
@@ -206,15 +206,15 @@ mod tests {
             ("a b", 421),
         ] {
             assert_eq!(
-                judged(Version::HTTP_11, "GET", "/metrics", &[("host", host)]),
+                response_status(Version::HTTP_11, "GET", "/metrics", &[("host", host)]),
                 status,
                 "{host}"
             );
         }
         let grpc = ("content-type", "application/grpc");
         let call = |authority: &str, more: &[(&str, &str)]| {
-            let uri = format!("http://{authority}{CALL}");
-            judged(Version::HTTP_2, "POST", &uri, &[&[grpc], more].concat())
+            let uri = format!("http://{authority}{SUBMIT_PATH}");
+            response_status(Version::HTTP_2, "POST", &uri, &[&[grpc], more].concat())
         };
         assert_eq!(call("sched.internal", &[]), 200);
         assert_eq!(call("example.org:7400", &[]), 421);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_of_another_site_opens_a_page() {
+    fn cross_site_navigation_may_open_dashboard_pages_only() {
         let host = ("host", "127.0.0.1:7400");
         let visit = [
             host,
@@ -248,13 +248,13 @@ mod tests {
             ("GET", "/ui/now", fetched, 403),
         ] {
             assert_eq!(
-                judged(Version::HTTP_11, method, path, &headers),
+                response_status(Version::HTTP_11, method, path, &headers),
                 status,
                 "{method} {path} {headers:?}"
             );
         }
         let posted = [&visit[..], &[("origin", "https://example.org")]].concat();
-        assert_eq!(judged(Version::HTTP_11, "GET", "/ui/now", &posted), 403);
+        assert_eq!(response_status(Version::HTTP_11, "GET", "/ui/now", &posted), 403);
     }
 
     #[test]
@@ -278,7 +278,11 @@ mod tests {
             ),
         ] {
             let all = [&[host], headers].concat();
-            assert_eq!(judged(Version::HTTP_11, "GET", "/metrics", &all), status, "{headers:?}");
+            assert_eq!(
+                response_status(Version::HTTP_11, "GET", "/metrics", &all),
+                status,
+                "{headers:?}"
+            );
         }
     }
 }

@@ -15,21 +15,21 @@ use tonic::Status;
 /// Pieces of work at a time.
 const THREADS_MAX: usize = 4;
 /// Time after which work on a list lets other callers go first.
-const TURN: Duration = Duration::from_millis(20);
+const TIME_SLICE: Duration = Duration::from_millis(20);
 /// Memory for all bodies that are parsed, or whose requests are being answered.
 const MEMORY_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Smaller amounts are not counted, so that large requests cannot keep small ones out.
-const MEMORY_BYTES_MIN: usize = 64 * 1024;
+const COUNTED_MEMORY_BYTES_MIN: usize = 64 * 1024;
 /// Retry delay when there is no memory.
 const RETRY_AFTER_MS: u64 = 500;
 
 /// Threads and memory for such work.
-pub(crate) struct Effort {
+pub(crate) struct WorkLimiter {
     threads: Arc<FairSemaphore>,
     memory: Arc<Semaphore>,
 }
 
-impl Default for Effort {
+impl Default for WorkLimiter {
     fn default() -> Self {
         Self {
             threads: Arc::new(FairSemaphore::new(THREADS_MAX)),
@@ -38,7 +38,7 @@ impl Default for Effort {
     }
 }
 
-impl Effort {
+impl WorkLimiter {
     /// Does work for a caller when it has its turn.
     ///
     /// # Errors
@@ -65,7 +65,7 @@ impl Effort {
     ///
     /// # Errors
     /// The work panicked.
-    pub(crate) async fn each<I: Send + 'static, T: Send + 'static>(
+    pub(crate) async fn run_each<I: Send + 'static, T: Send + 'static>(
         &self,
         caller: Principal,
         items: Vec<I>,
@@ -74,7 +74,7 @@ impl Effort {
         let (mut done, mut items) = (Vec::with_capacity(items.len()), items.into_iter());
         while items.len() > 0 {
             let turn = move || {
-                let until = Instant::now() + TURN;
+                let until = Instant::now() + TIME_SLICE;
                 for item in items.by_ref() {
                     done.push(work(item));
                     if Instant::now() >= until {
@@ -92,8 +92,8 @@ impl Effort {
     ///
     /// # Errors
     /// Other requests have it.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
-        let counted = if bytes < MEMORY_BYTES_MIN { 0 } else { bytes };
+    pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
+        let counted = if bytes < COUNTED_MEMORY_BYTES_MIN { 0 } else { bytes };
         let counted = u32::try_from(counted).unwrap_or(u32::MAX);
         let reserved = self.memory.clone().try_acquire_many_owned(counted);
         reserved.map_err(|_| status::overloaded("too many large requests are being answered", RETRY_AFTER_MS))
@@ -106,17 +106,20 @@ mod tests {
     use futures::poll;
 
     #[test]
-    fn large_requests_share_the_memory_and_small_ones_pass() {
-        let effort = Effort::default();
-        let all = effort.reserve(MEMORY_BYTES_MAX).unwrap();
-        assert!(effort.reserve(MEMORY_BYTES_MIN).is_err() && effort.reserve(MEMORY_BYTES_MIN - 1).is_ok());
+    fn memory_limit_applies_to_large_requests_only() {
+        let effort = WorkLimiter::default();
+        let all = effort.reserve_memory(MEMORY_BYTES_MAX).unwrap();
+        assert!(
+            effort.reserve_memory(COUNTED_MEMORY_BYTES_MIN).is_err()
+                && effort.reserve_memory(COUNTED_MEMORY_BYTES_MIN - 1).is_ok()
+        );
         drop(all);
-        assert!(effort.reserve(MEMORY_BYTES_MAX).is_ok());
+        assert!(effort.reserve_memory(MEMORY_BYTES_MAX).is_ok());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn work_keeps_its_thread_when_the_caller_gives_up() {
-        let (effort, caller) = (Effort::default(), Principal::Token(1));
+    async fn cancelled_call_holds_its_thread_permit_until_the_work_ends() {
+        let (effort, caller) = (WorkLimiter::default(), Principal::Token(1));
         let mut ends = Vec::new();
         for _ in 0..THREADS_MAX {
             let (end, ended) = std::sync::mpsc::channel::<()>();
@@ -125,6 +128,9 @@ mod tests {
         }
         assert!(poll!(Box::pin(effort.threads.acquire(Origin(2)))).is_pending());
         ends.pop();
-        assert_eq!(effort.each(caller, vec![1, 2, 3], |n| 2 * n).await.unwrap(), [2, 4, 6]);
+        assert_eq!(
+            effort.run_each(caller, vec![1, 2, 3], |n| 2 * n).await.unwrap(),
+            [2, 4, 6]
+        );
     }
 }

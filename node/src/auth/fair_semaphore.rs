@@ -12,7 +12,7 @@ use std::pin::Pin;
 use tokio::sync::oneshot;
 
 /// Permits of the gate. More would only make others wait: a call works for some tens of microseconds before it waits for the log.
-const PERMITS: usize = 16;
+const PERMITS_DEFAULT: usize = 16;
 
 /// A semaphore that shares its permits fairly.
 pub(crate) struct FairSemaphore {
@@ -27,7 +27,7 @@ struct State {
 
 impl Default for FairSemaphore {
     fn default() -> Self {
-        Self::new(PERMITS)
+        Self::new(PERMITS_DEFAULT)
     }
 }
 
@@ -85,7 +85,7 @@ pub(crate) struct Permit<S: Deref<Target = FairSemaphore>> {
 
 impl<S: Deref<Target = FairSemaphore>> Permit<S> {
     /// Runs a call. Gives the permit back when the call waits for the first time, for example for the log.
-    pub(crate) async fn until_it_waits<F: Future>(self, mut call: Pin<&mut F>) -> F::Output {
+    pub(crate) async fn hold_for_first_poll<F: Future>(self, mut call: Pin<&mut F>) -> F::Output {
         let mut permit = Some(self);
         poll_fn(|cx| {
             let polled = call.as_mut().poll(cx);
@@ -123,7 +123,7 @@ mod tests {
     const OTHER: Origin = Origin(2);
 
     #[tokio::test]
-    async fn a_single_call_passes_a_flood() {
+    async fn single_call_overtakes_a_flood_from_another_origin() {
         let semaphore = FairSemaphore::new(1);
         let held = semaphore.acquire(FLOOD).await;
         let mut flood: Vec<_> = (0..10).map(|_| Box::pin(semaphore.acquire(FLOOD))).collect();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_that_give_up_leave_their_permit_to_others() {
+    async fn cancelled_waiters_pass_their_permit_on() {
         let semaphore = FairSemaphore::new(1);
         let held = semaphore.acquire(FLOOD).await;
         let mut calls: Vec<_> = (0..3).map(|_| Box::pin(semaphore.acquire(FLOOD))).collect();
@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_waits_has_no_permit() {
+    async fn permit_is_released_at_the_first_pending_poll() {
         let semaphore = FairSemaphore::new(1);
         let permit = semaphore.acquire(FLOOD).await;
         let call = std::pin::pin!(async {
             assert_eq!(semaphore.lock().free, 0);
             pending::<()>().await;
         });
-        let mut call = Box::pin(permit.until_it_waits(call));
+        let mut call = Box::pin(permit.hold_for_first_poll(call));
         assert!(poll!(&mut call).is_pending());
         assert_eq!(semaphore.lock().free, 1);
     }

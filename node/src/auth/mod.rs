@@ -1,8 +1,8 @@
 //! The gate: authenticates the caller of each request on the client port, and refuses calls that it may not make.
 //!
 //! The gate looks at this node's own tables, so that wrong calls end early. What counts is decided later: `apply` decides about each command
-//! at its place in the log, and each read on the tables that it reads ([`Caller::on`]). So a revocation holds from its acknowledgement on, also
-//! on a node that lags behind. Calls that last long are checked again and again ([`revoked`]).
+//! at its place in the log, and each read on the tables that it reads ([`Caller::authorize`]). So a revocation holds from its acknowledgement on, also
+//! on a node that lags behind. Calls that last long are checked again and again ([`wait_for_revocation`]).
 //!
 //! A follower forwards a call with the caller's token, and the leader checks it like any other. There is no identity header to forge, and what
 //! a forwarded call says of its origin counts only on the connection of a member. Calls that a member makes itself need no valid token: its
@@ -25,12 +25,12 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, 
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse;
 use cross_site::is_grpc;
-use effort::Effort;
+use effort::WorkLimiter;
 use fair_semaphore::FairSemaphore;
 use futures::{Stream, StreamExt, stream};
-use origin::{Connection, Source};
+use origin::{CallSource, Connection};
 use parking_lot::{Mutex, MutexGuard};
-use rate_limit::Rates;
+use rate_limit::RateLimiter;
 use sched_core::Reject;
 use sched_core::access::{Access, AccessToken, Principal};
 use sched_core::call::Call;
@@ -47,17 +47,17 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Status};
-use usage::Notes;
+use usage::UsageLog;
 
 /// Paths that need no token. They reveal nothing secret.
-const OPEN_PATHS: [&str; 3] = ["/livez", "/readyz", "/trust"];
+const PUBLIC_PATHS: [&str; 3] = ["/livez", "/readyz", "/trust"];
 /// How long a follower waits for newer tables before it refuses a token that it does not know.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Interval at which the right to a long call is checked: tokens also expire, and a snapshot replaces tables without a notice. Calls end
 /// within 5 s of a revocation.
-const CHECK_AGAIN: Duration = Duration::from_secs(4);
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Number of tokens whose flows are remembered before unused ones are forgotten.
-const FLOWS_CLEANED_AT: usize = 1024;
+const FLOW_CLEANUP_THRESHOLD: usize = 1024;
 
 /// Who has made a call. Each request on the client port has it in its extensions.
 #[derive(Clone, Debug)]
@@ -75,12 +75,12 @@ impl Caller {
     ///
     /// # Errors
     /// The token was revoked or has expired meanwhile.
-    pub(crate) fn on(&self, view: &impl View, call: Call) -> Result<Access, Status> {
-        allowed(view, self.principal, call).map_err(|refusal| status::rejected(&refusal))
+    pub(crate) fn authorize(&self, view: &impl View, call: Call) -> Result<Access, Status> {
+        check_permission(view, self.principal, call).map_err(|refusal| status::from_reject(&refusal))
     }
 }
 
-fn allowed(view: &impl View, principal: Principal, call: Call) -> Result<Access, Reject> {
+fn check_permission(view: &impl View, principal: Principal, call: Call) -> Result<Access, Reject> {
     let access = Access::read(view, principal).or_stop()?;
     access.check_call(call, None)?;
     Ok(access)
@@ -93,33 +93,33 @@ fn unauthenticated(problem: impl Into<String>) -> Reject {
 }
 
 /// What the gate remembers between calls. It is lost with the process.
-pub(crate) struct Gate {
+pub(crate) struct Authenticator {
     pub(crate) shared: Arc<Shared>,
-    notes: Mutex<Notes>,
-    rates: Mutex<Rates>,
+    notes: Mutex<UsageLog>,
+    rates: Mutex<RateLimiter>,
     /// Requests of the HTTP API that change something. Each node counts them, also those that never become a call.
-    requests: Mutex<Rates>,
-    pub(crate) effort: Effort,
+    requests: Mutex<RateLimiter>,
+    pub(crate) effort: WorkLimiter,
     pub(crate) flows: Flows,
     /// Limits how many calls are authenticated, decoded and checked at once.
     working: FairSemaphore,
 }
 
-impl Gate {
+impl Authenticator {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self {
             shared,
             notes: Mutex::default(),
             rates: Mutex::default(),
             requests: Mutex::default(),
-            effort: Effort::default(),
+            effort: WorkLimiter::default(),
             flows: Flows::default(),
             working: FairSemaphore::default(),
         }
     }
 
     /// Returns what happened on this node since the last report.
-    pub(crate) fn notes(&self) -> MutexGuard<'_, Notes> {
+    pub(crate) fn usage(&self) -> MutexGuard<'_, UsageLog> {
         self.notes.lock()
     }
 }
@@ -138,17 +138,17 @@ impl Flows {
         if let Some(flow) = flows.get(&id).and_then(Weak::upgrade) {
             return Some(flow);
         }
-        if flows.len() >= FLOWS_CLEANED_AT {
+        if flows.len() >= FLOW_CLEANUP_THRESHOLD {
             flows.retain(|_, flow| flow.strong_count() > 0);
         }
-        let flow = Arc::new(Connection::of_token(id));
+        let flow = Arc::new(Connection::for_token(id));
         flows.insert(id, Arc::downgrade(&flow));
         Some(flow)
     }
 }
 
 /// A caller whose token is valid.
-struct Known {
+struct Identity {
     access: Access,
     /// The record of the token, unless it is an admin token.
     token: Option<AccessToken>,
@@ -159,10 +159,10 @@ struct Known {
 /// # Errors
 /// The token is damaged, unknown, revoked or expired.
 pub(crate) fn authenticate(shared: &Shared, bearer: &str) -> Result<Access, Status> {
-    let known = read(bearer).and_then(|token| identify(&shared.replica.shared_view(), &shared.keys, &token));
+    let known = parse_bearer(bearer).and_then(|token| identify(&shared.replica.shared_view(), &shared.keys, &token));
     known
         .map(|known| known.access)
-        .map_err(|refusal| status::rejected(&refusal))
+        .map_err(|refusal| status::from_reject(&refusal))
 }
 
 /// Authenticates the caller of the HTTP API or the dashboard before the body of its request is read, and returns what it may do. The gate checks
@@ -171,24 +171,24 @@ pub(crate) fn authenticate(shared: &Shared, bearer: &str) -> Result<Access, Stat
 ///
 /// # Errors
 /// There is no token, or it is damaged, unknown, revoked or expired. It may not make the change, or not yet.
-pub(crate) async fn recognize(auth: &Gate, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
+pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
     let connection = request.extensions.get::<Arc<Connection>>();
-    let sender = Sender {
+    let sender = RequestSender {
         address: connection.and_then(|connection| connection.address()),
         is_forwarded: false,
         is_member: false,
     };
     let known = async {
-        let token = bearer(&request.headers)?;
-        known(&auth.shared, &token, &sender).await
+        let token = bearer_token(&request.headers)?;
+        identify_with_catch_up(&auth.shared, &token, &sender).await
     };
     let refused = |principal, call: Option<&Call>, refusal| {
         if let Some(call) = call {
-            auth.notes().refuse(principal, sender.address, *call);
+            auth.usage().record_refusal(principal, sender.address, *call);
         }
-        status::rejected(&refusal)
+        status::from_reject(&refusal)
     };
-    let Known { access, token } = known.await.map_err(|refusal| refused(None, calls.first(), refusal))?;
+    let Identity { access, token } = known.await.map_err(|refusal| refused(None, calls.first(), refusal))?;
     if request.method == Method::GET || calls.is_empty() {
         return Ok(access);
     }
@@ -198,22 +198,22 @@ pub(crate) async fn recognize(auth: &Gate, request: &Parts, calls: &[Call]) -> R
     }
     if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
         let mut requests = auth.requests.lock();
-        let counted = requests.count(id, most, auth.shared.clock.boot());
-        counted.map_err(|refusal| status::rejected(&refusal))?;
+        let counted = requests.try_acquire(id, most, auth.shared.clock.since_boot());
+        counted.map_err(|refusal| status::from_reject(&refusal))?;
     }
     Ok(access)
 }
 
 /// Returns the token of a request.
-fn bearer(headers: &HeaderMap) -> Result<Token, Reject> {
+fn bearer_token(headers: &HeaderMap) -> Result<Token, Reject> {
     let Some(value) = headers.get(header::AUTHORIZATION) else {
         let problem = "this call needs a token; run `schedcli login`, or set SCHED_TOKEN";
         return Err(unauthenticated(problem));
     };
-    read(value.to_str().unwrap_or_default())
+    parse_bearer(value.to_str().unwrap_or_default())
 }
 
-fn read(bearer: &str) -> Result<Token, Reject> {
+fn parse_bearer(bearer: &str) -> Result<Token, Reject> {
     let token = if bearer.starts_with("sched_") {
         bearer.parse()
     } else {
@@ -222,15 +222,15 @@ fn read(bearer: &str) -> Result<Token, Reject> {
     token.map_err(|problem| unauthenticated(problem.to_string()))
 }
 
-fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Known, Reject> {
+fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Identity, Reject> {
     if !token.is_admin() {
-        return holder(view, token);
+        return identify_token_holder(view, token);
     }
-    let access = Access::read(view, admin(view, keys, token)?).or_stop()?;
-    Ok(Known { access, token: None })
+    let access = Access::read(view, admin_principal(view, keys, token)?).or_stop()?;
+    Ok(Identity { access, token: None })
 }
 
-fn holder(view: &impl View, token: &Token) -> Result<Known, Reject> {
+fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Reject> {
     let record = state::access_token(view, token.id).or_stop();
     // First, because only the holder may know more about the token.
     if record
@@ -240,12 +240,12 @@ fn holder(view: &impl View, token: &Token) -> Result<Known, Reject> {
         return Err(unauthenticated("the token's secret is wrong; copy the token again"));
     }
     let access = Access::read(view, Principal::Token(token.id)).or_stop()?;
-    Ok(Known { access, token: record })
+    Ok(Identity { access, token: record })
 }
 
 /// Returns the principal of an admin token, which every holder of a valid cluster key can compute.
-fn admin(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Reject> {
-    let newest_first = keys.all().into_iter().rev();
+fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Reject> {
+    let newest_first = keys.all_cluster_keys().into_iter().rev();
     let mut keys = newest_first.map(|(_, key)| key);
     let Some(key) = keys.find(|key| key.is_admin_token(token)) else {
         let problem = "the admin token belongs to another cluster key; use the newest one";
@@ -264,9 +264,9 @@ fn admin(view: &impl View, keys: &Keys, token: &Token) -> Result<Principal, Reje
 }
 
 /// Returns a call that this node makes itself, with the rights of all who have the cluster key.
-pub(crate) fn own_call<T>(shared: &Shared, message: T) -> tonic::Request<T> {
+pub(crate) fn internal_request<T>(shared: &Shared, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
-    let token = shared.keys.token().to_authorization();
+    let token = shared.keys.admin_token().to_authorization();
     request.metadata_mut().insert("authorization", token);
     request
 }
@@ -275,25 +275,29 @@ pub(crate) fn own_call<T>(shared: &Shared, message: T) -> tonic::Request<T> {
 ///
 /// # Errors
 /// The request has not passed the gate, which never happens.
-pub(crate) fn split<T>(request: tonic::Request<T>) -> Result<(Caller, T), Status> {
+pub(crate) fn split_request<T>(request: tonic::Request<T>) -> Result<(Caller, T), Status> {
     let (_, mut extensions, message) = request.into_parts();
     let caller = extensions.remove::<Caller>();
     let caller = caller.ok_or_else(|| status::internal("a call without a caller"))?;
     Ok((caller, message))
 }
 
-/// Adds the gate to routes: all of them need a token, except for [`OPEN_PATHS`].
-pub(crate) fn guard(auth: &Arc<Gate>, routes: Router) -> Router {
-    async fn checked(State(auth): State<Arc<Gate>>, request: axum::extract::Request, next: Next) -> Response<Body> {
+/// Adds the gate to routes: all of them need a token, except for [`PUBLIC_PATHS`].
+pub(crate) fn require_authentication(auth: &Arc<Authenticator>, routes: Router) -> Router {
+    async fn checked(
+        State(auth): State<Arc<Authenticator>>,
+        request: axum::extract::Request,
+        next: Next,
+    ) -> Response<Body> {
         let next = |request| async move { next.run(request).await.map(Body::new) };
-        check(&auth, request, next).await
+        authenticate_request(&auth, request, next).await
     }
     routes.route_layer(middleware::from_fn_with_state(auth.clone(), checked))
 }
 
 /// Adds an admin as the caller to a request that this process has made.
 pub(crate) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Result<(), Status> {
-    let (Some(call), Ok(caller)) = (call_of(request.uri().path()), this_process(shared)) else {
+    let (Some(call), Ok(caller)) = (call_for_path(request.uri().path()), internal_caller(shared)) else {
         return Err(Status::unimplemented("unknown method"));
     };
     request.extensions_mut().insert(call);
@@ -301,8 +305,8 @@ pub(crate) fn admit_admin(shared: &Shared, request: &mut Request<Body>) -> Resul
     Ok(())
 }
 
-fn this_process(shared: &Shared) -> Result<Caller, Reject> {
-    let access = key_holder(&shared.replica.shared_view())?;
+fn internal_caller(shared: &Shared) -> Result<Caller, Reject> {
+    let access = cluster_key_access(&shared.replica.shared_view())?;
     Ok(Caller {
         principal: access.principal,
         access,
@@ -312,13 +316,13 @@ fn this_process(shared: &Shared) -> Result<Caller, Reject> {
 }
 
 /// Returns the rights of those who have the newest cluster key.
-fn key_holder(view: &impl View) -> Result<Access, Reject> {
+fn cluster_key_access(view: &impl View) -> Result<Access, Reject> {
     let epoch = state::trust(view).or_stop().epoch();
     Access::read(view, Principal::Key { epoch }).or_stop()
 }
 
 /// Returns the call behind a path.
-fn call_of(path: &str) -> Option<Call> {
+fn call_for_path(path: &str) -> Option<Call> {
     match path {
         "/metrics" => Some(Call::Metrics),
         _ => Call::from_name(path.rsplit('/').next()?),
@@ -326,33 +330,33 @@ fn call_of(path: &str) -> Option<Call> {
 }
 
 /// Passes a request to `next` if its caller may make the call.
-pub(crate) async fn check<B, F: Future<Output = Response<Body>>>(
-    auth: &Gate,
+pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
+    auth: &Authenticator,
     mut request: Request<B>,
     next: impl FnOnce(Request<B>) -> F,
 ) -> Response<Body> {
-    if OPEN_PATHS.contains(&request.uri().path()) {
+    if PUBLIC_PATHS.contains(&request.uri().path()) {
         // Boxed, so that the state of all other calls stays small.
         return Box::pin(next(request)).await;
     }
-    let Some(call) = call_of(request.uri().path()) else {
+    let Some(call) = call_for_path(request.uri().path()) else {
         let unknown = Status::unimplemented(format!("unknown method {}", request.uri().path()));
-        return refuse(&unknown, is_grpc(request.headers()));
+        return refusal_response(&unknown, is_grpc(request.headers()));
     };
-    let sender = sender(&auth.shared, &mut request);
+    let sender = resolve_sender(&auth.shared, &mut request);
     // The caller is not known yet, so connections are told apart.
-    let origin = Source::of(request.headers(), request.extensions().get()).origin();
+    let origin = CallSource::from_request(request.headers(), request.extensions().get()).origin();
     let permit = auth.working.acquire(origin).await;
-    let passed = pin!(pass(auth, request, next, call, &sender));
-    permit.until_it_waits(passed).await
+    let passed = pin!(admit_and_run(auth, request, next, call, &sender));
+    permit.hold_for_first_poll(passed).await
 }
 
-async fn pass<B, F: Future<Output = Response<Body>>>(
-    auth: &Gate,
+async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
+    auth: &Authenticator,
     mut request: Request<B>,
     next: impl FnOnce(Request<B>) -> F,
     call: Call,
-    sender: &Sender,
+    sender: &RequestSender,
 ) -> Response<Body> {
     let is_grpc = is_grpc(request.headers());
     let (principal, status, response) = match admit(auth, request.headers(), call, sender).await {
@@ -364,8 +368,8 @@ async fn pass<B, F: Future<Output = Response<Body>>>(
             (Some(principal), Status::from_header_map(response.headers()), response)
         }
         Err((principal, refusal)) => {
-            let status = status::rejected(&refusal);
-            let response = refuse(&status, is_grpc);
+            let status = status::from_reject(&refusal);
+            let response = refusal_response(&status, is_grpc);
             (principal, Some(status), response)
         }
     };
@@ -374,13 +378,13 @@ async fn pass<B, F: Future<Output = Response<Body>>>(
         status.is_some_and(|status| matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated));
     // A forwarded call is counted where it arrived first.
     if is_refused && !sender.is_forwarded {
-        auth.notes().refuse(principal, sender.address, call);
+        auth.usage().record_refusal(principal, sender.address, call);
     }
     response
 }
 
 /// Where a request comes from.
-struct Sender {
+struct RequestSender {
     /// Address of the client.
     address: Option<IpAddr>,
     /// A member has received the request first.
@@ -390,7 +394,7 @@ struct Sender {
 }
 
 /// Returns where a request comes from, and writes the client's address into its headers. Removes what only members may say.
-fn sender<B>(shared: &Shared, request: &mut Request<B>) -> Sender {
+fn resolve_sender<B>(shared: &Shared, request: &mut Request<B>) -> RequestSender {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
     let on_member = connection
         .as_ref()
@@ -409,7 +413,7 @@ fn sender<B>(shared: &Shared, request: &mut Request<B>) -> Sender {
     if let Some(value) = value.filter(|_| !is_member) {
         headers.insert(ADDRESS, value);
     }
-    Sender {
+    RequestSender {
         address,
         is_forwarded: headers.contains_key(FORWARDED_FOR),
         is_member,
@@ -418,23 +422,27 @@ fn sender<B>(shared: &Shared, request: &mut Request<B>) -> Sender {
 
 /// Authenticates the caller and checks that it may make the call. An error names the caller, if its token is valid.
 async fn admit(
-    auth: &Gate,
+    auth: &Authenticator,
     headers: &HeaderMap,
     call: Call,
-    sender: &Sender,
+    sender: &RequestSender,
 ) -> Result<Caller, (Option<Principal>, Reject)> {
     let nobody = |refusal| (None, refusal);
-    let token = bearer(headers).map_err(nobody)?;
-    let Known { access, token } = known(&auth.shared, &token, sender).await.map_err(nobody)?;
+    let token = bearer_token(headers).map_err(nobody)?;
+    let Identity { access, token } = identify_with_catch_up(&auth.shared, &token, sender)
+        .await
+        .map_err(nobody)?;
     let principal = access.principal;
     let refused = |refusal| (Some(principal), refusal);
     access.check_call(call, None).map_err(refused)?;
     if let (Principal::Token(id), Some(token)) = (principal, token) {
-        auth.notes().used(id, &token, auth.shared.clock.now());
+        auth.usage().record_token_use(id, &token, auth.shared.clock.now());
         let is_limited = auth.shared.replica.roles().borrow().leading;
         if let Some(most) = token.calls_per_second_max.filter(|_| is_limited) {
             let mut rates = auth.rates.lock();
-            rates.count(id, most, auth.shared.clock.boot()).map_err(refused)?;
+            rates
+                .try_acquire(id, most, auth.shared.clock.since_boot())
+                .map_err(refused)?;
         }
     }
     Ok(Caller {
@@ -449,12 +457,12 @@ async fn admit(
 }
 
 /// Identifies the caller. A follower's tables may lack the newest tokens and keys, so it brings them up to date before it refuses one.
-async fn known(shared: &Shared, token: &Token, sender: &Sender) -> Result<Known, Reject> {
+async fn identify_with_catch_up(shared: &Shared, token: &Token, sender: &RequestSender) -> Result<Identity, Reject> {
     let look = || identify(&shared.replica.shared_view(), &shared.keys, token);
     let first = look();
     if first.is_err() && token.is_admin() && sender.is_member {
-        let access = key_holder(&shared.replica.shared_view())?;
-        return Ok(Known { access, token: None });
+        let access = cluster_key_access(&shared.replica.shared_view())?;
+        return Ok(Identity { access, token: None });
     }
     if first.is_ok() || shared.replica.roles().borrow().leading {
         return first;
@@ -465,7 +473,7 @@ async fn known(shared: &Shared, token: &Token, sender: &Sender) -> Result<Known,
 }
 
 /// Returns the answer to a refused request, over gRPC or plain HTTP.
-fn refuse(status: &Status, is_grpc: bool) -> Response<Body> {
+fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
     if is_grpc {
         return status.clone().into_http();
     }
@@ -482,16 +490,16 @@ fn refuse(status: &Status, is_grpc: bool) -> Response<Body> {
 }
 
 /// Waits until a caller may no longer make a call, and returns the refusal. Checks when access records change, and every few seconds.
-pub(crate) async fn revoked(shared: &Shared, principal: Principal, call: Call) -> Status {
+pub(crate) async fn wait_for_revocation(shared: &Shared, principal: Principal, call: Call) -> Status {
     let mut changes = shared.watchers.access_changes();
     loop {
         // Mark the changes as seen before the tables are read, so that none is missed.
         changes.borrow_and_update();
-        if let Err(refusal) = allowed(&shared.replica.shared_view(), principal, call) {
-            return status::rejected(&refusal);
+        if let Err(refusal) = check_permission(&shared.replica.shared_view(), principal, call) {
+            return status::from_reject(&refusal);
         }
         // The sender lives as long as this node, so the wait cannot fail.
-        let _ = timeout(CHECK_AGAIN, changes.changed()).await;
+        let _ = timeout(REVOCATION_CHECK_INTERVAL, changes.changed()).await;
     }
 }
 
@@ -502,11 +510,14 @@ pub(crate) fn until_revoked<T: Send + 'static>(
     call: Call,
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> impl Stream<Item = Result<T, Status>> + Send {
-    end_with(answers, async move { revoked(&shared, principal, call).await })
+    end_stream_on(
+        answers,
+        async move { wait_for_revocation(&shared, principal, call).await },
+    )
 }
 
 /// Passes on the items of a stream until `end` completes, whose result is the last one.
-fn end_with<T: Send + 'static>(
+fn end_stream_on<T: Send + 'static>(
     items: impl Stream<Item = Result<T, Status>> + Send + 'static,
     end: impl Future<Output = Status> + Send + 'static,
 ) -> impl Stream<Item = Result<T, Status>> + Send {

@@ -18,7 +18,7 @@ use std::task::Context;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 tokio::task_local! {
-    static CURRENT: Origin;
+    static CURRENT_ORIGIN: Origin;
     /// Whether the current call reads the tables as they are.
     static UNCONFIRMED: bool;
 }
@@ -29,18 +29,18 @@ pub(crate) fn is_unconfirmed() -> bool {
 }
 
 /// Runs a call that reads the tables as they are, if `unconfirmed` is set.
-pub(crate) fn reading<F: Future>(unconfirmed: bool, call: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_unconfirmed_reads<F: Future>(unconfirmed: bool, call: F) -> impl Future<Output = F::Output> {
     UNCONFIRMED.scope(unconfirmed, call)
 }
 
 /// Returns the origin of the current call.
 pub(crate) fn current() -> Origin {
-    CURRENT.try_with(|origin| *origin).unwrap_or_default()
+    CURRENT_ORIGIN.try_with(|origin| *origin).unwrap_or_default()
 }
 
 /// Runs a call with `origin` as its current origin.
-pub(crate) fn answering<F: Future>(origin: Origin, call: F) -> impl Future<Output = F::Output> {
-    CURRENT.scope(origin, call)
+pub(crate) fn with_origin<F: Future>(origin: Origin, call: F) -> impl Future<Output = F::Output> {
+    CURRENT_ORIGIN.scope(origin, call)
 }
 
 /// A client connection.
@@ -63,7 +63,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Returns a new connection. Its origin starts from the node id, which is random, so origins of different nodes do not collide.
-    pub(crate) fn next(shared: &Shared, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
+    pub(crate) fn new(shared: &Shared, peer: Option<Peer>, address: IpAddr) -> Arc<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         Arc::new(Self {
@@ -76,7 +76,7 @@ impl Connection {
     }
 
     /// Returns what stands for all connections of a token. Its origin is the same on each node.
-    pub(crate) fn of_token(id: u64) -> Self {
+    pub(crate) fn for_token(id: u64) -> Self {
         Self {
             origin: Origin(hash::stable_hash(&id.to_be_bytes())),
             ..Self::default()
@@ -103,18 +103,18 @@ impl Connection {
     }
 
     /// Whether several requests on the connection have no complete response yet.
-    pub(crate) fn is_shared(&self) -> bool {
+    pub(crate) fn has_concurrent_requests(&self) -> bool {
         self.requests.load(Ordering::Relaxed) > 1
     }
 
     /// Closes the connection: the next read fails.
-    pub(crate) fn end(&self) {
+    pub(crate) fn close(&self) {
         self.is_ended.store(true, Ordering::Release);
         self.reader.wake();
     }
 
     /// Whether the connection was closed. Wakes the reader when that happens later.
-    pub(crate) fn poll_ended(&self, cx: &Context<'_>) -> bool {
+    pub(crate) fn poll_closed(&self, cx: &Context<'_>) -> bool {
         self.reader.register(cx.waker());
         self.is_ended.load(Ordering::Acquire)
     }
@@ -122,23 +122,23 @@ impl Connection {
 
 /// A request in progress, until the end of its response.
 #[derive(Debug)]
-pub(crate) struct InProgress(Arc<Connection>);
+pub(crate) struct RequestGuard(Arc<Connection>);
 
-impl InProgress {
-    pub(crate) fn on(connection: Arc<Connection>) -> Self {
+impl RequestGuard {
+    pub(crate) fn new(connection: Arc<Connection>) -> Self {
         connection.requests.fetch_add(1, Ordering::Relaxed);
         Self(connection)
     }
 }
 
-impl Drop for InProgress {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Source of a call.
-pub(crate) enum Source {
+pub(crate) enum CallSource {
     /// Forwarded by another node, which has admitted it.
     Elsewhere(Origin),
     /// Received on a connection of this node.
@@ -147,8 +147,8 @@ pub(crate) enum Source {
     Nowhere,
 }
 
-impl Source {
-    pub(crate) fn of(headers: &HeaderMap, connection: Option<&Arc<Connection>>) -> Self {
+impl CallSource {
+    pub(crate) fn from_request(headers: &HeaderMap, connection: Option<&Arc<Connection>>) -> Self {
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
         match headers.get(ORIGIN).and_then(number) {
             Some(origin) if headers.contains_key(FORWARDED_FOR) => Self::Elsewhere(Origin(origin)),
@@ -157,7 +157,7 @@ impl Source {
     }
 
     /// Counts a call for the caller's token instead of its connection.
-    pub(crate) fn of_flow(self, flow: Option<Arc<Connection>>) -> Self {
+    pub(crate) fn with_flow(self, flow: Option<Arc<Connection>>) -> Self {
         match (self, flow) {
             (Self::Here(_), Some(flow)) => Self::Here(flow),
             (source, _) => source,
@@ -173,7 +173,7 @@ impl Source {
     }
 
     /// Admits a call. One client can use at most as many permits as it leaves free, so that others always get some.
-    pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<Admitted, &'static str> {
+    pub(crate) fn admit(self, calls: &Arc<Semaphore>) -> Result<CallPermit, &'static str> {
         let permit = calls.clone().try_acquire_owned();
         let permit = permit.map_err(|_| "too many calls are in progress on this node")?;
         let connection = match self {
@@ -183,7 +183,7 @@ impl Source {
         let of_it = connection
             .as_ref()
             .map_or(0, |c| c.calls.fetch_add(1, Ordering::Relaxed));
-        let admitted = Admitted {
+        let admitted = CallPermit {
             connection,
             _permit: permit,
         };
@@ -196,12 +196,12 @@ impl Source {
 
 /// A call in progress.
 #[derive(Debug)]
-pub(crate) struct Admitted {
+pub(crate) struct CallPermit {
     connection: Option<Arc<Connection>>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Drop for Admitted {
+impl Drop for CallPermit {
     fn drop(&mut self) {
         if let Some(connection) = &self.connection {
             connection.calls.fetch_sub(1, Ordering::Relaxed);
@@ -224,7 +224,7 @@ mod tests {
     fn a_flood_on_one_connection_leaves_permits_for_others() {
         let calls = Arc::new(Semaphore::new(100));
         let (flood, other) = (connection(1), connection(2));
-        let admit = |of: &Arc<Connection>| Source::Here(of.clone()).admit(&calls);
+        let admit = |of: &Arc<Connection>| CallSource::Here(of.clone()).admit(&calls);
         let mut held: Vec<_> = (0..200).filter_map(|_| admit(&flood).ok()).collect();
         assert_eq!(held.len(), 50);
         held.push(admit(&other).unwrap());
@@ -240,19 +240,19 @@ mod tests {
     #[test]
     fn calls_beyond_the_limit_are_rejected() {
         let calls = Arc::new(Semaphore::new(2));
-        let held = [(); 2].map(|()| Source::Nowhere.admit(&calls).unwrap());
-        let refused = Source::Here(connection(1)).admit(&calls).unwrap_err();
+        let held = [(); 2].map(|()| CallSource::Nowhere.admit(&calls).unwrap());
+        let refused = CallSource::Here(connection(1)).admit(&calls).unwrap_err();
         assert_eq!(refused, "too many calls are in progress on this node");
         drop(held);
     }
 
     #[test]
-    fn a_token_has_one_share_on_all_its_connections() {
-        let flow = || Some(Arc::new(Connection::of_token(7)));
-        let origin = |connection, flow| Source::Here(connection).of_flow(flow).origin();
+    fn all_connections_of_a_token_share_one_origin() {
+        let flow = || Some(Arc::new(Connection::for_token(7)));
+        let origin = |connection, flow| CallSource::Here(connection).with_flow(flow).origin();
         assert_eq!(origin(connection(1), flow()), origin(connection(2), flow()));
         assert_ne!(origin(connection(1), None), origin(connection(2), None));
-        assert_eq!(Source::Elsewhere(Origin(9)).of_flow(flow()).origin(), Origin(9));
+        assert_eq!(CallSource::Elsewhere(Origin(9)).with_flow(flow()).origin(), Origin(9));
     }
 
     #[test]
@@ -261,14 +261,14 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert(ORIGIN, HeaderValue::from_static("9"));
         assert_eq!(
-            Source::of(&headers, Some(&here)).origin(),
+            CallSource::from_request(&headers, Some(&here)).origin(),
             Origin(7),
             "the header counts only in forwarded calls"
         );
         headers.insert(FORWARDED_FOR, HeaderValue::from_static("1,1"));
-        assert_eq!(Source::of(&headers, Some(&here)).origin(), Origin(9));
+        assert_eq!(CallSource::from_request(&headers, Some(&here)).origin(), Origin(9));
         headers.insert(ORIGIN, HeaderValue::from_static("nonsense"));
-        assert_eq!(Source::of(&headers, Some(&here)).origin(), Origin(7));
-        assert_eq!(Source::of(&HeaderMap::new(), None).origin(), Origin(0));
+        assert_eq!(CallSource::from_request(&headers, Some(&here)).origin(), Origin(7));
+        assert_eq!(CallSource::from_request(&HeaderMap::new(), None).origin(), Origin(0));
     }
 }

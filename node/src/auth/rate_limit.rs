@@ -6,18 +6,18 @@ use std::time::Duration;
 
 /// Calls of the current second, by token.
 #[derive(Default)]
-pub(crate) struct Rates {
+pub(crate) struct RateLimiter {
     /// Seconds since boot.
     second: u64,
     calls: HashMap<u64, u32>,
 }
 
-impl Rates {
+impl RateLimiter {
     /// Counts a call.
     ///
     /// # Errors
     /// The token has reached its maximum for this second.
-    pub(crate) fn count(&mut self, token: u64, most: u32, boot: Duration) -> Result<(), Reject> {
+    pub(crate) fn try_acquire(&mut self, token: u64, most: u32, boot: Duration) -> Result<(), Reject> {
         if self.second != boot.as_secs() {
             self.second = boot.as_secs();
             self.calls.clear();
@@ -40,8 +40,8 @@ mod tests {
 
     #[test]
     fn each_token_has_its_own_limit_for_each_second() {
-        let mut rates = Rates::default();
-        let mut count = |token, ms| rates.count(token, 2, Duration::from_millis(ms)).is_ok();
+        let mut rates = RateLimiter::default();
+        let mut count = |token, ms| rates.try_acquire(token, 2, Duration::from_millis(ms)).is_ok();
         assert_eq!([count(1, 1000), count(1, 1500), count(1, 1999)], [true, true, false]);
         assert!(count(2, 1999));
         assert!(count(1, 2000));

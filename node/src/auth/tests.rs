@@ -14,7 +14,7 @@ struct State {
 }
 
 impl State {
-    fn change(&mut self, change: AccessChange) -> Reply {
+    fn apply_change(&mut self, change: AccessChange) -> Reply {
         self.index += 1;
         let items = vec![Item::internal(Command::Access(Box::new(change)))];
         let outcomes = self.tables.apply(self.index, Timestamp::from_millis(self.now), items);
@@ -22,7 +22,7 @@ impl State {
     }
 
     /// Creates a token and returns it as its holder sends it.
-    fn token(&mut self, rights: Rights, lifetime_ms: Option<u64>) -> Token {
+    fn create_token(&mut self, rights: Rights, lifetime_ms: Option<u64>) -> Token {
         let secret = Secret::generate().unwrap();
         let new = NewToken {
             name: "ann".to_owned(),
@@ -32,15 +32,15 @@ impl State {
             lifetime_ms,
             calls_per_second_max: None,
         };
-        match self.change(AccessChange::CreateToken(new)) {
+        match self.apply_change(AccessChange::CreateToken(new)) {
             Reply::AccessToken { id } => Token::new(Fingerprint([0; 16]), id, secret),
             other => panic!("{other:?}"),
         }
     }
 
     /// Returns the problem of a token that is not valid.
-    fn refusal(&self, token: &Token) -> String {
-        match holder(&self.tables, token) {
+    fn refusal_message(&self, token: &Token) -> String {
+        match identify_token_holder(&self.tables, token) {
             Err(Reject::Unauthenticated { problem }) => problem,
             Err(other) => panic!("{other:?}"),
             Ok(_) => panic!("{token:?} is valid"),
@@ -51,25 +51,25 @@ impl State {
 #[test]
 fn only_the_holder_of_a_valid_token_is_authenticated() {
     let mut state = State::default();
-    let valid = state.token(Rights::from_role(Role::Viewer), None);
-    let expiring = state.token(Rights::from_role(Role::Viewer), Some(1000));
-    let revoked = state.token(Rights::from_role(Role::Viewer), None);
-    state.change(AccessChange::RevokeToken { id: revoked.id });
-    let known = holder(&state.tables, &valid).unwrap();
+    let valid = state.create_token(Rights::from_role(Role::Viewer), None);
+    let expiring = state.create_token(Rights::from_role(Role::Viewer), Some(1000));
+    let revoked = state.create_token(Rights::from_role(Role::Viewer), None);
+    state.apply_change(AccessChange::RevokeToken { id: revoked.id });
+    let known = identify_token_holder(&state.tables, &valid).unwrap();
     assert_eq!(known.access.principal, Principal::Token(valid.id));
-    assert!(holder(&state.tables, &expiring).is_ok());
+    assert!(identify_token_holder(&state.tables, &expiring).is_ok());
 
-    assert!(state.refusal(&revoked).contains("was revoked"));
+    assert!(state.refusal_message(&revoked).contains("was revoked"));
     let unknown = Token::new(valid.cluster, 99, Secret::generate().unwrap());
-    assert!(state.refusal(&unknown).contains("token 99"));
+    assert!(state.refusal_message(&unknown).contains("token 99"));
     state.now = 1000;
-    state.change(AccessChange::TokensUsed { ids: Vec::new() });
-    assert!(state.refusal(&expiring).contains("has expired"));
+    state.apply_change(AccessChange::TokensUsed { ids: Vec::new() });
+    assert!(state.refusal_message(&expiring).contains("has expired"));
     // Somebody who guesses a secret learns nothing about the token.
     for id in [valid.id, expiring.id] {
         let guessed = Token::new(valid.cluster, id, Secret::generate().unwrap());
         assert_eq!(
-            state.refusal(&guessed),
+            state.refusal_message(&guessed),
             "the token's secret is wrong; copy the token again"
         );
     }
@@ -82,22 +82,22 @@ fn each_valid_cluster_key_has_an_admin_token() {
     let [old_is, new_is] = [&old, &new].map(|key| key.fingerprint().0);
     let mut state = State::default();
     let keys = Keys::in_memory(old, NodeId(1)).unwrap();
-    let principal = |state: &State, token| admin(&state.tables, &keys, token);
+    let principal = |state: &State, token| admin_principal(&state.tables, &keys, token);
     let epoch = |epoch| Ok(Principal::Key { epoch });
     assert_eq!(principal(&state, &of_old), epoch(0), "before it is recorded");
-    state.change(AccessChange::AddKey {
+    state.apply_change(AccessChange::AddKey {
         fingerprint: old_is,
         alone: false,
     });
     keys.add(1, new).unwrap();
     assert!(matches!(principal(&state, &of_new), Err(Reject::Overloaded { .. })));
-    state.change(AccessChange::AddKey {
+    state.apply_change(AccessChange::AddKey {
         fingerprint: new_is,
         alone: false,
     });
     assert_eq!(principal(&state, &of_old), epoch(0));
     assert_eq!(principal(&state, &of_new), epoch(1));
-    state.change(AccessChange::AddKey {
+    state.apply_change(AccessChange::AddKey {
         fingerprint: new_is,
         alone: true,
     });
@@ -109,22 +109,22 @@ fn each_valid_cluster_key_has_an_admin_token() {
 }
 
 #[test]
-fn damaged_authorizations_are_refused() {
+fn malformed_authorization_headers_are_refused() {
     for bearer in ["", "Bearer", "Bearer x", "Basic eDp5", "sched_", "Bearer sched_x_1_y"] {
         assert!(
-            matches!(read(bearer), Err(Reject::Unauthenticated { .. })),
+            matches!(parse_bearer(bearer), Err(Reject::Unauthenticated { .. })),
             "{bearer:?}"
         );
     }
     let token = Token::new(Fingerprint([1; 16]), 7, Secret::generate().unwrap());
     let text = token.to_text();
     for bearer in [text.as_str(), &format!("Bearer {}", *text)] {
-        assert_eq!(read(bearer).unwrap().id, 7);
+        assert_eq!(parse_bearer(bearer).unwrap().id, 7);
     }
 }
 
 #[test]
-fn the_path_tells_the_call() {
+fn request_path_maps_to_its_call() {
     for (path, expected) in [
         ("/sched.v1.Scheduler/Submit", Some(Call::Submit)),
         ("/sched.v1.Access/ListTokens", Some(Call::ListTokens)),
@@ -134,21 +134,21 @@ fn the_path_tells_the_call() {
         ("/sched.v1.Scheduler/", None),
         ("/ui", None),
     ] {
-        assert_eq!(call_of(path), expected, "{path}");
+        assert_eq!(call_for_path(path), expected, "{path}");
     }
 }
 
 /// Each read by each role decides on the tables that it reads, so a revocation counts at once.
 #[test]
-fn reads_are_decided_on_the_tables_that_they_read() {
+fn reads_are_authorized_against_current_tables_after_revocation() {
     let mut state = State::default();
     for role in [Role::Viewer, Role::Submitter, Role::Operator, Role::Worker] {
         let rights = Rights {
             namespaces: AllowList::from_names(["shop"]),
             ..Rights::from_role(role)
         };
-        let token = state.token(rights, None);
-        let access = holder(&state.tables, &token).unwrap().access;
+        let token = state.create_token(rights, None);
+        let access = identify_token_holder(&state.tables, &token).unwrap().access;
         let caller = Caller {
             principal: access.principal,
             access,
@@ -157,18 +157,22 @@ fn reads_are_decided_on_the_tables_that_they_read() {
         };
         for call in Call::ALL {
             let expected = caller.access.check_call(*call, None).is_ok();
-            assert_eq!(caller.on(&state.tables, *call).is_ok(), expected, "{call:?} by {role}");
+            assert_eq!(
+                caller.authorize(&state.tables, *call).is_ok(),
+                expected,
+                "{call:?} by {role}"
+            );
         }
-        state.change(AccessChange::RevokeToken { id: token.id });
+        state.apply_change(AccessChange::RevokeToken { id: token.id });
         for call in Call::ALL {
-            let refusal = caller.on(&state.tables, *call).unwrap_err();
+            let refusal = caller.authorize(&state.tables, *call).unwrap_err();
             assert_eq!(refusal.code(), Code::Unauthenticated, "{call:?} by {role}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_stream_ends_with_the_refusal() {
+async fn revoked_stream_ends_with_an_unauthenticated_error() {
     let (stop, stopped) = tokio::sync::oneshot::channel();
     let items = stream::iter([1, 2]).map(Ok).chain(stream::pending());
     let end = async move {
@@ -176,7 +180,7 @@ async fn a_stream_ends_with_the_refusal() {
         let _ = stopped.await;
         Status::unauthenticated("revoked")
     };
-    let mut answers = Box::pin(end_with(items, end));
+    let mut answers = Box::pin(end_stream_on(items, end));
     assert_eq!(answers.next().await.unwrap().unwrap(), 1);
     assert_eq!(answers.next().await.unwrap().unwrap(), 2);
     stop.send(()).unwrap();
@@ -185,28 +189,28 @@ async fn a_stream_ends_with_the_refusal() {
 }
 
 #[tokio::test]
-async fn a_stream_also_ends_by_itself() {
+async fn unrevoked_stream_ends_after_its_last_item() {
     let items = stream::iter([Ok(1)]);
-    let answers: Vec<_> = end_with(items, std::future::pending()).collect().await;
+    let answers: Vec<_> = end_stream_on(items, std::future::pending()).collect().await;
     assert_eq!(answers.len(), 1);
 }
 
 #[test]
 fn refused_calls_and_used_tokens_are_reported_once() {
-    let mut notes = Notes::default();
+    let mut notes = UsageLog::default();
     let now = Timestamp::from_millis(86_400_000);
     let mut state = State::default();
-    let token = state.token(Rights::from_role(Role::Viewer), None);
+    let token = state.create_token(Rights::from_role(Role::Viewer), None);
     let record = crate::state::access_token(&state.tables, token.id).unwrap().unwrap();
-    notes.used(token.id, &record, now);
-    notes.used(token.id, &record, now);
+    notes.record_token_use(token.id, &record, now);
+    notes.record_token_use(token.id, &record, now);
     let used_today = AccessToken {
         last_used: Some(now),
         ..record
     };
-    notes.used(8, &used_today, now);
+    notes.record_token_use(8, &used_today, now);
     for _ in 0..3 {
-        notes.refuse(None, None, Call::Submit);
+        notes.record_refusal(None, None, Call::Submit);
     }
     let (refusals, tokens) = notes.take();
     assert_eq!(tokens, [token.id]);

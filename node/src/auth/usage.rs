@@ -12,19 +12,19 @@ const DAY_MS: i64 = 86_400_000;
 
 /// Notes since the last report.
 #[derive(Default)]
-pub(crate) struct Notes {
+pub(crate) struct UsageLog {
     refusals: RefusalCounter,
     tokens_used: BTreeSet<u64>,
 }
 
-impl Notes {
+impl UsageLog {
     /// Counts a refused call.
-    pub(crate) fn refuse(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
+    pub(crate) fn record_refusal(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
         self.refusals.record(principal, address, call);
     }
 
     /// Notes the use of a token, unless one is recorded today. So each token costs at most one write a day.
-    pub(crate) fn used(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
+    pub(crate) fn record_token_use(&mut self, id: u64, token: &AccessToken, now: Timestamp) {
         let day = |at: Timestamp| at.as_millis().div_euclid(DAY_MS);
         if token.last_used.map(day) != Some(day(now)) && self.tokens_used.len() < ROUND_ITEMS_MAX {
             self.tokens_used.insert(id);

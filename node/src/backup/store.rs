@@ -11,11 +11,11 @@ use std::io::Write;
 use std::sync::Arc;
 
 /// Start of the address of a bucket.
-pub(crate) const BUCKET: &str = "s3://";
+pub(crate) const S3_URL_PREFIX: &str = "s3://";
 /// Suffix of the files. Other files in the same place are never deleted.
-const ENDING: &str = ".backup";
+const FILE_SUFFIX: &str = ".backup";
 /// Parts sent at once.
-const PARTS_MAX: usize = 4;
+const CONCURRENT_PARTS_MAX: usize = 4;
 /// Size of a part. S3 allows 10,000, so a backup can have 156 GiB.
 const PART_BYTES: usize = 16 * 1024 * 1024;
 
@@ -40,8 +40,8 @@ impl Store {
     /// It is neither, or the settings of the bucket are incomplete.
     pub(super) fn open(to: &str, cluster: &str) -> Result<Self, String> {
         let prefix = format!("sched-{}-", cluster.get(..8).unwrap_or(cluster));
-        let (store, folder): (Arc<dyn ObjectStore>, Path) = if let Some(place) = to.strip_prefix(BUCKET) {
-            bucket(place)?
+        let (store, folder): (Arc<dyn ObjectStore>, Path) = if let Some(place) = to.strip_prefix(S3_URL_PREFIX) {
+            open_bucket(place)?
         } else if to.starts_with('/') {
             std::fs::create_dir_all(to).map_err(|e| format!("{to}: {e}"))?;
             let store = LocalFileSystem::new_with_prefix(to).map_err(|e| e.to_string())?;
@@ -53,15 +53,15 @@ impl Store {
     }
 
     /// Returns the name of a backup of this time. Names sort by time.
-    pub(super) fn name(&self, at_ms: i64) -> String {
-        format!("{}{at_ms:014}{ENDING}", self.prefix)
+    pub(super) fn backup_name(&self, at_ms: i64) -> String {
+        format!("{}{at_ms:014}{FILE_SUFFIX}", self.prefix)
     }
 
     /// Begins to write a backup.
     ///
     /// # Errors
     /// The store refuses it.
-    pub(super) async fn begin(&self, name: &str) -> Result<Upload, String> {
+    pub(super) async fn begin_upload(&self, name: &str) -> Result<Upload, String> {
         let upload = self.store.put_multipart(&self.folder.clone().join(name)).await;
         let parts = WriteMultipart::new_with_chunk_size(upload.map_err(|e| e.to_string())?, PART_BYTES);
         Ok(Upload { parts })
@@ -79,7 +79,7 @@ impl Store {
         let objects = listed.map_err(|e| e.to_string())?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
         let names = names.filter(|name| *name <= written);
-        let gone = excess(names.map(str::to_owned).collect(), &self.prefix, keep);
+        let gone = excess_backups(names.map(str::to_owned).collect(), &self.prefix, keep);
         for name in &gone {
             let deleted = self.store.delete(&self.folder.clone().join(name.as_str())).await;
             deleted.map_err(|e| e.to_string())?;
@@ -95,7 +95,7 @@ impl Upload {
     /// A part was not accepted.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), String> {
         self.parts
-            .wait_for_capacity(PARTS_MAX)
+            .wait_for_capacity(CONCURRENT_PARTS_MAX)
             .await
             .map_err(|e| e.to_string())?;
         self.parts.put(bytes);
@@ -119,7 +119,7 @@ impl Upload {
 }
 
 /// Opens `BUCKET/PATH`. An endpoint that begins with `http://` is used without TLS.
-fn bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), String> {
+fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), String> {
     let (bucket, path) = place.split_once('/').unwrap_or((place, ""));
     let store = AmazonS3Builder::from_env().with_bucket_name(bucket);
     let store = store.with_allow_http(true).build().map_err(|e| e.to_string())?;
@@ -132,12 +132,12 @@ fn bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), String> {
 /// # Errors
 /// The store refuses the request, the folder has no backup or backups of several clusters, or the copy cannot be written.
 pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), String> {
-    let (store, mut path) = bucket(place)?;
-    if !place.ends_with(ENDING) {
+    let (store, mut path) = open_bucket(place)?;
+    if !place.ends_with(FILE_SUFFIX) {
         let listed = store.list_with_delimiter(Some(&path)).await;
         let objects = listed.map_err(|e| e.to_string())?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
-        path = path.join(newest(names)?);
+        path = path.join(newest_backup(names)?);
     }
     let mut parts = store.get(&path).await.map_err(|e| e.to_string())?.into_stream();
     while let Some(part) = parts.try_next().await.map_err(|e| e.to_string())? {
@@ -147,9 +147,9 @@ pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), Str
 }
 
 /// Returns the newest of the scheduled backups in a folder, if all are of one cluster.
-fn newest<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, String> {
+fn newest_backup<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, String> {
     let mut by_cluster = BTreeMap::new();
-    for name in names.filter(|name| name.starts_with("sched-") && name.ends_with(ENDING)) {
+    for name in names.filter(|name| name.starts_with("sched-") && name.ends_with(FILE_SUFFIX)) {
         let cluster = name.rsplit_once('-').map(|(cluster, _)| cluster);
         let newest = by_cluster.entry(cluster).or_insert(name);
         *newest = name.max(newest);
@@ -165,8 +165,8 @@ fn newest<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, String> {
 }
 
 /// Returns the names of the oldest backups beyond the newest `keep`.
-fn excess(mut names: Vec<String>, prefix: &str, keep: usize) -> Vec<String> {
-    names.retain(|name| name.starts_with(prefix) && name.ends_with(ENDING));
+fn excess_backups(mut names: Vec<String>, prefix: &str, keep: usize) -> Vec<String> {
+    names.retain(|name| name.starts_with(prefix) && name.ends_with(FILE_SUFFIX));
     names.sort();
     names.truncate(names.len().saturating_sub(keep));
     names
@@ -185,18 +185,18 @@ mod tests {
             "sched-a-2.backup",
             "sched-a-0.txt",
         ];
-        let excess = |keep| excess(names.map(str::to_owned).to_vec(), "sched-a-", keep);
+        let excess = |keep| excess_backups(names.map(str::to_owned).to_vec(), "sched-a-", keep);
         assert_eq!(excess(1), ["sched-a-1.backup", "sched-a-2.backup"]);
         assert!(excess(3).is_empty() && excess(9).is_empty());
     }
 
     #[test]
-    fn a_folder_stands_for_the_newest_backup_of_its_only_cluster() {
+    fn folder_resolves_to_newest_backup_unless_it_has_several_clusters() {
         let names = ["sched-a-2.backup", "sched-a-3.backup", "sched-a-1.backup", "z.backup"];
-        assert_eq!(newest(names.into_iter()), Ok("sched-a-3.backup"));
-        let several = newest(names.into_iter().chain(["sched-b-0.backup"])).unwrap_err();
+        assert_eq!(newest_backup(names.into_iter()), Ok("sched-a-3.backup"));
+        let several = newest_backup(names.into_iter().chain(["sched-b-0.backup"])).unwrap_err();
         assert!(several.ends_with("sched-a-3.backup, sched-b-0.backup"), "{several}");
-        assert!(newest(["sched-a-1.txt"].into_iter()).is_err());
+        assert!(newest_backup(["sched-a-1.txt"].into_iter()).is_err());
     }
 
     #[tokio::test]
@@ -204,9 +204,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path().to_str().unwrap(), "0123456789abcdef").unwrap();
         for at in [1, 900, 901, 2, 3] {
-            std::fs::write(folder.path().join(store.name(at)), "state").unwrap();
+            std::fs::write(folder.path().join(store.backup_name(at)), "state").unwrap();
         }
-        assert_eq!(store.prune(&store.name(3), 2).await.unwrap(), [store.name(1)]);
+        assert_eq!(
+            store.prune(&store.backup_name(3), 2).await.unwrap(),
+            [store.backup_name(1)]
+        );
     }
 
     #[tokio::test]
@@ -214,7 +217,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path().to_str().unwrap(), "0123456789abcdef").unwrap();
         for (at, complete) in [(1, true), (2, false), (3, true)] {
-            let mut upload = store.begin(&store.name(at)).await.unwrap();
+            let mut upload = store.begin_upload(&store.backup_name(at)).await.unwrap();
             upload.write(Bytes::from_static(b"state")).await.unwrap();
             if complete {
                 upload.finish().await.unwrap();
@@ -225,9 +228,9 @@ mod tests {
         // Copies elsewhere do not count.
         let archive = folder.path().join("archive");
         std::fs::create_dir(&archive).unwrap();
-        std::fs::write(archive.join(store.name(0)), "state").unwrap();
+        std::fs::write(archive.join(store.backup_name(0)), "state").unwrap();
         assert_eq!(
-            store.prune(&store.name(3), 1).await.unwrap(),
+            store.prune(&store.backup_name(3), 1).await.unwrap(),
             ["sched-01234567-00000000000001.backup"]
         );
         let left: Vec<_> = std::fs::read_dir(folder.path()).unwrap().collect();

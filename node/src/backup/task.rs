@@ -7,9 +7,9 @@
 //! They have a schedule, tries, notifications and a history like all others.
 
 use super::store::Store;
-use super::{Pieces, open};
-use crate::auth::own_call;
-use crate::shared::{OrStop, Shared, cluster_of, offload};
+use super::{ChunkStream, open};
+use crate::auth::internal_request;
+use crate::shared::{OrStop, Shared, cluster_id_hex, offload};
 use crate::state;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -29,7 +29,7 @@ const KEEP_DEFAULT: usize = 7;
 /// The payload of a backup task.
 #[derive(Deserialize, Debug)]
 #[serde(deny_unknown_fields)]
-struct Order {
+struct BackupPayload {
     /// Absolute folder, or `s3://BUCKET/FOLDER`.
     backup: String,
     /// Number of backups to keep.
@@ -55,7 +55,7 @@ impl Executor for NodeTasks {
             let (Some(shared), Action::Worker(work)) = (self.0.upgrade(), &job.action) else {
                 return Outcome::failure("the node is stopping");
             };
-            let order = match serde_json::from_slice::<Order>(&work.payload) {
+            let order = match serde_json::from_slice::<BackupPayload>(&work.payload) {
                 Ok(order) => order,
                 Err(error) => {
                     let example = r#"expected for example {"backup": "/var/backups/sched", "keep": 7}"#;
@@ -78,12 +78,15 @@ impl Executor for NodeTasks {
 }
 
 /// Makes a backup, then deletes old ones. Returns what was done.
-async fn back_up(shared: &Arc<Shared>, order: &Order) -> Result<String, String> {
+async fn back_up(shared: &Arc<Shared>, order: &BackupPayload) -> Result<String, String> {
     let request = BackupRequest {
         without_key: order.without_key,
-        passphrase: passphrase(order.passphrase_file.as_deref()).await?.into(),
+        passphrase: read_passphrase(order.passphrase_file.as_deref()).await?.into(),
     };
-    let (to, cluster) = (order.backup.clone(), cluster_of(&shared.replica.bootstrap().borrow()));
+    let (to, cluster) = (
+        order.backup.clone(),
+        cluster_id_hex(&shared.replica.bootstrap().borrow()),
+    );
     // A folder on a file server that does not answer blocks its thread.
     let store = offload(move || Store::open(&to, &cluster)).await;
     let store = store.map_err(|status| status.message().to_owned())??;
@@ -91,11 +94,11 @@ async fn back_up(shared: &Arc<Shared>, order: &Order) -> Result<String, String> 
     // node's tables may be a little behind.
     let _ = shared.replica.read_barrier().await;
     let now = state::meta(&shared.replica.view()).or_stop().now;
-    let name = store.name(now.as_millis());
-    let pieces = open(shared, own_call(shared, request), false)
+    let name = store.backup_name(now.as_millis());
+    let pieces = open(shared, internal_request(shared, request), false)
         .await
         .map_err(|status| status.message().to_owned())?;
-    let end = copy(&store, &name, pieces).await?;
+    let end = upload_backup(&store, &name, pieces).await?;
     let gone = store.prune(&name, order.keep.unwrap_or(KEEP_DEFAULT).max(1)).await?;
     let mut text = format!("{}/{name}: {} bytes\n", order.backup.trim_end_matches('/'), end.bytes);
     for name in gone {
@@ -105,7 +108,7 @@ async fn back_up(shared: &Arc<Shared>, order: &Order) -> Result<String, String> 
 }
 
 /// Returns the passphrase in a file, or an empty one without a file.
-async fn passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
+async fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
     let Some(file) = file else { return Ok(Vec::new()) };
     let read = tokio::fs::read(file).await;
     let read = read.map_err(|e| format!("{}: {e}", file.display()))?;
@@ -116,8 +119,8 @@ async fn passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
     }
 }
 
-async fn copy(store: &Store, name: &str, mut pieces: Pieces) -> Result<BackupEnd, String> {
-    let mut upload = store.begin(name).await?;
+async fn upload_backup(store: &Store, name: &str, mut pieces: ChunkStream) -> Result<BackupEnd, String> {
+    let mut upload = store.begin_upload(name).await?;
     let copied = async {
         while let Some(piece) = pieces.next().await {
             let piece = piece.map_err(|status| status.message().to_owned())?;
@@ -144,10 +147,10 @@ mod tests {
     #[tokio::test]
     async fn an_empty_passphrase_file_is_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        assert_eq!(passphrase(None).await, Ok(Vec::new()));
+        assert_eq!(read_passphrase(None).await, Ok(Vec::new()));
         for (text, expected) in [("", None), (" \n", None), ("correct horse\n", Some("correct horse"))] {
             std::fs::write(file.path(), text).unwrap();
-            let read = passphrase(Some(file.path())).await;
+            let read = read_passphrase(Some(file.path())).await;
             assert_eq!(read.ok(), expected.map(|text| text.as_bytes().to_vec()), "{text:?}");
         }
     }

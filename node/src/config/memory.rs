@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 /// Default share of the available memory: an eighth. Other nodes and the processes of runs need memory, too.
-const SHARE: u64 = 8;
+const DEFAULT_SHARE_DIVISOR: u64 = 8;
 /// More memory than a node can use, in MiB.
 const MIB_MAX: u64 = 1 << 20;
 
@@ -18,8 +18,8 @@ const MIB_MAX: u64 = 1 << 20;
 pub(super) fn resolve(value: Option<String>) -> Result<u64, ConfigError> {
     let (least, most) = (StorageOptions::MEMORY_BYTES_MIN, StorageOptions::MEMORY_BYTES_DEFAULT);
     let Some(value) = value.filter(|value| !value.is_empty()) else {
-        let share = available().map_or(most, |bytes| bytes / SHARE);
-        return Ok(whole_mib(share.clamp(least, most)));
+        let share = available_memory().map_or(most, |bytes| bytes / DEFAULT_SHARE_DIVISOR);
+        return Ok(round_down_to_mib(share.clamp(least, most)));
     };
     let bytes = sched_document::parse_size(&value)
         .map_err(|_| invalid_setting("memory", &value, "is not a size; expected for example 512M or 2G"))?;
@@ -27,10 +27,10 @@ pub(super) fn resolve(value: Option<String>) -> Result<u64, ConfigError> {
         let problem = format!("must be from {}M to {MIB_MAX}M", least >> 20);
         return Err(invalid_setting("memory", &value, problem));
     }
-    Ok(whole_mib(bytes))
+    Ok(round_down_to_mib(bytes))
 }
 
-fn whole_mib(bytes: u64) -> u64 {
+fn round_down_to_mib(bytes: u64) -> u64 {
     bytes >> 20 << 20
 }
 
@@ -40,18 +40,18 @@ pub(super) fn print<S: Serializer>(bytes: &u64, to: S) -> Result<S::Ok, S::Error
 }
 
 /// Returns the memory of this machine, or the limit of its container if that is lower.
-fn available() -> Option<u64> {
+fn available_memory() -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = total.trim().trim_end_matches("kB").trim_end().parse().ok()?;
     let memberships = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limit = limit_of_cgroups(&memberships, Path::new("/sys/fs/cgroup"));
+    let limit = cgroup_memory_limit(&memberships, Path::new("/sys/fs/cgroup"));
     Some(limit.unwrap_or(u64::MAX).min(kib << 10))
 }
 
 /// Returns the lowest memory limit of the cgroups that contain this process, of version 1 or 2. `memberships` is the text of
 /// `/proc/self/cgroup`, and `mounted` is the folder of all cgroups.
-fn limit_of_cgroups(memberships: &str, mounted: &Path) -> Option<u64> {
+fn cgroup_memory_limit(memberships: &str, mounted: &Path) -> Option<u64> {
     let limits = memberships.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_setting_it_is_a_share_within_bounds() {
+    fn default_memory_is_a_bounded_share_of_available_memory() {
         let bytes = resolve(None).unwrap();
         assert!((StorageOptions::MEMORY_BYTES_MIN..=StorageOptions::MEMORY_BYTES_DEFAULT).contains(&bytes));
         assert_eq!(
@@ -97,7 +97,7 @@ mod tests {
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, text).unwrap();
         };
-        let limit = |memberships| limit_of_cgroups(memberships, mounted.path());
+        let limit = |memberships| cgroup_memory_limit(memberships, mounted.path());
         assert_eq!(limit("0::/box/node\n"), None);
         write("box/memory.max", "700\n");
         write("box/node/memory.max", "max\n");

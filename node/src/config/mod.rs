@@ -125,13 +125,13 @@ pub fn read_file(path: &Path) -> Result<Settings, ConfigError> {
     read_toml(path)
 }
 
-fn documented() -> clap::Command {
+fn settings_command() -> clap::Command {
     Settings::augment_args(clap::Command::new("schednode"))
 }
 
 /// Returns the configuration as TOML that can be used as a file, each setting below its documentation.
 pub fn to_toml(config: &Config) -> String {
-    print::to_documented_toml(&documented(), config)
+    print::to_documented_toml(&settings_command(), config)
 }
 
 /// Returns the configuration as JSON, one line.
@@ -141,7 +141,7 @@ pub fn to_json(config: &Config) -> String {
 
 /// Returns the environment variables that look like a setting but are unknown. Otherwise a typing error would have no message.
 pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
-    print::find_unknown_variables(&documented(), names)
+    print::find_unknown_variables(&settings_command(), names)
 }
 
 impl Config {
@@ -169,8 +169,8 @@ impl Config {
                 "is the same as listen; each needs a port of its own",
             ));
         }
-        let advertise = advertised("advertise", settings.advertise, listen)?;
-        let peer_advertise = advertised("peer_advertise", settings.peer_advertise, peer_listen)?;
+        let advertise = resolve_advertise_address("advertise", settings.advertise, listen)?;
+        let peer_advertise = resolve_advertise_address("peer_advertise", settings.peer_advertise, peer_listen)?;
         let initial_cluster = check_member_addresses("initial_cluster", settings.initial_cluster)?;
         if !initial_cluster.is_empty() && !join.is_empty() {
             let problem = "excludes initial_cluster: a new node either forms a cluster or joins one";
@@ -182,7 +182,7 @@ impl Config {
         }
         let (tls_cert, tls_key) = tls_files(settings.tls_cert, settings.tls_key)?;
         let config = Self {
-            name: name(settings.name, &advertise)?,
+            name: resolve_name(settings.name, &advertise)?,
             data_dir,
             listen,
             peer_listen,
@@ -210,7 +210,7 @@ impl Config {
                 .election_timeout_ms_max
                 .unwrap_or(sched_raft::ELECTION_TIMEOUT_MS_DEFAULT.end),
             snapshot_entries: settings.snapshot_entries.unwrap_or(20_000),
-            disk_reserve_mib: disk_reserve(settings.disk_reserve_mib.unwrap_or(DISK_RESERVE_MIB_DEFAULT))?,
+            disk_reserve_mib: check_disk_reserve(settings.disk_reserve_mib.unwrap_or(DISK_RESERVE_MIB_DEFAULT))?,
             memory: memory::resolve(settings.memory)?,
             connections_max: check_nonzero(
                 "connections_max",
@@ -306,13 +306,13 @@ impl Config {
             // Its token may read the cluster key.
             match self.stateful_set.is_empty() {
                 true => PathBuf::new(),
-                false => kubernetes::ACCOUNT.into(),
+                false => kubernetes::SERVICE_ACCOUNT_DIR.into(),
             },
         ]
     }
 
     /// Fills in the ports the system chose, when port 0 was asked for.
-    pub fn bound(&mut self, listen: SocketAddr, peer_listen: SocketAddr) {
+    pub fn set_bound_addresses(&mut self, listen: SocketAddr, peer_listen: SocketAddr) {
         for (configured, bound, advertised) in [
             (&mut self.listen, listen, &mut self.advertise),
             (&mut self.peer_listen, peer_listen, &mut self.peer_advertise),
@@ -336,7 +336,7 @@ fn bind_address(
     port_default: u16,
 ) -> Result<SocketAddr, ConfigError> {
     let Some(value) = value else {
-        return Ok(SocketAddr::new(own_host(join), port_default));
+        return Ok(SocketAddr::new(local_ip_towards(join), port_default));
     };
     let expected = "expected host:port, for example 127.0.0.1:7400";
     let found = value
@@ -347,7 +347,7 @@ fn bind_address(
 }
 
 /// Returns the address from which this machine reaches the first of these nodes, or loopback. Nothing is sent.
-fn own_host(join: &[String]) -> IpAddr {
+fn local_ip_towards(join: &[String]) -> IpAddr {
     let route = || {
         let to = join.first()?.to_socket_addrs().ok()?.next()?;
         let any: IpAddr = match to {
@@ -379,7 +379,11 @@ fn tls_files(certificate: Option<PathBuf>, key: Option<PathBuf>) -> Result<(Path
     Err(invalid_setting("tls_cert", &files.0.display(), problem))
 }
 
-fn advertised(setting: &'static str, value: Option<String>, bound: SocketAddr) -> Result<String, ConfigError> {
+fn resolve_advertise_address(
+    setting: &'static str,
+    value: Option<String>,
+    bound: SocketAddr,
+) -> Result<String, ConfigError> {
     match value {
         Some(value) => check_member_address(setting, value),
         None if bound.ip().is_unspecified() => Err(ConfigError::Missing {
@@ -420,13 +424,13 @@ fn web_url(value: String) -> Result<String, ConfigError> {
     ))
 }
 
-fn name(value: Option<String>, advertise: &str) -> Result<String, ConfigError> {
+fn resolve_name(value: Option<String>, advertise: &str) -> Result<String, ConfigError> {
     let value = value.filter(|v| !v.is_empty()).unwrap_or_else(|| advertise.to_owned());
     check_name(&value)?;
     Ok(value)
 }
 
-fn disk_reserve(mib: u64) -> Result<u64, ConfigError> {
+fn check_disk_reserve(mib: u64) -> Result<u64, ConfigError> {
     if mib <= DISK_RESERVE_MIB_MAX {
         Ok(mib)
     } else {

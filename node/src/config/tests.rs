@@ -2,7 +2,7 @@ use super::*;
 use sched_worker::config::{WorkerConfig, WorkerSettings};
 use sched_worker::executors::SmtpTls;
 
-fn base() -> Settings {
+fn base_settings() -> Settings {
     Settings {
         data_dir: Some("/tmp/d".into()),
         ..Settings::default()
@@ -10,8 +10,8 @@ fn base() -> Settings {
 }
 
 #[test]
-fn everything_but_the_data_folder_has_a_default_and_is_loopback() {
-    let config = Config::resolve(base()).unwrap();
+fn defaults_use_loopback_and_only_data_dir_is_required() {
+    let config = Config::resolve(base_settings()).unwrap();
     assert_eq!(config.listen.to_string(), "127.0.0.1:7400");
     assert_eq!(config.peer_listen.to_string(), "127.0.0.1:7500");
     assert_eq!(
@@ -30,12 +30,12 @@ fn everything_but_the_data_folder_has_a_default_and_is_loopback() {
 }
 
 #[test]
-fn commands_may_not_read_the_keys_that_the_settings_name() {
+fn configured_key_files_are_listed_as_secret_files() {
     let config = Config::resolve(Settings {
         cluster_key_file: Some("/etc/sched/cluster.key".into()),
         tls_cert: Some("/etc/sched/web.crt".into()),
         tls_key: Some("/etc/sched/web.key".into()),
-        ..base()
+        ..base_settings()
     });
     let hidden = config.unwrap().secret_files();
     for file in ["/etc/sched/cluster.key", "/etc/sched/web.key"] {
@@ -44,14 +44,14 @@ fn commands_may_not_read_the_keys_that_the_settings_name() {
 }
 
 #[test]
-fn what_cannot_be_used_is_refused_by_name() {
+fn invalid_setting_is_rejected_with_its_name() {
     let s = |v: &str| Some(v.to_owned());
     let list = |v: &[&str]| Some(v.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>());
     let cases: Vec<(Settings, &str, &str)> = vec![
         (
             Settings {
                 token: Some("sched_x_1_y".to_owned().into()),
-                ..base()
+                ..base_settings()
             },
             "token",
             "not a fingerprint",
@@ -59,7 +59,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 tls_cert: Some("web.crt".into()),
-                ..base()
+                ..base_settings()
             },
             "tls_cert",
             "tls_key",
@@ -67,7 +67,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 listen: s("7400"),
-                ..base()
+                ..base_settings()
             },
             "listen",
             "host:port",
@@ -75,7 +75,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 listen: s("127.0.0.1:99999"),
-                ..base()
+                ..base_settings()
             },
             "listen",
             "host:port",
@@ -84,7 +84,7 @@ fn what_cannot_be_used_is_refused_by_name() {
             Settings {
                 listen: s("127.0.0.1:1"),
                 peer_listen: s("127.0.0.1:1"),
-                ..base()
+                ..base_settings()
             },
             "peer_listen",
             "same",
@@ -92,7 +92,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 listen: s("0.0.0.0:1"),
-                ..base()
+                ..base_settings()
             },
             "advertise",
             "host:port",
@@ -100,7 +100,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 advertise: s("nowhere"),
-                ..base()
+                ..base_settings()
             },
             "advertise",
             "host:port",
@@ -108,7 +108,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 advertise: s("a b:1"),
-                ..base()
+                ..base_settings()
             },
             "advertise",
             "host:port",
@@ -116,7 +116,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 peer_advertise: s("x:0"),
-                ..base()
+                ..base_settings()
             },
             "peer_advertise",
             "host:port",
@@ -124,7 +124,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 initial_cluster: list(&["a:1", "b"]),
-                ..base()
+                ..base_settings()
             },
             "initial_cluster",
             "host:port",
@@ -132,7 +132,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 initial_cluster: list(&["a:1", "a:1"]),
-                ..base()
+                ..base_settings()
             },
             "initial_cluster",
             "twice",
@@ -140,7 +140,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 initial_cluster: list(&["a:1", "b:1"]),
-                ..base()
+                ..base_settings()
             },
             "initial_cluster",
             "does not contain this node",
@@ -149,7 +149,7 @@ fn what_cannot_be_used_is_refused_by_name() {
             Settings {
                 initial_cluster: list(&["127.0.0.1:7500"]),
                 join: list(&["b:1"]),
-                ..base()
+                ..base_settings()
             },
             "join",
             "excludes",
@@ -157,7 +157,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 slots: Some(10_001),
-                ..base()
+                ..base_settings()
             },
             "slots",
             "at most 10000",
@@ -165,7 +165,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 labels: list(&["gpu"]),
-                ..base()
+                ..base_settings()
             },
             "labels",
             "key=value",
@@ -173,7 +173,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 labels: list(&["a=1", "a=2"]),
-                ..base()
+                ..base_settings()
             },
             "labels",
             "twice",
@@ -181,7 +181,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 name: s(&"n".repeat(257)),
-                ..base()
+                ..base_settings()
             },
             "name",
             "256",
@@ -189,7 +189,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 name: s("a\nb"),
-                ..base()
+                ..base_settings()
             },
             "name",
             "control",
@@ -200,7 +200,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_relay: s("mail.example.org"),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_relay",
             "host:port",
@@ -211,7 +211,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_from: s("Sched <sched@example.org>"),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_from",
             "sched@example.org",
@@ -222,7 +222,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_user: s("u"),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_user",
             "smtp_relay",
@@ -234,7 +234,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_user: s("u"),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_user",
             "smtp_password_file",
@@ -246,7 +246,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_password_file: Some("/etc/hostname".into()),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_password_file",
             "smtp_user",
@@ -259,7 +259,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_password_file: Some("/no/such/file".into()),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_password_file",
             "can read",
@@ -273,7 +273,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_password_file: Some("/etc/hostname".into()),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_tls",
             "starttls",
@@ -284,7 +284,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_ca: Some("/etc/hostname".into()),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_ca",
             "smtp_relay",
@@ -296,7 +296,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_ca: Some("/no/such/file".into()),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_ca",
             "can read",
@@ -308,7 +308,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_ca: Some("/etc/hostname".into()),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_ca",
             "-----BEGIN CERTIFICATE-----",
@@ -321,7 +321,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     smtp_ca: Some("/etc/hostname".into()),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "smtp_ca",
             "starttls",
@@ -329,7 +329,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 heartbeat_ms: Some(0),
-                ..base()
+                ..base_settings()
             },
             "heartbeat_ms",
             "10 to",
@@ -337,7 +337,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 election_timeout_ms_min: Some(140),
-                ..base()
+                ..base_settings()
             },
             "election_timeout_ms_min",
             "three heartbeats",
@@ -345,7 +345,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 election_timeout_ms_max: Some(250),
-                ..base()
+                ..base_settings()
             },
             "election_timeout_ms_max",
             "more than 250",
@@ -353,7 +353,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 disk_reserve_mib: Some(u64::MAX),
-                ..base()
+                ..base_settings()
             },
             "disk_reserve_mib",
             "at most",
@@ -361,7 +361,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 memory: s("much"),
-                ..base()
+                ..base_settings()
             },
             "memory",
             "512M",
@@ -369,7 +369,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 memory: s("1M"),
-                ..base()
+                ..base_settings()
             },
             "memory",
             "from 32M",
@@ -377,7 +377,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 connections_max: Some(0),
-                ..base()
+                ..base_settings()
             },
             "connections_max",
             "at least 1",
@@ -385,7 +385,7 @@ fn what_cannot_be_used_is_refused_by_name() {
         (
             Settings {
                 calls_max: Some(0),
-                ..base()
+                ..base_settings()
             },
             "calls_max",
             "at least 1",
@@ -396,7 +396,7 @@ fn what_cannot_be_used_is_refused_by_name() {
                     log: s("a=b=c"),
                     ..CommonSettings::default()
                 },
-                ..base()
+                ..base_settings()
             },
             "log",
             "expected",
@@ -415,7 +415,7 @@ fn what_cannot_be_used_is_refused_by_name() {
 }
 
 #[test]
-fn a_source_that_counts_more_wins_setting_by_setting() {
+fn higher_precedence_source_wins_per_setting() {
     let flags = Settings {
         listen: Some("127.0.0.1:1".into()),
         ..Settings::default()
@@ -423,21 +423,21 @@ fn a_source_that_counts_more_wins_setting_by_setting() {
     let file = Settings {
         listen: Some("127.0.0.1:2".into()),
         slots: Some(3),
-        ..base()
+        ..base_settings()
     };
     let config = Config::resolve(flags.or(file)).unwrap();
     assert_eq!((config.listen.port(), config.slots), (1, 3));
 }
 
 #[test]
-fn other_addresses_than_loopback_can_be_served() {
+fn non_loopback_addresses_are_accepted() {
     let settings = Settings {
         listen: Some("0.0.0.0:7400".into()),
         peer_listen: Some("0.0.0.0:7500".into()),
         advertise: Some("n1:7400".into()),
         peer_advertise: Some("n1:7500".into()),
         initial_cluster: Some(vec!["n1:7500".into(), " n2:7500".into(), String::new()]),
-        ..base()
+        ..base_settings()
     };
     let config = Config::resolve(settings).unwrap();
     assert_eq!(config.initial_cluster, ["n1:7500", "n2:7500"]);
@@ -446,9 +446,9 @@ fn other_addresses_than_loopback_can_be_served() {
 }
 
 #[test]
-fn a_cluster_is_local_if_all_addresses_are() {
+fn cluster_is_local_only_if_all_addresses_are_loopback() {
     let local = |change: fn(&mut Settings)| {
-        let mut settings = base();
+        let mut settings = base_settings();
         change(&mut settings);
         Config::resolve(settings).unwrap().is_local()
     };
@@ -472,7 +472,7 @@ fn a_cluster_is_local_if_all_addresses_are() {
 fn a_joining_node_uses_the_address_that_the_others_reach() {
     let settings = Settings {
         join: Some(vec!["[::1]:7501".into()]),
-        ..base()
+        ..base_settings()
     };
     // Without IPv6 it is the other loopback address.
     let config = Config::resolve(settings).unwrap();
@@ -487,10 +487,10 @@ fn the_ports_that_the_system_chose_are_advertised() {
         listen: Some("127.0.0.1:0".into()),
         peer_listen: Some("127.0.0.1:0".into()),
         peer_advertise: Some("n1:7500".into()),
-        ..base()
+        ..base_settings()
     };
     let mut config = Config::resolve(settings).unwrap();
-    config.bound("127.0.0.1:41".parse().unwrap(), "127.0.0.1:42".parse().unwrap());
+    config.set_bound_addresses("127.0.0.1:41".parse().unwrap(), "127.0.0.1:42".parse().unwrap());
     assert_eq!(
         (config.advertise.as_str(), config.peer_advertise.as_str()),
         ("127.0.0.1:41", "n1:7500")
@@ -521,7 +521,7 @@ fn files_with_unknown_keys_or_other_types_are_refused_with_their_line() {
 }
 
 #[test]
-fn what_is_printed_reads_back_as_the_same_configuration() {
+fn printed_config_parses_to_same_config() {
     let settings = Settings {
         labels: Some(vec!["zone=a".into(), "disk=ssd".into()]),
         initial_cluster: Some(vec!["127.0.0.1:7500".into()]),
@@ -529,7 +529,7 @@ fn what_is_printed_reads_back_as_the_same_configuration() {
             log_format: Some(LogFormat::Json),
             ..CommonSettings::default()
         },
-        ..base()
+        ..base_settings()
     };
     let config = Config::resolve(settings).unwrap();
     let text = to_toml(&config);
@@ -546,7 +546,7 @@ fn join_tokens_are_never_printed() {
     let token = format!("sched_{}_7_{}", "a".repeat(26), "b".repeat(51) + "a");
     let settings = Settings {
         token: Some(token.clone().into()),
-        ..base()
+        ..base_settings()
     };
     let config = Config::resolve(settings.clone()).unwrap();
     assert_eq!(config.token.as_ref().unwrap().parse().unwrap().id, 7);
@@ -556,7 +556,7 @@ fn join_tokens_are_never_printed() {
 }
 
 #[test]
-fn a_relay_is_taken_apart() {
+fn smtp_relay_is_parsed_into_host_port_and_login() {
     let relay = |address: &str, user: Option<&str>| {
         let settings = Settings {
             common: CommonSettings {
@@ -565,7 +565,7 @@ fn a_relay_is_taken_apart() {
                 smtp_password_file: user.map(|_| "/etc/hostname".into()),
                 ..CommonSettings::default()
             },
-            ..base()
+            ..base_settings()
         };
         Config::resolve(settings).unwrap().mail.to_relay().unwrap()
     };
@@ -577,17 +577,17 @@ fn a_relay_is_taken_apart() {
     assert_eq!(plain.login, None);
     let login = relay("mail.example.org:587", Some("u"));
     assert_eq!(login.login, Some(("u".to_owned(), "/etc/hostname".into())));
-    assert_eq!(Config::resolve(base()).unwrap().mail.to_relay(), None);
+    assert_eq!(Config::resolve(base_settings()).unwrap().mail.to_relay(), None);
 }
 
 #[test]
-fn variables_that_look_like_a_setting_are_told() {
+fn misspelled_environment_variables_are_reported() {
     let names = ["SCHED_LISTEN", "SCHED_LISTN", "SCHED_ENDPOINT", "SCHED_PARAM_X", "PATH"];
     assert_eq!(unknown_variables(names.into_iter().map(str::to_owned)), ["SCHED_LISTN"]);
 }
 
 /// Returns a row for each setting of a program. Some texts say what the default is, because it depends on other settings.
-fn rows(command: &clap::Command, defaults: &toml::Table) -> Vec<String> {
+fn settings_table_rows(command: &clap::Command, defaults: &toml::Table) -> Vec<String> {
     let row = |arg: &clap::Arg| {
         let help = arg.get_long_help().or(arg.get_help());
         let help = help.map(ToString::to_string).unwrap_or_default();
@@ -604,11 +604,11 @@ fn rows(command: &clap::Command, defaults: &toml::Table) -> Vec<String> {
 }
 
 #[test]
-fn the_page_about_settings_lists_them_all() {
+fn settings_doc_page_lists_every_setting() {
     const HEAD: &str = "| setting | default | meaning |\n|---|---|---|\n";
     const MARK: &str = "from the programs themselves. -->\n\n";
-    let node = toml::Table::try_from(Config::resolve(base()).unwrap()).unwrap();
-    let node = rows(&documented(), &node);
+    let node = toml::Table::try_from(Config::resolve(base_settings()).unwrap()).unwrap();
+    let node = settings_table_rows(&settings_command(), &node);
     let settings = WorkerSettings {
         data_dir: Some("/tmp/d".into()),
         join: Some(vec!["node1:7400".into()]),
@@ -617,7 +617,7 @@ fn the_page_about_settings_lists_them_all() {
     let mut worker = toml::Table::try_from(WorkerConfig::resolve(settings).unwrap()).unwrap();
     // It has no default.
     worker.remove("join");
-    let worker = rows(
+    let worker = settings_table_rows(
         &WorkerSettings::augment_args(clap::Command::new("schedworker")),
         &worker,
     );
@@ -644,8 +644,8 @@ fn the_page_about_settings_lists_them_all() {
 }
 
 #[test]
-fn help_texts_have_no_marks_that_only_generated_docs_understand() {
-    for argument in documented().get_arguments() {
+fn help_texts_contain_no_rustdoc_links() {
+    for argument in settings_command().get_arguments() {
         let help = argument.get_long_help().or(argument.get_help());
         let help = help.map(ToString::to_string).unwrap_or_default();
         assert!(

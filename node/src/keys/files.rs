@@ -7,7 +7,7 @@
 //! | `cluster-FINGERPRINT.key` | an older one that is still valid |
 //! | `members` | addresses and keys of the other members, who give this node the cluster key if it is lost |
 
-use super::ByEpoch;
+use super::KeysByEpoch;
 use sched_trust::{ClusterKey, KeyHash, NodeKey, TrustError, paths};
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -16,15 +16,15 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const MEMBERS: &str = "members";
+const MEMBERS_FILE: &str = "members";
 
 /// The folder of a node's keys.
-pub(crate) struct Folder {
+pub(crate) struct KeyFolder {
     data: PathBuf,
     path: PathBuf,
 }
 
-impl Folder {
+impl KeyFolder {
     pub(super) fn new(data: &Path) -> Self {
         Self {
             data: data.to_owned(),
@@ -38,9 +38,9 @@ impl Folder {
     }
 
     /// Reads the cluster keys, the newest last. There are none at the first start, or if they were lost.
-    pub(super) fn cluster_keys(&self) -> Result<ByEpoch, TrustError> {
+    pub(super) fn cluster_keys(&self) -> Result<KeysByEpoch, TrustError> {
         let mut keys = Vec::new();
-        for path in self.older().map_err(|source| self.error("list", source))? {
+        for path in self.older_key_files().map_err(|source| self.error("list", source))? {
             keys.extend(ClusterKey::read(&path)?);
         }
         keys.extend(ClusterKey::read(&paths::cluster_key(&self.data))?);
@@ -48,15 +48,15 @@ impl Folder {
     }
 
     /// Stores these cluster keys, and deletes all others. A crash in between leaves some of both.
-    pub(super) fn store(&self, keys: &ByEpoch) -> Result<(), TrustError> {
+    pub(super) fn store(&self, keys: &KeysByEpoch) -> Result<(), TrustError> {
         let mut keys: Vec<&ClusterKey> = keys.values().map(|key| &**key).collect();
         let Some(newest) = keys.pop() else { return Ok(()) };
-        let older: BTreeMap<PathBuf, &ClusterKey> = keys.into_iter().map(|key| (self.path_of(key), key)).collect();
+        let older: BTreeMap<PathBuf, &ClusterKey> = keys.into_iter().map(|key| (self.key_path(key), key)).collect();
         for (path, key) in &older {
             key.save(path)?;
         }
         self.store_newest(newest)?;
-        for path in self.older().map_err(|source| self.error("list", source))? {
+        for path in self.older_key_files().map_err(|source| self.error("list", source))? {
             if !older.contains_key(&path) {
                 fs::remove_file(&path).map_err(|source| self.error("delete an old key", source))?;
             }
@@ -68,19 +68,19 @@ impl Folder {
     fn store_newest(&self, key: &ClusterKey) -> Result<(), TrustError> {
         let path = paths::cluster_key(&self.data);
         if ClusterKey::read(&path)?.is_none_or(|old| old.fingerprint() != key.fingerprint()) {
-            let new = self.path_of(key);
+            let new = self.key_path(key);
             key.save(&new)?;
             fs::rename(&new, &path).map_err(|source| self.error("replace the cluster key", source))?;
         }
         Ok(())
     }
 
-    fn path_of(&self, key: &ClusterKey) -> PathBuf {
+    fn key_path(&self, key: &ClusterKey) -> PathBuf {
         self.path.join(format!("cluster-{}.key", key.fingerprint()))
     }
 
     /// Returns the files with older keys.
-    fn older(&self) -> io::Result<Vec<PathBuf>> {
+    fn older_key_files(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
@@ -96,7 +96,7 @@ impl Folder {
 
     /// Returns the addresses and keys of the other members. Without a readable file there are none.
     pub(super) fn members(&self) -> Vec<(String, KeyHash)> {
-        let text = fs::read(self.path.join(MEMBERS)).unwrap_or_default();
+        let text = fs::read(self.path.join(MEMBERS_FILE)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
@@ -106,7 +106,7 @@ impl Folder {
         options.write(true).create(true).truncate(true).mode(0o600);
         options.open(&new)?.write_all(&serde_json::to_vec(members)?)?;
         // Not synced: a lost file is written again.
-        fs::rename(new, self.path.join(MEMBERS))
+        fs::rename(new, self.path.join(MEMBERS_FILE))
     }
 
     fn error(&self, action: &'static str, source: io::Error) -> TrustError {

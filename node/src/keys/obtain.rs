@@ -1,7 +1,7 @@
 //! Sources of the cluster key for a node that has none.
 
-use super::ByEpoch;
-use super::files::Folder;
+use super::KeysByEpoch;
+use super::files::KeyFolder;
 use crate::config::Config;
 use crate::stateful_set::StatefulSet;
 use sched_raft::{EnrollError, enroll};
@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Pause before the members are asked again.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Rounds between two log lines about members that give no key.
 const ROUNDS_PER_LOG_LINE: u32 = 10;
 /// Rounds after which a node looks elsewhere for a lost key. All members on this machine can have lost it.
-const ROUNDS_BEFORE_OTHERS: u32 = 5;
+const ROUNDS_BEFORE_FALLBACK: u32 = 5;
 
 /// Why a node has no keys.
 #[derive(Debug, thiserror::Error)]
@@ -51,28 +51,28 @@ pub enum KeyError {
 /// this one has lost the key, the members in `join`, and the user's own key. `itself` proves which node key this node has.
 pub(super) async fn cluster_keys(
     config: &Config,
-    folder: &Folder,
+    folder: &KeyFolder,
     itself: &NodeCertificate,
     is_member: bool,
-) -> Result<ByEpoch, KeyError> {
+) -> Result<KeysByEpoch, KeyError> {
     if !config.cluster_key_file.as_os_str().is_empty() {
-        return Ok(one(from_file(config)?));
+        return Ok(single_key_map(from_file(config)?));
     }
-    if let Some(set) = StatefulSet::of(config).map_err(KeyError::Kubernetes)? {
-        return Ok(one(set.key().await));
+    if let Some(set) = StatefulSet::from_config(config).map_err(KeyError::Kubernetes)? {
+        return Ok(single_key_map(set.wait_for_key().await));
     }
     if is_member && let Some(keys) = from_members(config, folder, itself).await? {
         return Ok(keys);
     }
     match &config.token {
-        Some(token) if !config.join.is_empty() => from_cluster(config, &token.parse()?, itself).await,
-        _ if config.is_local() => Ok(one(of_user(config)?)),
+        Some(token) if !config.join.is_empty() => from_join_token(config, &token.parse()?, itself).await,
+        _ if config.is_local() => Ok(single_key_map(load_user_key(config)?)),
         _ => Err(KeyError::Missing),
     }
 }
 
-fn one(key: ClusterKey) -> ByEpoch {
-    ByEpoch::from([(0, Arc::new(key))])
+fn single_key_map(key: ClusterKey) -> KeysByEpoch {
+    KeysByEpoch::from([(0, Arc::new(key))])
 }
 
 fn from_file(config: &Config) -> Result<ClusterKey, TrustError> {
@@ -84,7 +84,11 @@ fn from_file(config: &Config) -> Result<ClusterKey, TrustError> {
 }
 
 /// Asks the other members for a lost key. They know this node by its own key. Returns `None` if another source may have it.
-async fn from_members(config: &Config, folder: &Folder, itself: &NodeCertificate) -> Result<Option<ByEpoch>, KeyError> {
+async fn from_members(
+    config: &Config,
+    folder: &KeyFolder,
+    itself: &NodeCertificate,
+) -> Result<Option<KeysByEpoch>, KeyError> {
     let members = folder.members();
     let has_other_source = config.token.is_some() || config.is_local();
     let mut round = 0;
@@ -97,51 +101,51 @@ async fn from_members(config: &Config, folder: &Folder, itself: &NodeCertificate
                 Err(error) => refused = Some(error),
             }
         }
-        let is_hopeless = unavailable.is_none() || round >= ROUNDS_BEFORE_OTHERS;
+        let is_hopeless = unavailable.is_none() || round >= ROUNDS_BEFORE_FALLBACK;
         match (unavailable, refused) {
             (None, None) => return Ok(None),
             _ if is_hopeless && has_other_source => return Ok(None),
-            (Some(error), _) => report(round, &error),
+            (Some(error), _) => log_waiting(round, &error),
             (None, Some(error)) => return Err(error.into()),
         }
         round += 1;
-        sleep(ASK_AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Exchanges the join token for the keys. The token contains the fingerprint that identifies the cluster.
-async fn from_cluster(config: &Config, token: &Token, itself: &NodeCertificate) -> Result<ByEpoch, KeyError> {
+async fn from_join_token(config: &Config, token: &Token, itself: &NodeCertificate) -> Result<KeysByEpoch, KeyError> {
     let (trusted, text) = (TrustAnchor::Cluster(token.cluster), token.to_text());
     let mut round = 0;
     loop {
         for address in &config.join {
             match enroll(address, trusted, itself, &text).await {
                 Ok(keys) => return parse(keys),
-                Err(error @ EnrollError::Unavailable { .. }) => report(round, &error),
+                Err(error @ EnrollError::Unavailable { .. }) => log_waiting(round, &error),
                 Err(refused) => return Err(refused.into()),
             }
         }
         round += 1;
-        sleep(ASK_AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-fn parse(keys: Vec<(u32, String)>) -> Result<ByEpoch, KeyError> {
-    let mut parsed = ByEpoch::new();
+fn parse(keys: Vec<(u32, String)>) -> Result<KeysByEpoch, KeyError> {
+    let mut parsed = KeysByEpoch::new();
     for (epoch, pem) in keys {
         parsed.insert(epoch, Arc::new(ClusterKey::from_pem(&pem)?));
     }
     Ok(parsed)
 }
 
-fn report(round: u32, error: &EnrollError) {
+fn log_waiting(round: u32, error: &EnrollError) {
     if round.is_multiple_of(ROUNDS_PER_LOG_LINE) {
         tracing::warn!(%error, "waiting for the cluster key; --cluster-key-file FILE can also provide it");
     }
 }
 
 /// Returns the key that all nodes and clients of this user on this machine share. A single node without a home folder has a key of its own.
-fn of_user(config: &Config) -> Result<ClusterKey, KeyError> {
+fn load_user_key(config: &Config) -> Result<ClusterKey, KeyError> {
     let is_alone = config.join.is_empty() && config.initial_cluster.len() <= 1;
     match paths::user_key(&|name| std::env::var_os(name)) {
         Some(path) => match ClusterKey::read_or_create(&path) {

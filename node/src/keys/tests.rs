@@ -41,7 +41,7 @@ fn files(config: &Config) -> BTreeSet<String> {
 }
 
 fn epochs(keys: &Keys) -> Vec<(u32, Fingerprint)> {
-    keys.all()
+    keys.all_cluster_keys()
         .into_iter()
         .map(|(epoch, key)| (epoch, key.fingerprint()))
         .collect()
@@ -69,7 +69,7 @@ async fn key_file_is_read_once() {
 }
 
 #[tokio::test]
-async fn node_on_several_machines_does_not_start_without_a_key() {
+async fn non_local_node_does_not_start_without_a_key() {
     let dir = tempfile::tempdir().unwrap();
     let settings = Settings {
         data_dir: Some(dir.path().to_owned()),
@@ -97,8 +97,8 @@ async fn replaced_keys_stay_until_they_are_invalid() {
     let keys = Keys::load(&config, NODE, false).await.unwrap();
     keys.add(1, copy(&new)).unwrap();
     assert_eq!(keys.fingerprint(), new.fingerprint());
-    assert_eq!(keys.trusted(), TrustAnchor::Cluster(old.fingerprint()));
-    assert_eq!(keys.token().cluster, old.fingerprint());
+    assert_eq!(keys.trusted_servers(), TrustAnchor::Cluster(old.fingerprint()));
+    assert_eq!(keys.admin_token().cluster, old.fingerprint());
     let both = vec![(0, old.fingerprint()), (1, new.fingerprint())];
     assert_eq!(epochs(&keys), both);
 
@@ -108,7 +108,7 @@ async fn replaced_keys_stay_until_they_are_invalid() {
     let expected = ["cluster.key".to_owned(), older, "node.key".to_owned()];
     assert_eq!(files(&config), BTreeSet::from(expected));
 
-    assert!(!again.follow(&trust(&[(3, &new)])).unwrap());
+    assert!(!again.sync_with_trust(&trust(&[(3, &new)])).unwrap());
     assert_eq!(epochs(&again), [(3, new.fingerprint())]);
     assert_eq!(
         files(&config),
@@ -126,13 +126,13 @@ fn old_key_certifies_the_node_until_it_is_invalid() {
     let keys = Keys::in_memory(copy(&old), NODE).unwrap();
     keys.add(1, copy(&new)).unwrap();
     assert_eq!(keys.issuer().fingerprint(), old.fingerprint());
-    keys.follow(&trust(&[(1, &new)])).unwrap();
+    keys.sync_with_trust(&trust(&[(1, &new)])).unwrap();
     assert_eq!(keys.issuer().fingerprint(), new.fingerprint());
-    assert_eq!(keys.trusted(), TrustAnchor::Cluster(new.fingerprint()));
+    assert_eq!(keys.trusted_servers(), TrustAnchor::Cluster(new.fingerprint()));
 }
 
 #[test]
-fn keys_follow_their_record() {
+fn keys_are_synced_with_the_trust_record() {
     type Epochs<'a> = &'a [(u32, &'a ClusterKey)];
     let [a, b, c] = [(); 3].map(|()| key());
     let table: &[(&str, Epochs<'_>, Epochs<'_>, Epochs<'_>, bool)] = &[
@@ -181,7 +181,7 @@ fn keys_follow_their_record() {
         for (epoch, key) in *has {
             keys.add(*epoch, copy(key)).unwrap();
         }
-        assert_eq!(keys.follow(&trust(record)).unwrap(), *lacks_newest, "{what}");
+        assert_eq!(keys.sync_with_trust(&trust(record)).unwrap(), *lacks_newest, "{what}");
         let expected: Vec<_> = expected
             .iter()
             .map(|(epoch, key)| (*epoch, key.fingerprint()))
@@ -193,9 +193,9 @@ fn keys_follow_their_record() {
 #[test]
 fn interrupted_replacement_leaves_usable_keys() {
     let (dir, old, new) = (tempfile::tempdir().unwrap(), key(), key());
-    let folder = Folder::new(dir.path());
+    let folder = KeyFolder::new(dir.path());
     folder.node_key().unwrap();
-    folder.store(&ByEpoch::from([(0, Arc::new(copy(&old)))])).unwrap();
+    folder.store(&KeysByEpoch::from([(0, Arc::new(copy(&old)))])).unwrap();
     // The new key is there, but not yet under its final name.
     let path = dir
         .path()
@@ -204,7 +204,10 @@ fn interrupted_replacement_leaves_usable_keys() {
     new.save(&path).unwrap();
     assert_eq!(folder.cluster_keys().unwrap().len(), 2);
     folder
-        .store(&ByEpoch::from([(0, Arc::new(copy(&old))), (1, Arc::new(copy(&new)))]))
+        .store(&KeysByEpoch::from([
+            (0, Arc::new(copy(&old))),
+            (1, Arc::new(copy(&new))),
+        ]))
         .unwrap();
     let found = folder.cluster_keys().unwrap();
     assert_eq!(found[&1].fingerprint(), new.fingerprint());
@@ -214,7 +217,7 @@ fn interrupted_replacement_leaves_usable_keys() {
 #[test]
 fn list_of_members_is_read_back() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = Folder::new(dir.path());
+    let folder = KeyFolder::new(dir.path());
     folder.node_key().unwrap();
     assert!(folder.members().is_empty());
     let members = vec![("n2:7500".to_owned(), NodeKey::generate().unwrap().hash())];

@@ -25,27 +25,27 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Interval between two looks.
-const PERIOD: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a problem must be away before its alarm is over.
-const OVER_AFTER: Duration = Duration::from_secs(60);
+const RESOLVE_DELAY: Duration = Duration::from_secs(60);
 /// Patience with problems that a restart of a node causes, and with a new node that receives its first copy of the state.
-const RESTART: Duration = Duration::from_secs(300);
+const LONG_GRACE_PERIOD: Duration = Duration::from_secs(300);
 /// Patience with problems that end within seconds, or need an operator.
-const MOMENT: Duration = Duration::from_secs(60);
+const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Lag at which a member counts as far behind: more than a minute of a busy cluster.
-const BEHIND_ENTRIES: u64 = 20_000;
+const LAG_ENTRIES_MAX: u64 = 20_000;
 /// Age at which a ready run that no connected worker can take is reported.
 const WAITING_MS_MAX: i64 = 10 * 60_000;
 /// Maximum number of alarms about sources of calendars, and about request keys. One cause can be behind all of a kind, and would leave no
 /// room for other alarms.
-const OF_A_KIND_MAX: usize = 20;
+const ALARMS_PER_KIND_MAX: usize = 20;
 /// Kinds of alarms that `schedcli check` repeats: their names up to a colon. It finds the others by itself.
-pub(crate) const NOT_CHECKED: [&str; 3] = [REPLICAS, NOTIFICATIONS, REQUEST_KEYS];
-const REQUEST_KEYS: &str = "request_keys";
-const REPLICAS: &str = "replicas";
-const NOTIFICATIONS: &str = "notifications";
+pub(crate) const KINDS_REPEATED_BY_CHECK: [&str; 3] = [REPLICAS_ALARM, NOTIFICATIONS_ALARM, REQUEST_KEYS_ALARM];
+const REQUEST_KEYS_ALARM: &str = "request_keys";
+const REPLICAS_ALARM: &str = "replicas";
+const NOTIFICATIONS_ALARM: &str = "notifications";
 /// How long a notification that was given up is reported.
-const UNDELIVERED_FOR: Duration = Duration::from_secs(3600);
+const UNDELIVERED_ALARM_DURATION: Duration = Duration::from_secs(3600);
 
 /// A problem, as one look finds it.
 #[derive(Debug)]
@@ -70,14 +70,14 @@ impl Problem {
 
 /// Since when problems last, and since when those with an alarm are away.
 #[derive(Default)]
-struct Watch {
+struct AlarmDebouncer {
     lasting: BTreeMap<String, Instant>,
     away: BTreeMap<String, Instant>,
 }
 
-impl Watch {
+impl AlarmDebouncer {
     /// Returns the alarms to raise and those that are over. `known` are the names of the current ones.
-    fn judge(&mut self, found: &[Problem], known: &BTreeSet<String>, now: Instant) -> (Vec<Alarm>, Vec<String>) {
+    fn update(&mut self, found: &[Problem], known: &BTreeSet<String>, now: Instant) -> (Vec<Alarm>, Vec<String>) {
         let names: BTreeSet<&str> = found.iter().map(|problem| &*problem.name).collect();
         self.lasting.retain(|name, _| names.contains(&**name));
         self.away
@@ -98,7 +98,7 @@ impl Watch {
         let gone = known.iter().filter(|name| !names.contains(&***name));
         let over = gone.filter(|name| {
             let since = *self.away.entry((*name).clone()).or_insert(now);
-            now.duration_since(since) >= OVER_AFTER
+            now.duration_since(since) >= RESOLVE_DELAY
         });
         let over = over.cloned().collect();
         (raised, over)
@@ -107,19 +107,24 @@ impl Watch {
 
 /// Raises and ends alarms until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
-    let mut watch = Watch::default();
+    let mut watch = AlarmDebouncer::default();
     loop {
-        sleep(PERIOD).await;
+        sleep(CHECK_INTERVAL).await;
         let view = shared.replica.view();
         // A restored cluster sends no alarms before it is started.
         if state::meta(&view).or_stop().restored_from.is_some() {
             continue;
         }
         let (node, leader) = (shared.clone(), term.clone());
-        let looked = offload(move || (look(&node, &leader, &view).or_stop(), names(&view).or_stop()));
+        let looked = offload(move || {
+            (
+                evaluate(&node, &leader, &view).or_stop(),
+                active_alarm_names(&view).or_stop(),
+            )
+        });
         // A panic is logged.
         let Ok((found, known)) = looked.await else { continue };
-        let (mut raised, mut over) = watch.judge(&found, &known, Instant::now());
+        let (mut raised, mut over) = watch.update(&found, &known, Instant::now());
         raised.truncate(ROUND_ITEMS_MAX);
         over.truncate(ROUND_ITEMS_MAX);
         if raised.is_empty() && over.is_empty() {
@@ -138,7 +143,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Returns the current alarms.
-pub(crate) fn current(view: &impl View) -> Result<Vec<Alarm>, Fault> {
+pub(crate) fn active_alarms(view: &impl View) -> Result<Vec<Alarm>, Fault> {
     let (from, to) = Key::alarms_range();
     let pairs = view.scan(
         Table::Notices,
@@ -150,23 +155,23 @@ pub(crate) fn current(view: &impl View) -> Result<Vec<Alarm>, Fault> {
     pairs.iter().map(decode).collect()
 }
 
-fn names(view: &impl View) -> Result<BTreeSet<String>, Fault> {
-    Ok(current(view)?.into_iter().map(|alarm| alarm.name).collect())
+fn active_alarm_names(view: &impl View) -> Result<BTreeSet<String>, Fault> {
+    Ok(active_alarms(view)?.into_iter().map(|alarm| alarm.name).collect())
 }
 
-fn look(shared: &Shared, term: &Term, view: &impl View) -> Result<Vec<Problem>, Fault> {
+fn evaluate(shared: &Shared, term: &Term, view: &impl View) -> Result<Vec<Problem>, Fault> {
     let members = shared.replica.members();
-    let mut found: Vec<Problem> = members.iter().filter_map(of_member).collect();
+    let mut found: Vec<Problem> = members.iter().filter_map(find_member_problem).collect();
     let name_of = |node: u64| {
         let member = members.iter().find(|member| member.node.0 == node);
-        member.map_or_else(|| node.to_string(), shown)
+        member.map_or_else(|| node.to_string(), member_display_name)
     };
     for node in term.low_disks().iter() {
         let name = name_of(*node);
         let text = format!("the disk of node {name} has less free than its reserve");
         found.push(Problem::new(
             format!("disk:{name}"),
-            MOMENT,
+            SHORT_GRACE_PERIOD,
             text,
             "free disk space: a full disk stops the node",
         ));
@@ -174,32 +179,37 @@ fn look(shared: &Shared, term: &Term, view: &impl View) -> Result<Vec<Problem>, 
     for (node, fault) in term.faulty_workers().iter() {
         let text = format!("the worker of node {} takes no runs: {}", name_of(*node), fault.reason);
         let advice = "follow that advice, and restart the node";
-        found.push(Problem::new(format!("worker:{}", name_of(*node)), MOMENT, text, advice));
+        found.push(Problem::new(
+            format!("worker:{}", name_of(*node)),
+            SHORT_GRACE_PERIOD,
+            text,
+            advice,
+        ));
     }
-    if term.clocks_apart() {
+    if term.has_clock_skew() {
         let text = "no majority of the nodes' clocks agrees: no scheduled task starts";
         found.push(Problem::new(
             "clocks",
-            MOMENT,
+            SHORT_GRACE_PERIOD,
             text,
             "correct the wrong clocks (NTP); `schedcli check` names them",
         ));
     }
-    found.extend(differing(&replicas(term, view)?, name_of));
-    found.extend(waiting(term, view, shared.clock.now())?);
-    found.extend(sources(view)?);
-    found.extend(request_keys(view)?);
-    if let Some((at, text)) = &*term.undelivered()
-        && at.elapsed() < UNDELIVERED_FOR
+    found.extend(find_diverged_replicas(&collect_compare_points(term, view)?, name_of));
+    found.extend(find_unassignable_run(term, view, shared.clock.now())?);
+    found.extend(find_failing_sources(view)?);
+    found.extend(find_request_key_shortages(view)?);
+    if let Some((at, text)) = &*term.last_undelivered_notice()
+        && at.elapsed() < UNDELIVERED_ALARM_DURATION
     {
         let text = format!("a notification was given up: {text}");
         let advice = "check its address, and whether the receiver accepts requests from the nodes";
-        found.push(Problem::new(NOTIFICATIONS, Duration::ZERO, text, advice));
+        found.push(Problem::new(NOTIFICATIONS_ALARM, Duration::ZERO, text, advice));
     }
     Ok(found)
 }
 
-fn shown(member: &Member) -> String {
+fn member_display_name(member: &Member) -> String {
     if member.name.is_empty() {
         member.node.to_string()
     } else {
@@ -208,21 +218,26 @@ fn shown(member: &Member) -> String {
 }
 
 /// Looks at a member as the leader sees it.
-fn of_member(member: &Member) -> Option<Problem> {
-    let name = shown(member);
+fn find_member_problem(member: &Member) -> Option<Problem> {
+    let name = member_display_name(member);
     if member.reachable == Some(false) {
         let text = format!("node {name} at {} does not answer the leader", member.peer_address);
         let advice = "start it, or replace it: `schedcli cluster replace`";
-        return Some(Problem::new(format!("down:{name}"), RESTART, text, advice));
+        return Some(Problem::new(format!("down:{name}"), LONG_GRACE_PERIOD, text, advice));
     }
     if member.needs_snapshot {
         let text = format!("node {name} needs a snapshot of the state, and has not received it yet");
-        return Some(Problem::new(format!("behind:{name}"), RESTART, text, SNAPSHOT_ADVICE));
+        return Some(Problem::new(
+            format!("behind:{name}"),
+            LONG_GRACE_PERIOD,
+            text,
+            SNAPSHOT_ADVICE,
+        ));
     }
-    let lag = member.lag_entries.filter(|lag| *lag > BEHIND_ENTRIES)?;
+    let lag = member.lag_entries.filter(|lag| *lag > LAG_ENTRIES_MAX)?;
     let text = format!("node {name} is {lag} log entries behind the leader");
     let advice = "check its disk, processor and network; the cluster tolerates fewer failures until it has caught up";
-    Some(Problem::new(format!("behind:{name}"), MOMENT, text, advice))
+    Some(Problem::new(format!("behind:{name}"), SHORT_GRACE_PERIOD, text, advice))
 }
 
 /// What to do about a member that waits for a snapshot.
@@ -230,7 +245,7 @@ pub(crate) const SNAPSHOT_ADVICE: &str =
     "the leader sends it by itself; if that takes long, check the network and the node's disk, and see both logs";
 
 /// Points at which replicas compare their hashes, by node id. Those of this node have the id 0.
-fn replicas(term: &Term, view: &impl View) -> Result<BTreeMap<u64, Vec<ComparePoint>>, Fault> {
+fn collect_compare_points(term: &Term, view: &impl View) -> Result<BTreeMap<u64, Vec<ComparePoint>>, Fault> {
     let own = state::meta(view)?.compare.map(|point| ComparePoint {
         log_index: point.index,
         hash: point.hash,
@@ -245,7 +260,10 @@ fn replicas(term: &Term, view: &impl View) -> Result<BTreeMap<u64, Vec<ComparePo
 }
 
 /// Finds replicas whose hash at some log index is not that of most others.
-fn differing(replicas: &BTreeMap<u64, Vec<ComparePoint>>, name_of: impl Fn(u64) -> String) -> Option<Problem> {
+fn find_diverged_replicas(
+    replicas: &BTreeMap<u64, Vec<ComparePoint>>,
+    name_of: impl Fn(u64) -> String,
+) -> Option<Problem> {
     let mut by_index: BTreeMap<u64, BTreeMap<u64, Vec<u64>>> = BTreeMap::new();
     for (node, points) in replicas {
         for point in points.iter().filter(|point| point.log_index > 0) {
@@ -274,19 +292,19 @@ fn differing(replicas: &BTreeMap<u64, Vec<ComparePoint>>, name_of: impl Fn(u64) 
         .collect();
     let text = format!("replicas differ at log entry {index}: {}", names.join(", "));
     let advice = "keep the data folders and report a bug; then replace the nodes that differ by new ones, so that no answer depends on who leads";
-    Some(Problem::new(REPLICAS, Duration::ZERO, text, advice))
+    Some(Problem::new(REPLICAS_ALARM, Duration::ZERO, text, advice))
 }
 
 /// Finds the oldest run that has waited for long, and that no connected worker can take, busy or not.
-fn waiting(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Problem>, Fault> {
+fn find_unassignable_run(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Problem>, Fault> {
     if state::meta(view)?.shutdown.is_some() {
         return Ok(None);
     }
-    for ReadyPosition { due, run: id, .. } in state::first_ready(view)? {
+    for ReadyPosition { due, run: id, .. } in state::oldest_ready_runs(view)? {
         let waited = now.millis_since(due);
         if waited > WAITING_MS_MAX
             && let Some(run) = state::run(view, id)?
-            && !term.registry.could_take(&WorkerRequirements::from_run(&run))
+            && !term.registry.has_matching_worker(&WorkerRequirements::from_run(&run))
         {
             let text = format!(
                 "run {id} has waited for {} for a worker{}, and none is connected",
@@ -301,23 +319,28 @@ fn waiting(term: &Term, view: &impl View, now: Timestamp) -> Result<Option<Probl
 }
 
 /// Finds namespaces that have used four fifths of their request keys.
-fn request_keys(view: &impl View) -> Result<Vec<Problem>, Fault> {
+fn find_request_key_shortages(view: &impl View) -> Result<Vec<Problem>, Fault> {
     let most = Config::read(view)?.request_keys_max();
-    let mut nearly_full = state::request_keys(view)?;
+    let mut nearly_full = state::request_key_counts(view)?;
     nearly_full.retain(|(_, keys)| *keys >= most - most / 5);
     let problem = |(namespace, keys): (String, u64)| {
         let text = format!(
             "namespace {namespace:?} has used {keys} of its {most} request keys; at the limit, calls with new keys are refused"
         );
         let advice = "raise the limit with `schedcli config set request_keys_max=N`";
-        Problem::new(format!("{REQUEST_KEYS}:{namespace}"), Duration::ZERO, text, advice)
+        Problem::new(
+            format!("{REQUEST_KEYS_ALARM}:{namespace}"),
+            Duration::ZERO,
+            text,
+            advice,
+        )
     };
-    Ok(nearly_full.into_iter().take(OF_A_KIND_MAX).map(problem).collect())
+    Ok(nearly_full.into_iter().take(ALARMS_PER_KIND_MAX).map(problem).collect())
 }
 
 /// Finds calendars that have not followed their sources for a while.
-fn sources(view: &impl View) -> Result<Vec<Problem>, Fault> {
-    let mut failing = state::sources(view)?;
+fn find_failing_sources(view: &impl View) -> Result<Vec<Problem>, Fault> {
+    let mut failing = state::calendar_sources(view)?;
     failing.retain(|(.., status)| status.is_failing());
     // In the order in which they began to fail, so that a new one does not end the alarm of another.
     failing.sort_by_key(|(.., status)| status.read_at);
@@ -325,19 +348,19 @@ fn sources(view: &impl View) -> Result<Vec<Problem>, Fault> {
         Problem::new(
             format!("calendar:{namespace}/{name}"),
             Duration::ZERO,
-            unread(&namespace, &name, &status),
-            UNREAD_ADVICE,
+            describe_unreadable_source(&namespace, &name, &status),
+            UNREADABLE_SOURCE_ADVICE,
         )
     };
-    Ok(failing.into_iter().take(OF_A_KIND_MAX).map(problem).collect())
+    Ok(failing.into_iter().take(ALARMS_PER_KIND_MAX).map(problem).collect())
 }
 
 /// What to do about a source that cannot be read.
-pub(crate) const UNREAD_ADVICE: &str =
+pub(crate) const UNREADABLE_SOURCE_ADVICE: &str =
     "let the nodes reach the address, or import the calendar again with the right one; until then, it stays as it is";
 
 /// Says that the source of a calendar cannot be read.
-pub(crate) fn unread(namespace: &str, name: &str, status: &SourceStatus) -> String {
+pub(crate) fn describe_unreadable_source(namespace: &str, name: &str, status: &SourceStatus) -> String {
     let (since, problem) = (status.read_at, &status.problem);
     format!("calendar {name:?} in namespace {namespace:?} could not be read from its source since {since}: {problem}")
 }
@@ -371,7 +394,7 @@ mod tests {
         ];
         for (lists, expected) in cases {
             let replicas = (0..).zip(lists.iter().map(|list| points(list))).collect();
-            let found = differing(&replicas, |node| format!("n{node}")).map(|problem| problem.text);
+            let found = find_diverged_replicas(&replicas, |node| format!("n{node}")).map(|problem| problem.text);
             match expected {
                 None => assert_eq!(found, None),
                 Some(part) => assert!(found.as_ref().is_some_and(|found| found.contains(part)), "{found:?}"),
@@ -392,28 +415,28 @@ mod tests {
             needs_snapshot,
             refuses: None,
         };
-        let patience = |lag, snapshot| of_member(&member(lag, snapshot)).map(|problem| problem.patience);
-        assert_eq!(patience(None, true), Some(RESTART));
+        let patience = |lag, snapshot| find_member_problem(&member(lag, snapshot)).map(|problem| problem.patience);
+        assert_eq!(patience(None, true), Some(LONG_GRACE_PERIOD));
         assert_eq!(patience(None, false), None);
-        assert_eq!(patience(Some(BEHIND_ENTRIES), false), None);
-        assert_eq!(patience(Some(BEHIND_ENTRIES + 1), false), Some(MOMENT));
+        assert_eq!(patience(Some(LAG_ENTRIES_MAX), false), None);
+        assert_eq!(patience(Some(LAG_ENTRIES_MAX + 1), false), Some(SHORT_GRACE_PERIOD));
     }
 
     #[test]
-    fn an_alarm_needs_a_lasting_problem_and_ends_with_a_lasting_calm() {
-        let (mut watch, start) = (Watch::default(), Instant::now());
+    fn alarm_is_raised_and_resolved_only_after_its_delay() {
+        let (mut watch, start) = (AlarmDebouncer::default(), Instant::now());
         let at = |s: u64| start + Duration::from_secs(s);
-        let problem = || vec![Problem::new("down:n3", MOMENT, "t", "a")];
+        let problem = || vec![Problem::new("down:n3", SHORT_GRACE_PERIOD, "t", "a")];
         let (none, known) = (BTreeSet::new(), BTreeSet::from(["down:n3".to_owned()]));
-        assert!(watch.judge(&problem(), &none, at(0)).0.is_empty());
-        assert!(watch.judge(&[], &none, at(30)).0.is_empty(), "it was a restart");
-        assert!(watch.judge(&problem(), &none, at(61)).0.is_empty());
-        let (raised, over) = watch.judge(&problem(), &none, at(121));
+        assert!(watch.update(&problem(), &none, at(0)).0.is_empty());
+        assert!(watch.update(&[], &none, at(30)).0.is_empty(), "it was a restart");
+        assert!(watch.update(&problem(), &none, at(61)).0.is_empty());
+        let (raised, over) = watch.update(&problem(), &none, at(121));
         assert_eq!((raised.len(), over.len()), (1, 0));
-        assert!(watch.judge(&problem(), &known, at(122)).0.is_empty(), "it is known");
-        assert!(watch.judge(&[], &known, at(130)).1.is_empty());
-        assert!(watch.judge(&problem(), &known, at(140)).1.is_empty());
-        assert!(watch.judge(&[], &known, at(150)).1.is_empty(), "the calm begins again");
-        assert_eq!(watch.judge(&[], &known, at(210)).1, ["down:n3"]);
+        assert!(watch.update(&problem(), &known, at(122)).0.is_empty(), "it is known");
+        assert!(watch.update(&[], &known, at(130)).1.is_empty());
+        assert!(watch.update(&problem(), &known, at(140)).1.is_empty());
+        assert!(watch.update(&[], &known, at(150)).1.is_empty(), "the calm begins again");
+        assert_eq!(watch.update(&[], &known, at(210)).1, ["down:n3"]);
     }
 }

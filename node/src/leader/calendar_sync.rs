@@ -21,10 +21,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Interval between two looks for sources that are due.
-const PERIOD: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A calendar whose source must be read now.
-struct Due {
+struct DueCalendar {
     namespace: String,
     name: String,
     calendar: Calendar,
@@ -37,9 +37,9 @@ struct Due {
 /// Reads sources until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     loop {
-        sleep(PERIOD).await;
+        sleep(CHECK_INTERVAL).await;
         loop {
-            let due = next(&shared.replica.view()).or_stop();
+            let due = next_due_calendar(&shared.replica.view()).or_stop();
             let Some(due) = due else { break };
             let (source, description) = (due.source.clone(), due.calendar.spec.description.clone());
             let found = calendar_fetch::read(&shared.zones, &due.rules, (description, source), due.now).await;
@@ -49,7 +49,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
                 let (namespace, name, warnings) = (&due.namespace, &due.name, reading.warnings.join("; "));
                 tracing::info!(namespace, name, warnings, "calendar read with warnings");
             }
-            let command = judge(due, found.map(|reading| reading.calendar));
+            let command = command_after_fetch(due, found.map(|reading| reading.calendar));
             if let Err(e) = propose_one(&shared, command).await {
                 // The calendar was changed meanwhile, or this node no longer leads.
                 tracing::info!(error = %e, term = term.number, "reading of a calendar's source not recorded");
@@ -61,14 +61,14 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 
 /// Returns the calendar whose source has been due for longest. There is none before a restored cluster is started: the old cluster may still
 /// live.
-fn next(view: &impl View) -> Result<Option<Due>, Fault> {
+fn next_due_calendar(view: &impl View) -> Result<Option<DueCalendar>, Fault> {
     let meta = state::meta(view)?;
     if meta.restored_from.is_some() {
         return Ok(None);
     }
     // The time of the state, which `apply` compares with: it stands still while the clocks are not confirmed.
     let now = meta.now;
-    let due = state::sources(view)?
+    let due = state::calendar_sources(view)?
         .into_iter()
         .filter(|(.., status)| status.is_due(now));
     let Some((namespace, name, _)) = due.min_by_key(|(.., status)| status.next_at) else {
@@ -80,7 +80,7 @@ fn next(view: &impl View) -> Result<Option<Due>, Fault> {
     let (Some(calendar), Some(source)) = (calendar, source) else {
         return Err(Fault::Inconsistent(format!("calendar {name:?} has no source")));
     };
-    Ok(Some(Due {
+    Ok(Some(DueCalendar {
         rules: NamespaceRules::read(view, &namespace)?,
         namespace,
         name,
@@ -91,8 +91,8 @@ fn next(view: &impl View) -> Result<Option<Due>, Fault> {
 }
 
 /// Returns what to propose after an attempt.
-fn judge(due: Due, found: Result<CalendarSpec, String>) -> Command {
-    let Due {
+fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) -> Command {
+    let DueCalendar {
         namespace,
         name,
         calendar,
@@ -154,15 +154,15 @@ mod tests {
         }
 
         /// Returns the name of the calendar that is due at an instant.
-        fn due(&mut self, at_ms: i64) -> Option<String> {
+        fn due_calendar_name(&mut self, at_ms: i64) -> Option<String> {
             self.apply(at_ms, Command::Beat);
-            next(&self.tables).unwrap().map(|due| due.name)
+            next_due_calendar(&self.tables).unwrap().map(|due| due.name)
         }
 
         /// Lets the leader read what is due.
         fn read(&mut self, at_ms: i64, found: Result<CalendarSpec, String>) -> Option<u64> {
-            let due = next(&self.tables).unwrap().expect("a calendar is due");
-            self.apply(at_ms, judge(due, found))
+            let due = next_due_calendar(&self.tables).unwrap().expect("a calendar is due");
+            self.apply(at_ms, command_after_fetch(due, found))
         }
 
         fn set(&mut self, at_ms: i64, name: &str, spec: CalendarSpec) -> Option<u64> {
@@ -176,7 +176,7 @@ mod tests {
         }
     }
 
-    fn followed(days: &[i32]) -> CalendarSpec {
+    fn spec_with_source(days: &[i32]) -> CalendarSpec {
         CalendarSpec {
             source: Some(Box::new(CalendarSource {
                 url: "https://x".to_owned(),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_is_read_every_day_and_changes_the_calendar_only_if_it_differs() {
+    fn source_is_read_daily_and_updates_the_calendar_only_on_change() {
         const DAY: i64 = SOURCE_PERIOD_MS;
         const MINUTE: i64 = 60_000;
         let mut log = Log::default();
@@ -196,43 +196,43 @@ mod tests {
             "fixed",
             CalendarSpec::new(String::new(), "UTC".to_owned(), vec![1], Vec::new()),
         );
-        log.set(10, "b", followed(&[1]));
-        assert_eq!(log.set(5, "a", followed(&[1])), Some(3));
-        assert_eq!(log.due(DAY + 9), None);
-        assert_eq!(log.due(DAY + 20).as_deref(), Some("a"));
+        log.set(10, "b", spec_with_source(&[1]));
+        assert_eq!(log.set(5, "a", spec_with_source(&[1])), Some(3));
+        assert_eq!(log.due_calendar_name(DAY + 9), None);
+        assert_eq!(log.due_calendar_name(DAY + 20).as_deref(), Some("a"));
 
         // Nothing is new, so no task is planned again.
-        assert_eq!(log.read(DAY + 20, Ok(followed(&[1]))), None);
-        assert_eq!(log.due(DAY + 20).as_deref(), Some("b"));
-        assert_eq!(log.read(DAY + 20, Ok(followed(&[1, 2]))), Some(4));
-        assert_eq!(log.due(2 * DAY + 19), None);
+        assert_eq!(log.read(DAY + 20, Ok(spec_with_source(&[1]))), None);
+        assert_eq!(log.due_calendar_name(DAY + 20).as_deref(), Some("b"));
+        assert_eq!(log.read(DAY + 20, Ok(spec_with_source(&[1, 2]))), Some(4));
+        assert_eq!(log.due_calendar_name(2 * DAY + 19), None);
 
         // A failure keeps the calendar. The next leader tries again after the same delay.
-        assert!(log.due(2 * DAY + 20).is_some());
+        assert!(log.due_calendar_name(2 * DAY + 20).is_some());
         assert_eq!(log.read(2 * DAY + 20, Err("x".repeat(9999))), None);
         assert_eq!(log.read(2 * DAY + 20, Err("no answer".to_owned())), None);
-        let statuses = state::sources(&log.tables).unwrap();
+        let statuses = state::calendar_sources(&log.tables).unwrap();
         assert!(
             statuses
                 .iter()
                 .all(|(.., status)| status.failures == 1 && status.problem.len() <= 500)
         );
-        assert_eq!(log.due(2 * DAY + 20 + 5 * MINUTE - 1), None);
-        assert!(log.due(2 * DAY + 20 + 5 * MINUTE).is_some());
+        assert_eq!(log.due_calendar_name(2 * DAY + 20 + 5 * MINUTE - 1), None);
+        assert!(log.due_calendar_name(2 * DAY + 20 + 5 * MINUTE).is_some());
     }
 
     #[test]
     fn a_change_made_while_a_source_is_read_wins() {
         let mut log = Log::default();
-        log.set(0, "a", followed(&[1]));
-        log.due(SOURCE_PERIOD_MS);
-        let due = next(&log.tables).unwrap().unwrap();
+        log.set(0, "a", spec_with_source(&[1]));
+        log.due_calendar_name(SOURCE_PERIOD_MS);
+        let due = next_due_calendar(&log.tables).unwrap().unwrap();
         let by_hand = CalendarSpec::new(String::new(), "UTC".to_owned(), vec![9], Vec::new());
         log.set(SOURCE_PERIOD_MS, "a", by_hand);
-        let Command::SetCalendar { generation, .. } = judge(due, Ok(followed(&[2]))) else {
+        let Command::SetCalendar { generation, .. } = command_after_fetch(due, Ok(spec_with_source(&[2]))) else {
             panic!("not a change");
         };
         assert_eq!(generation, Some(1), "the calendar is at 2, so it is refused");
-        assert!(next(&log.tables).unwrap().is_none());
+        assert!(next_due_calendar(&log.tables).unwrap().is_none());
     }
 }

@@ -9,8 +9,8 @@
 //! has no clock to compare with and follows its own. If every voter's clock shows that the state's time is ahead, it is set back.
 
 use super::{Term, propose_one};
-use crate::auth::own_call;
-use crate::shared::{OrStop, Shared, cluster_of};
+use crate::auth::internal_request;
+use crate::shared::{OrStop, Shared, cluster_id_hex};
 use crate::state;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -26,19 +26,19 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Interval between comparisons.
-const PERIOD: Duration = Duration::from_secs(5);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a single voter checks its own clock.
-const PERIOD_ALONE: Duration = Duration::from_millis(200);
+const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before the first comparison is repeated while no majority answers, and before the second one, which asks all voters.
-const AGAIN: Duration = Duration::from_millis(200);
+const FIRST_COMPARE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Delay before a voter that has not answered is asked again in the first comparison, on which all starts wait.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const VOTER_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for the first comparison. The set of voters may change meanwhile.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one answer. A late answer says little about the clock.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum difference between leader time and the majority's clocks.
-const APART_MS_MAX: i64 = 500;
+const SKEW_MS_MAX: i64 = 500;
 /// Differences up to this are network latency.
 const NOISE_MS: i64 = 5;
 /// Timeout for handing over leadership.
@@ -46,7 +46,7 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One voter's clock, compared with this node's leader time.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Difference {
+pub(crate) struct ClockSkew {
     /// Node id.
     pub(crate) node: u64,
     /// Client address.
@@ -58,87 +58,91 @@ pub(crate) struct Difference {
 /// Compares clocks until the term ends. Nothing is fired before the first comparison, which ends as soon as a majority has answered.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let mut first = true;
-    let mut own = OwnClock::now(&shared);
+    let mut own = ClockJumpDetector::new(&shared);
     loop {
         let voters = shared.replica.members().iter().filter(|member| member.voter).count();
         let mut verdict = Verdict::Unknown;
         if voters == 1 {
-            own.follow(&shared, &term);
+            own.follow_wall_clock(&shared, &term);
         } else {
-            shared.clock.lead();
+            shared.clock.detach_from_wall_clock();
         }
         if first {
-            verdict = judge_answers(&shared, voters, &first_answers(&shared, voters / 2).await);
+            verdict = evaluate_answers(&shared, voters, &collect_first_answers(&shared, voters / 2).await);
         }
         // If the first answers are inconclusive, ask all voters.
         if !first || !matches!(verdict, Verdict::Fine { .. } | Verdict::Unknown) {
-            let differences = compare(&shared, voters).await;
-            verdict = judge_answers(&shared, voters, &differences);
-            told(&term, differences);
+            let differences = measure_skews(&shared, voters).await;
+            verdict = evaluate_answers(&shared, voters, &differences);
+            record_skews(&term, differences);
         }
-        let period = if voters == 1 { PERIOD_ALONE } else { PERIOD };
+        let period = if voters == 1 {
+            SINGLE_VOTER_CHECK_INTERVAL
+        } else {
+            COMPARE_INTERVAL
+        };
         term.state_ahead.store(false, Ordering::Relaxed);
         let pause = match verdict {
             Verdict::Unknown => period,
             Verdict::Fine { ahead_ms } => {
-                fine(&shared, &term, ahead_ms, first);
+                confirm_leader_time(&shared, &term, ahead_ms, first);
                 period
             }
             Verdict::Apart { ms } => {
-                shared.clock.confirm(false);
-                apart(&term, "this leader's clock differs from the majority's", ms);
+                shared.clock.set_confirmed(false);
+                suspend_firing(&term, "this leader's clock differs from the majority's", ms);
                 if let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                     tracing::warn!(error = %e, term = term.number, "leadership not handed over");
                 }
-                PERIOD
+                COMPARE_INTERVAL
             }
             Verdict::Unsettled { ms, make_way } => {
-                shared.clock.confirm(false);
-                apart(&term, "no majority of the voters' clocks agrees on any time", ms);
+                shared.clock.set_confirmed(false);
+                suspend_firing(&term, "no majority of the voters' clocks agrees on any time", ms);
                 if make_way && let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                     tracing::warn!(error = %e, term = term.number, "leadership not handed over");
                 }
-                PERIOD
+                COMPARE_INTERVAL
             }
             Verdict::StateAhead { ms } => {
                 // Another leader would see the same, so handing over does not help.
-                shared.clock.confirm(true);
+                shared.clock.set_confirmed(true);
                 term.state_ahead.store(true, Ordering::Relaxed);
-                apart(&term, "the state's time is ahead of the majority's clocks", ms);
+                suspend_firing(&term, "the state's time is ahead of the majority's clocks", ms);
                 // If a voter is missing or disagrees, wait until the clocks catch up or an operator resets the time.
-                if !first && all_agree(&term, voters) {
-                    take_back(&shared, &term, ms).await;
+                if !first && all_clocks_agree(&term, voters) {
+                    rewind_clock(&shared, &term, ms).await;
                 }
                 period
             }
         };
         // Ask all voters soon, to find any wrong clock.
-        let pause = if first { AGAIN } else { pause };
+        let pause = if first { FIRST_COMPARE_RETRY_DELAY } else { pause };
         first &= verdict == Verdict::Unknown;
         tokio::time::sleep(pause).await;
     }
 }
 
 /// Detects changes of a single voter's own clock.
-struct OwnClock {
+struct ClockJumpDetector {
     /// Time since boot and wall clock at the last check.
     last: (Duration, Timestamp),
 }
 
-impl OwnClock {
-    fn now(shared: &Shared) -> Self {
+impl ClockJumpDetector {
+    fn new(shared: &Shared) -> Self {
         Self {
-            last: (shared.clock.boot(), shared.clock.now()),
+            last: (shared.clock.since_boot(), shared.clock.now()),
         }
     }
 
     /// Follows the wall clock. After a change, nothing is fired until the new time is confirmed.
-    fn follow(&mut self, shared: &Shared, term: &Term) {
-        shared.clock.follow();
-        let (boot, wall) = std::mem::replace(self, Self::now(shared)).last;
+    fn follow_wall_clock(&mut self, shared: &Shared, term: &Term) {
+        shared.clock.follow_wall_clock();
+        let (boot, wall) = std::mem::replace(self, Self::new(shared)).last;
         let elapsed_ms = i64::try_from((self.last.0 - boot).as_millis()).unwrap_or(i64::MAX);
         let ahead_ms = self.last.1.millis_since(wall).saturating_sub(elapsed_ms);
-        if ahead_ms.saturating_abs() > APART_MS_MAX {
+        if ahead_ms.saturating_abs() > SKEW_MS_MAX {
             tracing::warn!(ahead_ms, term = term.number, "system clock was changed, following it");
             term.clock_apart.store(true, Ordering::Relaxed);
         }
@@ -146,13 +150,13 @@ impl OwnClock {
 }
 
 /// Whether all other voters have answered and their clocks confirm leader time.
-fn all_agree(term: &Term, voters: usize) -> bool {
-    let known = term.clocks();
-    known.len() + 1 == voters && !known.iter().any(Difference::is_apart)
+fn all_clocks_agree(term: &Term, voters: usize) -> bool {
+    let known = term.clock_skews();
+    known.len() + 1 == voters && !known.iter().any(ClockSkew::exceeds_limit)
 }
 
 /// Sets the state's time back to leader time. Occurrences that were decided stay decided, so none runs twice.
-async fn take_back(shared: &Shared, term: &Term, ms: i64) {
+async fn rewind_clock(shared: &Shared, term: &Term, ms: i64) {
     let to = shared.clock.now();
     tracing::warn!(ms, %to, term = term.number, "all voters' clocks were set back, setting back the state's time");
     if let Err(e) = propose_one(shared, Command::ResetClock { to }).await {
@@ -160,16 +164,18 @@ async fn take_back(shared: &Shared, term: &Term, ms: i64) {
     }
 }
 
-fn judge_answers(shared: &Shared, voters: usize, differences: &[Difference]) -> Verdict {
+fn evaluate_answers(shared: &Shared, voters: usize, differences: &[ClockSkew]) -> Verdict {
     let ahead_ms = differences.iter().map(|d| d.ahead_ms).collect();
-    judge(voters, ahead_ms, state_ahead(shared))
+    evaluate_clocks(voters, ahead_ms, state_time_lead_ms(shared))
 }
 
 /// Asks the other voters for their clocks until `enough` have answered. After a rolling restart, one may not listen yet, and the old leader
 /// may stop in the middle of its answer. So each is asked until it answers, and delays nothing but itself.
-async fn first_answers(shared: &Shared, enough: usize) -> Vec<Difference> {
+async fn collect_first_answers(shared: &Shared, enough: usize) -> Vec<ClockSkew> {
     let voters = other_voters(shared).into_iter();
-    let mut asked: FuturesUnordered<_> = voters.map(|member| ask_until_answered(shared, member.node)).collect();
+    let mut asked: FuturesUnordered<_> = voters
+        .map(|member| measure_skew_with_retry(shared, member.node))
+        .collect();
     let mut answers = Vec::new();
     let all = async {
         while answers.len() < enough
@@ -179,20 +185,20 @@ async fn first_answers(shared: &Shared, enough: usize) -> Vec<Difference> {
         }
     };
     // What has arrived by then may be enough for another number of voters.
-    let _ = timeout(FIRST_TIMEOUT, all).await;
+    let _ = timeout(FIRST_COMPARE_TIMEOUT, all).await;
     answers
 }
 
 /// Asks a voter for its clock until it answers, at the address that the membership has by then.
-async fn ask_until_answered(shared: &Shared, node: NodeId) -> Difference {
+async fn measure_skew_with_retry(shared: &Shared, node: NodeId) -> ClockSkew {
     loop {
         let member = other_voters(shared).into_iter().find(|member| member.node == node);
         if let Some(member) = member
-            && let Some(answer) = ask(shared, member).await
+            && let Some(answer) = measure_skew(shared, member).await
         {
             return answer;
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(VOTER_RETRY_DELAY).await;
     }
 }
 
@@ -204,12 +210,12 @@ fn other_voters(shared: &Shared) -> Vec<Member> {
 }
 
 /// Stores the differences, and logs once when a clock goes wrong and when it is right again.
-fn told(term: &Term, found: Vec<Difference>) {
-    let mut known = term.clocks();
+fn record_skews(term: &Term, found: Vec<ClockSkew>) {
+    let mut known = term.clock_skews();
     for new in &found {
-        let was = known.iter().any(|old| old.node == new.node && old.is_apart());
+        let was = known.iter().any(|old| old.node == new.node && old.exceeds_limit());
         let (node, address, ahead_ms) = (new.node, &new.address, new.ahead_ms);
-        match (was, new.is_apart()) {
+        match (was, new.exceeds_limit()) {
             (false, true) => tracing::error!(
                 node,
                 address,
@@ -224,27 +230,27 @@ fn told(term: &Term, found: Vec<Difference>) {
     *known = found;
 }
 
-impl Difference {
-    fn is_apart(&self) -> bool {
-        self.ahead_ms.saturating_abs() > APART_MS_MAX
+impl ClockSkew {
+    fn exceeds_limit(&self) -> bool {
+        self.ahead_ms.saturating_abs() > SKEW_MS_MAX
     }
 }
 
-fn fine(shared: &Shared, term: &Term, ahead_ms: i64, first: bool) {
-    shared.clock.confirm(true);
+fn confirm_leader_time(shared: &Shared, term: &Term, ahead_ms: i64, first: bool) {
+    shared.clock.set_confirmed(true);
     // The second comparison follows the first immediately, so do not adjust the time yet.
     if !first && ahead_ms.abs() > NOISE_MS {
-        shared.clock.slew(ahead_ms, PERIOD);
+        shared.clock.slew(ahead_ms, COMPARE_INTERVAL);
     }
     if term.clock_apart.swap(false, Ordering::Relaxed) {
         if !first {
             tracing::warn!(term = term.number, "clocks agree again, firing tasks again");
         }
-        term.ticker.poke_all();
+        term.ticker.request_full_scan();
     }
 }
 
-fn apart(term: &Term, what: &str, ms: i64) {
+fn suspend_firing(term: &Term, what: &str, ms: i64) {
     term.clock_apart.store(true, Ordering::Relaxed);
     tracing::error!(
         term = term.number,
@@ -255,13 +261,13 @@ fn apart(term: &Term, what: &str, ms: i64) {
 
 impl Term {
     /// Returns leader time if a majority's clocks confirm it and the state's time is too far ahead.
-    pub(crate) fn state_ahead_of(&self, shared: &Shared) -> Option<sched_core::Timestamp> {
+    pub(crate) fn rewind_target(&self, shared: &Shared) -> Option<sched_core::Timestamp> {
         self.state_ahead.load(Ordering::Relaxed).then(|| shared.clock.now())
     }
 }
 
 /// Returns how far the state's time is ahead of leader time, in milliseconds.
-fn state_ahead(shared: &Shared) -> i64 {
+fn state_time_lead_ms(shared: &Shared) -> i64 {
     state::meta(&shared.replica.view())
         .or_stop()
         .now
@@ -269,9 +275,9 @@ fn state_ahead(shared: &Shared) -> i64 {
 }
 
 /// Asks the other voters for their clocks until `enough` have answered. Voters that time out are left out.
-pub(crate) async fn compare(shared: &Shared, enough: usize) -> Vec<Difference> {
+pub(crate) async fn measure_skews(shared: &Shared, enough: usize) -> Vec<ClockSkew> {
     let others = other_voters(shared).into_iter();
-    let mut asked: FuturesUnordered<_> = others.map(|member| ask(shared, member)).collect();
+    let mut asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
     let mut answers = Vec::new();
     while answers.len() < enough
         && let Some(answer) = asked.next().await
@@ -281,13 +287,13 @@ pub(crate) async fn compare(shared: &Shared, enough: usize) -> Vec<Difference> {
     answers
 }
 
-async fn ask(shared: &Shared, member: Member) -> Option<Difference> {
-    let (reply, way_ms) = status_of(shared, &member).await?;
+async fn measure_skew(shared: &Shared, member: Member) -> Option<ClockSkew> {
+    let (reply, way_ms) = fetch_member_status(shared, &member).await?;
     let ahead_ms = reply
         .now_unix_ms
         .saturating_add(way_ms)
         .saturating_sub(shared.clock.now().as_millis());
-    Some(Difference {
+    Some(ClockSkew {
         node: member.node.0,
         address: member.client_address,
         ahead_ms,
@@ -296,22 +302,22 @@ async fn ask(shared: &Shared, member: Member) -> Option<Difference> {
 
 /// Returns a member's status, and its age in milliseconds. Another node, even of another cluster, may answer at the member's address by
 /// now; such answers are ignored.
-pub(super) async fn status_of(shared: &Shared, member: &Member) -> Option<(StatusReply, i64)> {
+pub(super) async fn fetch_member_status(shared: &Shared, member: &Member) -> Option<(StatusReply, i64)> {
     let mut client = SchedulerClient::new(shared.channels.get(&member.client_address)?);
-    let mut request = own_call(shared, StatusRequest {});
+    let mut request = internal_request(shared, StatusRequest {});
     // Mark the call as forwarded, so that the member answers itself instead of asking its leader.
     metadata::set_forwarded_for(request.metadata_mut(), shared.replica.node().0, 0);
-    let sent = shared.clock.boot();
+    let sent = shared.clock.since_boot();
     let reply = timeout(ANSWER_TIMEOUT, client.status(request))
         .await
         .ok()?
         .ok()?
         .into_inner();
-    let cluster = cluster_of(&shared.replica.bootstrap().borrow());
+    let cluster = cluster_id_hex(&shared.replica.bootstrap().borrow());
     if reply.node != member.node.0 || reply.cluster != cluster {
         return None;
     }
-    let way_ms = i64::try_from((shared.clock.boot() - sent).as_millis() / 2).unwrap_or(0);
+    let way_ms = i64::try_from((shared.clock.since_boot() - sent).as_millis() / 2).unwrap_or(0);
     Some((reply, way_ms))
 }
 
@@ -341,7 +347,7 @@ enum Verdict {
 
 /// Returns the verdict, based on the clocks of this node and of all voters that answered. They must be a majority of all voters. Leader
 /// time is fine only while a majority of all voters is close to it: if two clocks differ, it is unknown which is right.
-fn judge(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> Verdict {
+fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> Verdict {
     ahead_ms.push(0);
     if ahead_ms.len() <= voters / 2 {
         return Verdict::Unknown;
@@ -351,7 +357,7 @@ fn judge(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> Verdict 
     let majority_at = |middle: i64| {
         ahead_ms
             .iter()
-            .filter(|ahead| near(**ahead, middle) <= APART_MS_MAX)
+            .filter(|ahead| near(**ahead, middle) <= SKEW_MS_MAX)
             .count()
             > voters / 2
     };
@@ -376,11 +382,11 @@ fn judge(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> Verdict 
             .unwrap_or(0);
         return Verdict::Unsettled {
             ms: farthest.saturating_neg(),
-            make_way: near(0, state_ahead_ms) > closest.saturating_add(APART_MS_MAX),
+            make_way: near(0, state_ahead_ms) > closest.saturating_add(SKEW_MS_MAX),
         };
     }
     let state_ahead_ms = state_ahead_ms.saturating_sub(median);
-    if state_ahead_ms > APART_MS_MAX {
+    if state_ahead_ms > SKEW_MS_MAX {
         return Verdict::StateAhead { ms: state_ahead_ms };
     }
     Verdict::Fine { ahead_ms: median }
@@ -392,11 +398,11 @@ mod tests {
 
     #[test]
     fn the_majority_decides_which_clock_is_wrong() {
-        assert_eq!(judge(3, vec![], 0), Verdict::Unknown);
-        assert_eq!(judge(1, vec![], -5), Verdict::Fine { ahead_ms: 0 });
-        assert_eq!(judge(3, vec![3, 9000], 0), Verdict::Fine { ahead_ms: 3 });
+        assert_eq!(evaluate_clocks(3, vec![], 0), Verdict::Unknown);
+        assert_eq!(evaluate_clocks(1, vec![], -5), Verdict::Fine { ahead_ms: 0 });
+        assert_eq!(evaluate_clocks(3, vec![3, 9000], 0), Verdict::Fine { ahead_ms: 3 });
         assert_eq!(
-            judge(3, vec![9000], 0),
+            evaluate_clocks(3, vec![9000], 0),
             Verdict::Unsettled {
                 ms: -9000,
                 make_way: false
@@ -412,17 +418,26 @@ mod tests {
             (vec![i64::MAX], i64::MIN, -i64::MAX, false),
         ] {
             assert_eq!(
-                judge(3, others.clone(), state_ahead_ms),
+                evaluate_clocks(3, others.clone(), state_ahead_ms),
                 Verdict::Unsettled { ms, make_way },
                 "{others:?} {state_ahead_ms}"
             );
         }
-        assert_eq!(judge(5, vec![1, 9000, 9100, 9200], 0), Verdict::Apart { ms: -9000 });
-        assert_eq!(judge(3, vec![400], 0), Verdict::Fine { ahead_ms: 0 });
-        assert_eq!(judge(5, vec![1, 2, 9000, -9000], 0), Verdict::Fine { ahead_ms: 1 });
-        assert_eq!(judge(3, vec![900, 1000], 0), Verdict::Apart { ms: -900 });
-        assert_eq!(judge(3, vec![-900, -1000], 0), Verdict::Apart { ms: 900 });
-        assert_eq!(judge(3, vec![1, 2], 60_000), Verdict::StateAhead { ms: 59_999 });
-        assert_eq!(judge(1, vec![], 60_000), Verdict::StateAhead { ms: 60_000 });
+        assert_eq!(
+            evaluate_clocks(5, vec![1, 9000, 9100, 9200], 0),
+            Verdict::Apart { ms: -9000 }
+        );
+        assert_eq!(evaluate_clocks(3, vec![400], 0), Verdict::Fine { ahead_ms: 0 });
+        assert_eq!(
+            evaluate_clocks(5, vec![1, 2, 9000, -9000], 0),
+            Verdict::Fine { ahead_ms: 1 }
+        );
+        assert_eq!(evaluate_clocks(3, vec![900, 1000], 0), Verdict::Apart { ms: -900 });
+        assert_eq!(evaluate_clocks(3, vec![-900, -1000], 0), Verdict::Apart { ms: 900 });
+        assert_eq!(
+            evaluate_clocks(3, vec![1, 2], 60_000),
+            Verdict::StateAhead { ms: 59_999 }
+        );
+        assert_eq!(evaluate_clocks(1, vec![], 60_000), Verdict::StateAhead { ms: 60_000 });
     }
 }

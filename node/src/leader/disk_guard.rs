@@ -17,11 +17,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Interval between polls.
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts to hand over, because each is an election.
-const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
+const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry delay for rejected calls: the time it takes to notice new disk space.
 const RETRY_AFTER_MS: u64 = 1000;
 
@@ -29,7 +29,7 @@ const RETRY_AFTER_MS: u64 = 1000;
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let mut last_hand_over = None;
     loop {
-        let (low, faulty, verdict) = look(&shared, &term).await;
+        let (low, faulty, verdict) = poll_members(&shared, &term).await;
         log_new_faults(&term, &faulty);
         *term.faulty_workers() = faulty;
         let before = term.refusing_work.swap(verdict == Verdict::Refuse, Ordering::Relaxed);
@@ -45,7 +45,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             ),
             _ => {}
         }
-        let again = last_hand_over.is_none_or(|at: Instant| at.elapsed() >= HAND_OVER_EVERY);
+        let again = last_hand_over.is_none_or(|at: Instant| at.elapsed() >= HAND_OVER_INTERVAL);
         if verdict == Verdict::MakeWay && again {
             last_hand_over = Some(Instant::now());
             tracing::warn!(
@@ -56,7 +56,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
                 tracing::warn!(error = %e, term = term.number, "leadership not handed over");
             }
         }
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -93,12 +93,12 @@ fn log_new_faults(term: &Term, faulty: &BTreeMap<u64, WorkerFault>) {
 }
 
 /// Polls the other members about their disks and workers. Only the disks of voters count.
-async fn look(shared: &Shared, term: &Term) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, Verdict) {
+async fn poll_members(shared: &Shared, term: &Term) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, Verdict) {
     let this = shared.replica.node();
     let members = shared.replica.members();
     let others = members.iter().filter(|member| member.node != this);
     let mut asked: FuturesUnordered<_> = others
-        .map(|member| async { (member.voter, clocks::status_of(shared, member).await) })
+        .map(|member| async { (member.voter, clocks::fetch_member_status(shared, member).await) })
         .collect();
     let own = shared.disk.is_low();
     let (mut low, mut faulty, mut fine) = (BTreeSet::new(), BTreeMap::new(), usize::from(!own));
@@ -126,7 +126,7 @@ async fn look(shared: &Shared, term: &Term) -> (BTreeSet<u64>, BTreeMap<u64, Wor
         }
     }
     let voters = members.iter().filter(|member| member.voter).count();
-    let verdict = judge(voters, low.len(), fine, own);
+    let verdict = evaluate_disks(voters, low.len(), fine, own);
     (low, faulty, verdict)
 }
 
@@ -141,7 +141,7 @@ enum Verdict {
 
 /// Returns the verdict from the number of voters with low disks and of those known to have space. A voter that does not answer counts as
 /// neither.
-fn judge(voters: usize, low: usize, fine: usize, own: bool) -> Verdict {
+fn evaluate_disks(voters: usize, low: usize, fine: usize, own: bool) -> Verdict {
     match (low, fine > voters / 2) {
         (0, _) => Verdict::Fine,
         (_, false) => Verdict::Refuse,
@@ -171,7 +171,7 @@ mod tests {
             (5, 3, 2, false, Verdict::Refuse),
         ] {
             assert_eq!(
-                judge(voters, low, fine, own),
+                evaluate_disks(voters, low, fine, own),
                 expected,
                 "{low} of {voters} low, {fine} fine"
             );

@@ -10,13 +10,13 @@
 mod ready;
 
 use super::registry::Slots;
-use super::reports::{self, Kind, Report};
-use super::{PACE, RETRY, Term};
+use super::reports::{self, Report, ReportKind};
+use super::{BATCH_INTERVAL, RETRY_DELAY, Term};
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use ready::{Planned, ReadyList};
+use ready::{PlannedAssignment, ReadyList};
 use sched_core::command::{Command, Item, Reply};
 use sched_core::tables::View;
 use sched_core::{Effect, Fault};
@@ -29,15 +29,15 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 /// Reports per round. This is a small part of a log entry, so that several rounds share one sync and none waits long.
-const REPORTS_MAX: usize = 256;
-/// Rounds in flight. All but the first need half of [`REPORTS_MAX`] reports.
+const REPORTS_PER_ROUND_MAX: usize = 256;
+/// Rounds in flight. All but the first need half of [`REPORTS_PER_ROUND_MAX`] reports.
 const IN_FLIGHT_MAX: usize = 4;
 /// Rounds that ride in other entries, or wait for one. They do not count towards [`IN_FLIGHT_MAX`].
-const RIDING_MAX: usize = 256;
+const PIGGYBACKED_ROUNDS_MAX: usize = 256;
 /// Results count as frequent if the one before was less than this ago.
-const FREQUENT: Duration = Duration::from_millis(100);
+const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the whole ready list is searched. Effects make that unnecessary; it limits the harm of a missing one.
-const SEARCH_EVERY: Duration = Duration::from_secs(10);
+const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 
 type Effects = Receiver<Arc<[Effect]>>;
 
@@ -45,12 +45,12 @@ type Effects = Receiver<Arc<[Effect]>>;
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effects, mut queue: mpsc::Receiver<Report>) {
     let (mut list, mut reports) = (ReadyList::default(), Vec::new());
     let mut in_flight = FuturesUnordered::new();
-    let mut searches = interval(SEARCH_EVERY);
+    let mut searches = interval(FULL_SEARCH_INTERVAL);
     searches.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut pace = Pace::default();
+    let mut pace = RoundPacer::default();
     loop {
         let (mut received, mut ended) = (None, None);
-        let room = REPORTS_MAX.saturating_sub(reports.len());
+        let room = REPORTS_PER_ROUND_MAX.saturating_sub(reports.len());
         tokio::select! {
             batch = effects.recv() => received = Some(match batch {
                 Ok(batch) => Ok(batch),
@@ -62,7 +62,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effec
             _ = queue.recv_many(&mut reports, room), if room > 0 => {}
             Some(round) = in_flight.next() => ended = Some(round),
             () = term.registry.slots_changed.notified() => {}
-            _ = searches.tick() => list.search(),
+            _ = searches.tick() => list.start_search(),
             // Other tasks share this thread.
             () = tokio::task::yield_now(), if pace.may_begin(0) && list.has_more() => {}
         }
@@ -70,23 +70,23 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effec
         let finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
         let ended: Vec<Round> = ended.into_iter().chain(finished).collect();
         let mut slots = term.registry.slots();
-        follow(&shared, &mut slots, &mut list, received, &mut effects);
+        apply_effects(&shared, &mut slots, &mut list, received, &mut effects);
         // After the effects, which were sent before the answers.
         slots.end_reservations();
         for round in ended {
-            *pace.count(&round) -= 1;
+            *pace.counter_mut(&round) -= 1;
             for planned in round.planned {
                 slots.release(planned.item.session, planned.item.run, None);
-                list.put_back(&planned);
+                list.requeue(&planned);
             }
             reports.extend(round.reports);
         }
         if pace.may_begin(reports.len()) {
-            let mut round = plan(&shared, &mut slots, &mut list, &mut reports);
+            let mut round = plan_round(&shared, &mut slots, &mut list, &mut reports);
             if !round.reports.is_empty() || !round.planned.is_empty() {
                 round.rides = pace.is_frequent() && !is_awaited(&shared, &round).or_stop();
-                *pace.count(&round) += 1;
-                in_flight.push(propose(&shared, &term, round));
+                *pace.counter_mut(&round) += 1;
+                in_flight.push(propose_round(&shared, &term, round));
             }
         }
         slots.set_backlog(list.has_changes());
@@ -95,20 +95,20 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Effec
 
 /// The rounds in flight.
 #[derive(Default)]
-struct Pace {
+struct RoundPacer {
     proposed: usize,
     riding: usize,
     /// Start of the last round.
     last: Option<Instant>,
 }
 
-impl Pace {
+impl RoundPacer {
     fn may_begin(&self, reports: usize) -> bool {
-        let is_worth_it = self.proposed == 0 || (self.proposed < IN_FLIGHT_MAX && reports >= REPORTS_MAX / 2);
-        is_worth_it && self.riding < RIDING_MAX
+        let is_worth_it = self.proposed == 0 || (self.proposed < IN_FLIGHT_MAX && reports >= REPORTS_PER_ROUND_MAX / 2);
+        is_worth_it && self.riding < PIGGYBACKED_ROUNDS_MAX
     }
 
-    fn count(&mut self, round: &Round) -> &mut usize {
+    fn counter_mut(&mut self, round: &Round) -> &mut usize {
         if round.rides {
             &mut self.riding
         } else {
@@ -120,7 +120,7 @@ impl Pace {
     fn is_frequent(&mut self) -> bool {
         self.last
             .replace(Instant::now())
-            .is_some_and(|last| last.elapsed() < FREQUENT)
+            .is_some_and(|last| last.elapsed() < FREQUENT_RESULTS_INTERVAL)
     }
 }
 
@@ -132,20 +132,20 @@ fn is_awaited(shared: &Shared, round: &Round) -> Result<bool, Fault> {
     let view = shared.replica.shared_view();
     for report in &round.reports {
         let task = report.run.task;
-        if report.kind != Kind::Ended || shared.watchers.has(task) || holds_up_others(&view, report)? {
+        if report.kind != ReportKind::Ended || shared.watchers.is_watched(task) || blocks_other_runs(&view, report)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn holds_up_others(view: &impl View, report: &Report) -> Result<bool, Fault> {
+fn blocks_other_runs(view: &impl View, report: &Report) -> Result<bool, Fault> {
     let status = state::status(view, report.run.task)?;
     Ok(status.is_some_and(|task| task.dependents > 0 || !task.deferred.is_empty() || task.policy.run.group.is_some()))
 }
 
 /// Brings slots and ready list up to date with all effects so far. `first` was received already.
-fn follow(
+fn apply_effects(
     shared: &Shared,
     slots: &mut Slots<'_>,
     list: &mut ReadyList,
@@ -154,24 +154,24 @@ fn follow(
 ) {
     loop {
         match first.take().unwrap_or_else(|| effects.try_recv()) {
-            Ok(batch) => batch.iter().for_each(|effect| follow_one(slots, list, effect)),
+            Ok(batch) => batch.iter().for_each(|effect| apply_effect(slots, list, effect)),
             Err(TryRecvError::Lagged(_)) => {
                 slots.reload(&shared.replica.view()).or_stop();
                 *list = ReadyList::default();
-                list.search();
+                list.start_search();
             }
             Err(TryRecvError::Empty | TryRecvError::Closed) => return,
         }
     }
 }
 
-fn follow_one(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &Effect) {
+fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &Effect) {
     match effect {
         Effect::RunReady(place) => list.add(*place),
-        Effect::WakeDispatcher => list.search(),
+        Effect::WakeDispatcher => list.start_search(),
         Effect::StartAttempt { run, token, session } => {
             slots.hold(*session, *run, Some(*token));
-            list.assigned(*run);
+            list.mark_assigned(*run);
         }
         Effect::AttemptEnded { run, token, session } => slots.release(*session, *run, Some(*token)),
         Effect::WorkerDrained { worker, drained } => slots.set_drained(worker, *drained),
@@ -182,18 +182,18 @@ fn follow_one(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &Effect) {
 /// The contents of one proposal, or what is left of them after it.
 struct Round {
     reports: Vec<Report>,
-    planned: Vec<Planned>,
+    planned: Vec<PlannedAssignment>,
     /// It waits for another entry.
     rides: bool,
 }
 
-fn plan(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, waiting: &mut Vec<Report>) -> Round {
-    let reports: Vec<Report> = waiting.drain(..waiting.len().min(REPORTS_MAX)).collect();
+fn plan_round(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, waiting: &mut Vec<Report>) -> Round {
+    let reports: Vec<Report> = waiting.drain(..waiting.len().min(REPORTS_PER_ROUND_MAX)).collect();
     // The worker has freed these slots already, and the reports precede the assignments in the entry.
     for report in reports.iter().filter(|report| report.kind.ends_attempt()) {
         slots.release(report.session, report.run, Some(report.token));
     }
-    list.note_freed(slots);
+    list.mark_parts_for_freed_slots(slots);
     let mut planned = Vec::new();
     if list.has_changes() {
         let view = shared.replica.shared_view();
@@ -211,7 +211,7 @@ fn plan(shared: &Shared, slots: &mut Slots<'_>, list: &mut ReadyList, waiting: &
 }
 
 /// Proposes a round, and answers its reports. Returns the reports to repeat, and the runs that were not assigned.
-async fn propose(
+async fn propose_round(
     shared: &Shared,
     term: &Term,
     Round {
@@ -226,17 +226,17 @@ async fn propose(
         items.push(Item::internal(Command::Assign { items: assignments }));
     }
     let mut results = if rides {
-        shared.replica.propose_within(PACE, items).await
+        shared.replica.propose_within(BATCH_INTERVAL, items).await
     } else {
         shared.replica.propose_internal(items).await
     };
     let assigned = results.split_off(reports.len().min(results.len())).pop();
     let reports = reports::answer_all(shared, term, reports, results);
     let count = planned.len();
-    let planned = refused(shared, term, planned, assigned).await;
+    let planned = unassigned_items(shared, term, planned, assigned).await;
     // A worker whose token has just expired gets nothing. Its stream ends soon.
     if !reports.is_empty() || (count > 0 && planned.len() == count) {
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
     Round {
         reports,
@@ -246,7 +246,7 @@ async fn propose(
 }
 
 /// Returns the items of an `Assign` that were not assigned, or not certainly. Effects tell of those that were.
-pub(super) async fn refused<T>(
+pub(super) async fn unassigned_items<T>(
     shared: &Shared,
     term: &Term,
     mut items: Vec<T>,
@@ -263,7 +263,7 @@ pub(super) async fn refused<T>(
             // The slots stay reserved until the tables are up to date.
             while let Err(e) = shared.replica.read_barrier().await {
                 tracing::info!(error = %e, term = term.number, "read barrier failed, retrying");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         }
         Some(Err(e)) => tracing::info!(error = %e, term = term.number, "runs not assigned"),

@@ -2,7 +2,7 @@
 
 use super::Term;
 use super::link::Link;
-use super::starts::Assigned;
+use super::starts::AssignedAttempt;
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use prost::Message as _;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 /// Size of the starts in one message to a worker, far below the message limit (16 MiB).
-const PART_BYTES: usize = 1024 * 1024;
+const MESSAGE_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// Forwards effects until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Receiver<Arc<[Effect]>>) {
@@ -26,10 +26,10 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
             Ok(batch) => forward(&shared, &term, &batch).or_stop(),
             Err(RecvError::Lagged(missed)) => {
                 tracing::debug!(missed, term = term.number, "effects missed, rescanning all duties");
-                term.ticker.poke_all();
+                term.ticker.request_full_scan();
                 term.drain.notify_one();
                 term.notify.notify_one();
-                repeat_all(&shared, &term).or_stop();
+                resend_held_runs(&shared, &term).or_stop();
             }
             // The replica has stopped, and this duty will be stopped soon.
             Err(RecvError::Closed) => std::future::pending().await,
@@ -42,18 +42,18 @@ fn forward(shared: &Shared, term: &Term, batch: &[Effect]) -> Result<(), Fault> 
     let mut view = None;
     for effect in batch {
         match effect {
-            Effect::Due { priority, at } => term.ticker.poke(*priority, *at),
-            Effect::WakeTicker => term.ticker.poke_all(),
+            Effect::Due { priority, at } => term.ticker.notify_due(*priority, *at),
+            Effect::WakeTicker => term.ticker.request_full_scan(),
             Effect::WakeDrain => term.drain.notify_one(),
             Effect::StartAttempt { run, token, session } => {
                 shared.counters.assigned.add(1);
                 let view = view.get_or_insert_with(|| shared.replica.shared_view());
-                let assigned = Assigned {
+                let assigned = AssignedAttempt {
                     run: *run,
                     token: *token,
                     session: *session,
                 };
-                if let Some(start) = assigned.start(shared, term, view)? {
+                if let Some(start) = assigned.build_start_message(shared, term, view)? {
                     if start.attempt_number == 1 {
                         let late = shared.clock.now().as_millis() - start.scheduled_at_ms;
                         shared.counters.lateness.observe(u64::try_from(late).unwrap_or(0));
@@ -90,7 +90,7 @@ fn forward(shared: &Shared, term: &Term, batch: &[Effect]) -> Result<(), Fault> 
         }
     }
     for (session, message) in messages {
-        if let Some(link) = term.registry.link_of(session) {
+        if let Some(link) = term.registry.session_link(session) {
             send_in_parts(&link, message);
         }
     }
@@ -103,7 +103,7 @@ pub(super) fn send_in_parts(link: &Link, message: ToWorker) {
     let (mut part, mut bytes) = (ToWorker::default(), 0);
     for run in runs {
         let size = run.encoded_len();
-        if bytes > 0 && bytes + size > PART_BYTES {
+        if bytes > 0 && bytes + size > MESSAGE_PART_BYTES_MAX {
             link.send(std::mem::take(&mut part));
             bytes = 0;
         }
@@ -118,17 +118,17 @@ pub(super) fn send_in_parts(link: &Link, message: ToWorker) {
 }
 
 /// Sends all connected workers their runs again. This is safe because a worker starts each token only once.
-fn repeat_all(shared: &Shared, term: &Term) -> Result<(), Fault> {
+fn resend_held_runs(shared: &Shared, term: &Term) -> Result<(), Fault> {
     let view = shared.replica.view();
-    for (session, link) in term.registry.linked() {
-        let message = held_message(shared, term, &view, session, |_, _| false)?;
+    for (session, link) in term.registry.connected_sessions() {
+        let message = held_runs_message(shared, term, &view, session, |_, _| false)?;
         send_in_parts(&link, message);
     }
     Ok(())
 }
 
 /// Returns the starts and kills for all runs of a session, except for those that its worker `knows`.
-pub(super) fn held_message(
+pub(super) fn held_runs_message(
     shared: &Shared,
     term: &Term,
     view: &impl View,
@@ -136,18 +136,18 @@ pub(super) fn held_message(
     knows: impl Fn(RunId, AttemptToken) -> bool,
 ) -> Result<ToWorker, Fault> {
     let mut message = ToWorker::default();
-    for id in state::held_by(view, session)? {
+    for id in state::runs_held_by(view, session)? {
         let Some(run) = state::run(view, id)? else { continue };
         let Some((token, _)) = run.state.holder() else { continue };
         if knows(id, token) {
             continue;
         }
-        let assigned = Assigned {
+        let assigned = AssignedAttempt {
             run: id,
             token,
             session,
         };
-        message.runs.extend(assigned.start(shared, term, view)?);
+        message.runs.extend(assigned.build_start_message(shared, term, view)?);
         if run.stopping.is_some() {
             message.kills.push(attempt_to_wire(id, token));
         }

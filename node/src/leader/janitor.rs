@@ -16,13 +16,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Pause after a round that has left nothing.
-const PERIOD: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after another round, because client calls have priority.
-const PACE: Duration = Duration::from_millis(20);
+const ROUND_DELAY: Duration = Duration::from_millis(20);
 /// Interval at which expired replies alone are worth a log entry. Replies expire all the time.
-const REPLIES_PERIOD: Duration = Duration::from_secs(10);
+const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Tasks that a round deletes while the janitor keeps up. All calls wait while a round is applied.
-const SMALL_ROUND: usize = 128;
+const SMALL_ROUND_TASKS: usize = 128;
 
 /// Applies the retention rules until the leader's term ends.
 pub(super) async fn run(shared: Arc<Shared>) {
@@ -32,14 +32,14 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let with_replies = replies_at <= Instant::now();
         let planned = offload(move || plan(&view, now, with_replies)).await;
         if with_replies {
-            replies_at = Instant::now() + REPLIES_PERIOD;
+            replies_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
         }
         // A panic is logged.
         let Some([expired, oldest]) = planned.ok().and_then(OrStop::or_stop) else {
-            sleep(PERIOD).await;
+            sleep(IDLE_INTERVAL).await;
             continue;
         };
-        let is_full = expired.len() + oldest.len() >= SMALL_ROUND;
+        let is_full = expired.len() + oldest.len() >= SMALL_ROUND_TASKS;
         // Each deletion of replies leaves a range for later reads to check.
         let requests_until = if with_replies { now } else { Timestamp::MIN };
         match propose_one(
@@ -56,12 +56,12 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 if more {
                     replies_at = Instant::now();
                 }
-                sleep(PACE).await;
+                sleep(ROUND_DELAY).await;
             }
-            Ok(_) => sleep(PERIOD).await,
+            Ok(_) => sleep(IDLE_INTERVAL).await,
             Err(e) => {
                 tracing::info!(error = %e, "retention postponed");
-                sleep(PERIOD).await;
+                sleep(IDLE_INTERVAL).await;
             }
         }
     }
@@ -71,8 +71,11 @@ pub(super) async fn run(shared: Arc<Shared>) {
 fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[Vec<TaskId>; 2]>, Fault> {
     let (from, to) = Key::task_expiries_range_until(now);
     let keys = view.scan(Table::Ended, &from, &to, ROUND_ITEMS_MAX)?;
-    let expired: Vec<_> = keys.iter().map(|(key, _)| task_in(key)).collect::<Result<_, _>>()?;
-    let oldest = excess(view, now, ROUND_ITEMS_MAX - expired.len())?;
+    let expired: Vec<_> = keys
+        .iter()
+        .map(|(key, _)| decode_task_id(key))
+        .collect::<Result<_, _>>()?;
+    let oldest = excess_ended_tasks(view, now, ROUND_ITEMS_MAX - expired.len())?;
     let mut has_work = !expired.is_empty() || !oldest.is_empty();
     for (from, to) in [
         Key::client_requests_range_until(now),
@@ -84,13 +87,13 @@ fn plan(view: &impl View, now: Timestamp, with_replies: bool) -> Result<Option<[
 }
 
 /// Returns at most `limit` of the oldest ended tasks beyond the cluster's limit.
-fn excess(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, Fault> {
+fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, Fault> {
     let kept = Config::read(view)?.ended_tasks_max();
     let excess = state::meta(view)?.ended_tasks.saturating_sub(kept);
     let size = if excess > kept / 4 {
         limit
     } else {
-        SMALL_ROUND.min(limit)
+        SMALL_ROUND_TASKS.min(limit)
     };
     let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
     let mut tasks = Vec::new();
@@ -101,7 +104,7 @@ fn excess(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>,
         let Some((last, _)) = page.last() else { break };
         from = [last.as_slice(), &[0]].concat();
         for (key, _) in &page {
-            let task = task_in(key)?;
+            let task = decode_task_id(key)?;
             if state::status(view, task)?.is_some_and(|status| !status.is_busy()) {
                 tasks.push(task);
             }
@@ -110,6 +113,6 @@ fn excess(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>,
     Ok(tasks)
 }
 
-fn task_in(key: &[u8]) -> Result<TaskId, Fault> {
+fn decode_task_id(key: &[u8]) -> Result<TaskId, Fault> {
     decode_trailing_task_id(key).ok_or_else(|| Fault::Inconsistent("key of the index of ended tasks".into()))
 }

@@ -5,7 +5,7 @@
 
 use super::{Term, propose_one};
 use crate::keys::Keys;
-use crate::secrets::{Place, key_of, newest_key, open, seal};
+use crate::secrets::{SecretId, key_for_epoch, newest_key, open, seal};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use sched_core::Fault;
@@ -21,11 +21,11 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Interval between looks at the record of keys, which also ends when it changes.
-const PERIOD: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Secrets per round. Each has up to 32 KiB.
-const PAGE: usize = 50;
+const SECRETS_PER_ROUND: usize = 50;
 /// Pause between rounds, because client calls have priority.
-const PACE: Duration = Duration::from_millis(20);
+const ROUND_DELAY: Duration = Duration::from_millis(20);
 
 /// Keeps the record of keys and the secrets up to date until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
@@ -33,11 +33,11 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let mut sealed_for = None;
     loop {
         changes.borrow_and_update();
-        get_newest(&shared).await;
+        fetch_newest_key(&shared).await;
         record_key(&shared, &term).await;
         let epoch = state::trust(&shared.replica.view()).or_stop().epoch();
         if sealed_for != Some(epoch) {
-            match seal_again(&shared).await {
+            match reencrypt_secrets(&shared).await {
                 Ok(()) => sealed_for = Some(epoch),
                 Err(e) => {
                     tracing::info!(error = %e, term = term.number, "secrets not encrypted with the newest key, retrying");
@@ -45,17 +45,17 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             }
         }
         // The sender lives as long as this node, so the wait cannot fail.
-        let _ = timeout(PERIOD, changes.changed()).await;
+        let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
     }
 }
 
 /// Gets the newest cluster key from the other members, if this node does not have it.
-async fn get_newest(shared: &Shared) {
+async fn fetch_newest_key(shared: &Shared) {
     let trust = state::trust(&shared.replica.view()).or_stop();
     let Some((epoch, newest)) = trust.keys.last_key_value() else {
         return;
     };
-    if key_of(&shared.keys, &trust, *epoch).is_some() {
+    if key_for_epoch(&shared.keys, &trust, *epoch).is_some() {
         return;
     }
     let certificate = shared.keys.certificate();
@@ -65,7 +65,7 @@ async fn get_newest(shared: &Shared) {
             continue;
         };
         let (owner, epoch, newest) = (shared.keys.clone(), *epoch, *newest);
-        let added = offload(move || add(&owner, &keys, epoch, newest)).await;
+        let added = offload(move || add_newest_key(&owner, &keys, epoch, newest)).await;
         match added {
             Ok(Ok(true)) => return,
             Ok(Err(error)) => tracing::error!(%error, "the newest cluster key was not stored"),
@@ -76,7 +76,7 @@ async fn get_newest(shared: &Shared) {
 }
 
 /// Adds the newest key if it is among those of a member. Returns whether it is.
-fn add(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 16]) -> io::Result<bool> {
+fn add_newest_key(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 16]) -> io::Result<bool> {
     let mut keys = keys.iter().filter_map(|(_, pem)| ClusterKey::from_pem(pem).ok());
     match keys.find(|key| key.fingerprint().0 == newest) {
         Some(key) => own.add(epoch, key).map(|()| true),
@@ -106,15 +106,15 @@ async fn record_key(shared: &Shared, term: &Term) {
 ///
 /// # Errors
 /// The leader does not have the newest key yet, or a change was not committed.
-pub(crate) async fn seal_again(shared: &Shared) -> Result<(), ProposeError> {
+pub(crate) async fn reencrypt_secrets(shared: &Shared) -> Result<(), ProposeError> {
     let (mut from, _) = Key::all_secrets_range();
     loop {
         let (items, next) = {
             let view = shared.replica.view();
             let trust = state::trust(&view).or_stop();
             let (epoch, newest) = newest_key(&shared.keys, &trust).map_err(ProposeError::Reject)?;
-            page(&view, &from, |place, secret| {
-                let old = key_of(&shared.keys, &trust, secret.value.epoch)?;
+            reencrypt_page(&view, &from, |place, secret| {
+                let old = key_for_epoch(&shared.keys, &trust, secret.value.epoch)?;
                 let value = open(&old, place, &secret.value)?;
                 seal((epoch, &*newest), place, &value)
             })
@@ -129,25 +129,25 @@ pub(crate) async fn seal_again(shared: &Shared) -> Result<(), ProposeError> {
         }
         let Some(next) = next else { return Ok(()) };
         from = next;
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(ROUND_DELAY).await;
     }
 }
 
 /// Returns the changes for one page of secrets, and where the next page begins. `seal_anew` returns the new value of a secret.
-fn page(
+fn reencrypt_page(
     view: &impl View,
     from: &[u8],
-    seal_anew: impl Fn(Place<'_>, &Secret) -> Option<SealedValue>,
+    seal_anew: impl Fn(SecretId<'_>, &Secret) -> Option<SealedValue>,
 ) -> Result<(Vec<Item>, Option<Vec<u8>>), Fault> {
     let newest = state::trust(view)?.epoch();
     let (_, to) = Key::all_secrets_range();
-    let pairs = view.scan(Table::Access, from, &to, PAGE)?;
+    let pairs = view.scan(Table::Access, from, &to, SECRETS_PER_ROUND)?;
     let mut items = Vec::new();
     for (key, value) in &pairs {
         let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
         let (namespace, name) = decode_secret(key).ok_or_else(|| Fault::Inconsistent("key of a secret".into()))?;
         let version = secret.version;
-        let place = Place {
+        let place = SecretId {
             namespace,
             name,
             version,
@@ -163,7 +163,7 @@ fn page(
             }))));
         }
     }
-    let last = pairs.last().filter(|_| pairs.len() == PAGE);
+    let last = pairs.last().filter(|_| pairs.len() == SECRETS_PER_ROUND);
     Ok((items, last.map(|(key, _)| [key.as_slice(), &[0]].concat())))
 }
 
@@ -192,7 +192,7 @@ mod tests {
             salt: [0; 16],
             ciphertext: Vec::new(),
         };
-        let count = PAGE + 10;
+        let count = SECRETS_PER_ROUND + 10;
         let mut changes = vec![put(Key::Trust, encode(Kind::Trust, &trust))];
         for n in 0..count {
             let secret = Secret {
@@ -212,7 +212,7 @@ mod tests {
         let (mut from, _) = Key::all_secrets_range();
         let mut names = Vec::new();
         loop {
-            let (items, next) = page(&tables, &from, |_, _| Some(sealed(1))).unwrap();
+            let (items, next) = reencrypt_page(&tables, &from, |_, _| Some(sealed(1))).unwrap();
             names.extend(items.into_iter().map(|item| match item.command {
                 Command::Access(change) => match *change {
                     AccessChange::SealAgain { name, version: 3, .. } => name,

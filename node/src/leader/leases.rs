@@ -1,7 +1,7 @@
 //! Leases. A heartbeat counts once a quorum has confirmed that this node still leads, and so does the silence of a worker.
 
 use super::registry::Expiry;
-use super::{RETRY, Term, propose_in_full};
+use super::{RETRY_DELAY, Term, propose_until_complete};
 use crate::shared::{OrStop, Shared};
 use crate::state;
 use futures::{StreamExt, stream};
@@ -12,29 +12,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between two looks at the leases. While a worker is silent, each of them confirms the quorum.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sessions that are expired at once, so that a whole rack shares a few log entries.
-const EXPIRING_MAX: usize = 256;
+const CONCURRENT_EXPIRIES_MAX: usize = 256;
 
 /// Shortest time between two confirmations, so that the heartbeats of many workers share one.
-const CONFIRM_EVERY: Duration = Duration::from_millis(100);
+const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Confirms heartbeats. One quorum check, started after their receipt, serves all workers, so a deposed leader cannot extend a lease.
 pub(super) async fn confirm_heartbeats(shared: Arc<Shared>, term: Arc<Term>) {
     loop {
         term.registry.beat.notified().await;
-        let beats = term.registry.take_beats();
+        let beats = term.registry.take_heartbeats();
         if beats.is_empty() {
             continue;
         }
         // Confirm only the leadership: a worker is not to blame for tables that lag behind.
         match shared.replica.confirm_leadership().await {
-            Ok(()) => term.registry.confirm(beats),
+            Ok(()) => term.registry.confirm_heartbeats(beats),
             // Unconfirmed heartbeats are not acknowledged. The workers send new ones.
             Err(e) => tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed"),
         }
-        tokio::time::sleep(CONFIRM_EVERY).await;
+        tokio::time::sleep(CONFIRM_INTERVAL_MIN).await;
     }
 }
 
@@ -42,14 +42,16 @@ pub(super) async fn confirm_heartbeats(shared: Arc<Shared>, term: Arc<Term>) {
 pub(super) async fn expire_sessions(shared: Arc<Shared>, term: Arc<Term>) {
     let registry = &term.registry;
     loop {
-        let wait = registry.until_expiry(shared.clock.boot()).unwrap_or(LOOK_EVERY);
-        tokio::time::sleep(wait.clamp(RETRY, LOOK_EVERY)).await;
-        if !registry.is_any_silent(shared.clock.boot()) || shared.replica.confirm_leadership().await.is_err() {
+        let wait = registry
+            .time_until_next_expiry(shared.clock.since_boot())
+            .unwrap_or(LEASE_CHECK_INTERVAL);
+        tokio::time::sleep(wait.clamp(RETRY_DELAY, LEASE_CHECK_INTERVAL)).await;
+        if !registry.is_any_silent(shared.clock.since_boot()) || shared.replica.confirm_leadership().await.is_err() {
             continue;
         }
-        let expiries = stream::iter(registry.expired(shared.clock.boot()));
+        let expiries = stream::iter(registry.expire_due_leases(shared.clock.since_boot()));
         expiries
-            .for_each_concurrent(EXPIRING_MAX, |expiry| expire(&shared, &term, expiry))
+            .for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire(&shared, &term, expiry))
             .await;
     }
 }
@@ -66,7 +68,7 @@ async fn expire(shared: &Shared, term: &Term, expiry: Expiry) {
     };
     // Any other rejection means that the session was opened again.
     let has_expired = matches!(
-        propose_in_full(shared, command).await,
+        propose_until_complete(shared, command).await,
         Ok(()) | Err(ProposeError::Reject(Reject::NoSession { .. }))
     );
     if has_expired && expiry.is_first {
@@ -77,9 +79,9 @@ async fn expire(shared: &Shared, term: &Term, expiry: Expiry) {
             .registry
             .remove(session, "the lease expired: no heartbeat was confirmed in time"),
         Some(stays) => match stays.silence {
-            Some(silence) => term.registry.stays_silent(session, stays.bound, silence),
+            Some(silence) => term.registry.schedule_next_expiry(session, stays.bound, silence),
             // The connection that opened it again renews the lease, unless it broke before.
-            None => term.registry.opened_again(session, stays.bound),
+            None => term.registry.restart_lease(session, stays.bound),
         },
     }
 }

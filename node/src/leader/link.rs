@@ -53,18 +53,18 @@ impl Link {
     }
 
     /// Queues a last message and closes the connection.
-    pub(crate) fn send_last(&self, message: ToWorker) {
+    pub(crate) fn send_and_close(&self, message: ToWorker) {
         self.send(message);
         self.gone.cancel();
     }
 
     /// Closes the connection.
-    pub(crate) fn end(&self) {
+    pub(crate) fn close(&self) {
         self.gone.cancel();
     }
 
     /// Waits until the connection is to be closed.
-    pub(crate) async fn gone(&self) {
+    pub(crate) async fn wait_closed(&self) {
         self.gone.cancelled().await;
     }
 
@@ -73,7 +73,7 @@ impl Link {
     }
 
     /// Requests a piece of output. Sets the number of the request.
-    pub(crate) async fn output(&self, mut request: OutputRequest) -> Result<OutputChunk, OutputError> {
+    pub(crate) async fn request_output(&self, mut request: OutputRequest) -> Result<OutputChunk, OutputError> {
         let (tx, rx) = oneshot::channel();
         request.request = self.next_output.fetch_add(1, Ordering::Relaxed);
         let number = request.request;
@@ -91,12 +91,12 @@ impl Link {
         });
         tokio::select! {
             chunk = rx => chunk.map_err(|_| OutputError::Unreachable),
-            () = self.gone() => Err(OutputError::Unreachable),
+            () = self.wait_closed() => Err(OutputError::Unreachable),
         }
     }
 
     /// Delivers a piece of output to its requester.
-    pub(crate) fn deliver(&self, chunk: OutputChunk) {
+    pub(crate) fn deliver_output(&self, chunk: OutputChunk) {
         if let Some(waiting) = self.outputs().remove(&chunk.request) {
             // The requester may be gone.
             let _ = waiting.send(chunk);

@@ -10,7 +10,7 @@
 use super::Term;
 use crate::kubernetes::ordinal;
 use crate::shared::Shared;
-use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_quorum, votes_next};
+use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_can_vote, check_quorum};
 use sched_core::NodeId;
 use sched_raft::Member;
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Interval between two looks.
-const PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The next step towards the wanted members.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,7 +33,7 @@ enum Step {
 }
 
 /// What a step depends on.
-struct Situation<'a> {
+struct MembershipState<'a> {
     members: &'a [Member],
     leader: NodeId,
     /// Name and size of the StatefulSet, if they are known.
@@ -46,7 +46,7 @@ struct Situation<'a> {
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let (replica, mut logged) = (&shared.replica, None);
     loop {
-        sleep(PERIOD).await;
+        sleep(CHECK_INTERVAL).await;
         let mut set = None;
         if let Some(own) = shared.stateful_set.get() {
             let replicas = own.replicas().await;
@@ -58,7 +58,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             set = replicas.as_ref().ok().map(|replicas| (own.name.as_str(), *replicas));
             logged = replicas.err();
         }
-        let situation = Situation {
+        let situation = MembershipState {
             members: &replica.members(),
             leader: replica.node(),
             set: set.filter(|(_, replicas)| *replicas > 0),
@@ -77,24 +77,28 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     }
 }
 
-impl Situation<'_> {
+impl MembershipState<'_> {
     fn plan(&self) -> Option<Step> {
         let voters = self.members.iter().filter(|member| member.voter);
         let before: BTreeSet<NodeId> = voters.map(|member| member.node).collect();
         let mut after = before.clone();
         for old in self.members {
-            if let Some(new) = self.successor(old)
+            if let Some(new) = self.find_replacement(old)
                 && after.remove(&old.node)
             {
                 after.insert(new.node);
             }
         }
         for member in self.members.iter().filter(|member| member.node != self.leader) {
-            if self.is_pod(member) == Some(false) {
+            if self.has_pod_in_set(member) == Some(false) {
                 after.remove(&member.node);
             }
         }
-        for member in self.members.iter().filter(|member| self.is_pod(member) == Some(true)) {
+        for member in self
+            .members
+            .iter()
+            .filter(|member| self.has_pod_in_set(member) == Some(true))
+        {
             let is_rival = |other: &Member| other.voter && other.name == member.name;
             if !self.members.iter().any(is_rival) && is_ready(member) && after.len() < VOTERS_MAX {
                 after.insert(member.node);
@@ -107,7 +111,7 @@ impl Situation<'_> {
         let mut leaving = self
             .members
             .iter()
-            .filter(|member| self.is_pod(member) == Some(false) || self.successor(member).is_some());
+            .filter(|member| self.has_pod_in_set(member) == Some(false) || self.find_replacement(member).is_some());
         if let Some(learner) = leaving.clone().find(|member| !member.voter) {
             return Some(Step::Remove(learner.node));
         }
@@ -117,7 +121,7 @@ impl Situation<'_> {
     }
 
     /// Whether the set has the pod of a member. `None` if the member is none of its pods.
-    fn is_pod(&self, member: &Member) -> Option<bool> {
+    fn has_pod_in_set(&self, member: &Member) -> Option<bool> {
         let (set, replicas) = self.set?;
         Some(ordinal(set, &member.name)? < replicas)
     }
@@ -125,7 +129,7 @@ impl Situation<'_> {
     /// Returns the member that has taken the name and address of a lost one.
     ///
     /// Only a refusal shows which is which. For a moment, the lost one still counts as reachable, and the new one not yet.
-    fn successor(&self, old: &Member) -> Option<&Member> {
+    fn find_replacement(&self, old: &Member) -> Option<&Member> {
         let is_lost = old.reachable == Some(false) && old.refuses.is_some() && !old.name.is_empty();
         let is_there = |new: &&Member| new.name == old.name && new.peer_address == old.peer_address;
         let mut there = self.members.iter().filter(is_there);
@@ -135,7 +139,7 @@ impl Situation<'_> {
 
 /// Whether a member answers, and could vote without delaying the others.
 fn is_ready(member: &Member) -> bool {
-    member.refuses.is_none() && member.reachable == Some(true) && votes_next(member).is_ok()
+    member.refuses.is_none() && member.reachable == Some(true) && check_can_vote(member).is_ok()
 }
 
 #[cfg(test)]
@@ -162,7 +166,7 @@ mod tests {
 
     /// Returns the step of leader 1.
     fn plan(members: &str, replicas: Option<u64>, is_joint: bool) -> Option<Step> {
-        let situation = Situation {
+        let situation = MembershipState {
             members: &members.split(' ').map(member).collect::<Vec<_>>(),
             leader: NodeId(1),
             set: replicas.map(|replicas| ("s", replicas)),
@@ -176,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_at_the_same_place_replaces_a_lost_one() {
+    fn lost_node_is_replaced_only_by_one_with_same_name_and_address() {
         for (members, expected) in [
             ("1:a:v 2:b:vdr 3:c:v", None),
             ("1:a:v 2:b:vdr 3:c:v 4:d:", None),
@@ -193,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_members_follow_the_set() {
+    fn membership_follows_the_stateful_set_size() {
         for (members, replicas, expected) in [
             ("1:s-0:v 2:s-1:v 3:s-2:v", 3, None),
             ("1:s-0:v 2:s-1:v 3:s-2:v", 5, None),
@@ -223,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_is_half_done_is_completed() {
+    fn interrupted_joint_consensus_change_is_completed() {
         assert_eq!(plan("1:s-0:v 2:s-1:v 3:s-2:v", Some(3), true), voters(&[1, 2, 3]));
         assert_eq!(plan("1:a:v 2:b:vdr 3:c:v 4:b:v", None, true), voters(&[1, 3, 4]));
     }

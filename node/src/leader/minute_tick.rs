@@ -1,6 +1,6 @@
 //! Proposes an entry in each minute. So each minute with a leader has a record of its totals, also one in which nothing happened.
 
-use super::{RETRY, propose_one};
+use super::{RETRY_DELAY, propose_one};
 use crate::shared::Shared;
 use sched_core::command::Command;
 use sched_core::minute::{MINUTE_MS, start_of_minute};
@@ -9,13 +9,13 @@ use std::time::Duration;
 
 /// Proposes once a minute until the leader's term ends.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let mut confirmed = shared.clock.confirmed();
+    let mut confirmed = shared.clock.watch_confirmed();
     loop {
         // Until a majority's clocks confirm leader time, entries have none. The sender lives as long as the clock, so the wait cannot fail.
         let _ = confirmed.wait_for(|yes| *yes).await;
         if let Err(e) = propose_one(&shared, Command::Beat).await {
             tracing::debug!(error = %e, "minute not recorded, retrying");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
         let now = shared.clock.now();

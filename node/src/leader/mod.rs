@@ -1,6 +1,6 @@
 //! The leader's duties. They start when this node leads and its tables are complete, and stop when it no longer leads.
 //!
-//! [`watch`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its [`Term`], so late work
+//! [`supervise_duties`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its [`Term`], so late work
 //! from an old term cannot affect a newer one. A new leader can rebuild all of it from the tables.
 
 pub(crate) mod alarms;
@@ -28,11 +28,11 @@ mod ticker;
 mod traces;
 pub(crate) mod upgrade;
 
-pub(crate) use keys::seal_again;
+pub(crate) use keys::reencrypt_secrets;
 pub(crate) use link::OutputError;
 pub(crate) use sessions::Gateway;
 
-use crate::auth::Gate;
+use crate::auth::Authenticator;
 use crate::reporter;
 use crate::shared::{OrStop, Shared};
 use parking_lot::{Mutex, MutexGuard};
@@ -52,11 +52,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Delay before a duty repeats a failed proposal.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Shortest time between two rounds of the ticker, and the longest wait of a result for another entry. An entry costs the cluster as much as
 /// several runs, so under load they share one.
-const PACE: Duration = Duration::from_millis(30);
+const BATCH_INTERVAL: Duration = Duration::from_millis(30);
 
 /// One term of this node as leader.
 pub(crate) struct Term {
@@ -65,7 +65,7 @@ pub(crate) struct Term {
     pub(crate) since: Timestamp,
     pub(crate) began: Instant,
     pub(crate) registry: Registry,
-    ticker: ticker::Wake,
+    ticker: ticker::TickerWaker,
     drain: Notify,
     notify: Notify,
     reports: reports::Queue,
@@ -80,7 +80,7 @@ pub(crate) struct Term {
     /// Faults that keep the other members' own workers from taking runs, by node id.
     faulty_workers: Mutex<BTreeMap<u64, WorkerFault>>,
     /// Latest clock comparison with the other voters.
-    clocks: Mutex<Vec<clocks::Difference>>,
+    clocks: Mutex<Vec<clocks::ClockSkew>>,
     /// Latest status of the other members, by node id.
     members: Mutex<BTreeMap<u64, Node>>,
     /// Latest state of the other members' replicas, by node id.
@@ -95,7 +95,7 @@ impl Term {
         self.replicas.lock()
     }
 
-    fn undelivered(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
+    fn last_undelivered_notice(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
         self.undelivered.lock()
     }
 
@@ -115,12 +115,12 @@ impl Term {
     }
 
     /// Latest clock comparison with the other voters.
-    pub(crate) fn clocks(&self) -> MutexGuard<'_, Vec<clocks::Difference>> {
+    pub(crate) fn clock_skews(&self) -> MutexGuard<'_, Vec<clocks::ClockSkew>> {
         self.clocks.lock()
     }
 
     /// Whether clock differences keep this leader from firing tasks.
-    pub(crate) fn clocks_apart(&self) -> bool {
+    pub(crate) fn has_clock_skew(&self) -> bool {
         self.clock_apart.load(Ordering::Relaxed)
     }
 
@@ -132,12 +132,12 @@ impl Term {
 
 /// The leader's layer of a node.
 pub(crate) struct Leadership {
-    pub(crate) auth: Arc<Gate>,
+    pub(crate) auth: Arc<Authenticator>,
     term: Mutex<Option<Arc<Term>>>,
 }
 
 impl Leadership {
-    pub(crate) fn new(auth: Arc<Gate>) -> Self {
+    pub(crate) fn new(auth: Arc<Authenticator>) -> Self {
         Self {
             auth,
             term: Mutex::default(),
@@ -155,7 +155,7 @@ impl Leadership {
 }
 
 /// Starts and stops duties as leadership comes and goes, until `stop`. Meanwhile this node reports to the leader.
-pub(crate) async fn watch(leadership: Arc<Leadership>, stop: CancellationToken) {
+pub(crate) async fn supervise_duties(leadership: Arc<Leadership>, stop: CancellationToken) {
     let shared = &leadership.auth.shared;
     let _reporter = AbortOnDropHandle::new(tokio::spawn(reporter::run(leadership.auth.clone())));
     let _quorum = AbortOnDropHandle::new(tokio::spawn(quorum::run(shared.clone())));
@@ -177,7 +177,7 @@ pub(crate) async fn watch(leadership: Arc<Leadership>, stop: CancellationToken) 
         tokio::select! {
             () = stop.cancelled() => break,
             changed = roles.changed() => if changed.is_err() { break },
-            () = ended(duties.as_mut()) => {
+            () = wait_for_duty_failure(duties.as_mut()) => {
                 // A duty never returns, so it has panicked. A leader with only some of its duties is worse than none.
                 tracing::error!("leader duty failed, see the log above; stopping this node so that another one leads");
                 std::process::exit(sched_raft::FATAL_EXIT_CODE);
@@ -190,7 +190,7 @@ pub(crate) async fn watch(leadership: Arc<Leadership>, stop: CancellationToken) 
 }
 
 /// Waits until a duty ends without being stopped.
-async fn ended(duties: Option<&mut Duties>) {
+async fn wait_for_duty_failure(duties: Option<&mut Duties>) {
     match duties {
         Some(duties) => {
             if let Some(Err(e)) = duties.tasks.join_next().await {
@@ -211,13 +211,13 @@ impl Duties {
         let shared = &leadership.auth.shared;
         // Subscribe to effects before reading the tables, so that none is missed.
         let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.effects());
-        let (reports, queue) = reports::queue();
+        let (reports, queue) = reports::new_queue();
         let term = Arc::new(Term {
             number,
             since: shared.clock.begin_term(),
             began: Instant::now(),
             registry: Registry::load(&shared.replica.view(), shared.clock.clone()).or_stop(),
-            ticker: ticker::Wake::default(),
+            ticker: ticker::TickerWaker::default(),
             drain: Notify::new(),
             notify: Notify::new(),
             reports,
@@ -263,7 +263,9 @@ impl Duties {
         let shared = &leadership.auth.shared;
         leadership.set_term(None);
         self.tasks.shutdown().await;
-        self.term.registry.close(shared.leader_elsewhere().unwrap_or_default());
+        self.term
+            .registry
+            .close(shared.remote_leader_address().unwrap_or_default());
         shared.clock.end_term();
         tracing::info!(node = %shared.replica.node(), term = self.term.number, "no longer leading");
     }
@@ -275,7 +277,7 @@ async fn propose_one(shared: &Shared, command: Command) -> Result<Reply, Propose
 }
 
 /// Proposes a command that may be repeated, until it is applied in full or rejected. The end of the term stops the caller.
-async fn propose_in_full(shared: &Shared, command: Command) -> Result<(), ProposeError> {
+async fn propose_until_complete(shared: &Shared, command: Command) -> Result<(), ProposeError> {
     loop {
         match propose_one(shared, command.clone()).await {
             Ok(Reply::Count { more: true, .. }) => {}
@@ -283,7 +285,7 @@ async fn propose_in_full(shared: &Shared, command: Command) -> Result<(), Propos
             Err(e @ (ProposeError::Reject(_) | ProposeError::TooLarge { .. })) => return Err(e),
             Err(e) => {
                 tracing::info!(error = %e, "command not applied, retrying");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }

@@ -14,7 +14,7 @@ use sched_core::tables::{Key, View, scan_waiting};
 use sched_core::text::format_error_chain;
 use sched_core::{Effect, Fault, Timestamp};
 use sched_worker::executors::egress_client;
-use signal::{Lines, Signal, of_run};
+use signal::{Signal, SignalQueues, signal_for_run};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -23,51 +23,54 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
 /// Interval between heartbeats of the cluster: the shortest that monitoring services count in.
-const PERIOD: Duration = Duration::from_secs(60);
+const CLUSTER_PING_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for a new leader to compare clocks and to start what became due before it led.
-const SETTLING: Duration = Duration::from_secs(5);
+const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
 /// The scheduler does not work if something is due for so long.
 const OVERDUE_MS: i64 = 60_000;
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum attempts per signal.
-const TRIES: u32 = 4;
+const TRIES_MAX: u32 = 4;
 /// Delay after the first attempt; each further delay is four times as long.
-const PAUSE: Duration = Duration::from_secs(1);
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of requests in flight.
 const IN_FLIGHT_MAX: usize = 32;
 
 /// Sends heartbeats until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, effects: Receiver<Arc<[Effect]>>) {
-    tokio::join!(of_cluster(&shared, &term), of_runs(&shared, &term, effects));
+    tokio::join!(
+        send_cluster_pings(&shared, &term),
+        send_run_pings(&shared, &term, effects)
+    );
 }
 
-async fn of_cluster(shared: &Shared, term: &Term) {
+async fn send_cluster_pings(shared: &Shared, term: &Term) {
     let url = &shared.config.heartbeat_url;
     if url.is_empty() {
         return std::future::pending().await;
     }
-    let mut period = interval_at(Instant::now() + SETTLING, PERIOD);
+    let mut period = interval_at(Instant::now() + FIRST_PING_DELAY, CLUSTER_PING_INTERVAL);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         period.tick().await;
-        match obstacle(shared, term).await {
+        match unhealthy_reason(shared, term).await {
             Some(reason) => tracing::warn!(
                 reason,
                 term = term.number,
                 "no heartbeat, because the scheduler does not work"
             ),
-            None => send(shared, &Signal::of_cluster(url)).await,
+            None => send_with_retry(shared, &Signal::for_cluster(url)).await,
         }
     }
 }
 
 /// Returns what keeps the scheduler from starting tasks, if anything does.
-async fn obstacle(shared: &Shared, term: &Term) -> Option<String> {
+async fn unhealthy_reason(shared: &Shared, term: &Term) -> Option<String> {
     if state::meta(&shared.replica.view()).or_stop().shutdown.is_some() {
         return Some("it is shut down".to_owned());
     }
-    if term.clocks_apart() {
+    if term.has_clock_skew() {
         return Some("no majority of clocks confirms the leader's".to_owned());
     }
     if let Err(error) = shared.replica.confirm_leadership().await {
@@ -85,13 +88,13 @@ fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, Fault> {
     Ok(!scan_waiting(view, &from, &to, 1)?.is_empty())
 }
 
-async fn of_runs(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[Effect]>>) {
-    let (mut lines, mut in_flight) = (Lines::default(), JoinSet::<String>::new());
+async fn send_run_pings(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[Effect]>>) {
+    let (mut lines, mut in_flight) = (SignalQueues::default(), JoinSet::<String>::new());
     let places = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     loop {
         let next = tokio::select! {
             batch = effects.recv() => match batch {
-                Ok(batch) => take(shared, &batch, &mut lines).or_stop(),
+                Ok(batch) => enqueue_signals(shared, &batch, &mut lines).or_stop(),
                 Err(RecvError::Lagged(lost)) => {
                     tracing::warn!(lost, term = term.number, "effects missed, some heartbeats of runs are lost");
                     Vec::new()
@@ -100,7 +103,7 @@ async fn of_runs(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[E
                 Err(RecvError::Closed) => std::future::pending().await,
             },
             Some(sent) = in_flight.join_next() => match sent {
-                Ok(url) => lines.next(&url).into_iter().collect(),
+                Ok(url) => lines.finish_and_pop(&url).into_iter().collect(),
                 // A bug. The other addresses continue.
                 Err(error) => {
                     tracing::error!(%error, "heartbeat task failed");
@@ -113,7 +116,7 @@ async fn of_runs(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[E
             in_flight.spawn(async move {
                 // The semaphore is never closed.
                 let _place = places.acquire().await;
-                send(&shared, &signal).await;
+                send_with_retry(&shared, &signal).await;
                 signal.url
             });
         }
@@ -121,14 +124,14 @@ async fn of_runs(shared: &Arc<Shared>, term: &Term, mut effects: Receiver<Arc<[E
 }
 
 /// Returns the signals for committed effects that can be sent now. Those behind others to the same address wait.
-fn take(shared: &Shared, batch: &[Effect], lines: &mut Lines) -> Result<Vec<Signal>, Fault> {
+fn enqueue_signals(shared: &Shared, batch: &[Effect], lines: &mut SignalQueues) -> Result<Vec<Signal>, Fault> {
     let (mut view, mut now) = (None, Vec::new());
     for effect in batch {
         let Effect::Heartbeat { run, ended } = effect else {
             continue;
         };
         let view = view.get_or_insert_with(|| shared.replica.view());
-        let Some(signal) = of_run(view, *run, *ended)? else {
+        let Some(signal) = signal_for_run(view, *run, *ended)? else {
             continue;
         };
         match lines.push(signal) {
@@ -143,11 +146,11 @@ fn take(shared: &Shared, batch: &[Effect], lines: &mut Lines) -> Result<Vec<Sign
 }
 
 /// Sends a signal, several times if necessary.
-async fn send(shared: &Shared, signal: &Signal) {
+async fn send_with_retry(shared: &Shared, signal: &Signal) {
     let mut problem = String::new();
-    for tries in 0..TRIES {
+    for tries in 0..TRIES_MAX {
         if tries > 0 {
-            sleep(PAUSE * 4u32.pow(tries - 1)).await;
+            sleep(FIRST_RETRY_DELAY * 4u32.pow(tries - 1)).await;
         }
         match post(signal).await {
             Ok(()) => {
@@ -175,7 +178,7 @@ async fn post(signal: &Signal) -> Result<(), String> {
             .map_err(|e| e.to_string())?;
     }
     // It dials only addresses that the rules allow, whatever the name resolves to.
-    let client = egress_client(&signal.reach())?;
+    let client = egress_client(&signal.egress_policy())?;
     let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
     let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;
     if answer.status().is_success() {

@@ -9,11 +9,11 @@ mod queue;
 mod sender;
 mod signature;
 
-use super::{RETRY, Term, propose_one};
+use super::{RETRY_DELAY, Term, propose_one};
 use crate::shared::{OrStop, Shared};
 use crate::state;
-use notice::{Notice, direct, page, read};
-use queue::{Queue, Waiting};
+use notice::{Notice, direct_alarm_notice, read_notice, read_notice_page};
+use queue::{PendingNotice, Queue};
 use sched_core::Fault;
 use sched_core::access::NamespaceRules;
 use sched_core::command::Command;
@@ -21,16 +21,16 @@ use sched_core::config::Config;
 use sched_core::limits::{NOTICE_AGE_MS_MAX, NOTICES_MAX, ROUND_ITEMS_MAX};
 use sched_core::notice::Alarm;
 use sched_core::tables::View;
-use sender::{Sender, Sent};
+use sender::{SendOutcome, Sender};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Delay after the first attempt. Each further delay is three times as long, up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay after the first attempt. Each further delay is three times as long, up to [`RETRY_DELAY_MAX`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Longest delay between two attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(3600);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// Sends notifications until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
@@ -40,20 +40,20 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         let dropped = fill_queue(&shared.replica.view(), &mut queue).or_stop();
         shared.counters.notices_dropped.add(dropped);
         if !done.is_empty() {
-            done = forget(&shared, done).await;
+            done = delete_notices(&shared, done).await;
         }
-        while let Some(waiting) = queue.take(Instant::now()) {
+        while let Some(waiting) = queue.take_sendable(Instant::now()) {
             let view = shared.replica.view();
-            let Some(notice) = read(&view, waiting.number).or_stop() else {
+            let Some(notice) = read_notice(&view, waiting.number).or_stop() else {
                 let problem = format!("it was dropped after {NOTICES_MAX} newer ones");
-                *term.undelivered() = Some((Instant::now(), problem));
+                *term.last_undelivered_notice() = Some((Instant::now(), problem));
                 shared.counters.notices_dropped.add(1);
                 queue.release(&waiting);
                 continue;
             };
-            let rules = rules_of(&view, &notice).or_stop();
+            let rules = rules_for_notice(&view, &notice).or_stop();
             let sender = sender.clone();
-            let secrets = signature::secrets(&shared, &view, &notice).or_stop();
+            let secrets = signature::load_signing_secrets(&shared, &view, &notice).or_stop();
             in_flight.spawn(async move {
                 let sent = sender.send(&notice, &rules, secrets).await;
                 (waiting, notice, sent)
@@ -63,9 +63,9 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         tokio::select! {
             () = term.notify.notified() => {}
             Some(first) = in_flight.join_next() => ended = Some(first),
-            () = until(queue.next_due()) => {}
+            () = sleep_until_due(queue.next_due()) => {}
             // What was sent must be deleted, even if nothing else happens.
-            () = tokio::time::sleep(RETRY), if !done.is_empty() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !done.is_empty() => {}
         }
         // All that have ended share one deletion.
         for ended in ended
@@ -75,7 +75,13 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             match ended {
                 Ok((waiting, notice, sent)) => {
                     queue.release(&waiting);
-                    done.extend(settle((&shared, &term), &mut queue, waiting, &notice, sent));
+                    done.extend(handle_send_outcome(
+                        (&shared, &term),
+                        &mut queue,
+                        waiting,
+                        &notice,
+                        sent,
+                    ));
                 }
                 // A bug. The other duties continue, and the next leader sends this notification again.
                 Err(e) => tracing::error!(error = %e, "notification task failed"),
@@ -85,7 +91,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 }
 
 /// Sends an alarm from this node, without the cluster. Returns whether all receivers got it.
-pub(super) async fn tell(shared: &Shared, alarm: &Alarm, over: bool) -> bool {
+pub(super) async fn send_alarm_directly(shared: &Shared, alarm: &Alarm, over: bool) -> bool {
     let receivers = Config::read(&shared.replica.view())
         .or_stop()
         .alarm_receivers()
@@ -93,11 +99,11 @@ pub(super) async fn tell(shared: &Shared, alarm: &Alarm, over: bool) -> bool {
     let (sender, rules) = (Sender::new(shared), NamespaceRules::default());
     let mut all = true;
     for to in receivers {
-        let notice = direct(to, alarm, over);
-        let secrets = signature::secrets(shared, &shared.replica.view(), &notice).or_stop();
+        let notice = direct_alarm_notice(to, alarm, over);
+        let secrets = signature::load_signing_secrets(shared, &shared.replica.view(), &notice).or_stop();
         match sender.send(&notice, &rules, secrets).await {
-            Sent::Taken => shared.counters.notices_sent.add(1),
-            Sent::Later(problem) | Sent::Refused(problem) => {
+            SendOutcome::Taken => shared.counters.notices_sent.add(1),
+            SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {
                 tracing::warn!(key = notice.key, problem, "alarm not sent");
                 all = false;
             }
@@ -106,7 +112,7 @@ pub(super) async fn tell(shared: &Shared, alarm: &Alarm, over: bool) -> bool {
     all
 }
 
-async fn until(due: Option<Instant>) {
+async fn sleep_until_due(due: Option<Instant>) {
     match due {
         Some(due) => tokio::time::sleep_until(due).await,
         None => std::future::pending().await,
@@ -120,7 +126,7 @@ fn fill_queue(view: &impl View, queue: &mut Queue) -> Result<u64, Fault> {
         return Ok(0);
     }
     while queue.next < meta.notice_tail {
-        let found = page(view, queue.next.max(meta.notice_head))?;
+        let found = read_notice_page(view, queue.next.max(meta.notice_head))?;
         let Some((last, _)) = found.last() else {
             queue.next = meta.notice_tail;
             break;
@@ -132,7 +138,7 @@ fn fill_queue(view: &impl View, queue: &mut Queue) -> Result<u64, Fault> {
 }
 
 /// Returns the rules that say where a notification may be sent. Alarms go to receivers that an operator of the whole cluster has named.
-fn rules_of(view: &impl View, notice: &Notice) -> Result<NamespaceRules, Fault> {
+fn rules_for_notice(view: &impl View, notice: &Notice) -> Result<NamespaceRules, Fault> {
     if notice.namespace.is_empty() {
         return Ok(NamespaceRules::default());
     }
@@ -140,7 +146,7 @@ fn rules_of(view: &impl View, notice: &Notice) -> Result<NamespaceRules, Fault> 
 }
 
 /// Deletes notifications. Returns those that must be deleted later.
-async fn forget(shared: &Shared, mut numbers: Vec<u64>) -> Vec<u64> {
+async fn delete_notices(shared: &Shared, mut numbers: Vec<u64>) -> Vec<u64> {
     let rest = numbers.split_off(numbers.len().min(ROUND_ITEMS_MAX));
     let command = Command::NoticesDone {
         numbers: numbers.clone(),
@@ -156,40 +162,40 @@ async fn forget(shared: &Shared, mut numbers: Vec<u64>) -> Vec<u64> {
 }
 
 /// Updates the metrics, and queues a failed notification again. Returns its number if it is done.
-fn settle(
+fn handle_send_outcome(
     (shared, term): (&Shared, &Term),
     queue: &mut Queue,
-    mut waiting: Waiting,
+    mut waiting: PendingNotice,
     notice: &Notice,
-    sent: Sent,
+    sent: SendOutcome,
 ) -> Option<u64> {
     waiting.tries += 1;
     let (number, key, tries) = (waiting.number, &notice.key, waiting.tries);
     let is_old = shared.clock.now().millis_since(notice.at) >= NOTICE_AGE_MS_MAX;
     match sent {
-        Sent::Taken => shared.counters.notices_sent.add(1),
-        Sent::Later(problem) if !is_old => {
+        SendOutcome::Taken => shared.counters.notices_sent.add(1),
+        SendOutcome::Later(problem) if !is_old => {
             tracing::info!(key, tries, problem, "notification failed, will retry");
-            waiting.not_before = Some(Instant::now() + pause_after(tries));
-            queue.again(waiting);
+            waiting.not_before = Some(Instant::now() + retry_delay(tries));
+            queue.requeue(waiting);
             return None;
         }
-        Sent::Later(problem) | Sent::Refused(problem) => {
+        SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {
             shared.counters.notices_failed.add(1);
             tracing::warn!(key, tries, problem, "notification given up");
             // An alarm about a lost alarm would go the same way.
             if !notice.namespace.is_empty() {
-                *term.undelivered() = Some((Instant::now(), format!("{}: {problem}", notice.subject)));
+                *term.last_undelivered_notice() = Some((Instant::now(), format!("{}: {problem}", notice.subject)));
             }
         }
     }
     Some(number)
 }
 
-fn pause_after(tries: u32) -> Duration {
-    PAUSE
+fn retry_delay(tries: u32) -> Duration {
+    FIRST_RETRY_DELAY
         .saturating_mul(3u32.saturating_pow(tries.saturating_sub(1)))
-        .min(PAUSE_MAX)
+        .min(RETRY_DELAY_MAX)
 }
 
 #[cfg(test)]
@@ -197,8 +203,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_up_to_an_hour() {
-        let pauses = [1, 2, 3, 8, 9, 100].map(|tries| pause_after(tries).as_secs());
+    fn retry_delay_grows_up_to_an_hour() {
+        let pauses = [1, 2, 3, 8, 9, 100].map(|tries| retry_delay(tries).as_secs());
         assert_eq!(pauses, [1, 3, 9, 2187, 3600, 3600]);
     }
 }

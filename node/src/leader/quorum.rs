@@ -13,40 +13,40 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Interval between two looks.
-const PERIOD: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long there must be no majority: many elections.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ALARM_DELAY: Duration = Duration::from_secs(30);
 /// Interval between attempts to send the alarm.
-const AGAIN: Duration = Duration::from_secs(60);
+const RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Watches for a majority until it is aborted.
 pub(super) async fn run(shared: Arc<Shared>) {
     let (mut since, mut told, mut next_try) = (None, None::<Alarm>, Instant::now());
     loop {
-        sleep(PERIOD).await;
+        sleep(CHECK_INTERVAL).await;
         let belongs = matches!(&*shared.replica.bootstrap().borrow(), BootstrapState::Done { .. });
         if !belongs || shared.replica.read_barrier().await.is_ok() {
             since = None;
             if let Some(alarm) = told.take() {
-                notify::tell(&shared, &alarm, true).await;
+                notify::send_alarm_directly(&shared, &alarm, true).await;
             }
             continue;
         }
         let began = *since.get_or_insert_with(Instant::now);
-        let is_due = began.elapsed() >= PATIENCE && Instant::now() >= next_try;
-        if !is_due || told.is_some() || !speaks(&shared).await {
+        let is_due = began.elapsed() >= ALARM_DELAY && Instant::now() >= next_try;
+        if !is_due || told.is_some() || !should_send_alarm(&shared).await {
             continue;
         }
-        next_try = Instant::now() + AGAIN;
-        let alarm = alarm(&shared, began.elapsed());
+        next_try = Instant::now() + RESEND_INTERVAL;
+        let alarm = no_quorum_alarm(&shared, began.elapsed());
         tracing::error!(text = alarm.text, advice = alarm.advice, "alarm");
-        if notify::tell(&shared, &alarm, false).await {
+        if notify::send_alarm_directly(&shared, &alarm, false).await {
             told = Some(alarm);
         }
     }
 }
 
-fn alarm(shared: &Shared, lasted: Duration) -> Alarm {
+fn no_quorum_alarm(shared: &Shared, lasted: Duration) -> Alarm {
     let name = &shared.config.name;
     let lasted_ms = i64::try_from(lasted.as_millis()).unwrap_or(i64::MAX);
     Alarm {
@@ -59,7 +59,7 @@ fn alarm(shared: &Shared, lasted: Duration) -> Alarm {
 }
 
 /// Whether this node speaks for those that it reaches. A restored cluster says nothing before it is started.
-async fn speaks(shared: &Shared) -> bool {
+async fn should_send_alarm(shared: &Shared) -> bool {
     let (receivers, restored) = {
         let view = shared.replica.view();
         let config = Config::read(&view).or_stop();
@@ -72,7 +72,7 @@ async fn speaks(shared: &Shared) -> bool {
     let this = shared.replica.node();
     let lower = shared.replica.members().into_iter().filter(|member| member.node < this);
     for member in lower {
-        if clocks::status_of(shared, &member).await.is_some() {
+        if clocks::fetch_member_status(shared, &member).await.is_some() {
             return false;
         }
     }

@@ -3,10 +3,10 @@
 //! Each leader records its zone data version in the state. A leader with newer data checks all tasks once. A leader with older data only
 //! records its version, so that the next leader with newer data checks again.
 
-use super::{Term, propose_in_full, propose_one};
-use crate::calendars::Compiled;
+use super::{Term, propose_one, propose_until_complete};
+use crate::calendars::CalendarCache;
 use crate::shared::{OrStop, Shared, offload};
-use crate::state::{self, END};
+use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
 use sched_core::Fault;
 use sched_core::command::Command;
@@ -22,20 +22,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between checks. An update of zone data concerns clocks weeks ahead.
-const PERIOD: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Checks between reads of the system's zone data version.
-const LOOKS_PER_VERSION: u32 = 12;
+const CHECKS_PER_ZONE_DATA_REFRESH: u32 = 12;
 /// Tasks per round.
-const PAGE: usize = ROUND_ITEMS_MAX;
+const TASKS_PER_ROUND: usize = ROUND_ITEMS_MAX;
 /// Pause between rounds, because client calls have priority.
-const PACE: Duration = Duration::from_millis(20);
+const ROUND_DELAY: Duration = Duration::from_millis(20);
 
 /// Checks for changes until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let mut calendars = None;
     for look in 0u32.. {
         let meta = state::meta(&shared.replica.view()).or_stop();
-        let own = if look % LOOKS_PER_VERSION == 0 {
+        let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 {
             shared.zones.refresh()
         } else {
             shared.zones.version()
@@ -43,7 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         if own.version != meta.zone_data {
             if meta.zone_data.is_empty() {
                 // A new cluster, without tasks yet; or its time was set back.
-                walk(&shared, &term, Which::All).await;
+                recompute_run_times(&shared, &term, TaskSelection::All).await;
                 end_delays(&shared, &term).await;
             } else if own.version > meta.zone_data {
                 tracing::info!(
@@ -51,7 +51,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
                     to = own.version,
                     "newer time zone data, recomputing run times"
                 );
-                walk(&shared, &term, Which::Zoned).await;
+                recompute_run_times(&shared, &term, TaskSelection::Zoned).await;
             }
             let command = Command::SetZoneData { version: own.version };
             if let Err(e) = propose_one(&shared, command).await {
@@ -60,15 +60,15 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         }
         // Also at the first look, because the last leader may not have finished its walk.
         if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
-            walk(&shared, &term, Which::Moving).await;
+            recompute_run_times(&shared, &term, TaskSelection::Moving).await;
         }
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Which tasks to check.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Which {
+enum TaskSelection {
     /// All of them, after the cluster's time was set back.
     All,
     /// Tasks with a time zone.
@@ -77,15 +77,15 @@ enum Which {
     Moving,
 }
 
-async fn walk(shared: &Arc<Shared>, term: &Term, which: Which) {
+async fn recompute_run_times(shared: &Arc<Shared>, term: &Term, which: TaskSelection) {
     let mut from = Vec::new();
     loop {
         let (view, zones) = (shared.replica.view(), shared.zones.clone());
-        let Ok(page) = offload(move || page(&view, &zones, which, &from)).await else {
+        let Ok(page) = offload(move || recompute_page(&view, &zones, which, &from)).await else {
             return;
         };
         let (changes, last) = page.or_stop();
-        for Change { id, task, status, next } in changes {
+        for RunTimeChange { id, task, status, next } in changes {
             let name = task.spec.name.clone().unwrap_or_default();
             let command = Command::Update {
                 task: TaskRef::Id(id),
@@ -94,7 +94,7 @@ async fn walk(shared: &Arc<Shared>, term: &Term, which: Which) {
                 policy: Box::new(status.policy.clone()),
                 next: Some(next),
             };
-            match propose_in_full(shared, command).await {
+            match propose_until_complete(shared, command).await {
                 Ok(()) => {
                     tracing::info!(task = %id, name, from = ?status.next, to = ?next, "next run time moved")
                 }
@@ -104,7 +104,7 @@ async fn walk(shared: &Arc<Shared>, term: &Term, which: Which) {
         }
         let Some(last) = last else { return };
         from = last;
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(ROUND_DELAY).await;
     }
 }
 
@@ -113,25 +113,25 @@ async fn end_delays(shared: &Arc<Shared>, term: &Term) {
     let mut from = Vec::new();
     loop {
         let view = shared.replica.view();
-        let Ok(page) = offload(move || delayed_by_reset(&view, &from)).await else {
+        let Ok(page) = offload(move || find_runs_delayed_by_reset(&view, &from)).await else {
             return;
         };
         let (runs, last) = page.or_stop();
         if !runs.is_empty()
-            && let Err(e) = propose_in_full(shared, Command::Due { runs }).await
+            && let Err(e) = propose_until_complete(shared, Command::Due { runs }).await
         {
             tracing::info!(error = %e, term = term.number, "delays were not ended after the clock was set back");
         }
         let Some(last) = last else { return };
         from = last;
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(ROUND_DELAY).await;
     }
 }
 
 /// Finds delayed runs whose last attempt ended in the future; returns where to go on, if there is more.
-fn delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), Fault> {
+fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), Fault> {
     let now = state::meta(view)?.now;
-    let keys = scan_waiting(view, from, &END, PAGE)?;
+    let keys = scan_waiting(view, from, &END_KEY, TASKS_PER_ROUND)?;
     let mut runs = Vec::new();
     for (key, _) in &keys {
         if let Some((_, WaitingEntry::Run(id))) = decode_waiting(key)
@@ -140,17 +140,17 @@ fn delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option
             runs.push(id);
         }
     }
-    Ok((runs, next_page(&keys)))
+    Ok((runs, next_page_key(&keys)))
 }
 
 /// Returns the key behind a full page.
-fn next_page(keys: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
-    let last = keys.last().filter(|_| keys.len() == PAGE)?;
+fn next_page_key(keys: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
+    let last = keys.last().filter(|_| keys.len() == TASKS_PER_ROUND)?;
     Some([last.0.as_slice(), &[0]].concat())
 }
 
 /// A task with its new run time.
-struct Change {
+struct RunTimeChange {
     id: TaskId,
     task: Task,
     status: TaskStatus,
@@ -158,37 +158,37 @@ struct Change {
 }
 
 /// Checks one page of tasks. Returns the changes, and where to continue if there are more tasks.
-fn page(
+fn recompute_page(
     view: &impl View,
     zones: &SystemZones,
-    which: Which,
+    which: TaskSelection,
     from: &[u8],
-) -> Result<(Vec<Change>, Option<Vec<u8>>), Fault> {
+) -> Result<(Vec<RunTimeChange>, Option<Vec<u8>>), Fault> {
     let (table, (first, end)) = match which {
-        Which::All | Which::Zoned => (Table::Status, (Vec::new(), END.to_vec())),
-        Which::Moving => (Table::Calendars, Key::all_calendar_uses_range()),
+        TaskSelection::All | TaskSelection::Zoned => (Table::Status, (Vec::new(), END_KEY.to_vec())),
+        TaskSelection::Moving => (Table::Calendars, Key::all_calendar_uses_range()),
     };
     let from = if from.is_empty() { &first } else { from };
-    let keys = view.scan(table, from, &end, PAGE)?;
+    let keys = view.scan(table, from, &end, TASKS_PER_ROUND)?;
     let now = state::meta(view)?.now;
-    let mut calendars = Compiled::default();
+    let mut calendars = CalendarCache::default();
     let mut changes = Vec::new();
     for (key, _) in &keys {
         let id = match which {
-            Which::All | Which::Zoned => decode_task(key),
-            Which::Moving => decode_trailing_task_id(key),
+            TaskSelection::All | TaskSelection::Zoned => decode_task(key),
+            TaskSelection::Moving => decode_trailing_task_id(key),
         };
         let id = id.ok_or_else(|| Fault::Inconsistent("key of a task".into()))?;
         let Some(status) = state::status(view, id)? else {
             continue;
         };
         let is_one_shot = status.kind != ScheduleKind::Periodic;
-        let concerned = which != Which::Moving || status.bounds.on_closed != ClosedTimePolicy::Skip;
-        if !concerned || is_one_shot && which != Which::All || status.state.is_ended() {
+        let concerned = which != TaskSelection::Moving || status.bounds.on_closed != ClosedTimePolicy::Skip;
+        if !concerned || is_one_shot && which != TaskSelection::All || status.state.is_ended() {
             continue;
         }
         let Some(task) = state::task(view, id)? else { continue };
-        if which == Which::Zoned && task.spec.time_zone().is_none_or(|zone| zone == "UTC") {
+        if which == TaskSelection::Zoned && task.spec.time_zone().is_none_or(|zone| zone == "UTC") {
             continue;
         }
         if is_one_shot {
@@ -197,25 +197,25 @@ fn page(
                 && task.created_at > now
             {
                 let next = NextRun::At(now.plus_millis(i64::try_from(*delay_ms).unwrap_or(i64::MAX)));
-                changes.push(Change { id, task, status, next });
+                changes.push(RunTimeChange { id, task, status, next });
             }
             continue;
         }
-        let closed = calendars.of(view, zones, &status.namespace, &status.bounds.calendars)?;
+        let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
         let next = catch_panic(|| {
             let recurrence = compile_schedule(&task.spec, zones).ok()?;
             let occurrences = Occurrences::new(&recurrence, &closed);
-            if which == Which::All {
+            if which == TaskSelection::All {
                 next_after_reset(&status, &occurrences, now)
             } else {
                 recompute_next_run(&status, &occurrences)
             }
         });
         if let Some(next) = next.flatten() {
-            changes.push(Change { id, task, status, next });
+            changes.push(RunTimeChange { id, task, status, next });
         }
     }
-    Ok((changes, next_page(&keys)))
+    Ok((changes, next_page_key(&keys)))
 }
 
 #[cfg(test)]
@@ -253,7 +253,7 @@ mod tests {
         let mut tables = MemTables::new();
         let now = "2026-12-24T20:00:00Z".parse().unwrap();
         tables.apply(1, now, tasks.iter().map(submit).collect()).unwrap();
-        let (changes, more) = page(&tables, &SystemZones::open(), Which::Zoned, &[]).unwrap();
+        let (changes, more) = recompute_page(&tables, &SystemZones::open(), TaskSelection::Zoned, &[]).unwrap();
         let moved: Vec<_> = changes.iter().map(|change| (change.id, change.next)).collect();
         assert_eq!((moved, more), (vec![(TaskId(1), at("2026-12-25T16:00:00Z"))], None));
     }

@@ -24,21 +24,21 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Lease of a session, as announced to workers.
-pub(crate) const LEASE: Duration = Duration::from_millis(lease::SESSION_MS);
+pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION_MS);
 /// Heartbeat interval of workers.
-pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Lease as the leader counts it: longer, to allow for clocks that differ in rate by up to 1 %, plus a margin.
-const LEASE_COUNTED: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_MS));
+const LEASE_WITH_MARGIN: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_MS));
 /// Time for each session that is added to all leases when all workers connect at once. A leader needs about half of it for a connection.
-const RECONNECT: Duration = Duration::from_millis(2);
+const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
 /// A worker has missed a heartbeat after this time.
-const OVERDUE: Duration = Duration::from_millis(2500);
+const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
 /// Longest time between two confirmations of the quorum that counts as silence. During a longer one, this node was frozen or had no quorum.
 const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
 /// Interval at which the length of a silence is committed, so that a new leader continues from it.
-const RECORD_EVERY: Duration = Duration::from_secs(5);
+const SILENCE_RECORD_INTERVAL: Duration = Duration::from_secs(5);
 /// The same for the first time in a term, so that short terms add up.
-const RECORD_FIRST: Duration = Duration::from_secs(1);
+const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
 
 /// Session state that only the leader has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,15 +51,15 @@ pub(crate) struct SessionContact {
     pub(crate) ago: Duration,
 }
 
-fn names_of_drained(view: &impl View) -> Result<BTreeSet<String>, Fault> {
-    Ok(state::drained(view)?
+fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, Fault> {
+    Ok(state::drained_workers(view)?
         .into_iter()
         .map(|drained| drained.worker)
         .collect())
 }
 
 /// A newly opened session.
-pub(crate) struct Opened {
+pub(crate) struct SessionParams {
     pub(crate) worker: String,
     pub(crate) journal: u128,
     pub(crate) labels: BTreeMap<String, String>,
@@ -74,7 +74,7 @@ pub(crate) struct Opened {
     pub(crate) bound: AttemptToken,
 }
 
-struct Entry {
+struct SessionEntry {
     worker: String,
     journal: u128,
     labels: BTreeMap<String, String>,
@@ -130,27 +130,27 @@ impl Lease {
         Self {
             since,
             before: Duration::ZERO,
-            due: LEASE_COUNTED,
+            due: LEASE_WITH_MARGIN,
             expired: false,
         }
     }
 
     /// Returns a full lease that also covers the wait behind the other sessions.
-    fn reconnecting(since: Duration, sessions: usize) -> Self {
-        let wait = RECONNECT.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
+    fn with_reconnect_time(since: Duration, sessions: usize) -> Self {
+        let wait = RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
         Self {
-            due: LEASE_COUNTED.saturating_add(wait),
+            due: LEASE_WITH_MARGIN.saturating_add(wait),
             ..Self::full(since)
         }
     }
 
     /// Continues the count of an earlier leader.
-    fn continued(since: Duration, silence: Silence) -> Self {
+    fn from_recorded_silence(since: Duration, silence: Silence) -> Self {
         let before = Duration::from_millis(silence.ms);
         Self {
             since,
             before,
-            due: before.saturating_add(RECORD_FIRST),
+            due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY),
             expired: true,
         }
     }
@@ -171,7 +171,7 @@ pub(super) struct Expiry {
 }
 
 /// A heartbeat that no quorum has confirmed yet.
-struct Beat {
+struct PendingHeartbeat {
     link: Arc<Link>,
     seq: u64,
     received: Duration,
@@ -182,11 +182,11 @@ struct State {
     /// Names of drained workers. They get no new runs in any session.
     drained: BTreeSet<String>,
     // Ordered, so that plans are deterministic.
-    sessions: BTreeMap<SessionId, Entry>,
+    sessions: BTreeMap<SessionId, SessionEntry>,
     by_name: BTreeMap<String, BTreeSet<SessionId>>,
-    index: slots::Index,
+    index: slots::FreeSlotIndex,
     ended_reservations: Vec<SessionId>,
-    beats: BTreeMap<SessionId, Beat>,
+    beats: BTreeMap<SessionId, PendingHeartbeat>,
     /// When the quorum was last known to exist, in time since boot.
     quorum_at: Duration,
     /// Set when the term ends: the next leader's address, or an empty string if unknown.
@@ -206,17 +206,19 @@ pub(crate) struct Registry {
 impl Registry {
     /// Reads the live sessions from the tables. Each gets a full lease, unless that has expired under an earlier leader.
     pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, Fault> {
-        let now = clock.boot();
+        let now = clock.since_boot();
         let mut state = State {
             quorum_at: now,
-            drained: names_of_drained(view)?,
+            drained: drained_worker_names(view)?,
             ..State::default()
         };
         let sessions = state::sessions(view)?;
-        let full = Lease::reconnecting(now, sessions.len());
+        let full = Lease::with_reconnect_time(now, sessions.len());
         for (id, session) in sessions {
-            let lease = session.silence.map_or(full, |silence| Lease::continued(now, silence));
-            let opened = Opened {
+            let lease = session
+                .silence
+                .map_or(full, |silence| Lease::from_recorded_silence(now, silence));
+            let opened = SessionParams {
                 worker: session.worker,
                 journal: session.journal,
                 labels: session.labels,
@@ -248,32 +250,32 @@ impl Registry {
     /// Binds a connection to a newly opened session and ends the session's older connection. Returns false if the term is over.
     ///
     /// The view is taken under the lock, so that it is not older than any effect that the slots have seen.
-    pub(crate) fn link<V: View>(
+    pub(crate) fn attach_link<V: View>(
         &self,
         id: SessionId,
-        opened: Opened,
+        opened: SessionParams,
         link: &Arc<Link>,
         view: impl FnOnce() -> V,
     ) -> Result<bool, Fault> {
         let mut state = self.lock();
         if let Some(leader) = &state.closed {
-            link.send_last(redirect(leader.clone()));
+            link.send_and_close(redirect_message(leader.clone()));
             return Ok(false);
         }
         // The opening was just committed.
-        let now = self.clock.boot();
-        state.has_quorum(now);
+        let now = self.clock.since_boot();
+        state.record_quorum(now);
         let known = state.remove(id);
         state.insert(id, opened, Lease::full(now));
-        let bind = |entry: &mut Entry| {
+        let bind = |entry: &mut SessionEntry| {
             if let Some((known, old)) = known {
                 (entry.held, entry.reserved, entry.progress) = (known.held, known.reserved, known.progress);
-                old.inspect(|old| old.end());
+                old.inspect(|old| old.close());
             }
             entry.link = Some(link.clone());
-            entry.load_held(&view(), id)
+            entry.load_held_attempts(&view(), id)
         };
-        state.change(id, bind).transpose()?;
+        state.update_session(id, bind).transpose()?;
         self.slots_changed.notify_one();
         Ok(true)
     }
@@ -283,20 +285,20 @@ impl Registry {
     pub(crate) fn is_name_taken(&self, worker: &str, journal: u128) -> bool {
         let state = self.lock();
         state
-            .named(worker)
+            .sessions_by_name(worker)
             .any(|entry| entry.link.is_some() && entry.journal != journal)
     }
 
     /// Removes a connection from its session, unless a newer one has replaced it.
-    pub(crate) fn unlink(&self, id: SessionId, link: &Arc<Link>) {
+    pub(crate) fn detach_link(&self, id: SessionId, link: &Arc<Link>) {
         self.lock()
-            .change(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
+            .update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
     }
 
     /// Stops assigning runs to a session whose worker says goodbye, unless a newer connection has replaced this one.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
         self.lock()
-            .change(id, |entry| entry.draining |= entry.is_linked_by(link));
+            .update_session(id, |entry| entry.draining |= entry.is_linked_by(link));
     }
 
     /// Returns the connection state and lease start of a session.
@@ -306,30 +308,30 @@ impl Registry {
         Some(SessionContact {
             connected: entry.link.is_some(),
             leaving: entry.draining,
-            ago: entry.lease.silence(self.clock.boot()),
+            ago: entry.lease.silence(self.clock.since_boot()),
         })
     }
 
     /// Restarts the lease of a session that was opened again while it was being expired.
-    pub(super) fn opened_again(&self, id: SessionId, bound: AttemptToken) {
+    pub(super) fn restart_lease(&self, id: SessionId, bound: AttemptToken) {
         if let Some(entry) = self.lock().sessions.get_mut(&id)
             && entry.bound <= bound
         {
             entry.bound = bound;
-            entry.lease = Lease::full(self.clock.boot());
+            entry.lease = Lease::full(self.clock.since_boot());
         }
     }
 
     /// Plans the next expiry of a session that stays for attempts with longer leases. Its worker must open it again.
-    pub(super) fn stays_silent(&self, id: SessionId, bound: AttemptToken, silence: Silence) {
+    pub(super) fn schedule_next_expiry(&self, id: SessionId, bound: AttemptToken, silence: Silence) {
         if let Some(entry) = self.lock().sessions.get_mut(&id)
             && entry.bound == bound
             && entry.lease.expired
         {
-            let record_at = Duration::from_millis(silence.ms).saturating_add(RECORD_EVERY);
+            let record_at = Duration::from_millis(silence.ms).saturating_add(SILENCE_RECORD_INTERVAL);
             entry.lease.due = record_at.min(Duration::from_millis(silence.next_ms));
             if let Some(link) = entry.link.take() {
-                link.send_last(open_again("the lease expired: no heartbeat was confirmed in time"));
+                link.send_and_close(reopen_message("the lease expired: no heartbeat was confirmed in time"));
             }
         }
     }
@@ -338,7 +340,7 @@ impl Registry {
     pub(crate) fn remove(&self, id: SessionId, reason: &str) {
         let removed = self.lock().remove(id);
         if let Some((_, Some(link))) = removed {
-            link.send_last(open_again(reason));
+            link.send_and_close(reopen_message(reason));
         }
     }
 
@@ -347,7 +349,7 @@ impl Registry {
         let mut state = self.lock();
         for entry in state.sessions.values() {
             if let Some(link) = &entry.link {
-                link.send_last(redirect(leader.clone()));
+                link.send_and_close(redirect_message(leader.clone()));
             }
         }
         *state = State {
@@ -356,16 +358,18 @@ impl Registry {
         };
     }
 
-    pub(crate) fn link_of(&self, id: SessionId) -> Option<Arc<Link>> {
+    pub(crate) fn session_link(&self, id: SessionId) -> Option<Arc<Link>> {
         self.lock().sessions.get(&id)?.link.clone()
     }
 
     /// Returns a worker's connection, to read output from it.
-    pub(crate) fn link_of_worker(&self, worker: &str) -> Option<Arc<Link>> {
-        self.lock().named(worker).find_map(|entry| entry.link.clone())
+    pub(crate) fn worker_link(&self, worker: &str) -> Option<Arc<Link>> {
+        self.lock()
+            .sessions_by_name(worker)
+            .find_map(|entry| entry.link.clone())
     }
 
-    pub(crate) fn linked(&self) -> Vec<(SessionId, Arc<Link>)> {
+    pub(crate) fn connected_sessions(&self) -> Vec<(SessionId, Arc<Link>)> {
         let state = self.lock();
         state
             .sessions
@@ -382,14 +386,14 @@ impl Registry {
             (
                 workers + 1,
                 slots + u64::from(entry.slots),
-                free + u64::from(entry.free()),
+                free + u64::from(entry.free_slots()),
             )
         })
     }
 
     /// Whether any connected worker could take such a run, if it had a free slot.
-    pub(crate) fn could_take(&self, demands: &WorkerRequirements) -> bool {
-        let could = |entry: &Entry| entry.link.is_some() && !entry.is_drained && entry.fits(demands);
+    pub(crate) fn has_matching_worker(&self, demands: &WorkerRequirements) -> bool {
+        let could = |entry: &SessionEntry| entry.link.is_some() && !entry.is_drained && entry.matches_demands(demands);
         self.lock().sessions.values().any(could)
     }
 
@@ -402,7 +406,7 @@ impl Registry {
     pub(crate) fn reserve(&self, demands: &WorkerRequirements) -> Option<Reservation<'_>> {
         let mut slots = self.slots();
         let session = slots.choose_for_new_run(demands)?;
-        slots.0.change(session, |entry| entry.reserved += 1);
+        slots.0.update_session(session, |entry| entry.reserved += 1);
         Some(Reservation {
             registry: self,
             session,
@@ -412,12 +416,12 @@ impl Registry {
     /// Stores an attempt's progress, if the run may have a slot of this session. That bounds memory.
     ///
     /// The worker can report before the dispatcher has seen the assignment. The slot is still a [`Reservation`] then.
-    pub(crate) fn note_progress(&self, id: SessionId, run: RunId, token: AttemptToken, progress: Progress) {
+    pub(crate) fn record_progress(&self, id: SessionId, run: RunId, token: AttemptToken, progress: Progress) {
         let mut state = self.lock();
         let Some(entry) = state.sessions.get_mut(&id) else {
             return;
         };
-        let may_be_reserved = entry.reserved > 0 && entry.progress.len() < entry.busy() as usize;
+        let may_be_reserved = entry.reserved > 0 && entry.progress.len() < entry.used_slots() as usize;
         if entry.held.contains_key(&run) || entry.progress.contains_key(&run) || may_be_reserved {
             entry.progress.insert(run, (token, progress));
         }
@@ -431,25 +435,25 @@ impl Registry {
     }
 
     /// Stores a heartbeat until a quorum confirms it.
-    pub(crate) fn heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
-        let beat = Beat {
+    pub(crate) fn record_heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
+        let beat = PendingHeartbeat {
             link: link.clone(),
             seq,
-            received: self.clock.boot(),
+            received: self.clock.since_boot(),
         };
         self.lock().beats.insert(id, beat);
         self.beat.notify_one();
     }
 
     /// Takes the unconfirmed heartbeats, the newest one of each session.
-    pub(super) fn take_beats(&self) -> Beats {
-        Beats(std::mem::take(&mut self.lock().beats))
+    pub(super) fn take_heartbeats(&self) -> PendingHeartbeats {
+        PendingHeartbeats(std::mem::take(&mut self.lock().beats))
     }
 
     /// Extends the leases for confirmed heartbeats and acknowledges them to the workers.
-    pub(super) fn confirm(&self, beats: Beats) {
+    pub(super) fn confirm_heartbeats(&self, beats: PendingHeartbeats) {
         let mut state = self.lock();
-        state.has_quorum(self.clock.boot());
+        state.record_quorum(self.clock.since_boot());
         for (id, beat) in beats.0 {
             // The runs of an expired session are being taken back. Its worker must not take an acknowledgement for a new lease.
             let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired) else {
@@ -465,7 +469,7 @@ impl Registry {
     }
 
     /// Returns the time until the next expiry is due.
-    pub(super) fn until_expiry(&self, now: Duration) -> Option<Duration> {
+    pub(super) fn time_until_next_expiry(&self, now: Duration) -> Option<Duration> {
         let state = self.lock();
         let leases = state.sessions.values().map(|entry| entry.lease);
         leases.map(|lease| lease.due.saturating_sub(lease.silence(now))).min()
@@ -474,17 +478,21 @@ impl Registry {
     /// Whether a worker has missed a heartbeat.
     pub(super) fn is_any_silent(&self, now: Duration) -> bool {
         let state = self.lock();
-        state.sessions.values().any(|entry| entry.lease.silence(now) >= OVERDUE)
+        state
+            .sessions
+            .values()
+            .any(|entry| entry.lease.silence(now) >= MISSED_HEARTBEAT_THRESHOLD)
     }
 
     /// Returns the expiries that are due, and stops assigning runs to their sessions. A quorum has just confirmed this leader.
-    pub(super) fn expired(&self, now: Duration) -> Vec<Expiry> {
+    pub(super) fn expire_due_leases(&self, now: Duration) -> Vec<Expiry> {
         let mut state = self.lock();
-        state.has_quorum(now);
-        let is_over = |(id, entry): (&SessionId, &Entry)| (entry.lease.due <= entry.lease.silence(now)).then_some(*id);
+        state.record_quorum(now);
+        let is_over =
+            |(id, entry): (&SessionId, &SessionEntry)| (entry.lease.due <= entry.lease.silence(now)).then_some(*id);
         let over: Vec<SessionId> = state.sessions.iter().filter_map(is_over).collect();
         let expire = |session| {
-            state.change(session, |entry| {
+            state.update_session(session, |entry| {
                 entry.draining = true;
                 entry.progress.clear();
                 Expiry {
@@ -501,9 +509,9 @@ impl Registry {
 }
 
 /// Heartbeats being confirmed.
-pub(super) struct Beats(BTreeMap<SessionId, Beat>);
+pub(super) struct PendingHeartbeats(BTreeMap<SessionId, PendingHeartbeat>);
 
-impl Beats {
+impl PendingHeartbeats {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -511,13 +519,13 @@ impl Beats {
 
 impl State {
     /// Notes that a quorum exists. After a time without one, the leases are those of a new leader: no worker could renew its own.
-    fn has_quorum(&mut self, now: Duration) {
+    fn record_quorum(&mut self, now: Duration) {
         let last = self.quorum_at;
         self.quorum_at = last.max(now);
         if now.saturating_sub(last) <= QUORUM_GAP_MAX {
             return;
         }
-        let full = Lease::reconnecting(now, self.sessions.len());
+        let full = Lease::with_reconnect_time(now, self.sessions.len());
         for lease in self.sessions.values_mut().map(|entry| &mut entry.lease) {
             if lease.expired {
                 (lease.before, lease.since) = (lease.silence(last), now);
@@ -528,9 +536,9 @@ impl State {
     }
 
     /// Adds a session without a connection.
-    fn insert(&mut self, id: SessionId, opened: Opened, lease: Lease) {
+    fn insert(&mut self, id: SessionId, opened: SessionParams, lease: Lease) {
         self.by_name.entry(opened.worker.clone()).or_default().insert(id);
-        let entry = Entry {
+        let entry = SessionEntry {
             is_drained: self.drained.contains(&opened.worker),
             worker: opened.worker,
             journal: opened.journal,
@@ -551,8 +559,8 @@ impl State {
     }
 
     /// Removes a session, and returns it with its connection.
-    fn remove(&mut self, id: SessionId) -> Option<(Entry, Option<Arc<Link>>)> {
-        let link = self.change(id, |entry| entry.link.take())?;
+    fn remove(&mut self, id: SessionId) -> Option<(SessionEntry, Option<Arc<Link>>)> {
+        let link = self.update_session(id, |entry| entry.link.take())?;
         let entry = self.sessions.remove(&id)?;
         let ids = self.by_name.get_mut(&entry.worker)?;
         ids.remove(&id);
@@ -562,7 +570,7 @@ impl State {
         Some((entry, link))
     }
 
-    fn named(&self, worker: &str) -> impl Iterator<Item = &Entry> {
+    fn sessions_by_name(&self, worker: &str) -> impl Iterator<Item = &SessionEntry> {
         self.by_name
             .get(worker)
             .into_iter()
@@ -571,33 +579,33 @@ impl State {
     }
 }
 
-impl Entry {
+impl SessionEntry {
     fn is_linked_by(&self, link: &Arc<Link>) -> bool {
         self.link.as_ref().is_some_and(|current| Arc::ptr_eq(current, link))
     }
 
-    fn busy(&self) -> u32 {
+    fn used_slots(&self) -> u32 {
         u32::try_from(self.held.len())
             .unwrap_or(u32::MAX)
             .saturating_add(self.reserved)
     }
 
     /// Returns the free slots; 0 if the worker is disconnected or leaving.
-    fn free(&self) -> u32 {
-        if self.takes_runs() {
-            self.slots.saturating_sub(self.busy())
+    fn free_slots(&self) -> u32 {
+        if self.accepts_runs() {
+            self.slots.saturating_sub(self.used_slots())
         } else {
             0
         }
     }
 
-    fn takes_runs(&self) -> bool {
+    fn accepts_runs(&self) -> bool {
         !self.draining && self.link.is_some()
     }
 }
 
 /// Returns the message that makes a worker open its session again immediately.
-fn open_again(reason: &str) -> ToWorker {
+fn reopen_message(reason: &str) -> ToWorker {
     let refused = Refused {
         reason: reason.to_owned(),
         retry_after_ms: 1,
@@ -610,7 +618,7 @@ fn open_again(reason: &str) -> ToWorker {
 }
 
 /// Returns the message that redirects a worker to the leader.
-pub(crate) fn redirect(leader: String) -> ToWorker {
+pub(crate) fn redirect_message(leader: String) -> ToWorker {
     ToWorker {
         redirect: Some(Redirect { leader }),
         ..ToWorker::default()

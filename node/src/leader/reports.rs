@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 const QUEUE_MAX: usize = 64 * 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) enum Kind {
+pub(super) enum ReportKind {
     /// The attempt ended.
     Ended,
     /// The attempt was not started and never will be.
@@ -28,15 +28,15 @@ pub(super) enum Kind {
     GrantWanted,
 }
 
-impl Kind {
+impl ReportKind {
     pub(super) fn ends_attempt(self) -> bool {
-        self != Kind::GrantWanted
+        self != ReportKind::GrantWanted
     }
 }
 
 /// A report, and the connection for its answer.
 pub(super) struct Report {
-    pub(super) kind: Kind,
+    pub(super) kind: ReportKind,
     pub(super) session: SessionId,
     pub(super) link: Arc<Link>,
     pub(super) run: RunId,
@@ -45,17 +45,17 @@ pub(super) struct Report {
     pub(super) item: Item,
 }
 
-type Id = (Kind, RunId, AttemptToken);
+type ReportId = (ReportKind, RunId, AttemptToken);
 
 /// Queue of reports from all connections.
 pub(super) struct Queue {
     tx: mpsc::Sender<Report>,
     /// Unanswered reports. Repeats of them are dropped.
-    open: Mutex<HashSet<Id>>,
+    open: Mutex<HashSet<ReportId>>,
 }
 
 /// Returns a queue and its receiver.
-pub(super) fn queue() -> (Queue, mpsc::Receiver<Report>) {
+pub(super) fn new_queue() -> (Queue, mpsc::Receiver<Report>) {
     let (tx, rx) = mpsc::channel(QUEUE_MAX);
     (
         Queue {
@@ -67,15 +67,15 @@ pub(super) fn queue() -> (Queue, mpsc::Receiver<Report>) {
 }
 
 impl Queue {
-    fn open(&self) -> MutexGuard<'_, HashSet<Id>> {
+    fn unanswered(&self) -> MutexGuard<'_, HashSet<ReportId>> {
         self.open.lock()
     }
 
     /// Queues a report without blocking, because a heartbeat may follow it.
     pub(super) fn push(&self, report: Report) {
         let id = (report.kind, report.run, report.token);
-        if self.open().insert(id) && self.tx.try_send(report).is_err() {
-            self.open().remove(&id);
+        if self.unanswered().insert(id) && self.tx.try_send(report).is_err() {
+            self.unanswered().remove(&id);
         }
     }
 }
@@ -93,8 +93,8 @@ pub(super) fn answer_all(
         match result {
             Err(e) if is_retryable(&e) => again.push(report),
             // Another node leads. The worker finds it and reports there.
-            Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => close(term, &report),
-            result => answer(shared, term, &report, result, &mut answers),
+            Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => mark_answered(term, &report),
+            result => answer_report(shared, term, &report, result, &mut answers),
         }
     }
     for (link, message) in answers.into_values() {
@@ -113,18 +113,20 @@ fn is_retryable(e: &ProposeError) -> bool {
     )
 }
 
-fn close(term: &Term, report: &Report) {
-    term.reports.open().remove(&(report.kind, report.run, report.token));
+fn mark_answered(term: &Term, report: &Report) {
+    term.reports
+        .unanswered()
+        .remove(&(report.kind, report.run, report.token));
 }
 
-fn answer(
+fn answer_report(
     shared: &Shared,
     term: &Term,
     report: &Report,
     result: Result<Reply, ProposeError>,
     answers: &mut BTreeMap<SessionId, (Arc<Link>, ToWorker)>,
 ) {
-    close(term, report);
+    mark_answered(term, report);
     let (run, token) = (report.run, report.token);
     let (_, message) = answers
         .entry(report.session)
@@ -132,17 +134,17 @@ fn answer(
     match (report.kind, result) {
         (_, Err(ProposeError::Reject(reject @ Reject::OtherJournal { .. }))) => {
             // The rest of the batch no longer matters to this worker.
-            report.link.send_last(refuse_journal(shared, &reject));
+            report.link.send_and_close(refuse_journal(shared, &reject));
         }
-        (Kind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
-        (Kind::GrantWanted, Err(e)) => {
+        (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
+        (ReportKind::GrantWanted, Err(e)) => {
             tracing::info!(%run, attempt = %token, error = %e, "start not granted");
             message.kills.push(attempt_to_wire(run, token));
         }
         (kind, Ok(reply)) => {
             message.recorded.push(attempt_to_wire(run, token));
             match kind {
-                Kind::Refused => shared.counters.nacked.add(1),
+                ReportKind::Refused => shared.counters.nacked.add(1),
                 _ => shared.counters.completed.add(1),
             }
             if reply == (Reply::Completed { current: false }) {
@@ -166,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_that_is_refused_for_now_is_repeated() {
+    fn temporarily_rejected_report_is_retryable() {
         let full = Reject::overloaded("too many changes in one entry", 100);
         assert!(is_retryable(&ProposeError::Reject(full)));
         let ended = Reject::NoSession {

@@ -3,13 +3,13 @@
 //! All that a worker asks for is proposed under its token. `apply` decides which names, queues and labels the token allows, and a revoked token
 //! has no effect. The stream ends with it.
 
-use super::effects::{held_message, send_in_parts};
+use super::effects::{held_runs_message, send_in_parts};
 use super::link::Link;
-use super::registry::{HEARTBEAT, LEASE, Opened, redirect};
-use super::reports::{Kind, Report};
+use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message};
+use super::reports::{Report, ReportKind};
 use super::{Leadership, Term, propose_item};
-use crate::auth::{self, Caller, Gate};
-use crate::shared::{OrStop, Shared, cluster_of};
+use crate::auth::{self, Authenticator, Caller};
+use crate::shared::{OrStop, Shared, cluster_id_hex};
 use crate::state;
 use sched_core::access::Principal;
 use sched_core::call::Call;
@@ -39,7 +39,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection without messages for this long is dead. The lease of its session has expired by then.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 /// Retry delay for workers refused for a temporary reason, in milliseconds.
-const TRY_AGAIN_MS: u32 = 500;
+const RETRY_AFTER_MS: u32 = 500;
 
 /// The gRPC service for workers, on every node.
 pub(crate) struct Gateway {
@@ -58,7 +58,7 @@ impl WorkerGateway for Gateway {
 
     async fn connect(&self, request: Request<Streaming<FromWorker>>) -> Result<Response<Self::ConnectStream>, Status> {
         let (link, rx) = Link::new();
-        let (caller, inbound) = auth::split(request)?;
+        let (caller, inbound) = auth::split_request(request)?;
         let leadership = self.leadership.clone();
         // Ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with it.
         tokio::spawn(async move { serve(&leadership, caller, inbound, link).await });
@@ -72,28 +72,28 @@ async fn serve(leadership: &Leadership, caller: Caller, mut inbound: Streaming<F
         return;
     };
     let Some(term) = leadership.term() else {
-        link.send_last(redirect(shared.leader_elsewhere().unwrap_or_default()));
+        link.send_and_close(redirect_message(shared.remote_leader_address().unwrap_or_default()));
         return;
     };
-    let mut revoked = pin!(auth::revoked(shared, caller.principal, Call::Connect));
-    let connected = match open(&leadership.auth, &term, &caller, first, &link).await {
+    let mut revoked = pin!(auth::wait_for_revocation(shared, caller.principal, Call::Connect));
+    let connected = match open_session(&leadership.auth, &term, &caller, first, &link).await {
         Ok(connected) => connected,
-        Err(last) => return link.send_last(last),
+        Err(last) => return link.send_and_close(last),
     };
     let session = connected.session;
     loop {
         let message = tokio::select! {
-            () = link.gone() => break,
+            () = link.wait_closed() => break,
             refusal = &mut revoked => {
                 tracing::warn!(%session, worker = connected.worker, reason = refusal.message(), "worker lost its access");
                 // A node's own worker returns with the new cluster key.
-                link.send_last(refused(refusal.message(), TRY_AGAIN_MS));
+                link.send_and_close(refusal_message(refusal.message(), RETRY_AFTER_MS));
                 break;
             }
             message = timeout(SILENCE_MAX, inbound.message()) => message,
         };
         match message {
-            Ok(Ok(Some(message))) => connected.take(shared, &term, message).await,
+            Ok(Ok(Some(message))) => connected.handle_message(shared, &term, message).await,
             Ok(Ok(None)) => break,
             Ok(Err(e)) => {
                 tracing::debug!(worker = connected.worker, error = %e, "worker connection broken");
@@ -105,11 +105,11 @@ async fn serve(leadership: &Leadership, caller: Caller, mut inbound: Streaming<F
             }
         }
     }
-    term.registry.unlink(session, &link);
+    term.registry.detach_link(session, &link);
     tracing::info!(%session, worker = connected.worker, term = term.number, "worker disconnected");
 }
 
-struct Connected {
+struct WorkerConnection {
     caller: Caller,
     session: SessionId,
     /// Log position of its opening.
@@ -119,7 +119,7 @@ struct Connected {
 }
 
 /// Returns a worker's command as it is proposed.
-fn item(caller: &Caller, command: Command) -> Item {
+fn worker_item(caller: &Caller, command: Command) -> Item {
     Item {
         principal: caller.principal,
         address: caller.address,
@@ -127,7 +127,7 @@ fn item(caller: &Caller, command: Command) -> Item {
     }
 }
 
-fn refused(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
+fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
     ToWorker {
         refused: Some(Refused {
             reason: reason.into(),
@@ -142,7 +142,7 @@ fn refused(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
 pub(super) fn refuse_journal(shared: &Shared, reject: &Reject) -> ToWorker {
     shared.counters.journals_refused.add(1);
     tracing::error!(error = %reject, "worker journal refused");
-    let mut message = refused(reject.to_string(), 1);
+    let mut message = refusal_message(reject.to_string(), 1);
     if let Some(refused) = &mut message.refused {
         refused.new_journal = true;
     }
@@ -151,7 +151,7 @@ pub(super) fn refuse_journal(shared: &Shared, reject: &Reject) -> ToWorker {
 
 /// Returns the refusal for a worker of another cluster. Its journal may hold attempts with the same tokens, which it would never start.
 fn refuse_other_cluster(shared: &Shared, hello: &pb::Hello) -> Option<ToWorker> {
-    let own = cluster_of(&shared.replica.bootstrap().borrow());
+    let own = cluster_id_hex(&shared.replica.bootstrap().borrow());
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
     }
@@ -162,23 +162,23 @@ fn refuse_other_cluster(shared: &Shared, hello: &pb::Hello) -> Option<ToWorker> 
         "this is cluster {own}, and worker {worker:?} belongs to cluster {theirs}: let it join its own cluster, or start it with an \
          empty folder"
     );
-    Some(refused(reason, 10 * TRY_AGAIN_MS))
+    Some(refusal_message(reason, 10 * RETRY_AFTER_MS))
 }
 
 /// Opens the session and binds the connection to it. An error is the last message to the worker.
-async fn open(
-    auth: &Gate,
+async fn open_session(
+    auth: &Authenticator,
     term: &Term,
     caller: &Caller,
     first: FromWorker,
     link: &Arc<Link>,
-) -> Result<Connected, ToWorker> {
+) -> Result<WorkerConnection, ToWorker> {
     let shared = &*auth.shared;
     let hello = first
         .hello
-        .ok_or_else(|| refused("the first message must be a Hello", 0))?;
+        .ok_or_else(|| refusal_message("the first message must be a Hello", 0))?;
     if hello.node.is_some() && matches!(caller.principal, Principal::Token(_)) {
-        return Err(refused(
+        return Err(refusal_message(
             "only a node's own worker is part of a node, and it has the cluster key",
             0,
         ));
@@ -190,10 +190,10 @@ async fn open(
     let is_removed = hello.node.is_some_and(|node| shared.replica.is_removed(NodeId(node)));
     if is_removed && hello.held.is_empty() {
         let reason = "its node was removed from the cluster";
-        return Err(refused(reason, 10 * TRY_AGAIN_MS));
+        return Err(refusal_message(reason, 10 * RETRY_AFTER_MS));
     }
     let (draining, prefetch) = (hello.draining || is_removed, hello.prefetch);
-    let command = session_open_from_wire(hello).map_err(|e| refused(e.to_string(), 0))?;
+    let command = session_open_from_wire(hello).map_err(|e| refusal_message(e.to_string(), 0))?;
     let Command::SessionOpen {
         worker,
         journal,
@@ -203,11 +203,11 @@ async fn open(
         ..
     } = &command
     else {
-        return Err(refused("the Hello is invalid", 0));
+        return Err(refusal_message("the Hello is invalid", 0));
     };
-    validate::name("worker", worker).map_err(|e| refused(e.to_string(), 0))?;
+    validate::name("worker", worker).map_err(|e| refusal_message(e.to_string(), 0))?;
     if labels.len() > sched_core::limits::LABELS_MAX {
-        return Err(refused(
+        return Err(refusal_message(
             format!(
                 "labels: {} given, at most {}",
                 labels.len(),
@@ -217,45 +217,52 @@ async fn open(
         ));
     }
     for (label, value) in labels {
-        validate::name("labels", label).map_err(|e| refused(e.to_string(), 0))?;
-        validate::text("labels", value).map_err(|e| refused(e.to_string(), 0))?;
+        validate::name("labels", label).map_err(|e| refusal_message(e.to_string(), 0))?;
+        validate::text("labels", value).map_err(|e| refusal_message(e.to_string(), 0))?;
     }
     for queue in queues {
-        validate::name("queues", queue).map_err(|e| refused(e.to_string(), 0))?;
+        validate::name("queues", queue).map_err(|e| refusal_message(e.to_string(), 0))?;
     }
     if term.registry.is_name_taken(worker, *journal) {
         shared.counters.workers_refused.add(1);
         tracing::warn!(worker, "worker refused: its name is in use");
         let reason = format!("another worker named {worker:?} is connected; give this one a name of its own");
-        return Err(refused(reason, 10 * TRY_AGAIN_MS));
+        return Err(refusal_message(reason, 10 * RETRY_AFTER_MS));
     }
     let (worker, journal, slots) = (worker.clone(), *journal, *slots);
     let (labels, queues) = (labels.clone(), queues.clone());
-    let (id, bound, dispositions) = match propose_item(shared, item(caller, command)).await {
+    let (id, bound, dispositions) = match propose_item(shared, worker_item(caller, command)).await {
         Ok(Reply::Session {
             id,
             bound,
             dispositions,
         }) => (id, bound, dispositions),
-        Ok(_) => return Err(refused("unexpected reply to the opening of a session", TRY_AGAIN_MS)),
+        Ok(_) => {
+            return Err(refusal_message(
+                "unexpected reply to the opening of a session",
+                RETRY_AFTER_MS,
+            ));
+        }
         Err(ProposeError::NotLeader { leader }) => {
-            return Err(redirect(leader.map(|leader| leader.client_address).unwrap_or_default()));
+            return Err(redirect_message(
+                leader.map(|leader| leader.client_address).unwrap_or_default(),
+            ));
         }
         Err(ProposeError::Reject(reject @ Reject::OtherJournal { .. })) => return Err(refuse_journal(shared, &reject)),
         Err(ProposeError::Reject(reject)) => {
             if matches!(reject, Reject::Denied { .. } | Reject::Unauthenticated { .. }) {
                 let (principal, address) = (Some(caller.principal), caller.address);
-                auth.notes().refuse(principal, address, Call::Connect);
+                auth.usage().record_refusal(principal, address, Call::Connect);
             }
-            return Err(refused(reject.to_string(), 10 * TRY_AGAIN_MS));
+            return Err(refusal_message(reject.to_string(), 10 * RETRY_AFTER_MS));
         }
-        Err(e) => return Err(refused(e.to_string(), TRY_AGAIN_MS)),
+        Err(e) => return Err(refusal_message(e.to_string(), RETRY_AFTER_MS)),
     };
     let session = state::session(&shared.replica.view(), id).or_stop();
     // Queue the welcome before registering the connection, so that no other message comes first.
-    let cluster = cluster_of(&shared.replica.bootstrap().borrow());
-    link.send(welcome(term, id, &dispositions, cluster));
-    let opened = Opened {
+    let cluster = cluster_id_hex(&shared.replica.bootstrap().borrow());
+    link.send(welcome_message(term, id, &dispositions, cluster));
+    let opened = SessionParams {
         worker: worker.clone(),
         journal,
         labels,
@@ -266,16 +273,20 @@ async fn open(
         draining,
         bound,
     };
-    if !term.registry.link(id, opened, link, || shared.replica.view()).or_stop() {
+    if !term
+        .registry
+        .attach_link(id, opened, link, || shared.replica.view())
+        .or_stop()
+    {
         return Err(ToWorker::default());
     }
     // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
     let view = shared.replica.view();
     let known: HashSet<(RunId, AttemptToken)> = dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
-    let held = held_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
+    let held = held_runs_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
     send_in_parts(link, held);
     tracing::info!(session = %id, worker, slots, held = known.len(), term = term.number, "worker connected");
-    Ok(Connected {
+    Ok(WorkerConnection {
         caller: caller.clone(),
         session: id,
         bound,
@@ -285,7 +296,7 @@ async fn open(
 }
 
 /// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name continue.
-fn welcome(
+fn welcome_message(
     term: &Term,
     id: SessionId,
     dispositions: &[(RunId, AttemptToken, Disposition)],
@@ -301,8 +312,8 @@ fn welcome(
         welcome: Some(Welcome {
             session: Some(session_to_wire(id)),
             term: term.number,
-            lease_ms: u32::try_from(LEASE.as_millis()).unwrap_or(u32::MAX),
-            heartbeat_ms: u32::try_from(HEARTBEAT.as_millis()).unwrap_or(u32::MAX),
+            lease_ms: u32::try_from(LEASE_DURATION.as_millis()).unwrap_or(u32::MAX),
+            heartbeat_ms: u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(u32::MAX),
             cluster,
         }),
         recorded: with(&[Disposition::Recorded]),
@@ -311,35 +322,35 @@ fn welcome(
     }
 }
 
-impl Connected {
+impl WorkerConnection {
     /// Handles one batch, in the order that the protocol defines.
-    async fn take(&self, shared: &Shared, term: &Term, message: FromWorker) {
+    async fn handle_message(&self, shared: &Shared, term: &Term, message: FromWorker) {
         let position = match position_from_wire(message.journal_position.as_ref()) {
             Ok(position) => position,
             Err(e) => return tracing::warn!(worker = self.worker, error = %e, "invalid message from worker"),
         };
         for request in &message.grant_requests {
-            if let Some((run, token)) = self.attempt(Some(request)) {
+            if let Some((run, token)) = self.parse_attempt(Some(request)) {
                 let command = Command::Grant {
                     run,
                     token,
                     session: self.session,
                     position,
                 };
-                self.report(term, Kind::GrantWanted, run, token, command);
+                self.queue_report(term, ReportKind::GrantWanted, run, token, command);
             }
         }
         for completed in message.completed {
-            self.completed(term, completed, position);
+            self.handle_completed(term, completed, position);
         }
         for nack in message.nacks {
-            self.nack(term, nack, position);
+            self.handle_nack(term, nack, position);
         }
         for progress in message.progress {
-            self.progress(shared, term, progress);
+            self.handle_progress(shared, term, progress);
         }
         for chunk in message.output {
-            self.link.deliver(chunk);
+            self.link.deliver_output(chunk);
         }
         if let Some(goodbye) = message.goodbye {
             term.registry.drain(self.session, &self.link);
@@ -349,17 +360,17 @@ impl Connected {
             }
         }
         if let Some(heartbeat) = message.heartbeat {
-            term.registry.heartbeat(self.session, &self.link, heartbeat.seq);
+            term.registry.record_heartbeat(self.session, &self.link, heartbeat.seq);
         }
     }
 
-    fn attempt(&self, attempt: Option<&Attempt>) -> Option<(RunId, AttemptToken)> {
+    fn parse_attempt(&self, attempt: Option<&Attempt>) -> Option<(RunId, AttemptToken)> {
         let read = attempt_from_wire(attempt);
         read.inspect_err(|e| tracing::warn!(worker = self.worker, error = %e, "invalid attempt id from worker"))
             .ok()
     }
 
-    fn report(&self, term: &Term, kind: Kind, run: RunId, token: AttemptToken, command: Command) {
+    fn queue_report(&self, term: &Term, kind: ReportKind, run: RunId, token: AttemptToken, command: Command) {
         let (session, link) = (self.session, self.link.clone());
         term.reports.push(Report {
             kind,
@@ -367,12 +378,12 @@ impl Connected {
             link,
             run,
             token,
-            item: item(&self.caller, command),
+            item: worker_item(&self.caller, command),
         });
     }
 
-    fn completed(&self, term: &Term, completed: Completed, position: Option<JournalPosition>) {
-        let Some((run, token)) = self.attempt(completed.attempt.as_ref()) else {
+    fn handle_completed(&self, term: &Term, completed: Completed, position: Option<JournalPosition>) {
+        let Some((run, token)) = self.parse_attempt(completed.attempt.as_ref()) else {
             return;
         };
         match result_from_wire(completed.result.unwrap_or_default()) {
@@ -384,7 +395,7 @@ impl Connected {
                     position,
                     result: Box::new(result),
                 };
-                self.report(term, Kind::Ended, run, token, command);
+                self.queue_report(term, ReportKind::Ended, run, token, command);
             }
             Err(e) => {
                 tracing::warn!(worker = self.worker, %run, attempt = %token, error = %e, "invalid result from worker")
@@ -392,8 +403,8 @@ impl Connected {
         }
     }
 
-    fn nack(&self, term: &Term, nack: Nack, position: Option<JournalPosition>) {
-        let Some((run, token)) = self.attempt(nack.attempt.as_ref()) else {
+    fn handle_nack(&self, term: &Term, nack: Nack, position: Option<JournalPosition>) {
+        let Some((run, token)) = self.parse_attempt(nack.attempt.as_ref()) else {
             return;
         };
         let reason = truncate_reason(&nack.reason).to_owned();
@@ -414,11 +425,11 @@ impl Connected {
                 reason,
             }
         };
-        self.report(term, Kind::Refused, run, token, command);
+        self.queue_report(term, ReportKind::Refused, run, token, command);
     }
 
-    fn progress(&self, shared: &Shared, term: &Term, progress: Progress) {
-        let Some((run, token)) = self.attempt(progress.attempt.as_ref()) else {
+    fn handle_progress(&self, shared: &Shared, term: &Term, progress: Progress) {
+        let Some((run, token)) = self.parse_attempt(progress.attempt.as_ref()) else {
             return;
         };
         let progress = v1::Progress {
@@ -426,7 +437,7 @@ impl Connected {
             message: truncate_reason(&progress.message).to_owned(),
             reported_at_unix_ms: shared.clock.now().as_millis(),
         };
-        term.registry.note_progress(self.session, run, token, progress);
+        term.registry.record_progress(self.session, run, token, progress);
     }
 
     /// Closes the session of a worker that has left. Runs that were assigned while it said goodbye start elsewhere without waiting for a
@@ -434,12 +445,14 @@ impl Connected {
     async fn close(&self, shared: &Shared, kept: &[Attempt]) {
         let (session, bound) = (self.session, self.bound);
         let kept = kept.iter().take(HELD_TOKENS_MAX);
-        let kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.attempt(Some(kept))?.0)).collect();
-        let close = item(&self.caller, Command::SessionClose { session, bound, kept });
+        let kept: BTreeSet<RunId> = kept
+            .filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0))
+            .collect();
+        let close = worker_item(&self.caller, Command::SessionClose { session, bound, kept });
         loop {
             match propose_item(shared, close.clone()).await {
                 Ok(Reply::Count { more: true, .. }) => {}
-                Ok(_) => return self.link.send_last(refused("closed", 1)),
+                Ok(_) => return self.link.send_and_close(refusal_message("closed", 1)),
                 // The worker has returned, or the lease will expire instead.
                 Err(e) => return tracing::info!(%session, error = %e, "session not closed"),
             }

@@ -1,7 +1,7 @@
 //! Releases the spool: moves operations accepted during a shutdown to the waiting queue, oldest first, with new run times.
 
-use super::ticker::later;
-use super::{RETRY, Term, propose_one};
+use super::ticker::retry_search_later;
+use super::{RETRY_DELAY, Term, propose_one};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
@@ -14,11 +14,11 @@ use sched_core::{Fault, Timestamp};
 use std::sync::Arc;
 
 /// Operations per step. Each may need a search for the next run time.
-const STEP: u64 = 128;
+const OPERATIONS_PER_STEP: u64 = 128;
 
 /// Releases the spool whenever it is not empty, until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
-    let mut confirmed = shared.clock.confirmed();
+    let mut confirmed = shared.clock.watch_confirmed();
     loop {
         // Wait for a confirmed clock: a run time computed from a wrong clock would stay wrong under the next leader. The clock outlives
         // this duty, so the wait cannot fail.
@@ -37,7 +37,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
             Ok(_) => tracing::debug!(count, term = term.number, "spool released"),
             Err(e) => {
                 tracing::info!(error = %e, term = term.number, "spool not released, retrying");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -49,9 +49,9 @@ fn plan(view: &impl View, zones: &SystemZones, now: Timestamp) -> Result<Vec<Dra
         return Ok(Vec::new());
     }
     let mut items = Vec::new();
-    for seq in meta.spool_head..meta.spool_tail.min(meta.spool_head + STEP) {
+    for seq in meta.spool_head..meta.spool_tail.min(meta.spool_head + OPERATIONS_PER_STEP) {
         let (generation, next) = match state::spool_op(view, seq)?.map(|op| op.action) {
-            Some(SpoolAction::Enqueue(task)) => run_time(view, zones, task, now)?,
+            Some(SpoolAction::Enqueue(task)) => compute_run_time(view, zones, task, now)?,
             Some(SpoolAction::Dequeue { .. } | SpoolAction::Trigger { .. }) => (0, NextRun::Never),
             None => break,
         };
@@ -61,7 +61,12 @@ fn plan(view: &impl View, zones: &SystemZones, now: Timestamp) -> Result<Vec<Dra
 }
 
 /// Returns a task's generation, and its run time.
-fn run_time(view: &impl View, zones: &SystemZones, id: TaskId, now: Timestamp) -> Result<(u64, NextRun), Fault> {
+fn compute_run_time(
+    view: &impl View,
+    zones: &SystemZones,
+    id: TaskId,
+    now: Timestamp,
+) -> Result<(u64, NextRun), Fault> {
     // An earlier operation in the spool may have deleted the task; `apply` reports that.
     let Some((task, status)) = state::task(view, id)?.zip(state::status(view, id)?) else {
         return Ok((0, NextRun::Never));
@@ -73,5 +78,5 @@ fn run_time(view: &impl View, zones: &SystemZones, id: TaskId, now: Timestamp) -
     let next = compiled
         .ok()
         .and_then(|compiled| catch_panic(|| run_time_on_resume(&task.spec.schedule, &compiled, now)));
-    Ok((status.generation, next.unwrap_or_else(|| later(now, now))))
+    Ok((status.generation, next.unwrap_or_else(|| retry_search_later(now, now))))
 }

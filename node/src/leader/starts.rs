@@ -3,9 +3,9 @@
 //! The rules may be newer than the task, so they are checked again. An attempt that they forbid ends without a start, and the reason names the
 //! rule. Secrets are decrypted only here, for the worker that has the attempt.
 
-use super::reports::{Kind, Report};
+use super::reports::{Report, ReportKind};
 use super::{Term, traces};
-use crate::secrets::{self as sealed, Place};
+use crate::secrets::{self as sealed, SecretId};
 use crate::shared::Shared;
 use crate::state;
 use bytes::Bytes;
@@ -26,16 +26,21 @@ use std::collections::HashMap;
 
 /// An attempt that was assigned to a session.
 #[derive(Clone, Copy)]
-pub(super) struct Assigned {
+pub(super) struct AssignedAttempt {
     pub(super) run: RunId,
     pub(super) token: AttemptToken,
     pub(super) session: SessionId,
 }
 
-impl Assigned {
+impl AssignedAttempt {
     /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer current, or must not start. Then its end is
     /// reported.
-    pub(super) fn start(self, shared: &Shared, term: &Term, view: &impl View) -> Result<Option<Run>, Fault> {
+    pub(super) fn build_start_message(
+        self,
+        shared: &Shared,
+        term: &Term,
+        view: &impl View,
+    ) -> Result<Option<Run>, Fault> {
         let Self {
             run: id,
             token,
@@ -50,19 +55,20 @@ impl Assigned {
             return Err(Fault::Inconsistent(format!("running run {id} has no attempt {token}")));
         };
         let rules = NamespaceRules::read(view, &run.namespace)?;
-        let secrets = match permit(shared, view, (&run.namespace, &rules), &task.spec.action.bytes)? {
-            Ok(secrets) => secrets,
-            Err(reason) => {
-                self.refuse(shared, term, reason);
-                return Ok(None);
-            }
-        };
+        let secrets =
+            match check_rules_and_load_secrets(shared, view, (&run.namespace, &rules), &task.spec.action.bytes)? {
+                Ok(secrets) => secrets,
+                Err(reason) => {
+                    self.fail_without_start(shared, term, reason);
+                    return Ok(None);
+                }
+            };
         let delivery = if attempt.at_most_once {
             Delivery::AtMostOnce
         } else {
             Delivery::AtLeastOnce
         };
-        let trace = traces::of_attempts(shared, &run, &task);
+        let trace = traces::attempt_trace_context(shared, &run, &task);
         Ok(Some(Run {
             attempt: Some(attempt_to_wire(id, token)),
             namespace: task.spec.namespace,
@@ -86,9 +92,9 @@ impl Assigned {
     }
 
     /// Reports the end of an attempt that must not start. If its worker is not connected, this is repeated when it is back.
-    fn refuse(self, shared: &Shared, term: &Term, reason: String) {
+    fn fail_without_start(self, shared: &Shared, term: &Term, reason: String) {
         let Self { run, token, session } = self;
-        let Some(link) = term.registry.link_of(session) else {
+        let Some(link) = term.registry.session_link(session) else {
             return;
         };
         tracing::warn!(%run, attempt = %token, reason, "attempt not started");
@@ -108,7 +114,7 @@ impl Assigned {
             }),
         };
         term.reports.push(Report {
-            kind: Kind::Ended,
+            kind: ReportKind::Ended,
             session,
             link,
             run,
@@ -119,25 +125,27 @@ impl Assigned {
 }
 
 /// Values of secrets, by name.
-type Values = HashMap<String, Bytes>;
+type SecretValues = HashMap<String, Bytes>;
 
 /// Checks an action against the rules of its namespace, and decrypts its secrets. The inner error says why it must not start.
-fn permit(
+fn check_rules_and_load_secrets(
     shared: &Shared,
     view: &impl View,
     (namespace, rules): (&str, &NamespaceRules),
     action: &[u8],
-) -> Result<Result<Values, String>, Fault> {
+) -> Result<Result<SecretValues, String>, Fault> {
     let Ok(action) = Action::decode(action) else {
         // Only a newer release knows it. Its worker checks the rules.
-        return Ok(Ok(Values::new()));
+        return Ok(Ok(SecretValues::new()));
     };
     if let Err(refusal) = with_activity(&action, |activity| rules.check(activity)) {
         return Ok(Err(refusal.to_string()));
     }
-    let mut values = Values::new();
+    let mut values = SecretValues::new();
     for name in secret_names(&action) {
-        match value(shared, view, (namespace, name), |secret| may_get(secret, &action))? {
+        match decrypt_secret(shared, view, (namespace, name), |secret| {
+            may_use_secret(secret, &action)
+        })? {
             Ok(value) => drop(values.insert(name.to_owned(), value)),
             Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
         }
@@ -146,7 +154,7 @@ fn permit(
 }
 
 /// Decrypts a secret. The inner error says why it cannot be used.
-pub(super) fn value(
+pub(super) fn decrypt_secret(
     shared: &Shared,
     view: &impl View,
     (namespace, name): (&str, &str),
@@ -160,12 +168,12 @@ pub(super) fn value(
     if !may_get(&secret) {
         return Ok(Err(format!("is only for http tasks to {}", secret.hosts)));
     }
-    let place = Place {
+    let place = SecretId {
         namespace,
         name,
         version: secret.version,
     };
-    let key = sealed::key_of(&shared.keys, &state::trust(view)?, secret.value.epoch);
+    let key = sealed::key_for_epoch(&shared.keys, &state::trust(view)?, secret.value.epoch);
     let opened = key.and_then(|key| sealed::open(&key, place, &secret.value));
     Ok(match opened {
         // Overwritten when the message is dropped.
@@ -175,7 +183,7 @@ pub(super) fn value(
 }
 
 /// Whether the action may get a secret that is only for some hosts.
-fn may_get(secret: &Secret, action: &Action) -> bool {
+fn may_use_secret(secret: &Secret, action: &Action) -> bool {
     with_activity(action, |activity| match activity {
         ActionSummary::Http { host } => secret.hosts.allows(host),
         _ => secret.hosts.is_any(),

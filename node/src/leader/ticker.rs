@@ -5,11 +5,11 @@
 //! position, its head, because below it are only deleted entries that the database has not compacted yet. When an entry is added below a head,
 //! an effect says so.
 
-use super::{PACE, RETRY, Term};
-use crate::calendars::Compiled;
+use super::{BATCH_INTERVAL, RETRY_DELAY, Term};
+use crate::calendars::CalendarCache;
 use crate::clock::Clock;
 use crate::counters::Counters;
-use crate::recurrences::{Recurrences, TRY_AGAIN_MS};
+use crate::recurrences::{RecurrenceCache, SEARCH_RETRY_DELAY_MS};
 use crate::shared::{OrStop, Shared, offload};
 use crate::state;
 use crate::zones::SystemZones;
@@ -33,7 +33,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 /// Entries in the first read of a part. Most rounds are small; further reads grow.
-const FIRST_PAGE: usize = 16;
+const FIRST_PAGE_ENTRIES: usize = 16;
 /// Search steps per round. When they are used up, the round is proposed before the search goes on.
 const ROUND_STEPS_MAX: u64 = 4 * DECISION_STEPS_MAX as u64;
 /// Longest sleep before the clock is read again. Timers stand still while a machine is suspended, but leader time goes on.
@@ -42,13 +42,13 @@ const SLEEP_MAX: Duration = Duration::from_secs(5);
 /// Longest pause of a burst for the workers to take the runs of its last round.
 const YIELD_MAX: Duration = Duration::from_millis(150);
 /// Interval between two looks during that pause.
-const YIELD_STEP: Duration = Duration::from_millis(3);
+const YIELD_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 /// For each priority that may have entries, a time before which it has none.
-type Heads = BTreeMap<i8, Timestamp>;
+type HeadsByPriority = BTreeMap<i8, Timestamp>;
 
 /// Returns the highest priority that may have a due entry.
-fn most_urgent(heads: &Heads, now: Timestamp) -> Option<i8> {
+fn highest_due_priority(heads: &HeadsByPriority, now: Timestamp) -> Option<i8> {
     heads
         .iter()
         .rfind(|(_, head)| **head <= now)
@@ -57,18 +57,18 @@ fn most_urgent(heads: &Heads, now: Timestamp) -> Option<i8> {
 
 /// Wakes the ticker for a due time.
 #[derive(Default)]
-pub(super) struct Wake {
+pub(super) struct TickerWaker {
     notify: Notify,
-    heads: Mutex<Heads>,
+    heads: Mutex<HeadsByPriority>,
 }
 
-impl Wake {
-    fn heads(&self) -> MutexGuard<'_, Heads> {
+impl TickerWaker {
+    fn heads(&self) -> MutexGuard<'_, HeadsByPriority> {
         self.heads.lock()
     }
 
     /// Notes an entry that is due at `at`. Wakes the ticker if it is the first of its part.
-    pub(super) fn poke(&self, priority: i8, at: Timestamp) {
+    pub(super) fn notify_due(&self, priority: i8, at: Timestamp) {
         let mut heads = self.heads();
         if heads.get(&priority).is_none_or(|head| at < *head) {
             heads.insert(priority, at);
@@ -77,13 +77,13 @@ impl Wake {
     }
 
     /// Makes the ticker read all parts from their beginnings.
-    pub(super) fn poke_all(&self) {
-        self.poke_each((i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect());
+    pub(super) fn request_full_scan(&self) {
+        self.merge_heads((i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect());
         self.notify.notify_one();
     }
 
     /// Notes heads without waking the ticker.
-    fn poke_each(&self, noted: Heads) {
+    fn merge_heads(&self, noted: HeadsByPriority) {
         let mut heads = self.heads();
         for (priority, at) in noted {
             heads
@@ -94,7 +94,7 @@ impl Wake {
     }
 
     /// Removes the heads that are due. The ticker puts them back after its round.
-    fn take(&self, now: Timestamp) -> Heads {
+    fn take_due(&self, now: Timestamp) -> HeadsByPriority {
         self.heads().extract_if(.., |_, head| *head <= now).collect()
     }
 }
@@ -117,7 +117,7 @@ struct Round {
     /// Ready runs before the round.
     ready: u64,
     /// The heads of the parts once the whole round has taken effect.
-    heads: Heads,
+    heads: HeadsByPriority,
     /// The scheduler is shut down, or clock differences forbid firing.
     shut_down: bool,
     gave_up: u64,
@@ -131,7 +131,7 @@ impl Round {
     }
 
     /// Returns the command that records whether more is due.
-    fn burst(&self) -> Option<Command> {
+    fn burst_command(&self) -> Option<Command> {
         let has_more = self.full || self.behind;
         (has_more || self.in_burst).then_some(Command::Burst { has_more })
     }
@@ -145,33 +145,33 @@ impl Round {
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     let mut planner = Planner::new(shared.zones.clone());
     let wake = &term.ticker;
-    wake.poke_all();
+    wake.request_full_scan();
     let mut ready_before_burst = u64::MAX;
     loop {
-        sleep(&shared.clock, wake).await;
+        sleep_until_due(&shared.clock, wake).await;
         let (began, now) = (Instant::now(), shared.clock.now());
         // Take these before the view: a later wake-up is handled in the next round.
-        let heads = wake.take(now);
+        let heads = wake.take_due(now);
         let view = shared.replica.view();
         let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
         let planned = offload(move || (planner.plan(&view, from, now, held), planner)).await;
         let Ok((round, kept)) = planned else {
             // The panic is logged. Only the cache is lost.
             planner = Planner::new(shared.zones.clone());
-            wake.poke_each(heads);
-            tokio::time::sleep(RETRY).await;
+            wake.merge_heads(heads);
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
         planner = kept;
         let round = round.or_stop();
         shared.counters.gave_up.add(round.gave_up);
         if round.shut_down {
-            wake.poke_each(heads);
+            wake.merge_heads(heads);
             wake.notify.notified().await;
             continue;
         }
         if round.is_empty() {
-            wake.poke_each(round.heads);
+            wake.merge_heads(round.heads);
             continue;
         }
         ready_before_burst = if round.in_burst {
@@ -179,14 +179,18 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
         } else {
             round.ready
         };
-        let burst = most_urgent(&round.heads, now);
-        let settled = propose(&shared, &term, &round).await;
-        wake.poke_each(if settled == Settled::All { round.heads } else { heads });
+        let burst = highest_due_priority(&round.heads, now);
+        let settled = propose_round(&shared, &term, &round).await;
+        wake.merge_heads(if settled == RoundOutcome::All {
+            round.heads
+        } else {
+            heads
+        });
         match settled {
-            Settled::Nothing => tokio::time::sleep(RETRY).await,
-            Settled::All if !round.full && !round.behind => sleep_until(began + PACE).await,
-            Settled::All => yield_to_workers(&shared, wake, burst, ready_before_burst).await,
-            Settled::Some => {}
+            RoundOutcome::Nothing => tokio::time::sleep(RETRY_DELAY).await,
+            RoundOutcome::All if !round.full && !round.behind => sleep_until(began + BATCH_INTERVAL).await,
+            RoundOutcome::All => yield_to_workers(&shared, wake, burst, ready_before_burst).await,
+            RoundOutcome::Some => {}
         }
     }
 }
@@ -194,20 +198,20 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 /// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation is
 /// written to the database once, and never read from it, which saves a fifth of the cost. Once the workers are eight rounds behind, the burst goes on
 /// without pauses.
-async fn yield_to_workers(shared: &Shared, wake: &Wake, priority: Option<i8>, ready_before: u64) {
+async fn yield_to_workers(shared: &Shared, wake: &TickerWaker, priority: Option<i8>, ready_before: u64) {
     const ROUND: u64 = ROUND_ITEMS_MAX as u64;
     let until = Instant::now() + YIELD_MAX;
-    while Instant::now() < until && most_urgent(&wake.heads(), shared.clock.now()) <= priority {
+    while Instant::now() < until && highest_due_priority(&wake.heads(), shared.clock.now()) <= priority {
         let ready = state::meta(&shared.replica.shared_view()).or_stop().ready;
         if !(ROUND + 1..8 * ROUND).contains(&ready.saturating_sub(ready_before)) {
             return;
         }
-        tokio::time::sleep(YIELD_STEP).await;
+        tokio::time::sleep(YIELD_POLL_INTERVAL).await;
     }
 }
 
 /// Sleeps until a head is due.
-async fn sleep(clock: &Clock, wake: &Wake) {
+async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
     loop {
         let first = wake.heads().values().min().copied();
         let wait = first.unwrap_or(Timestamp::MAX).millis_since(clock.now());
@@ -224,14 +228,14 @@ async fn sleep(clock: &Clock, wake: &Wake) {
 
 /// How much of a round took effect. The rest is read again.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Settled {
+enum RoundOutcome {
     All,
     Some,
     Nothing,
 }
 
 /// Proposes a round. Runs that fit into free slots are assigned in the same log entry.
-async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
+async fn propose_round(shared: &Shared, term: &Term, round: &Round) -> RoundOutcome {
     let mut items = Vec::with_capacity(4 + round.others.len());
     let mut placed = Vec::new();
     if !round.fires.is_empty() {
@@ -240,7 +244,7 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
             items: round.fires.clone(),
         };
         items.push(Item::internal(fire));
-        placed = place(term, &round.first_runs);
+        placed = reserve_slots(term, &round.first_runs);
         if !placed.is_empty() {
             items.push(Item::internal(Command::Assign { items: placed.clone() }));
         }
@@ -252,16 +256,16 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
     }
     items.extend(round.others.iter().cloned().map(Item::internal));
     let commands = items.len();
-    items.extend(round.burst().map(Item::internal));
+    items.extend(round.burst_command().map(Item::internal));
     let (mut done, mut not_done) = (0, 0);
     let mut results = shared.replica.propose_internal(items).await.into_iter().take(commands);
     if !round.fires.is_empty() {
-        let refused = fired(&shared.counters, term.number, round.fires.len(), results.next());
+        let refused = record_fire_result(&shared.counters, term.number, round.fires.len(), results.next());
         done += round.fires.len() - refused;
         not_done += refused;
     }
     if !placed.is_empty() {
-        for item in super::dispatcher::refused(shared, term, placed, results.next()).await {
+        for item in super::dispatcher::unassigned_items(shared, term, placed, results.next()).await {
             term.registry.slots().release(item.session, item.run, None);
             term.registry.slots_changed.notify_one();
         }
@@ -278,14 +282,14 @@ async fn propose(shared: &Shared, term: &Term, round: &Round) -> Settled {
         }
     }
     match (done, not_done) {
-        (_, 0) => Settled::All,
-        (0, _) => Settled::Nothing,
-        _ => Settled::Some,
+        (_, 0) => RoundOutcome::All,
+        (0, _) => RoundOutcome::Nothing,
+        _ => RoundOutcome::Some,
     }
 }
 
 /// Reserves slots for the runs that fit free ones.
-fn place(term: &Term, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
+fn reserve_slots(term: &Term, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
     let mut slots = term.registry.slots();
     let place = |(run, demands): &(RunId, WorkerRequirements)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
@@ -300,7 +304,12 @@ fn place(term: &Term, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
 }
 
 /// Counts what a fire of `due` items has recorded. Returns how many of them had no effect; they are planned again.
-fn fired(counters: &Counters, term: u64, due: usize, result: Option<Result<Reply, ProposeError>>) -> usize {
+fn record_fire_result(
+    counters: &Counters,
+    term: u64,
+    due: usize,
+    result: Option<Result<Reply, ProposeError>>,
+) -> usize {
     match result {
         Some(Ok(Reply::Fired {
             runs,
@@ -326,8 +335,8 @@ struct Planner {
     zones: Arc<SystemZones>,
     /// Time zone data version of the cached entries.
     zone_data: String,
-    recurrences: Recurrences,
-    calendars: Compiled,
+    recurrences: RecurrenceCache,
+    calendars: CalendarCache,
 }
 
 impl Planner {
@@ -335,17 +344,17 @@ impl Planner {
         Self {
             zones,
             zone_data: String::new(),
-            recurrences: Recurrences::default(),
-            calendars: Compiled::default(),
+            recurrences: RecurrenceCache::default(),
+            calendars: CalendarCache::default(),
         }
     }
 }
 
 impl Planner {
-    fn plan(&mut self, view: &impl View, heads: Heads, now: Timestamp, held: bool) -> Result<Round, Fault> {
+    fn plan(&mut self, view: &impl View, heads: HeadsByPriority, now: Timestamp, held: bool) -> Result<Round, Fault> {
         let meta = state::meta(view)?;
         if meta.zone_data != self.zone_data {
-            (self.recurrences, self.calendars) = (Recurrences::default(), Compiled::default());
+            (self.recurrences, self.calendars) = (RecurrenceCache::default(), CalendarCache::default());
             self.zone_data.clone_from(&meta.zone_data);
         }
         let shut_down = held || meta.shutdown.is_some();
@@ -379,7 +388,7 @@ impl Planner {
         (firing_since, now): (Timestamp, Timestamp),
         round: &mut Round,
     ) -> Result<Option<Timestamp>, Fault> {
-        let mut limit = FIRST_PAGE;
+        let mut limit = FIRST_PAGE_ENTRIES;
         loop {
             let page = view.scan(Table::Waiting, &low, &high, limit)?;
             for (key, _) in &page {
@@ -417,7 +426,7 @@ impl Planner {
             return Err(Fault::Inconsistent(format!("waiting task {id} has no record")));
         };
         if status.pause.is_some() {
-            let (next, paused) = self.anew(view, id, &status, now)?;
+            let (next, paused) = self.plan_resume(view, id, &status, now)?;
             let task = TaskRef::Id(id);
             round.others.push(Command::Resume {
                 task,
@@ -428,18 +437,18 @@ impl Planner {
             return Ok(());
         }
         if let NextRun::GaveUp { searched_until, .. } = status.next {
-            return self.search_again(view, id, &status, searched_until, now, round);
+            return self.resume_search(view, id, &status, searched_until, now, round);
         }
         let as_of = decision_time(&status, firing_since, now);
         round.behind |= as_of < now;
-        let calendars = self
-            .calendars
-            .of(view, &*self.zones, &status.namespace, &status.bounds.calendars)?;
+        let calendars =
+            self.calendars
+                .get_or_compile(view, &*self.zones, &status.namespace, &status.bounds.calendars)?;
         let alone = |why: &dyn std::fmt::Display| {
             tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
             // Later occurrences are found once the search works again.
             let NextRun::At(cursor) = status.next else { return None };
-            plan_fire_single(id, &status, &calendars, later(cursor, now), as_of)
+            plan_fire_single(id, &status, &calendars, retry_search_later(cursor, now), as_of)
         };
         let item = if status.kind != ScheduleKind::Periodic {
             plan_fire_single(id, &status, &calendars, NextRun::Never, as_of)
@@ -462,7 +471,9 @@ impl Planner {
             tracing::warn!(task = %id, "search for the next run gave up, will retry later");
             round.gave_up += 1;
         }
-        round.first_runs.extend(startable(&status, &item, firing_since));
+        round
+            .first_runs
+            .extend(immediately_assignable_runs(&status, &item, firing_since));
         round.fires.push(item);
         Ok(())
     }
@@ -477,7 +488,7 @@ impl Planner {
         let zones = self.zones.clone();
         let found = self
             .recurrences
-            .get((id, status.generation), || match state::task(view, id) {
+            .get_or_compile((id, status.generation), || match state::task(view, id) {
                 Ok(Some(task)) => compile_schedule(&task.spec, &*zones).map_err(Some),
                 Ok(None) => {
                     fault = Some(Fault::Inconsistent(format!("task {id} waits and has no definition")));
@@ -499,7 +510,7 @@ impl Planner {
     }
 
     /// Returns the next run time after a pause, and the occurrences missed during it.
-    fn anew(
+    fn plan_resume(
         &mut self,
         view: &impl View,
         id: TaskId,
@@ -518,11 +529,11 @@ impl Planner {
             (next, paused)
         };
         let found = compiled.and_then(|compiled| catch_panic(|| anew(compiled)));
-        Ok(found.unwrap_or_else(|| (later(now, now), None)))
+        Ok(found.unwrap_or_else(|| (retry_search_later(now, now), None)))
     }
 
     /// Continues a search that gave up, from where it stopped.
-    fn search_again(
+    fn resume_search(
         &mut self,
         view: &impl View,
         id: TaskId,
@@ -533,7 +544,7 @@ impl Planner {
     ) -> Result<(), Fault> {
         let compiled = self.recurrence(view, id, status)?.ok();
         let next = compiled.and_then(|compiled| catch_panic(|| next_run(compiled.next_after(searched_until), now)));
-        let next = next.unwrap_or_else(|| later(searched_until, now));
+        let next = next.unwrap_or_else(|| retry_search_later(searched_until, now));
         round.gave_up += u64::from(matches!(next, NextRun::GaveUp { .. }));
         round.others.push(Command::SearchedAgain {
             task: id,
@@ -545,15 +556,15 @@ impl Planner {
 }
 
 /// Returns the result for a search that failed: try again later.
-pub(super) fn later(searched_until: Timestamp, now: Timestamp) -> NextRun {
+pub(super) fn retry_search_later(searched_until: Timestamp, now: Timestamp) -> NextRun {
     NextRun::GaveUp {
-        retry_at: now.plus_millis(TRY_AGAIN_MS),
+        retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS),
         searched_until,
     }
 }
 
 /// Returns the runs that a fire will create and that can be assigned in the same log entry. `apply` rejects wrong guesses.
-fn startable(
+fn immediately_assignable_runs(
     status: &TaskStatus,
     item: &FireItem,
     firing_since: Timestamp,

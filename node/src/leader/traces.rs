@@ -4,7 +4,7 @@
 //! of runs that end while no leader watches are missing.
 
 use super::Term;
-use crate::shared::{OrStop, Shared, cluster_of};
+use crate::shared::{OrStop, Shared, cluster_id_hex};
 use crate::state;
 use sched_core::ids::RunId;
 use sched_core::run::{Run, RunState};
@@ -17,7 +17,7 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 /// The span of a run, and what it belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Place {
+struct SpanContexts {
     own: TraceContext,
     /// Call that asked for the run.
     parent: Option<TraceContext>,
@@ -26,22 +26,22 @@ struct Place {
 }
 
 /// Returns the call to whose trace a run belongs.
-fn caller(run: &Run, task: &Task) -> Option<TraceContext> {
+fn caller_trace(run: &Run, task: &Task) -> Option<TraceContext> {
     let is_only_run =
         ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot && run.occurrence.is_scheduled();
     run.trace.or(task.trace.filter(|_| is_only_run))
 }
 
-fn place(cluster: &str, run: &Run, task: &Task) -> Place {
+fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
     // A run that is retried by an operator ends again, and gets another span.
     let seed = format!("{cluster} {} {}", run.id, run.tries_before.unwrap_or(0));
-    match caller(run, task) {
-        Some(parent) => Place {
+    match caller_trace(run, task) {
+        Some(parent) => SpanContexts {
             own: parent.child(seed.as_bytes()),
             parent: Some(parent),
             cause: None,
         },
-        None => Place {
+        None => SpanContexts {
             own: TraceContext::new(seed.as_bytes(), true),
             parent: None,
             cause: task.trace,
@@ -50,11 +50,11 @@ fn place(cluster: &str, run: &Run, task: &Task) -> Place {
 }
 
 /// Returns the trace context for the attempts of a run. Without a collector, the caller's context is passed on as it is.
-pub(super) fn of_attempts(shared: &Shared, run: &Run, task: &Task) -> Option<TraceContext> {
+pub(super) fn attempt_trace_context(shared: &Shared, run: &Run, task: &Task) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
-        Some(place(&cluster_of(&shared.replica.bootstrap().borrow()), run, task).own)
+        Some(span_contexts(&cluster_id_hex(&shared.replica.bootstrap().borrow()), run, task).own)
     } else {
-        caller(run, task)
+        caller_trace(run, task)
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
     }
     loop {
         match effects.recv().await {
-            Ok(batch) => record(&shared, &batch).or_stop(),
+            Ok(batch) => record_spans(&shared, &batch).or_stop(),
             Err(RecvError::Lagged(lost)) => {
                 tracing::debug!(lost, term = term.number, "effects missed, some runs have no span");
             }
@@ -76,21 +76,21 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>, mut effects: Recei
     }
 }
 
-fn record(shared: &Shared, batch: &[Effect]) -> Result<(), Fault> {
+fn record_spans(shared: &Shared, batch: &[Effect]) -> Result<(), Fault> {
     let mut ended = batch.iter().filter_map(|effect| match effect {
         Effect::RunClosed { run, .. } => Some(*run),
         _ => None,
     });
     let Some(first) = ended.next() else { return Ok(()) };
     let view = shared.replica.view();
-    let cluster = cluster_of(&shared.replica.bootstrap().borrow());
+    let cluster = cluster_id_hex(&shared.replica.bootstrap().borrow());
     for id in std::iter::once(first).chain(ended) {
         // It can be deleted or retried meanwhile.
         let (Some(run), Some(task)) = (state::run(&view, id)?, state::task(&view, id.task)?) else {
             continue;
         };
         if run.state.is_terminal() {
-            for span in spans(&cluster, &run, &task) {
+            for span in build_spans(&cluster, &run, &task) {
                 shared.tracer.record(span);
             }
         }
@@ -99,8 +99,8 @@ fn record(shared: &Shared, batch: &[Effect]) -> Result<(), Fault> {
 }
 
 /// Returns the span of an ended run, and the one of its wait for a worker.
-fn spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
-    let Place { own, parent, cause } = place(cluster, run, task);
+fn build_spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
+    let SpanContexts { own, parent, cause } = span_contexts(cluster, run, task);
     let ended_at = run.ended_at.unwrap_or(run.scheduled_at);
     let whole = Span {
         context: own,
@@ -110,7 +110,7 @@ fn spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
         kind: SpanKind::Internal,
         started_at: run.scheduled_at,
         ended_at,
-        attributes: attributes(run.id, task)
+        attributes: span_attributes(run.id, task)
             .into_iter()
             .chain([
                 KeyValue::new("state", run.state.as_str()),
@@ -125,14 +125,14 @@ fn spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
         cause: None,
         name: "wait",
         ended_at: run.assigned_at.unwrap_or(ended_at),
-        attributes: attributes(run.id, task),
+        attributes: span_attributes(run.id, task),
         error: None,
         ..whole.clone()
     };
     vec![whole, wait]
 }
 
-fn attributes(run: RunId, task: &Task) -> Vec<KeyValue> {
+fn span_attributes(run: RunId, task: &Task) -> Vec<KeyValue> {
     let mut attributes = vec![
         KeyValue::new("task", run.task.to_string()),
         KeyValue::new("run", run.to_string()),
@@ -153,7 +153,11 @@ mod tests {
     use sched_core::task::{EncodedAction, NextRun, Policy, TaskSpec};
 
     /// Submits a task, triggers it if it does not run by itself, and cancels its run.
-    fn ended(schedule: Schedule, submitted: Option<TraceContext>, triggered: Option<TraceContext>) -> (Run, Task) {
+    fn cancelled_run(
+        schedule: Schedule,
+        submitted: Option<TraceContext>,
+        triggered: Option<TraceContext>,
+    ) -> (Run, Task) {
         let mut tables = MemTables::new();
         let run = RunId::new(TaskId(1), 1);
         let spec = TaskSpec::new(schedule.clone(), EncodedAction::default());
@@ -198,15 +202,15 @@ mod tests {
             (Schedule::Manual, Some(submitted), None, None, Some(submitted)),
             (Schedule::Now, None, None, None, None),
         ] {
-            let (run, task) = ended(schedule, of_task, of_run);
-            let found = place("c", &run, &task);
+            let (run, task) = cancelled_run(schedule, of_task, of_run);
+            let found = span_contexts("c", &run, &task);
             assert_eq!((found.parent, found.cause), (parent, cause));
             assert_eq!(
                 Some(found.own.trace) == parent.map(|parent| parent.trace),
                 parent.is_some()
             );
-            assert_eq!(found, place("c", &run, &task), "each leader finds the same");
-            let [whole, wait] = spans("c", &run, &task).try_into().unwrap();
+            assert_eq!(found, span_contexts("c", &run, &task), "each leader finds the same");
+            let [whole, wait] = build_spans("c", &run, &task).try_into().unwrap();
             assert_eq!((whole.context, wait.parent), (found.own, Some(found.own)));
             assert!(whole.error.is_some(), "the run was cancelled");
         }

@@ -14,13 +14,13 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Interval between two looks.
-const PERIOD: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Raises the level until the term ends.
 pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
     loop {
-        sleep(PERIOD).await;
-        let Ok(supported) = supported(&shared, &term) else {
+        sleep(CHECK_INTERVAL).await;
+        let Ok(supported) = common_supported_level(&shared, &term) else {
             continue;
         };
         let meta = state::meta(&shared.replica.view()).or_stop();
@@ -43,7 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>, term: Arc<Term>) {
 ///
 /// # Errors
 /// The members that have not said which one they support.
-pub(crate) fn supported(shared: &Shared, term: &Term) -> Result<u32, Vec<String>> {
+pub(crate) fn common_supported_level(shared: &Shared, term: &Term) -> Result<u32, Vec<String>> {
     let (replicas, this) = (term.replicas(), shared.replica.node());
     let (mut lowest, mut silent) = (LEVEL, Vec::new());
     for member in shared

@@ -3,9 +3,9 @@
 //! The value of the label is the longest acceptable time since the last success, for example `monitor=26h` for a daily backup. One alert then
 //! covers all of these tasks. Other tasks have no series of their own, because a page with a million of them would be useless.
 
-use super::{Labels, Page};
+use super::{Labels, MetricsPage};
 use crate::shared::{OrStop, Shared};
-use crate::state::{self, END};
+use crate::state::{self, END_KEY};
 use sched_core::Fault;
 use sched_core::ids::TaskId;
 use sched_core::schedule::parse_duration;
@@ -13,14 +13,14 @@ use sched_core::tables::{Key, Table, View, decode_label};
 use sched_core::task::TaskState;
 
 /// The label.
-const LABEL: &str = "monitor";
+const MONITOR_LABEL: &str = "monitor";
 /// Maximum number of tasks on the page. Each costs two reads.
 const TASKS_MAX: usize = 500;
 
 /// Adds the metrics of monitored tasks.
-pub(super) fn add(shared: &Shared, page: &mut Page) {
+pub(super) fn add_metrics(shared: &Shared, page: &mut MetricsPage) {
     let view = shared.replica.view();
-    let mut found = labelled(&view, TASKS_MAX + 1).or_stop();
+    let mut found = find_monitored_tasks(&view, TASKS_MAX + 1).or_stop();
     let is_cut = found.len() > TASKS_MAX;
     found.truncate(TASKS_MAX);
     let (mut successes, mut limits) = (Vec::new(), Vec::new());
@@ -45,16 +45,16 @@ pub(super) fn add(shared: &Shared, page: &mut Page) {
 }
 
 /// Returns tasks with the label and its value, in the order of their namespaces.
-fn labelled(view: &impl View, limit: usize) -> Result<Vec<(TaskId, String)>, Fault> {
+fn find_monitored_tasks(view: &impl View, limit: usize) -> Result<Vec<(TaskId, String)>, Fault> {
     let (mut found, mut from) = (Vec::new(), Vec::<u8>::new());
     // Keys begin with the namespace, so the label is looked up in one after the other.
     while found.len() < limit
-        && let Some((key, _)) = view.scan(Table::Labels, &from, &END, 1)?.pop()
+        && let Some((key, _)) = view.scan(Table::Labels, &from, &END_KEY, 1)?.pop()
     {
-        let (namespace, ..) = decode_label(&key).ok_or_else(damaged)?;
-        let (first, end) = Key::label_range(namespace, LABEL);
+        let (namespace, ..) = decode_label(&key).ok_or_else(bad_label_key)?;
+        let (first, end) = Key::label_range(namespace, MONITOR_LABEL);
         for (key, _) in view.scan(Table::Labels, &first, &end, limit - found.len())? {
-            let (_, _, value, task) = decode_label(&key).ok_or_else(damaged)?;
+            let (_, _, value, task) = decode_label(&key).ok_or_else(bad_label_key)?;
             found.push((task, value.to_owned()));
         }
         from = Key::namespace_labels_end(namespace);
@@ -62,7 +62,7 @@ fn labelled(view: &impl View, limit: usize) -> Result<Vec<(TaskId, String)>, Fau
     Ok(found)
 }
 
-fn damaged() -> Fault {
+fn bad_label_key() -> Fault {
     Fault::Inconsistent("key of a label".into())
 }
 
@@ -116,7 +116,7 @@ mod tests {
             let outcome = tables.apply(index, Timestamp::from_millis(5000), vec![Item::internal(submit)]);
             assert!(outcome.as_ref().unwrap()[0].reply.is_ok(), "{outcome:?}");
         }
-        let found = |limit| labelled(&tables, limit).unwrap();
+        let found = |limit| find_monitored_tasks(&tables, limit).unwrap();
         let expected = [(2, "26h"), (6, "1d"), (5, "yes")].map(|(id, value)| (TaskId(id), value.to_owned()));
         assert_eq!(found(10), expected);
         assert_eq!(found(2), expected[..2]);

@@ -5,44 +5,44 @@ use prometheus_client::registry::Registry;
 
 /// Form of the page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Form {
+pub(super) enum TextFormat {
     /// `OpenMetrics` 1.0.
     Open,
     /// Text format 0.0.4 of Prometheus.
     Plain,
 }
 
-impl Form {
+impl TextFormat {
     /// Returns the form for the value of a header `accept`.
-    pub(super) fn of(accepted: &str) -> Self {
+    pub(super) fn from_accept_header(accepted: &str) -> Self {
         if accepted.contains("application/openmetrics-text") {
-            Form::Open
+            TextFormat::Open
         } else {
-            Form::Plain
+            TextFormat::Plain
         }
     }
 
     pub(super) fn content_type(self) -> &'static str {
         match self {
-            Form::Open => "application/openmetrics-text; version=1.0.0; charset=utf-8",
-            Form::Plain => "text/plain; version=0.0.4; charset=utf-8",
+            TextFormat::Open => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+            TextFormat::Plain => "text/plain; version=0.0.4; charset=utf-8",
         }
     }
 
-    pub(super) fn write(self, page: &Registry) -> String {
+    pub(super) fn render(self, page: &Registry) -> String {
         let mut text = String::with_capacity(32 * 1024);
         // Writing into a String cannot fail.
         let _ = encode(&mut text, page);
         match self {
-            Form::Open => text,
-            Form::Plain => plain(&text),
+            TextFormat::Open => text,
+            TextFormat::Plain => to_prometheus_text(&text),
         }
     }
 }
 
 /// Translates `OpenMetrics` into the older format. That format names the series of counters, not their family, and has neither info metrics
 /// nor units.
-fn plain(open: &str) -> String {
+fn to_prometheus_text(open: &str) -> String {
     let (mut text, mut help) = (String::with_capacity(open.len()), "");
     for line in open.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
@@ -71,7 +71,7 @@ mod tests {
     use prometheus_client::registry::Unit;
 
     #[test]
-    fn both_forms_have_the_same_series() {
+    fn openmetrics_and_prometheus_text_have_the_same_series() {
         let mut page = Registry::with_prefix("sched");
         page.register("node", "Identity", Info::new(vec![("node", "a\"b".to_owned())]));
         page.register("tasks", "Tasks kept", ConstGauge::new(3u64));
@@ -81,13 +81,13 @@ mod tests {
             # HELP sched_log_sync_seconds Time.\n# TYPE sched_log_sync_seconds counter\n\
             # UNIT sched_log_sync_seconds seconds\nsched_log_sync_seconds_total 0.5\n# EOF\n";
         assert_eq!(
-            Form::of("application/openmetrics-text;version=1.0.0").write(&page),
+            TextFormat::from_accept_header("application/openmetrics-text;version=1.0.0").render(&page),
             open
         );
         let plain = "# HELP sched_node_info Identity.\n# TYPE sched_node_info gauge\nsched_node_info{node=\"a\\\"b\"} 1\n\
             # HELP sched_tasks Tasks kept.\n# TYPE sched_tasks gauge\nsched_tasks 3\n\
             # HELP sched_log_sync_seconds_total Time.\n# TYPE sched_log_sync_seconds_total counter\n\
             sched_log_sync_seconds_total 0.5\n";
-        assert_eq!(Form::of("*/*").write(&page), plain);
+        assert_eq!(TextFormat::from_accept_header("*/*").render(&page), plain);
     }
 }

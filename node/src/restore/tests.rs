@@ -1,5 +1,5 @@
 use super::*;
-use crate::backup::beginning;
+use crate::backup::encode_preamble;
 use sched_core::check::check;
 use sched_core::command::AssignItem;
 use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
@@ -11,7 +11,7 @@ use std::fs;
 
 const PASSPHRASE: &[u8] = b"correct horse";
 
-fn submit(tables: &mut Tables<'_>, delivery: &str) -> TaskId {
+fn submit(tables: &mut OfflineTables<'_>, delivery: &str) -> TaskId {
     let spec = TaskSpec {
         policy: PolicySpec::parse([("delivery", delivery.to_owned())]).unwrap(),
         ..TaskSpec::new(Schedule::Now, EncodedAction::default())
@@ -21,22 +21,22 @@ fn submit(tables: &mut Tables<'_>, delivery: &str) -> TaskId {
         spec: Box::new(spec),
         first: NextRun::Never,
     };
-    match tables.change(submit).unwrap() {
+    match tables.apply(submit).unwrap() {
         Reply::Task { id, .. } => id,
         other => panic!("{other:?}"),
     }
 }
 
 /// Starts the first run of a task on a worker.
-fn start(tables: &mut Tables<'_>, task: TaskId, session: SessionId) {
+fn start_first_run(tables: &mut OfflineTables<'_>, task: TaskId, session: SessionId) {
     let run = RunId::new(task, 1);
     let items = vec![AssignItem::new(run, session)];
-    let Reply::Assigned(tokens) = tables.change(Command::Assign { items }).unwrap() else {
+    let Reply::Assigned(tokens) = tables.apply(Command::Assign { items }).unwrap() else {
         panic!("not assigned");
     };
     let token: AttemptToken = tokens[0].unwrap();
     // Only at-most-once runs need a grant.
-    let _ = tables.change(Command::Grant {
+    let _ = tables.apply(Command::Grant {
         run,
         token,
         session,
@@ -45,10 +45,10 @@ fn start(tables: &mut Tables<'_>, task: TaskId, session: SessionId) {
 }
 
 /// Makes a backup of a cluster in which an at-most-once and an at-least-once run are under way. Returns the ids of their tasks.
-fn backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
+fn make_backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
     let data = DataDir::open(&folder.join("old")).unwrap();
     let group = data.group(0).unwrap();
-    let mut tables = Tables {
+    let mut tables = OfflineTables {
         group: &group,
         membership: Vec::new(),
         last: LogPosition {
@@ -58,7 +58,7 @@ fn backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
         },
     };
     let tasks = ["at-most-once", "at-least-once"].map(|delivery| submit(&mut tables, delivery));
-    let opened = tables.change(Command::SessionOpen {
+    let opened = tables.apply(Command::SessionOpen {
         worker: "w".into(),
         journal: 7,
         node: None,
@@ -73,19 +73,19 @@ fn backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
         panic!("no session");
     };
     for task in tasks {
-        start(&mut tables, task, session);
+        start_first_run(&mut tables, task, session);
     }
     assert_eq!(state::meta(&group.state.view()).unwrap().running, 2);
 
     let reader = group.snapshots.build().unwrap();
-    let head = Head {
+    let head = BackupHeader {
         release: "1.0.0".into(),
         level: LEVEL,
         at: Timestamp::EPOCH,
         cluster: "0".repeat(32),
         keys,
     };
-    let mut bytes = beginning(&head, reader.manifest());
+    let mut bytes = encode_preamble(&head, reader.manifest());
     for file in &reader.manifest().files {
         let size = usize::try_from(file.size).unwrap();
         bytes.extend_from_slice(&reader.read(&file.name, 0, size).unwrap());
@@ -101,9 +101,9 @@ fn cluster_keys() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn interrupted_runs_are_lost_or_due_again_in_a_cluster_that_is_shut_down() {
+async fn restored_cluster_is_shut_down_with_interrupted_runs_lost_or_requeued() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, [once, again]) = backup(folder.path(), StoredKeys::Plain(cluster_keys()));
+    let (file, [once, again]) = make_backup(folder.path(), StoredKeys::Plain(cluster_keys()));
     let new = folder.path().join("new");
     let restored = restore(&file, &new, None).await.unwrap();
     assert!(
@@ -129,9 +129,9 @@ async fn interrupted_runs_are_lost_or_due_again_in_a_cluster_that_is_shut_down()
 }
 
 #[tokio::test]
-async fn attempt_tokens_of_the_old_cluster_and_of_earlier_restores_are_not_repeated() {
+async fn restore_never_reuses_earlier_attempt_tokens() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, _) = backup(folder.path(), StoredKeys::None);
+    let (file, _) = make_backup(folder.path(), StoredKeys::None);
     // The old cluster may have gone on for years since the backup.
     let mut before = 1_000_000_000_000;
     for name in ["first", "second"] {
@@ -145,9 +145,9 @@ async fn attempt_tokens_of_the_old_cluster_and_of_earlier_restores_are_not_repea
 }
 
 #[tokio::test]
-async fn damaged_and_foreign_files_write_nothing() {
+async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, _) = backup(folder.path(), StoredKeys::None);
+    let (file, _) = make_backup(folder.path(), StoredKeys::None);
     let (whole, new) = (fs::read(&file).unwrap(), folder.path().join("new"));
     let step = whole.len() / 60 + 1;
     let flipped = (0..whole.len()).step_by(step).map(|at| {
@@ -172,7 +172,7 @@ async fn damaged_and_foreign_files_write_nothing() {
 async fn an_encrypted_key_needs_its_passphrase() {
     let folder = tempfile::tempdir().unwrap();
     let locked = EncryptedValue::new(&cluster_keys(), PASSPHRASE).unwrap();
-    let (file, _) = backup(folder.path(), StoredKeys::Locked(locked));
+    let (file, _) = make_backup(folder.path(), StoredKeys::Locked(locked));
     let new = folder.path().join("new");
     for wrong in [None, Some(&b"correct horsf"[..])] {
         let error = restore(&file, &new, wrong).await.unwrap_err();
@@ -183,9 +183,9 @@ async fn an_encrypted_key_needs_its_passphrase() {
 }
 
 #[tokio::test]
-async fn an_interrupted_restore_is_repeated_and_never_started() {
+async fn interrupted_restore_blocks_startup_and_can_be_repeated() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, _) = backup(folder.path(), StoredKeys::None);
+    let (file, _) = make_backup(folder.path(), StoredKeys::None);
     let new = folder.path().join("new");
     drop(DataDir::open_to_restore(&new).unwrap());
     let refused = DataDir::open(&new).err().unwrap().to_string();
@@ -196,15 +196,15 @@ async fn an_interrupted_restore_is_repeated_and_never_started() {
 
 /// These bytes are in backups of released versions. If they differ, raise the version of the format, and keep reading the old one.
 #[test]
-fn the_head_of_backups_is_stable() {
-    let head = |keys| Head {
+fn backup_header_encoding_is_stable() {
+    let head = |keys| BackupHeader {
         release: "1.0.0".into(),
         level: 1,
         at: Timestamp::from_millis(1_800_000_000_000),
         cluster: "ab".into(),
         keys,
     };
-    let hex = |head: &Head| {
+    let hex = |head: &BackupHeader| {
         codec::encode(Kind::Backup, head)
             .iter()
             .map(|byte| format!("{byte:02x}"))
@@ -219,7 +219,7 @@ fn the_head_of_backups_is_stable() {
          d2a958ff37aff2162727f18e6a1a4b";
     let digit = |at: usize| u8::from_str_radix(&golden[at..at + 2], 16).unwrap();
     let bytes: Vec<u8> = (0..golden.len()).step_by(2).map(digit).collect();
-    let read: Head = codec::decode(Kind::Backup, &bytes).unwrap();
+    let read: BackupHeader = codec::decode(Kind::Backup, &bytes).unwrap();
     let StoredKeys::Locked(locked) = &read.keys else {
         panic!("{read:?}");
     };
@@ -237,7 +237,7 @@ fn fuzz_backup() {
         applied: AppliedState::default(),
         files: Vec::new(),
     };
-    let nothing = Head {
+    let nothing = BackupHeader {
         release: String::new(),
         level: 0,
         at: Timestamp::EPOCH,

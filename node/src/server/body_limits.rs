@@ -20,7 +20,7 @@ use tonic::body::Body;
 /// Memory for all incomplete messages.
 pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Minimum time for a message to arrive.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 /// Minimum transfer rate, which gives larger messages more time.
 const BYTES_PER_SECOND_MIN: u32 = 256 * 1024;
 /// Prefix of each gRPC message: a flag and its length.
@@ -28,35 +28,35 @@ const PREFIX_BYTES: usize = 5;
 
 /// Accounts for the memory of incomplete messages.
 #[derive(Debug)]
-pub(super) struct Memory {
+pub(super) struct MemoryBudget {
     bytes_max: usize,
-    held: Mutex<Held>,
+    held: Mutex<MemoryUsage>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct MemoryUsage {
     bytes: usize,
     begun: u64,
     /// Sizes of the messages, in the order of their start.
-    messages: BTreeMap<u64, (usize, Arc<Dropped>)>,
+    messages: BTreeMap<u64, (usize, Arc<DropSignal>)>,
 }
 
 /// Tells the reader of a message that the message was dropped.
 #[derive(Debug, Default)]
-struct Dropped {
+struct DropSignal {
     is_dropped: AtomicBool,
     reader: AtomicWaker,
 }
 
 /// Memory used by one incomplete message.
 #[derive(Debug)]
-struct Part {
-    memory: Arc<Memory>,
+struct PartialMessage {
+    memory: Arc<MemoryBudget>,
     number: u64,
-    dropped: Arc<Dropped>,
+    dropped: Arc<DropSignal>,
 }
 
-impl Memory {
+impl MemoryBudget {
     pub(super) fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self {
             bytes_max,
@@ -64,13 +64,13 @@ impl Memory {
         })
     }
 
-    fn begin(self: &Arc<Self>) -> Part {
-        let dropped = Arc::new(Dropped::default());
+    fn begin_message(self: &Arc<Self>) -> PartialMessage {
+        let dropped = Arc::new(DropSignal::default());
         let mut held = self.held.lock();
         held.begun += 1;
         let number = held.begun;
         held.messages.insert(number, (0, dropped.clone()));
-        Part {
+        PartialMessage {
             memory: self.clone(),
             number,
             dropped,
@@ -78,7 +78,7 @@ impl Memory {
     }
 }
 
-impl Part {
+impl PartialMessage {
     /// Adds received bytes, and drops the oldest messages while the limit is exceeded.
     fn grow(&self, bytes: usize) {
         let mut held = self.memory.held.lock();
@@ -96,7 +96,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialMessage {
     fn drop(&mut self) {
         let mut held = self.memory.held.lock();
         if let Some((size, _)) = held.messages.remove(&self.number) {
@@ -116,7 +116,7 @@ struct Framing {
 
 impl Framing {
     /// Consumes bytes. Returns whether a message was completed, and how many bytes belong to an incomplete one.
-    fn take(&mut self, mut bytes: &[u8]) -> (bool, usize) {
+    fn consume(&mut self, mut bytes: &[u8]) -> (bool, usize) {
         let (mut completed, mut incomplete) = (false, 0);
         while !bytes.is_empty() {
             let wanted = match self.missing {
@@ -150,21 +150,21 @@ impl Framing {
 }
 
 /// The body of a request.
-pub(super) struct Receiving {
+pub(super) struct LimitedBody {
     inner: Body,
     /// The request has only one message.
     single: bool,
     /// Absent for other requests than gRPC: their whole body is one message.
     framing: Option<Framing>,
-    part: Option<Part>,
+    part: Option<PartialMessage>,
     deadline: Option<Pin<Box<Sleep>>>,
-    memory: Arc<Memory>,
+    memory: Arc<MemoryBudget>,
     /// Whether the whole body was read. The flag outlives the body.
     is_read: Arc<AtomicBool>,
 }
 
-impl Receiving {
-    pub(super) fn new(inner: Body, single: bool, memory: Arc<Memory>) -> Self {
+impl LimitedBody {
+    pub(super) fn new(inner: Body, single: bool, memory: Arc<MemoryBudget>) -> Self {
         Self {
             is_read: Arc::new(AtomicBool::new(inner.is_end_stream())),
             inner,
@@ -177,7 +177,7 @@ impl Receiving {
     }
 
     /// Returns the body of a request that is not gRPC.
-    pub(super) fn plain(inner: Body, memory: Arc<Memory>) -> Self {
+    pub(super) fn new_non_grpc(inner: Body, memory: Arc<MemoryBudget>) -> Self {
         Self {
             framing: None,
             ..Self::new(inner, true, memory)
@@ -185,13 +185,13 @@ impl Receiving {
     }
 
     /// Returns a flag that is set once the whole body was read.
-    pub(super) fn is_read(&self) -> Arc<AtomicBool> {
+    pub(super) fn fully_read_flag(&self) -> Arc<AtomicBool> {
         self.is_read.clone()
     }
 
-    fn received(&mut self, data: &Bytes) {
+    fn record_data(&mut self, data: &Bytes) {
         let (completed, incomplete) = match &mut self.framing {
-            Some(framing) => framing.take(data),
+            Some(framing) => framing.consume(data),
             None => (false, data.len()),
         };
         if completed {
@@ -202,7 +202,7 @@ impl Receiving {
         }
         if incomplete > 0 {
             let memory = &self.memory;
-            self.part.get_or_insert_with(|| memory.begin()).grow(incomplete);
+            self.part.get_or_insert_with(|| memory.begin_message()).grow(incomplete);
         }
     }
 
@@ -223,13 +223,13 @@ impl Receiving {
         let more = Duration::from_secs(1) * u32::try_from(missing).unwrap_or(u32::MAX) / BYTES_PER_SECOND_MIN;
         let deadline = self
             .deadline
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(Instant::now() + TIMEOUT + more)));
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(Instant::now() + MESSAGE_TIMEOUT_MIN + more)));
         ready!(deadline.as_mut().poll(cx));
         Poll::Ready(Status::deadline_exceeded("the request did not arrive in time"))
     }
 }
 
-impl HttpBody for Receiving {
+impl HttpBody for LimitedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -238,7 +238,7 @@ impl HttpBody for Receiving {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref() {
                     let data = data.clone();
-                    self.received(&data);
+                    self.record_data(&data);
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
@@ -275,48 +275,48 @@ mod tests {
     }
 
     #[test]
-    fn only_incomplete_messages_count() {
+    fn framing_counts_only_bytes_of_incomplete_messages() {
         let two = [message(3, 3), message(4, 4)].concat();
         for split in 0..=two.len() {
             let mut framing = Framing::default();
-            framing.take(&two[..split]);
-            framing.take(&two[split..]);
+            framing.consume(&two[..split]);
+            framing.consume(&two[split..]);
             assert!(framing.is_between_messages(), "split at {split}");
         }
         let mut framing = Framing::default();
         assert_eq!(
-            framing.take(&[message(3, 3), message(100, 40)].concat()),
+            framing.consume(&[message(3, 3), message(100, 40)].concat()),
             (true, PREFIX_BYTES + 40)
         );
         assert_eq!(framing.missing, 60);
-        assert_eq!(framing.take(&[7; 61]), (true, 1), "the last byte begins another one");
+        assert_eq!(framing.consume(&[7; 61]), (true, 1), "the last byte begins another one");
     }
 
-    fn body(memory: &Arc<Memory>, single: bool) -> (mpsc::Sender<Result<Bytes, axum::Error>>, Receiving) {
+    fn body(memory: &Arc<MemoryBudget>, single: bool) -> (mpsc::Sender<Result<Bytes, axum::Error>>, LimitedBody) {
         let (tx, rx) = mpsc::channel(8);
         let inner = Body::new(axum::body::Body::from_stream(ReceiverStream::new(rx)));
-        (tx, Receiving::new(inner, single, memory.clone()))
+        (tx, LimitedBody::new(inner, single, memory.clone()))
     }
 
-    async fn error(body: &mut Receiving) -> String {
+    async fn error(body: &mut LimitedBody) -> String {
         let error = body.frame().await.unwrap().unwrap_err();
         error.message().to_owned()
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_incomplete_message_times_out() {
-        let memory = Memory::new(1000);
+        let memory = MemoryBudget::new(1000);
         let begun = Instant::now();
         let (tx, mut half) = body(&memory, true);
         tx.send(Ok(message(100, 50))).await.unwrap();
         half.frame().await.unwrap().unwrap();
         assert!(error(&mut half).await.contains("in time"));
-        assert!(begun.elapsed() >= TIMEOUT && begun.elapsed() < 2 * TIMEOUT);
+        assert!(begun.elapsed() >= MESSAGE_TIMEOUT_MIN && begun.elapsed() < 2 * MESSAGE_TIMEOUT_MIN);
         let (_tx, mut silent) = body(&memory, true);
         assert!(error(&mut silent).await.contains("in time"));
         let (tx, mut stream) = body(&memory, false);
         tokio::spawn(async move {
-            tokio::time::sleep(100 * TIMEOUT).await;
+            tokio::time::sleep(100 * MESSAGE_TIMEOUT_MIN).await;
             let _ = tx.send(Ok(message(1, 1))).await;
         });
         stream
@@ -327,11 +327,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_plain_body_is_one_message() {
-        let memory = Memory::new(1000);
+    async fn non_grpc_body_counts_as_one_message() {
+        let memory = MemoryBudget::new(1000);
         let (tx, rx) = mpsc::channel(8);
         let inner = Body::new(axum::body::Body::from_stream(ReceiverStream::new(rx)));
-        let mut half = Receiving::plain(inner, memory.clone());
+        let mut half = LimitedBody::new_non_grpc(inner, memory.clone());
         let begun = Instant::now();
         // Its first bytes would announce a huge message of gRPC.
         tx.send(Ok::<_, axum::Error>(Bytes::from_static(b"{\"name\": ")))
@@ -340,14 +340,14 @@ mod tests {
         half.frame().await.unwrap().unwrap();
         assert_eq!(memory.held.lock().bytes, 9);
         assert!(error(&mut half).await.contains("in time"));
-        assert!(begun.elapsed() < 2 * TIMEOUT);
+        assert!(begun.elapsed() < 2 * MESSAGE_TIMEOUT_MIN);
         drop(half);
         assert_eq!(memory.held.lock().bytes, 0);
     }
 
     #[tokio::test]
-    async fn without_memory_the_oldest_message_is_dropped() {
-        let memory = Memory::new(1000);
+    async fn oldest_incomplete_message_is_dropped_at_the_memory_limit() {
+        let memory = MemoryBudget::new(1000);
         let mut bodies = Vec::new();
         for _ in 0..3 {
             let (tx, mut body) = body(&memory, true);

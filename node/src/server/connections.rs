@@ -27,7 +27,7 @@ use tonic::transport::server::Connected;
 /// Timeout for the first bytes. It limits how long silent connections stay.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of bytes that distinguishes HTTP/2 from HTTP/1. After them, the protocols have their own timeouts.
-const FIRST_BYTES: usize = 24;
+const PROTOCOL_PREFACE_BYTES: usize = 24;
 /// Interval between searches for an idle connection while all are busy.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Writes from this size on are worth a system call of their own: some tens of answers.
@@ -35,16 +35,16 @@ const WRITE_BYTES_LARGE: usize = 4096;
 
 /// The open connections.
 #[derive(Default)]
-struct Open {
+struct OpenConnections {
     connections: Mutex<BTreeMap<u64, (IpAddr, Arc<Connection>)>>,
 }
 
-impl Open {
-    fn enter(self: &Arc<Self>, from: IpAddr, connection: Arc<Connection>) -> Entered {
+impl OpenConnections {
+    fn register(self: &Arc<Self>, from: IpAddr, connection: Arc<Connection>) -> ConnectionRegistration {
         let number = connection.number();
         let mut open = self.connections.lock();
         open.insert(number, (from, connection));
-        Entered {
+        ConnectionRegistration {
             open: self.clone(),
             number,
         }
@@ -62,18 +62,18 @@ impl Open {
         if let Some(number) = first.map(|(number, _)| *number)
             && let Some((_, connection)) = open.remove(&number)
         {
-            connection.end();
+            connection.close();
         }
     }
 }
 
 /// Registration of an open connection; dropping it removes the connection.
-struct Entered {
-    open: Arc<Open>,
+struct ConnectionRegistration {
+    open: Arc<OpenConnections>,
     number: u64,
 }
 
-impl Drop for Entered {
+impl Drop for ConnectionRegistration {
     fn drop(&mut self) {
         let mut open = self.open.connections.lock();
         open.remove(&self.number);
@@ -81,14 +81,14 @@ impl Drop for Entered {
 }
 
 /// Accepts connections.
-pub(super) struct Incoming {
+pub(super) struct Acceptor {
     listener: Listener,
     permits: Arc<Semaphore>,
-    open: Arc<Open>,
+    open: Arc<OpenConnections>,
     shared: Arc<Shared>,
 }
 
-impl Incoming {
+impl Acceptor {
     pub(super) fn new(listener: Listener, shared: Arc<Shared>) -> Self {
         let permits = Arc::new(Semaphore::new(shared.config.connections_max as usize));
         Self {
@@ -100,18 +100,18 @@ impl Incoming {
     }
 
     /// Returns accepted connections. While all are busy, new ones wait for a short time.
-    pub(super) fn accept(self) -> impl Stream<Item = io::Result<Guarded>> {
+    pub(super) fn accept(self) -> impl Stream<Item = io::Result<ClientStream>> {
         futures::stream::unfold(self, |mut incoming| async move {
             let guarded = incoming.next().await?;
             Some((Ok(guarded), incoming))
         })
     }
 
-    async fn next(&mut self) -> Option<Guarded> {
+    async fn next(&mut self) -> Option<ClientStream> {
         let (io, from) = self.listener.accept().await?;
-        let permit = self.permit().await?;
+        let permit = self.acquire_permit().await?;
         self.shared.counters.connections.add(1);
-        let first = First {
+        let first = FirstBytesTimer {
             seen: 0,
             timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)),
         };
@@ -119,20 +119,20 @@ impl Incoming {
             Peer::from_tls_stream(&io, self.shared.keys.fingerprint()),
             from.ip().to_canonical(),
         );
-        let connection = Connection::next(&self.shared, peer, address);
-        Some(Guarded {
+        let connection = Connection::new(&self.shared, peer, address);
+        Some(ClientStream {
             io,
-            gather: Gather::default(),
+            gather: WriteCoalescer::default(),
             first: Some(first),
             connection: connection.clone(),
             shared: self.shared.clone(),
-            _entered: self.open.enter(address, connection),
+            _entered: self.open.register(address, connection),
             _permit: permit,
         })
     }
 
     /// Waits for a permit for one more connection. Returns `None` only if the semaphore is closed, which never happens.
-    async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+    async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
         if let Ok(permit) = self.permits.clone().try_acquire_owned() {
             return Some(permit);
         }
@@ -145,7 +145,7 @@ impl Incoming {
     }
 }
 
-struct First {
+struct FirstBytesTimer {
     seen: usize,
     timeout: Pin<Box<Sleep>>,
 }
@@ -155,11 +155,11 @@ struct First {
 /// The answers to the commands of one log entry are ready together. But the runtime runs a task that was just woken before all others, so
 /// the connection would write each answer alone, and each write is a system call, a packet and a wake-up of the client.
 #[derive(Default)]
-struct Gather {
+struct WriteCoalescer {
     has_waited: bool,
 }
 
-impl Gather {
+impl WriteCoalescer {
     /// Completes when it is time to write `bytes`. If the connection `is_shared` by several calls, all tasks that are ready run before.
     fn poll(&mut self, cx: &mut Context<'_>, is_shared: bool, bytes: usize) -> Poll<()> {
         if self.has_waited || !is_shared || bytes >= WRITE_BYTES_LARGE {
@@ -172,24 +172,24 @@ impl Gather {
 }
 
 /// An accepted connection.
-pub(super) struct Guarded {
+pub(super) struct ClientStream {
     io: TlsStream<TcpStream>,
-    gather: Gather,
+    gather: WriteCoalescer,
     /// Set until the first bytes have arrived.
-    first: Option<First>,
+    first: Option<FirstBytesTimer>,
     connection: Arc<Connection>,
     shared: Arc<Shared>,
-    _entered: Entered,
+    _entered: ConnectionRegistration,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Guarded {
-    fn poll_gather(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
-        self.gather.poll(cx, self.connection.is_shared(), bytes)
+impl ClientStream {
+    fn poll_coalesce(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
+        self.gather.poll(cx, self.connection.has_concurrent_requests(), bytes)
     }
 }
 
-impl Connected for Guarded {
+impl Connected for ClientStream {
     type ConnectInfo = Arc<Connection>;
 
     fn connect_info(&self) -> Self::ConnectInfo {
@@ -197,20 +197,20 @@ impl Connected for Guarded {
     }
 }
 
-impl AsyncRead for Guarded {
+impl AsyncRead for ClientStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         if let Poll::Ready(result) = Pin::new(&mut self.io).poll_read(cx, buf) {
             let read = buf.filled().len() - before;
             if let Some(first) = &mut self.first {
                 first.seen += read;
-                if first.seen >= FIRST_BYTES {
+                if first.seen >= PROTOCOL_PREFACE_BYTES {
                     self.first = None;
                 }
             }
             return Poll::Ready(result);
         }
-        if self.connection.poll_ended(cx) {
+        if self.connection.poll_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let Some(first) = &mut self.first else {
@@ -222,15 +222,15 @@ impl AsyncRead for Guarded {
     }
 }
 
-impl AsyncWrite for Guarded {
+impl AsyncWrite for ClientStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_gather(cx, buf.len()));
+        ready!(self.poll_coalesce(cx, buf.len()));
         Pin::new(&mut self.io).poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
-        self.gather = Gather::default();
+        self.gather = WriteCoalescer::default();
         Poll::Ready(Ok(()))
     }
 
@@ -243,7 +243,7 @@ impl AsyncWrite for Guarded {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_gather(cx, bufs.iter().map(|buf| buf.len()).sum()));
+        ready!(self.poll_coalesce(cx, bufs.iter().map(|buf| buf.len()).sum()));
         Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
     }
 
@@ -261,7 +261,7 @@ mod tests {
     async fn ready_tasks_run_before_a_small_write_on_a_shared_connection() {
         for (is_shared, bytes, expected) in [(true, 100, true), (true, WRITE_BYTES_LARGE, false), (false, 100, false)] {
             let other = tokio::spawn(std::future::ready(()));
-            let mut gather = Gather::default();
+            let mut gather = WriteCoalescer::default();
             poll_fn(|cx| gather.poll(cx, is_shared, bytes)).await;
             assert_eq!(other.is_finished(), expected, "{is_shared}, {bytes} bytes");
             let is_ready = poll_fn(|cx| Poll::Ready(gather.poll(cx, is_shared, bytes).is_ready())).await;

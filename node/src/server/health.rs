@@ -16,10 +16,10 @@ use std::sync::atomic::Ordering;
 /// Returns the routes.
 pub(super) fn router(api: Arc<ApiContext>) -> Router {
     Router::new()
-        .route("/livez", get(live))
-        .route("/readyz", get(ready))
+        .route("/livez", get(handle_livez))
+        .route("/readyz", get(handle_readyz))
         .route("/trust", get(certificates))
-        .route("/metrics", get(page))
+        .route("/metrics", get(handle_metrics))
         .with_state(api)
 }
 
@@ -37,11 +37,11 @@ pub(super) async fn unknown_path(request: Request) -> Response {
 }
 
 /// Always alive, even without a quorum: restarting this node would not bring its peers back.
-async fn live() -> &'static str {
+async fn handle_livez() -> &'static str {
     "alive\n"
 }
 
-async fn ready(State(api): State<Arc<ApiContext>>) -> Response {
+async fn handle_readyz(State(api): State<Arc<ApiContext>>) -> Response {
     match readiness(&api) {
         Ok(text) => text.into_response(),
         Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
@@ -53,7 +53,7 @@ async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
 }
 
 /// Returns the answers to clients without TLS.
-pub(crate) fn plain(shared: &Arc<Shared>) -> PlaintextHandler {
+pub(crate) fn plaintext_responder(shared: &Arc<Shared>) -> PlaintextHandler {
     let (issuer, shared) = (shared.keys.issuer(), shared.clone());
     PlaintextHandler::new(&issuer, move || readiness(&shared))
 }
@@ -73,7 +73,7 @@ fn readiness(shared: &Shared) -> Result<String, String> {
         Some(_) if !shared.has_caught_up.load(Ordering::Relaxed) => {
             Err("no leader has reached this node since its start, or it is still catching up\n".to_owned())
         }
-        Some(_) if shared.stateful_set.get().is_some() && !has_place(shared) => {
+        Some(_) if shared.stateful_set.get().is_some() && !is_sole_voter_of_pod(shared) => {
             Err("this pod has no vote yet, so the cluster could not lose another one\n".to_owned())
         }
         Some(leader) => Ok(format!("ready, node {} leads\n", leader.node)),
@@ -91,13 +91,13 @@ fn readiness(shared: &Shared) -> Result<String, String> {
 }
 
 /// Whether this node votes, and no earlier node of its pod does.
-fn has_place(shared: &Shared) -> bool {
+fn is_sole_voter_of_pod(shared: &Shared) -> bool {
     let members = shared.replica.members().into_iter();
     let voters = members.filter(|member| member.voter && member.name == shared.config.name);
     voters.map(|member| member.node).eq([shared.replica.node()])
 }
 
 /// Returns the metrics for Prometheus.
-async fn page(State(api): State<Arc<ApiContext>>, headers: HeaderMap) -> Response {
-    metrics::answer(api.shared.clone(), api.leadership.term(), &headers).await
+async fn handle_metrics(State(api): State<Arc<ApiContext>>, headers: HeaderMap) -> Response {
+    metrics::handle_scrape(api.shared.clone(), api.leadership.term(), &headers).await
 }

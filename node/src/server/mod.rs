@@ -6,15 +6,15 @@ mod connections;
 mod health;
 mod web;
 
-pub(crate) use health::plain;
+pub(crate) use health::plaintext_responder;
 
-use crate::api::{ApiContext, Callers, Grpc, Service, has_one_message};
+use crate::api::{ApiContext, AuthMode, GrpcServices, Service, has_one_message};
 use crate::auth;
-use crate::auth::cross_site::{self, WebNames};
-use crate::auth::origin::{Connection, InProgress};
+use crate::auth::cross_site::{self, AllowedHosts};
+use crate::auth::origin::{Connection, RequestGuard};
 use axum::Router;
-use body_limits::{Memory, Receiving};
-use connections::Incoming;
+use body_limits::{LimitedBody, MemoryBudget};
+use connections::Acceptor;
 use http::{HeaderValue, Request, Response, Version, header};
 use http_body_util::BodyExt;
 use sched_trust::Listener;
@@ -39,32 +39,35 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_BYTES_MAX: u32 = 32 * 1024;
 
 /// Everything that the client port serves.
-struct Port {
-    names: WebNames,
-    memory: Arc<Memory>,
-    grpc: Arc<Grpc>,
+struct ClientPort {
+    names: AllowedHosts,
+    memory: Arc<MemoryBudget>,
+    grpc: Arc<GrpcServices>,
     /// Health checks, metrics, the HTTP API and the dashboard.
     web: Router,
 }
 
-impl Port {
+impl ClientPort {
     /// Applies the checks of every request, and answers it.
-    async fn answer(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Infallible> {
+    async fn handle(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Infallible> {
         let connection = request.extensions().get::<Arc<Connection>>().cloned();
-        let in_progress = connection.map(InProgress::on);
+        let in_progress = connection.map(RequestGuard::new);
         let (parts, body) = request.into_parts();
         let body = if cross_site::is_grpc(&parts.headers) {
             let single = has_one_message(parts.uri.path());
-            Receiving::new(body, single, self.memory.clone())
+            LimitedBody::new(body, single, self.memory.clone())
         } else {
-            Receiving::plain(body, self.memory.clone())
+            LimitedBody::new_non_grpc(body, self.memory.clone())
         };
-        let (version, is_read) = (parts.version, body.is_read());
-        let mut response = match (self.names.refuse(&parts), Service::of(parts.uri.path())) {
+        let (version, is_read) = (parts.version, body.fully_read_flag());
+        let mut response = match (
+            self.names.rejection_response(&parts),
+            Service::from_path(parts.uri.path()),
+        ) {
             (Some(refused), _) => refused.map(Body::new),
             (None, Some(service)) => {
                 self.grpc
-                    .answer(service, Request::from_parts(parts, Body::new(body)))
+                    .handle(service, Request::from_parts(parts, Body::new(body)))
                     .await
             }
             (None, None) => self
@@ -98,26 +101,26 @@ pub(crate) async fn serve(
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
     let shared = api.shared.clone();
-    let grpc = Grpc::new(&api, Callers::WithToken);
+    let grpc = GrpcServices::new(&api, AuthMode::WithToken);
     // The pages and the HTTP API have no gate of their own: their calls pass the one of gRPC.
     let node: Arc<dyn Backend> = Arc::new(web::WebBackend {
         api: api.clone(),
         grpc: grpc.clone(),
     });
-    let web = auth::guard(&api.auth, health::router(api.clone()))
+    let web = auth::require_authentication(&api.auth, health::router(api.clone()))
         .merge(sched_web::routes(&node))
         .fallback(health::unknown_path)
         // Prepares the routes once. Otherwise each request would.
         .with_state(());
-    let port = Arc::new(Port {
-        names: WebNames::new(&shared.config),
-        memory: Memory::new(body_limits::MEMORY_BYTES_MAX),
+    let port = Arc::new(ClientPort {
+        names: AllowedHosts::new(&shared.config),
+        memory: MemoryBudget::new(body_limits::MEMORY_BYTES_MAX),
         grpc,
         web,
     });
     // Boxed at once, because the server moves the future several times.
-    let service = service_fn(move |request| Box::pin(port.clone().answer(request)));
-    let incoming = Incoming::new(listener, shared.clone());
+    let service = service_fn(move |request| Box::pin(port.clone().handle(request)));
+    let incoming = Acceptor::new(listener, shared.clone());
     Server::builder()
         .accept_http1(true)
         .initial_stream_window_size(WINDOW_BYTES)

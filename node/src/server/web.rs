@@ -1,6 +1,6 @@
 //! This node as the HTTP API and the dashboard see it.
 
-use crate::api::{ApiContext, Grpc};
+use crate::api::{ApiContext, GrpcServices};
 use crate::auth;
 use futures::stream::{self, BoxStream, StreamExt};
 use http::request::Parts;
@@ -19,7 +19,7 @@ use tonic::body::Body;
 
 pub(super) struct WebBackend {
     pub(super) api: Arc<ApiContext>,
-    pub(super) grpc: Arc<Grpc>,
+    pub(super) grpc: Arc<GrpcServices>,
 }
 
 #[tonic::async_trait]
@@ -29,11 +29,11 @@ impl Backend for WebBackend {
     }
 
     async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status> {
-        auth::recognize(&self.api.auth, request, calls).await
+        auth::authenticate_http(&self.api.auth, request, calls).await
     }
 
     async fn revoked(&self, caller: Principal) {
-        auth::revoked(&self.api, caller, Call::Status).await;
+        auth::wait_for_revocation(&self.api, caller, Call::Status).await;
     }
 
     async fn stopping(&self) {
@@ -55,7 +55,7 @@ impl Backend for WebBackend {
     }
 
     fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
-        self.api.auth.effort.reserve(bytes)
+        self.api.auth.effort.reserve_memory(bytes)
     }
 
     fn now(&self) -> Timestamp {

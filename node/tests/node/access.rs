@@ -1,6 +1,6 @@
 //! Who may call a node: each call needs a valid token, and calls in progress end with theirs.
 
-use super::one_node::{KEY, One, PATIENCE, by_id, endpoint, key};
+use super::one_node::{CLUSTER_KEY, TestNode, WAIT_TIMEOUT, endpoint, new_request_key, task_ref};
 use sched_proto::v1::access_client::AccessClient;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form};
@@ -17,17 +17,17 @@ use tonic::{Code, Request, Status};
 use tower::{Service, ServiceExt};
 
 /// Time within which a call must end after its token was revoked.
-const REVOKED_WITHIN: Duration = Duration::from_secs(5);
+const REVOCATION_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// A node, and a connection without a token.
 struct Cluster {
-    one: One,
+    one: TestNode,
     channel: Channel,
 }
 
 impl Cluster {
     async fn start() -> Self {
-        let one = One::start().await;
+        let one = TestNode::start().await;
         let channel = endpoint(&one.address).connect().await.unwrap();
         Self { one, channel }
     }
@@ -41,10 +41,10 @@ impl Cluster {
     }
 
     /// Creates a token for a namespace.
-    async fn token(&self, role: &str, lifetime_ms: Option<u64>) -> Token {
+    async fn create_token(&self, role: &str, lifetime_ms: Option<u64>) -> Token {
         let secret = Secret::generate().unwrap();
         let request = v1::CreateTokenRequest {
-            request: key(),
+            request: new_request_key(),
             name: "ann".into(),
             secret_sha256: secret.hash().0.to_vec().into(),
             role: role.into(),
@@ -54,16 +54,16 @@ impl Cluster {
             lifetime_ms,
             ..v1::CreateTokenRequest::default()
         };
-        let created = self.access().create_token(by_admin(request)).await.unwrap();
-        Token::new(KEY.fingerprint(), created.into_inner().id, secret)
+        let created = self.access().create_token(admin_request(request)).await.unwrap();
+        Token::new(CLUSTER_KEY.fingerprint(), created.into_inner().id, secret)
     }
 
     async fn revoke(&self, token: &Token) {
         let request = v1::RevokeTokenRequest {
-            request: key(),
+            request: new_request_key(),
             id: token.id,
         };
-        self.access().revoke_token(by_admin(request)).await.unwrap();
+        self.access().revoke_token(admin_request(request)).await.unwrap();
     }
 
     /// Submits a task that waits to be triggered, and returns its id.
@@ -78,12 +78,12 @@ impl Cluster {
             ..v1::TaskSpec::default()
         };
         let request = v1::SubmitRequest {
-            request: key(),
+            request: new_request_key(),
             task: Some(task),
             late_ok: false,
             document: None,
         };
-        let reply = self.scheduler().submit(with(token, request)).await?;
+        let reply = self.scheduler().submit(request_with_token(token, request)).await?;
         Ok(reply.into_inner().id)
     }
 
@@ -101,16 +101,16 @@ impl Cluster {
             .await
             .unwrap()
             .call(request.body(Body::empty()).unwrap());
-        let response = timeout(PATIENCE, response).await.unwrap().unwrap();
+        let response = timeout(WAIT_TIMEOUT, response).await.unwrap().unwrap();
         Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
     }
 }
 
-fn by_admin<T>(message: T) -> Request<T> {
-    with(&KEY.admin_token(), message)
+fn admin_request<T>(message: T) -> Request<T> {
+    request_with_token(&CLUSTER_KEY.admin_token(), message)
 }
 
-fn with<T>(token: &Token, message: T) -> Request<T> {
+fn request_with_token<T>(token: &Token, message: T) -> Request<T> {
     let mut request = Request::new(message);
     let metadata = request.metadata_mut();
     metadata.insert("authorization", token.to_authorization());
@@ -118,7 +118,7 @@ fn with<T>(token: &Token, message: T) -> Request<T> {
 }
 
 /// Returns the paths of all calls in the `.proto` files that the client port serves.
-fn paths_of_calls() -> BTreeSet<String> {
+fn rpc_paths() -> BTreeSet<String> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/proto");
     let mut paths = BTreeSet::new();
     for file in ["scheduler.proto", "access.proto", "maintenance.proto", "worker.proto"] {
@@ -141,13 +141,13 @@ fn paths_of_calls() -> BTreeSet<String> {
 async fn each_call_needs_a_valid_token() {
     let cluster = Cluster::start().await;
     let (revoked, expired) = (
-        cluster.token("viewer", None).await,
-        cluster.token("viewer", Some(1)).await,
+        cluster.create_token("viewer", None).await,
+        cluster.create_token("viewer", Some(1)).await,
     );
     // The lifetime of the other one.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cluster.revoke(&revoked).await;
-    let guessed = Token::new(KEY.fingerprint(), revoked.id + 1, Secret::generate().unwrap());
+    let guessed = Token::new(CLUSTER_KEY.fingerprint(), revoked.id + 1, Secret::generate().unwrap());
     let bearer = |token: &Token| format!("Bearer {}", *token.to_text());
     let tokens = [
         None,
@@ -158,14 +158,14 @@ async fn each_call_needs_a_valid_token() {
         Some(bearer(&expired)),
         Some(bearer(&guessed)),
     ];
-    let paths = paths_of_calls();
+    let paths = rpc_paths();
     assert!(paths.len() > 50, "{paths:?}");
     for path in &paths {
         for token in &tokens {
             let code = cluster.call(path, token.as_deref()).await;
             assert_eq!(code, Code::Unauthenticated, "{path} with {token:?}");
         }
-        let code = cluster.call(path, Some(&bearer(&KEY.admin_token()))).await;
+        let code = cluster.call(path, Some(&bearer(&CLUSTER_KEY.admin_token()))).await;
         assert!(
             !matches!(
                 code,
@@ -178,76 +178,95 @@ async fn each_call_needs_a_valid_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_namespaces_look_empty() {
+async fn tasks_of_other_namespaces_are_invisible() {
     let cluster = Cluster::start().await;
-    let ann = cluster.token("submitter", None).await;
-    let admin = KEY.admin_token();
+    let ann = cluster.create_token("submitter", None).await;
+    let admin = CLUSTER_KEY.admin_token();
     let own = cluster.submit(&ann, "shop").await.unwrap();
     let hidden = cluster.submit(&admin, "office").await.unwrap();
     let refused = cluster.submit(&ann, "office").await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
 
     let list = v1::ListTasksRequest::default();
-    let tasks = cluster.scheduler().list_tasks(with(&ann, list)).await.unwrap();
+    let tasks = cluster
+        .scheduler()
+        .list_tasks(request_with_token(&ann, list))
+        .await
+        .unwrap();
     let ids: Vec<u64> = tasks.into_inner().tasks.iter().map(|task| task.id).collect();
     assert_eq!(ids, [own]);
     let mut problems = Vec::new();
     for id in [hidden, hidden + 77] {
-        let get = v1::GetTaskRequest { task: by_id(id) };
-        let error = cluster.scheduler().get_task(with(&ann, get)).await.unwrap_err();
+        let get = v1::GetTaskRequest { task: task_ref(id) };
+        let error = cluster
+            .scheduler()
+            .get_task(request_with_token(&ann, get))
+            .await
+            .unwrap_err();
         let trigger = v1::TriggerRequest {
-            request: key(),
-            task: by_id(id),
+            request: new_request_key(),
+            task: task_ref(id),
             params: Vec::new(),
         };
-        let change = cluster.scheduler().trigger(with(&ann, trigger)).await.unwrap_err();
+        let change = cluster
+            .scheduler()
+            .trigger(request_with_token(&ann, trigger))
+            .await
+            .unwrap_err();
         assert_eq!((error.code(), change.code()), (Code::NotFound, Code::NotFound));
         problems.push([error, change].map(|error| error.message().replace(&id.to_string(), "N")));
     }
     assert_eq!(problems[0], problems[1], "worded as for a task that does not exist");
-    let status = cluster.scheduler().status(with(&ann, v1::StatusRequest {})).await;
+    let status = cluster
+        .scheduler()
+        .status(request_with_token(&ann, v1::StatusRequest {}))
+        .await;
     assert!(status.unwrap().into_inner().counts_hidden);
     cluster.one.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_end_with_their_token() {
+async fn open_calls_end_when_their_token_is_revoked() {
     let cluster = Cluster::start().await;
-    let ann = cluster.token("submitter", None).await;
-    let img = cluster.token("worker", None).await;
+    let ann = cluster.create_token("submitter", None).await;
+    let img = cluster.create_token("worker", None).await;
     let task = cluster.submit(&ann, "shop").await.unwrap();
 
     let wait = v1::WaitRequest {
-        subject: Some(v1::wait_request::Subject::Task(by_id(task).unwrap())),
+        subject: Some(v1::wait_request::Subject::Task(task_ref(task).unwrap())),
         timeout_ms: 30_000,
     };
     let mut scheduler = cluster.scheduler();
     let waiting = tokio::spawn({
-        let request = with(&ann, wait);
+        let request = request_with_token(&ann, wait);
         async move { scheduler.wait(request).await }
     });
     let (_requests, open) = tokio::sync::mpsc::channel(1);
     let open = tokio_stream::wrappers::ReceiverStream::new(open);
-    let submits = cluster.scheduler().submit_stream(with(&ann, open)).await;
+    let submits = cluster.scheduler().submit_stream(request_with_token(&ann, open)).await;
     let mut submits = submits.unwrap().into_inner();
     let (messages, inbound) = tokio::sync::mpsc::channel(8);
     messages.send(hello()).await.unwrap();
     let inbound = tokio_stream::wrappers::ReceiverStream::new(inbound);
     let mut gateway = WorkerGatewayClient::new(cluster.channel.clone());
-    let mut worker = gateway.connect(with(&img, inbound)).await.unwrap().into_inner();
-    let welcome = timeout(PATIENCE, worker.message()).await.unwrap().unwrap().unwrap();
+    let mut worker = gateway
+        .connect(request_with_token(&img, inbound))
+        .await
+        .unwrap()
+        .into_inner();
+    let welcome = timeout(WAIT_TIMEOUT, worker.message()).await.unwrap().unwrap().unwrap();
     assert!(welcome.welcome.is_some(), "{welcome:?}");
 
     cluster.revoke(&ann).await;
     cluster.revoke(&img).await;
     let revoked_at = Instant::now();
-    let error = timeout(PATIENCE, waiting).await.unwrap().unwrap().unwrap_err();
+    let error = timeout(WAIT_TIMEOUT, waiting).await.unwrap().unwrap().unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
-    let error = timeout(PATIENCE, submits.message()).await.unwrap().unwrap_err();
+    let error = timeout(WAIT_TIMEOUT, submits.message()).await.unwrap().unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
-    let last = timeout(PATIENCE, last_message(&mut worker)).await.unwrap();
+    let last = timeout(WAIT_TIMEOUT, last_message(&mut worker)).await.unwrap();
     assert!(last.refused.is_some(), "{last:?}");
-    assert!(revoked_at.elapsed() < REVOKED_WITHIN);
+    assert!(revoked_at.elapsed() < REVOCATION_DELAY_MAX);
     cluster.one.node.stop().await;
 }
 

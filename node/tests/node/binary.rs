@@ -14,7 +14,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[track_caller]
-fn refused(output: Output, code: i32, part: &str) {
+fn assert_refused(output: Output, code: i32, part: &str) {
     let stderr = text(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{stderr}");
     assert!(stderr.contains(part), "{part:?} is not in {stderr:?}");
@@ -126,31 +126,31 @@ fn invalid_settings_are_rejected_before_anything_is_opened() {
         "{}",
         text(&shown.stderr)
     );
-    refused(run(&[]), 2, "data_dir is not set");
-    refused(
+    assert_refused(run(&[]), 2, "data_dir is not set");
+    assert_refused(
         run(&["--data-dir", "d", "--listen", "0.0.0.0:0"]),
         2,
         "advertise is not set",
     );
-    refused(
+    assert_refused(
         run(&["--data-dir", "d", "--token", "secret"]),
         2,
         "token = \"…\": this is not a token",
     );
-    refused(run(&["--config", "bad.toml"]), 2, "listen_adress");
-    refused(run(&["--config", "none.toml"]), 2, "none.toml");
-    refused(run(&["--slots", "many"]), 2, "many");
-    refused(run(&["--no-such-flag"]), 2, "--no-such-flag");
+    assert_refused(run(&["--config", "bad.toml"]), 2, "listen_adress");
+    assert_refused(run(&["--config", "none.toml"]), 2, "none.toml");
+    assert_refused(run(&["--slots", "many"]), 2, "many");
+    assert_refused(run(&["--no-such-flag"]), 2, "--no-such-flag");
     assert!(!dir.path().join("d").exists(), "no folder was created");
     let check = schednode(dir.path())
         .args(["check", "--data-dir", "d"])
         .output()
         .unwrap();
-    refused(check, 2, "is not a data folder");
+    assert_refused(check, 2, "is not a data folder");
 }
 
 #[test]
-fn a_new_node_needs_a_cluster_and_free_ports() {
+fn new_node_fails_without_cluster_setting_or_free_port() {
     let dir = tempfile::tempdir().unwrap();
     let run = |listen: &str| {
         schednode(dir.path())
@@ -198,7 +198,7 @@ fn a_cluster_on_several_machines_needs_a_key() {
         "n1.example.org:7500",
     ];
     let without = schednode(dir.path()).args(arguments).output().unwrap();
-    refused(without, 2, "schednode key > cluster.key");
+    assert_refused(without, 2, "schednode key > cluster.key");
 
     let path = dir.path().join("cluster.key");
     let file = std::fs::File::create(&path).unwrap();
@@ -280,7 +280,7 @@ fn start_without_output(dir: &Path, out: std::process::Stdio) -> (std::process::
 
 fn wait_for_answer(node: &mut std::process::Child, listen: std::net::SocketAddr) {
     let until = std::time::Instant::now() + std::time::Duration::from_secs(30);
-    while !answers(listen) {
+    while !responds_to_livez(listen) {
         assert!(node.try_wait().unwrap().is_none(), "the node has exited");
         assert!(std::time::Instant::now() < until, "the node does not answer");
         std::thread::yield_now();
@@ -288,7 +288,7 @@ fn wait_for_answer(node: &mut std::process::Child, listen: std::net::SocketAddr)
 }
 
 /// Whether the node itself answers. A connection alone proves nothing: the system accepts it as soon as the port is bound.
-fn answers(listen: std::net::SocketAddr) -> bool {
+fn responds_to_livez(listen: std::net::SocketAddr) -> bool {
     use std::io::{Read as _, Write as _};
     let Ok(mut stream) = std::net::TcpStream::connect(listen) else {
         return false;
@@ -308,7 +308,7 @@ fn a_node_survives_failed_output_and_ignored_signals() {
     for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
         kill_process(pid, signal).unwrap();
         // An ignored signal has been delivered by the time the node answers.
-        assert!(answers(listen), "{signal:?}");
+        assert!(responds_to_livez(listen), "{signal:?}");
     }
     kill_process(pid, Signal::TERM).unwrap();
     let status = child.wait().unwrap();

@@ -1,6 +1,6 @@
 //! Attacks on the client port: requests from web pages, floods of connections, and incomplete messages.
 
-use super::one_node::{One, PATIENCE, endpoint, key, tls};
+use super::one_node::{TestNode, WAIT_TIMEOUT, connect_tls, endpoint, new_request_key};
 use sched_proto::v1;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -9,7 +9,7 @@ use tonic::Code;
 
 /// Sends an HTTP/1.1 request with these headers and returns the status.
 async fn post(address: &str, path: &str, headers: &[(&str, &str)]) -> u16 {
-    let mut stream = tls(address).await;
+    let mut stream = connect_tls(address).await;
     let mut request = format!("POST {path} HTTP/1.1\r\nConnection: close\r\nContent-Length: 5\r\n");
     for (name, value) in headers {
         request.push_str(&format!("{name}: {value}\r\n"));
@@ -17,7 +17,7 @@ async fn post(address: &str, path: &str, headers: &[(&str, &str)]) -> u16 {
     request.push_str("\r\n\0\0\0\0\0");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut answer))
+    timeout(WAIT_TIMEOUT, stream.read_to_string(&mut answer))
         .await
         .unwrap()
         .unwrap();
@@ -26,7 +26,7 @@ async fn post(address: &str, path: &str, headers: &[(&str, &str)]) -> u16 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_of_other_sites_cannot_submit_tasks() {
-    let mut one = One::start().await;
+    let mut one = TestNode::start().await;
     let address = one.address.clone();
     let path = "/sched.v1.Scheduler/Submit";
     for kind in [
@@ -65,7 +65,7 @@ async fn pages_of_other_sites_cannot_submit_tasks() {
         .await
         .unwrap();
     let request = v1::SubmitRequest {
-        request: key(),
+        request: new_request_key(),
         ..v1::SubmitRequest::default()
     };
     let refused = v1::scheduler_client::SchedulerClient::new(foreign)
@@ -91,11 +91,11 @@ async fn pages_of_other_sites_cannot_submit_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_of_connections_locks_nobody_out() {
-    let mut one = One::start_with(|settings| settings.connections_max = Some(20)).await;
+async fn connection_flood_does_not_block_clients_or_workers() {
+    let mut one = TestNode::start_with(|settings| settings.connections_max = Some(20)).await;
     let mut flood = Vec::new();
     for number in 0..100 {
-        let mut stream = tls(&one.address).await;
+        let mut stream = connect_tls(&one.address).await;
         // Half of them stay silent; the others have a request that never ends.
         if number % 2 == 0 {
             let half = "POST /livez HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n";
@@ -107,7 +107,7 @@ async fn a_flood_of_connections_locks_nobody_out() {
     assert_eq!(post(&one.address, "/livez", &[("Host", "localhost")]).await, 405);
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
     // The node's own worker keeps its session, and the existing client keeps its connection or reconnects.
-    let status = timeout(PATIENCE, async {
+    let status = timeout(WAIT_TIMEOUT, async {
         loop {
             match one.client.status(v1::StatusRequest {}).await {
                 Ok(status) if status.get_ref().workers == 1 => break status.into_inner(),
@@ -123,7 +123,7 @@ async fn a_flood_of_connections_locks_nobody_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_data_folder_is_private_to_its_owner() {
     use std::os::unix::fs::PermissionsExt;
-    let one = One::start().await;
+    let one = TestNode::start().await;
     let data = one.node.config().data_dir.clone();
     let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&data), 0o700);

@@ -1,6 +1,6 @@
 //! Task definitions, history and settings, over gRPC.
 
-use super::one_node::{One, PATIENCE, by_id, key, shell};
+use super::one_node::{TestNode, WAIT_TIMEOUT, new_request_key, shell, task_ref};
 use sched_proto::v1::{self, schedule::Form};
 use tonic::Code;
 
@@ -8,16 +8,16 @@ fn manual() -> Form {
     Form::Manual(v1::ManualSchedule {})
 }
 
-impl One {
+impl TestNode {
     async fn task(&mut self, id: u64) -> v1::Task {
-        let request = v1::GetTaskRequest { task: by_id(id) };
+        let request = v1::GetTaskRequest { task: task_ref(id) };
         self.client.get_task(request).await.unwrap().into_inner().task.unwrap()
     }
 
-    async fn set(&mut self, pairs: &[(&str, &str)], unset: &[&str]) -> Result<v1::ConfigReply, tonic::Status> {
+    async fn set_config(&mut self, pairs: &[(&str, &str)], unset: &[&str]) -> Result<v1::ConfigReply, tonic::Status> {
         let param = |(key, value): &(&str, &str)| v1::Param::new(*key, *value);
         let request = v1::SetConfigRequest {
-            request: key(),
+            request: new_request_key(),
             set: pairs.iter().map(param).collect(),
             unset: unset.iter().map(|key| (*key).to_owned()).collect(),
         };
@@ -27,8 +27,8 @@ impl One {
     /// Triggers a run and waits for its end.
     async fn run_once(&mut self, id: u64, number: u64) -> v1::Run {
         let trigger = v1::TriggerRequest {
-            request: key(),
-            task: by_id(id),
+            request: new_request_key(),
+            task: task_ref(id),
             params: Vec::new(),
         };
         self.client.trigger(trigger).await.unwrap();
@@ -37,17 +37,17 @@ impl One {
 }
 
 /// Returns the value that a policy got from the cluster.
-fn default_of<'a>(task: &'a v1::Task, name: &str) -> Option<&'a str> {
+fn policy_default<'a>(task: &'a v1::Task, name: &str) -> Option<&'a str> {
     let found = task.policy_defaults.iter().find(|param| param.key == name);
     found.map(|param| param.value.as_str())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn defaults_are_resolved_when_a_task_is_accepted() {
-    let mut one = One::start().await;
+    let mut one = TestNode::start().await;
     let before = one.submit(shell(manual(), "true")).await.unwrap().id;
     let reply = one
-        .set(&[("tries", "3"), ("priority", "7"), ("time_limit", "1h")], &[])
+        .set_config(&[("tries", "3"), ("priority", "7"), ("time_limit", "1h")], &[])
         .await
         .unwrap();
     let read = one
@@ -61,18 +61,21 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
     let mut own = shell(manual(), "true");
     own.policy = vec![v1::Param::new("priority", "0"), v1::Param::new("time_limit", "none")];
     let own = one.submit(own).await.unwrap().id;
-    one.set(&[], &["tries", "priority"]).await.unwrap();
+    one.set_config(&[], &["tries", "priority"]).await.unwrap();
     let (before, after, own) = (one.task(before).await, one.task(after).await, one.task(own).await);
     assert_eq!(
-        [&before, &after, &own].map(|task| default_of(task, "tries")),
+        [&before, &after, &own].map(|task| policy_default(task, "tries")),
         [Some("1"), Some("3"), Some("3")],
         "existing tasks are unchanged"
     );
     assert_eq!(
-        ["priority", "time_limit"].map(|name| default_of(&after, name)),
+        ["priority", "time_limit"].map(|name| policy_default(&after, name)),
         [Some("7"), Some("1h")]
     );
-    assert_eq!(["priority", "time_limit"].map(|name| default_of(&own, name)), [None; 2]);
+    assert_eq!(
+        ["priority", "time_limit"].map(|name| policy_default(&own, name)),
+        [None; 2]
+    );
     let stated = own.spec.unwrap().policy;
     assert!(stated.contains(&v1::Param::new("time_limit", "none")), "{stated:?}");
     for (pairs, unset, part) in [
@@ -81,7 +84,7 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
         (&[], &[], "names no setting"),
         (&[("tries", "2")], &["tries"], "twice"),
     ] {
-        let refused = one.set(pairs, unset).await.unwrap_err();
+        let refused = one.set_config(pairs, unset).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument);
         assert!(refused.message().contains(part), "{refused}");
     }
@@ -90,16 +93,18 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
-    let mut one = One::start().await;
-    one.set(&[("tries", "2")], &[]).await.unwrap();
+    let mut one = TestNode::start().await;
+    one.set_config(&[("tries", "2")], &[]).await.unwrap();
     let id = one.submit(shell(manual(), "exit 1")).await.unwrap().id;
-    one.set(&[("tries", "9"), ("retry_delay", "1ms")], &[]).await.unwrap();
+    one.set_config(&[("tries", "9"), ("retry_delay", "1ms")], &[])
+        .await
+        .unwrap();
     let update = |generation: u64, script: &str| {
         let mut spec = shell(manual(), script);
         spec.name = Some("mine".to_owned());
         v1::UpdateRequest {
-            request: key(),
-            task: by_id(id),
+            request: new_request_key(),
+            task: task_ref(id),
             generation,
             spec: Some(spec),
             late_ok: false,
@@ -113,7 +118,7 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
         (update(0, "exit 0"), Code::InvalidArgument),
         (
             v1::UpdateRequest {
-                task: by_id(77),
+                task: task_ref(77),
                 ..update(1, "")
             },
             Code::NotFound,
@@ -130,7 +135,7 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
     }
     let task = one.task(id).await;
     assert_eq!(
-        (task.generation, default_of(&task, "tries")),
+        (task.generation, policy_default(&task, "tries")),
         (2, Some("2")),
         "the repeat got the stored reply; the default is from the time of submission"
     );
@@ -150,23 +155,23 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_is_deleted_by_age_and_outcome() {
-    let mut one = One::start().await;
+    let mut one = TestNode::start().await;
     let mut task = shell(manual(), "exit $SCHED_PARAM_CODE");
     task.policy = vec![v1::Param::new("keep_finished", "10000")];
     let id = one.submit(task).await.unwrap().id;
     let mut last = v1::Run::default();
     for (number, code) in [(1, "0"), (2, "1"), (3, "0"), (4, "1")] {
         let trigger = v1::TriggerRequest {
-            request: key(),
-            task: by_id(id),
+            request: new_request_key(),
+            task: task_ref(id),
             params: vec![v1::Param::new("CODE", code)],
         };
         one.client.trigger(trigger).await.unwrap();
         last = one.wait_run(id, number).await;
     }
     let delete = |before_unix_ms, state: v1::RunState| v1::DeleteHistoryRequest {
-        request: key(),
-        task: by_id(id),
+        request: new_request_key(),
+        task: task_ref(id),
         before_unix_ms,
         state: state.into(),
     };
@@ -185,7 +190,7 @@ async fn history_is_deleted_by_age_and_outcome() {
         .unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
     let request = v1::ListRunsRequest {
-        task: by_id(id),
+        task: task_ref(id),
         ..v1::ListRunsRequest::default()
     };
     let runs = one.client.list_runs(request).await.unwrap().into_inner().runs;
@@ -196,8 +201,8 @@ async fn history_is_deleted_by_age_and_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_number_of_ended_tasks_is_limited() {
-    let mut one = One::start().await;
-    one.set(&[("keep_ended_tasks", "3")], &[]).await.unwrap();
+    let mut one = TestNode::start().await;
+    one.set_config(&[("keep_ended_tasks", "3")], &[]).await.unwrap();
     let mut last = 0;
     for _ in 0..8 {
         last = one
@@ -207,7 +212,7 @@ async fn the_number_of_ended_tasks_is_limited() {
             .id;
         one.wait_run(last, 1).await;
     }
-    let until = std::time::Instant::now() + super::one_node::PATIENCE;
+    let until = std::time::Instant::now() + super::one_node::WAIT_TIMEOUT;
     loop {
         let request = v1::ListTasksRequest::default();
         let tasks = one.client.list_tasks(request).await.unwrap().into_inner().tasks;
@@ -226,13 +231,13 @@ async fn the_number_of_ended_tasks_is_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_that_waits_for_another_try_shows_nothing_of_the_last_one() {
-    let mut one = One::start().await;
+async fn run_awaiting_retry_hides_start_time_and_exit_code_of_last_attempt() {
+    let mut one = TestNode::start().await;
     let mut spec = shell(Form::Now(v1::NowSchedule {}), "exit 3");
     spec.policy = vec![v1::Param::new("tries", "2"), v1::Param::new("retry_delay", "1h")];
     let task = one.submit(spec).await.unwrap().id;
     let id = Some(v1::RunId { task, number: 1 });
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + WAIT_TIMEOUT;
     let run = loop {
         let request = v1::GetRunRequest { run: id };
         let run = one.client.get_run(request).await.unwrap().into_inner().run.unwrap();
@@ -245,7 +250,7 @@ async fn a_run_that_waits_for_another_try_shows_nothing_of_the_last_one() {
     assert_eq!((run.started_at_unix_ms, run.ran_ms, run.exit_code), (None, None, None));
     assert!(run.reason.contains("exit code 3"), "{run:?}");
     let cancel = v1::CancelRequest {
-        request: key(),
+        request: new_request_key(),
         run: id,
     };
     one.client.cancel(cancel).await.unwrap();
@@ -256,8 +261,8 @@ async fn a_run_that_waits_for_another_try_shows_nothing_of_the_last_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_task_runs_next_after_its_pause() {
-    let mut one = One::start().await;
+async fn next_run_of_a_paused_task_is_after_its_pause() {
+    let mut one = TestNode::start().await;
     let every = v1::EverySchedule {
         every_ms: 60_000,
         anchor_unix_ms: None,
@@ -271,8 +276,8 @@ async fn a_paused_task_runs_next_after_its_pause() {
     let tomorrow = status.now_unix_ms + 86_400_000;
     for until in [Some(tomorrow), None] {
         let pause = v1::PauseRequest {
-            request: key(),
-            task: by_id(task),
+            request: new_request_key(),
+            task: task_ref(task),
             until_unix_ms: until,
             note: String::new(),
         };

@@ -1,6 +1,6 @@
 //! New nodes with a join token.
 
-use super::one_node::{KEY, One, PATIENCE, key, link, try_start_in};
+use super::one_node::{CLUSTER_KEY, TestNode, WAIT_TIMEOUT, admin_channel, new_request_key, try_start_in};
 use sched_proto::v1::CreateTokenRequest;
 use sched_proto::v1::access_client::AccessClient;
 use sched_trust::{ClusterKey, Secret, Token, paths};
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 async fn join_token(address: &str) -> Token {
     let secret = Secret::generate().unwrap();
     let request = CreateTokenRequest {
-        request: key(),
+        request: new_request_key(),
         name: "n2".to_owned(),
         secret_sha256: secret.hash().0.to_vec().into(),
         role: "node".to_owned(),
@@ -19,13 +19,15 @@ async fn join_token(address: &str) -> Token {
         lifetime_ms: Some(3_600_000),
         ..CreateTokenRequest::default()
     };
-    let created = AccessClient::new(link(address).await).create_token(request).await;
-    Token::new(KEY.fingerprint(), created.unwrap().into_inner().id, secret)
+    let created = AccessClient::new(admin_channel(address).await)
+        .create_token(request)
+        .await;
+    Token::new(CLUSTER_KEY.fingerprint(), created.unwrap().into_inner().id, secret)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_token_lets_one_node_in() {
-    let one = One::start().await;
+async fn single_use_join_token_admits_only_one_node() {
+    let one = TestNode::start().await;
     let token = join_token(&one.address).await;
     let join = one.node.config().peer_advertise.clone();
     let joining = |settings: &mut Settings| {
@@ -35,12 +37,15 @@ async fn a_join_token_lets_one_node_in() {
         settings.token = Some(token.to_text().to_string().into());
     };
     let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (node, _) = timeout(PATIENCE, try_start_in(&first, joining)).await.unwrap().unwrap();
-    timeout(PATIENCE, node.wait_until_ready()).await.unwrap();
+    let (node, _) = timeout(WAIT_TIMEOUT, try_start_in(&first, joining))
+        .await
+        .unwrap()
+        .unwrap();
+    timeout(WAIT_TIMEOUT, node.wait_until_ready()).await.unwrap();
     let stored = ClusterKey::read(&paths::cluster_key(&node.config().data_dir)).unwrap();
-    assert_eq!(stored.unwrap().fingerprint(), KEY.fingerprint());
+    assert_eq!(stored.unwrap().fingerprint(), CLUSTER_KEY.fingerprint());
 
-    let refused = timeout(PATIENCE, try_start_in(&second, joining)).await.unwrap();
+    let refused = timeout(WAIT_TIMEOUT, try_start_in(&second, joining)).await.unwrap();
     let refused = refused.err().unwrap().to_string();
     assert!(refused.contains("was already used"), "{refused}");
     node.stop().await;

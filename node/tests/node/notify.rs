@@ -1,6 +1,6 @@
 //! Notifications by webhook and mail, also while the receiver fails.
 
-use super::one_node::{One, PATIENCE, by_id, key, shell};
+use super::one_node::{TestNode, WAIT_TIMEOUT, new_request_key, shell, task_ref};
 use sched_proto::v1::{self, schedule::Form};
 use sched_worker::executors::SmtpTls;
 use serde_json::Value;
@@ -10,10 +10,12 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;
 
 /// A received request: its id and its body.
-type Received = (String, Value);
+type ReceivedRequest = (String, Value);
 
 /// Starts a server that answers requests with these statuses, in order.
-async fn hook<const N: usize>(statuses: [&'static str; N]) -> (String, UnboundedReceiver<Received>) {
+async fn start_webhook_server<const N: usize>(
+    statuses: [&'static str; N],
+) -> (String, UnboundedReceiver<ReceivedRequest>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
     let (tx, rx) = unbounded_channel();
@@ -40,8 +42,8 @@ async fn hook<const N: usize>(statuses: [&'static str; N]) -> (String, Unbounded
 async fn a_webhook_is_notified_of_failure_and_recovery() {
     // Like `main`. Another test may have installed it already.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut one = One::start().await;
-    let (url, mut received) = hook(["500 Broken", "200 OK", "204 No Content"]).await;
+    let mut one = TestNode::start().await;
+    let (url, mut received) = start_webhook_server(["500 Broken", "200 OK", "204 No Content"]).await;
     let mut task = shell(Form::Manual(v1::ManualSchedule {}), "exit $SCHED_PARAM_CODE");
     let notify = |event: &str| v1::Param::new("notify", format!("{event}={url}"));
     task.policy = vec![notify("failure"), notify("recovery")];
@@ -50,14 +52,14 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
     // The first run causes no notification. The failure is sent twice, because the first response is an error.
     for (number, code, requests) in [(1, "0", 0), (2, "3", 2), (3, "0", 1)] {
         let trigger = v1::TriggerRequest {
-            request: key(),
-            task: by_id(id),
+            request: new_request_key(),
+            task: task_ref(id),
             params: vec![v1::Param::new("CODE", code)],
         };
         one.client.trigger(trigger).await.unwrap();
         one.wait_run(id, number).await;
         for _ in 0..requests {
-            notifications.push(timeout(PATIENCE, received.recv()).await.unwrap().unwrap());
+            notifications.push(timeout(WAIT_TIMEOUT, received.recv()).await.unwrap().unwrap());
         }
     }
     let [first, second, third] = notifications.try_into().unwrap();
@@ -79,7 +81,7 @@ async fn a_webhook_is_notified_of_failure_and_recovery() {
 }
 
 /// Starts a mail relay that accepts everything, one connection at a time, and returns each message with its envelope.
-async fn relay() -> (String, UnboundedReceiver<Vec<String>>) {
+async fn start_mail_relay() -> (String, UnboundedReceiver<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (tx, rx) = unbounded_channel();
@@ -117,8 +119,8 @@ async fn relay() -> (String, UnboundedReceiver<Vec<String>>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mails_are_sent_for_a_failure_and_for_every_end() {
-    let (address, mut received) = relay().await;
-    let mut one = One::start_with(|settings| {
+    let (address, mut received) = start_mail_relay().await;
+    let mut one = TestNode::start_with(|settings| {
         settings.common.smtp_relay = Some(address);
         settings.common.smtp_tls = Some(SmtpTls::None);
         settings.common.smtp_from = Some("sched@example.org".into());
@@ -132,7 +134,7 @@ async fn mails_are_sent_for_a_failure_and_for_every_end() {
     let id = one.submit(task).await.unwrap().id;
     let mut mails = Vec::new();
     for _ in 0..2 {
-        mails.push(timeout(PATIENCE, received.recv()).await.unwrap().unwrap());
+        mails.push(timeout(WAIT_TIMEOUT, received.recv()).await.unwrap().unwrap());
     }
     for (to, event) in [("ann@example.org", "failure"), ("bob@example.org", "end")] {
         let envelope = format!("RCPT TO:<{to}>");

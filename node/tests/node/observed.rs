@@ -1,6 +1,6 @@
 //! What a node tells monitoring services and collectors, while runs start and end.
 
-use super::one_node::{One, PATIENCE, key, shell};
+use super::one_node::{TestNode, WAIT_TIMEOUT, new_request_key, shell};
 use sched_core::trace::TraceContext;
 use sched_proto::v1::{self, schedule::Form};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,10 +10,10 @@ use tokio::time::timeout;
 use tonic::Request;
 
 /// A received request: its path with the query, and its body.
-type Received = (String, Vec<u8>);
+type ReceivedRequest = (String, Vec<u8>);
 
 /// Starts a server that accepts all requests, and returns its address.
-async fn server() -> (String, UnboundedReceiver<Received>) {
+async fn start_http_server() -> (String, UnboundedReceiver<ReceivedRequest>) {
     // Like `main`. Another test may have installed it already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -22,7 +22,7 @@ async fn server() -> (String, UnboundedReceiver<Received>) {
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            if tx.send(answer(&mut stream).await).is_err() {
+            if tx.send(read_and_acknowledge(&mut stream).await).is_err() {
                 return;
             }
         }
@@ -30,7 +30,7 @@ async fn server() -> (String, UnboundedReceiver<Received>) {
     (url, rx)
 }
 
-async fn answer(stream: &mut TcpStream) -> Received {
+async fn read_and_acknowledge(stream: &mut TcpStream) -> ReceivedRequest {
     let mut bytes = Vec::new();
     loop {
         assert_ne!(stream.read_buf(&mut bytes).await.unwrap(), 0, "incomplete request");
@@ -52,20 +52,20 @@ async fn answer(stream: &mut TcpStream) -> Received {
     }
 }
 
-async fn next(received: &mut UnboundedReceiver<Received>) -> Received {
-    timeout(PATIENCE, received.recv()).await.unwrap().unwrap()
+async fn next_request(received: &mut UnboundedReceiver<ReceivedRequest>) -> ReceivedRequest {
+    timeout(WAIT_TIMEOUT, received.recv()).await.unwrap().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_monitoring_service_hears_of_each_run() {
-    let (url, mut received) = server().await;
-    let mut one = One::start().await;
+async fn monitoring_service_is_pinged_at_start_and_end_of_each_run() {
+    let (url, mut received) = start_http_server().await;
+    let mut one = TestNode::start().await;
     for (script, end) in [("true", "/check?"), ("exit 3", "/check/fail?")] {
         let mut task = shell(Form::Now(v1::NowSchedule {}), script);
         task.policy = vec![v1::Param::new("heartbeat_url", format!("{url}/check"))];
         let id = one.submit(task).await.unwrap().id;
-        let (start, _) = next(&mut received).await;
-        let (path, text) = next(&mut received).await;
+        let (start, _) = next_request(&mut received).await;
+        let (path, text) = next_request(&mut received).await;
         let run = start.strip_prefix("/check/start?rid=").unwrap();
         assert_eq!(path, format!("{end}rid={run}"), "start and end name the same run");
         let text = String::from_utf8(text).unwrap();
@@ -76,20 +76,20 @@ async fn a_monitoring_service_hears_of_each_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_monitoring_service_hears_that_the_scheduler_works() {
-    let (url, mut received) = server().await;
-    let one = One::start_with(|settings| settings.heartbeat_url = Some(format!("{url}/cluster"))).await;
-    assert_eq!(next(&mut received).await.0, "/cluster");
+async fn monitoring_service_is_pinged_while_the_scheduler_is_healthy() {
+    let (url, mut received) = start_http_server().await;
+    let one = TestNode::start_with(|settings| settings.heartbeat_url = Some(format!("{url}/cluster"))).await;
+    assert_eq!(next_request(&mut received).await.0, "/cluster");
     one.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_run_and_its_command_continue_the_trace_of_the_caller() {
-    let (url, mut received) = server().await;
-    let mut one = One::start_with(|settings| settings.common.otlp_endpoint = Some(url)).await;
+    let (url, mut received) = start_http_server().await;
+    let mut one = TestNode::start_with(|settings| settings.common.otlp_endpoint = Some(url)).await;
     let caller = TraceContext::new(b"caller", true);
     let mut request = Request::new(v1::SubmitRequest {
-        request: key(),
+        request: new_request_key(),
         task: Some(shell(Form::Now(v1::NowSchedule {}), "echo $TRACEPARENT")),
         late_ok: false,
         document: None,
@@ -115,7 +115,7 @@ async fn a_run_and_its_command_continue_the_trace_of_the_caller() {
     let mut missing = vec![b"run".to_vec(), b"wait".to_vec(), b"attempt".to_vec()];
     missing.extend([caller.span, of_command.span].map(|span| span.to_be_bytes().to_vec()));
     while !missing.is_empty() {
-        let (path, body) = next(&mut received).await;
+        let (path, body) = next_request(&mut received).await;
         assert_eq!(path, "/v1/traces");
         assert!(contains(&body, &caller.trace.to_be_bytes()));
         missing.retain(|part| !contains(&body, part));

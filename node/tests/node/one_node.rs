@@ -24,13 +24,13 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 /// Timeout for anything that is expected to happen.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The key of all test clusters. Those of this machine's user are left alone.
-pub(crate) static KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().unwrap());
+pub(crate) static CLUSTER_KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().unwrap());
 
 /// A connection with a token.
-pub(crate) type Link = InterceptedService<Channel, Bearer>;
+pub(crate) type AuthenticatedChannel = InterceptedService<Channel, Bearer>;
 
 /// Sends a token with each call.
 #[derive(Clone)]
@@ -43,14 +43,14 @@ impl Interceptor for Bearer {
     }
 }
 
-pub(crate) struct One {
+pub(crate) struct TestNode {
     pub(crate) node: Node,
-    pub(crate) client: SchedulerClient<Link>,
+    pub(crate) client: SchedulerClient<AuthenticatedChannel>,
     pub(crate) address: String,
     _dir: TempDir,
 }
 
-impl One {
+impl TestNode {
     pub(crate) async fn start() -> Self {
         Self::start_with(|_| {}).await
     }
@@ -70,7 +70,7 @@ impl One {
 
     pub(crate) async fn submit(&mut self, spec: v1::TaskSpec) -> Result<v1::SubmitReply, Status> {
         let request = v1::SubmitRequest {
-            request: key(),
+            request: new_request_key(),
             task: Some(spec),
             late_ok: false,
             document: None,
@@ -80,7 +80,7 @@ impl One {
 
     pub(crate) async fn wait_run(&mut self, task: u64, number: u64) -> v1::Run {
         let subject = Some(wait_request::Subject::Run(v1::RunId { task, number }));
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             let request = v1::WaitRequest {
                 subject: subject.clone(),
@@ -98,7 +98,7 @@ impl One {
     }
 
     async fn wait_task(&mut self, task: u64) -> v1::WaitReply {
-        let subject = Some(wait_request::Subject::Task(by_id(task).unwrap()));
+        let subject = Some(wait_request::Subject::Task(task_ref(task).unwrap()));
         let request = v1::WaitRequest {
             subject,
             timeout_ms: 30_000,
@@ -110,25 +110,25 @@ impl One {
 }
 
 pub(crate) fn endpoint(address: &str) -> Endpoint {
-    let trusted = TrustAnchor::Cluster(KEY.fingerprint());
-    sched_trust::endpoint(address, trusted, None, PATIENCE).unwrap()
+    let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
+    sched_trust::endpoint(address, trusted, None, WAIT_TIMEOUT).unwrap()
 }
 
 /// Connects with the rights of an admin.
-pub(crate) async fn link(address: &str) -> Link {
-    let bearer = Bearer(KEY.admin_token().to_authorization());
+pub(crate) async fn admin_channel(address: &str) -> AuthenticatedChannel {
+    let bearer = Bearer(CLUSTER_KEY.admin_token().to_authorization());
     InterceptedService::new(endpoint(address).connect().await.unwrap(), bearer)
 }
 
-async fn connect(address: &str) -> SchedulerClient<Link> {
-    SchedulerClient::new(link(address).await)
+async fn connect(address: &str) -> SchedulerClient<AuthenticatedChannel> {
+    SchedulerClient::new(admin_channel(address).await)
 }
 
 /// Opens a TLS connection for a program that does not speak gRPC.
-pub(crate) async fn tls(address: &str) -> TlsStream<TcpStream> {
+pub(crate) async fn connect_tls(address: &str) -> TlsStream<TcpStream> {
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().dangerous();
-    let trusted = TrustAnchor::Cluster(KEY.fingerprint());
+    let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
     let config = config
         .with_custom_certificate_verifier(Arc::new(trusted))
         .with_no_client_auth();
@@ -142,7 +142,7 @@ pub(crate) async fn tls(address: &str) -> TlsStream<TcpStream> {
 
 async fn start_in(dir: &TempDir, more: impl FnOnce(&mut Settings)) -> (Node, String) {
     let (node, address) = try_start_in(dir, more).await.unwrap();
-    timeout(PATIENCE, node.wait_until_ready()).await.unwrap();
+    timeout(WAIT_TIMEOUT, node.wait_until_ready()).await.unwrap();
     (node, address)
 }
 
@@ -155,7 +155,7 @@ pub(crate) async fn try_start_in(
     let [client, peers] = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let peer = peers.local_addr().unwrap().to_string();
     let key_file = dir.path().join("cluster.key");
-    KEY.save(&key_file).unwrap();
+    CLUSTER_KEY.save(&key_file).unwrap();
     let mut settings = Settings {
         data_dir: Some(dir.path().join("data")),
         listen: Some(client.local_addr().unwrap().to_string()),
@@ -167,14 +167,14 @@ pub(crate) async fn try_start_in(
     };
     more(&mut settings);
     let mut config = Config::resolve(settings).unwrap();
-    let listeners = Listeners::bound(&mut config, client, peers).unwrap();
+    let listeners = Listeners::from_sockets(&mut config, client, peers).unwrap();
     let address = config.listen.to_string();
     // This test process cannot act as the supervisor.
     let supervisor = env!("CARGO_BIN_EXE_schednode").into();
     Ok((Node::start_with(config, listeners, supervisor).await?, address))
 }
 
-pub(crate) fn key() -> Option<v1::RequestKey> {
+pub(crate) fn new_request_key() -> Option<v1::RequestKey> {
     let key = format!("{:032x}", rand::random::<u128>());
     let caller = v1::CallerKey {
         namespace: String::new(),
@@ -185,7 +185,7 @@ pub(crate) fn key() -> Option<v1::RequestKey> {
     })
 }
 
-pub(crate) fn by_id(id: u64) -> Option<v1::TaskRef> {
+pub(crate) fn task_ref(id: u64) -> Option<v1::TaskRef> {
     Some(v1::TaskRef {
         by: Some(v1::task_ref::By::Id(id)),
     })
@@ -211,7 +211,7 @@ fn now() -> Form {
     Form::Now(v1::NowSchedule {})
 }
 
-fn soon(delay_ms: u64) -> Form {
+fn after_delay(delay_ms: u64) -> Form {
     Form::In(v1::InSchedule { delay_ms })
 }
 
@@ -228,8 +228,8 @@ pub(crate) fn shell(form: Form, script: &str) -> v1::TaskSpec {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_task_runs_when_due_and_is_listed_afterwards() {
-    let mut one = One::start().await;
-    let task = one.submit(sample(soon(300))).await.unwrap();
+    let mut one = TestNode::start().await;
+    let task = one.submit(sample(after_delay(300))).await.unwrap();
     assert_eq!(task.state(), v1::TaskState::Queued);
     let ended = one.wait_task(task.id).await;
     assert_eq!(ended.task.unwrap().state(), v1::TaskState::Finished);
@@ -238,7 +238,7 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
     assert!((0..5000).contains(&run.late_ms.unwrap()), "{run:?}");
 
     let items = (0..20).map(|_| v1::SubmitRequest {
-        request: key(),
+        request: new_request_key(),
         task: Some(sample(now())),
         late_ok: false,
         document: None,
@@ -285,7 +285,7 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn output_is_read_and_followed_while_a_command_runs() {
-    let mut one = One::start().await;
+    let mut one = TestNode::start().await;
     let script = "echo begin; while [ ! -e go ]; do sleep 0.05; done; echo end; rm go; exit 3";
     let task = one.submit(shell(now(), script)).await.unwrap();
     let run = Some(v1::RunId {
@@ -300,10 +300,17 @@ async fn output_is_read_and_followed_while_a_command_runs() {
     let mut logs = one.client.logs(request).await.unwrap().into_inner();
     let mut text = Vec::new();
     while !text.ends_with(b"begin\n") {
-        text.extend(timeout(PATIENCE, logs.message()).await.unwrap().unwrap().unwrap().data);
+        text.extend(
+            timeout(WAIT_TIMEOUT, logs.message())
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap()
+                .data,
+        );
     }
     std::fs::write(one.node.config().data_dir.join("worker/work/go"), b"").unwrap();
-    while let Some(chunk) = timeout(PATIENCE, logs.message()).await.unwrap().unwrap() {
+    while let Some(chunk) = timeout(WAIT_TIMEOUT, logs.message()).await.unwrap().unwrap() {
         text.extend(chunk.data);
     }
     assert_eq!(text, b"begin\nend\n");
@@ -330,12 +337,12 @@ async fn output_is_read_and_followed_while_a_command_runs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_are_moved_paused_triggered_and_cancelled() {
-    let mut one = One::start().await;
-    let far = one.submit(sample(soon(3_600_000))).await.unwrap();
+    let mut one = TestNode::start().await;
+    let far = one.submit(sample(after_delay(3_600_000))).await.unwrap();
     let start = Some(v1::move_request::Start::InMs(200));
     let request = v1::MoveRequest {
-        request: key(),
-        task: by_id(far.id),
+        request: new_request_key(),
+        task: task_ref(far.id),
         start,
         ..v1::MoveRequest::default()
     };
@@ -360,8 +367,8 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
     };
     assert_eq!(alarm.next_run, Some(due(event)));
     let request = v1::MoveRequest {
-        request: key(),
-        task: by_id(alarm.id),
+        request: new_request_key(),
+        task: task_ref(alarm.id),
         start: Some(v1::move_request::Start::AtUnixMs(event + 60_000)),
         ..v1::MoveRequest::default()
     };
@@ -375,26 +382,26 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
     let every = one.submit(sample(form)).await.unwrap().id;
     one.wait_run(every, 3).await;
     let pause = v1::PauseRequest {
-        request: key(),
-        task: by_id(every),
+        request: new_request_key(),
+        task: task_ref(every),
         ..v1::PauseRequest::default()
     };
     one.client.pause(pause).await.unwrap();
-    let get = v1::GetTaskRequest { task: by_id(every) };
+    let get = v1::GetTaskRequest { task: task_ref(every) };
     let task = one.client.get_task(get).await.unwrap().into_inner().task.unwrap();
     assert!(task.pause.is_some());
     one.client
         .resume(v1::ResumeRequest {
-            request: key(),
-            task: by_id(every),
+            request: new_request_key(),
+            task: task_ref(every),
         })
         .await
         .unwrap();
     one.wait_run(every, task.runs_created + 2).await;
     one.client
         .dequeue(v1::DequeueRequest {
-            request: key(),
-            task: by_id(every),
+            request: new_request_key(),
+            task: task_ref(every),
             kill: true,
         })
         .await
@@ -406,13 +413,16 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
         .unwrap()
         .id;
     let trigger = v1::TriggerRequest {
-        request: key(),
-        task: by_id(manual),
+        request: new_request_key(),
+        task: task_ref(manual),
         params: Vec::new(),
     };
     let run = one.client.trigger(trigger).await.unwrap().into_inner().run;
     one.client
-        .cancel(v1::CancelRequest { request: key(), run })
+        .cancel(v1::CancelRequest {
+            request: new_request_key(),
+            run,
+        })
         .await
         .unwrap();
     assert_eq!(one.wait_run(manual, 1).await.state(), v1::RunState::Terminated);
@@ -421,11 +431,11 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operations_stay_in_the_spool_during_a_shutdown() {
-    let mut one = One::start().await;
-    let before = one.submit(sample(soon(1500))).await.unwrap();
+    let mut one = TestNode::start().await;
+    let before = one.submit(sample(after_delay(1500))).await.unwrap();
     one.client
         .shutdown(v1::ShutdownRequest {
-            request: key(),
+            request: new_request_key(),
             message: "service".into(),
         })
         .await
@@ -441,13 +451,20 @@ async fn operations_stay_in_the_spool_during_a_shutdown() {
     assert_eq!(show.ops.len(), 1);
     let cleared = one
         .client
-        .clear_spool(v1::ClearSpoolRequest { request: key() })
+        .clear_spool(v1::ClearSpoolRequest {
+            request: new_request_key(),
+        })
         .await
         .unwrap()
         .into_inner();
     assert_eq!(cleared.removed, 1);
     let spooled = one.submit(sample(now())).await.unwrap();
-    one.client.start(v1::StartRequest { request: key() }).await.unwrap();
+    one.client
+        .start(v1::StartRequest {
+            request: new_request_key(),
+        })
+        .await
+        .unwrap();
     one.wait_task(spooled.id).await;
     one.wait_task(before.id).await;
     one.node.stop().await;
@@ -455,7 +472,7 @@ async fn operations_stay_in_the_spool_during_a_shutdown() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_tasks_are_rejected_with_the_field_name() {
-    let mut one = One::start().await;
+    let mut one = TestNode::start().await;
     let cron = |expr: &str| {
         Form::Cron(v1::CronSchedule {
             expr: expr.into(),
@@ -464,7 +481,7 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
     };
     let named = |name: String| v1::TaskSpec {
         name: Some(name),
-        ..sample(soon(60_000))
+        ..sample(after_delay(60_000))
     };
     let payload = vec![0; 64 * 1024 + 1].into();
     let big = v1::SampleAction {
@@ -478,11 +495,11 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
         (sample(Form::At(v1::AtSchedule { at_unix_ms: 1000 })), "schedule.at"),
         (named("n".repeat(257)), "name"),
         (named("42".into()), "name"),
-        (spec(soon(1), v1::action::Kind::Sample(big)), "action"),
+        (spec(after_delay(1), v1::action::Kind::Sample(big)), "action"),
         (
             v1::TaskSpec {
                 action: None,
-                ..sample(soon(1))
+                ..sample(after_delay(1))
             },
             "action",
         ),
@@ -498,7 +515,7 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
     }
     let e = one
         .client
-        .get_task(v1::GetTaskRequest { task: by_id(99) })
+        .get_task(v1::GetTaskRequest { task: task_ref(99) })
         .await
         .unwrap_err();
     assert_eq!(e.code(), Code::NotFound);
@@ -522,23 +539,29 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_closes_the_connection_but_not_the_node() {
-    let mut one = One::start().await;
+    let mut one = TestNode::start().await;
     let nothing = b"\x00\xff\x13\x37 nothing that anybody speaks, longer than a preface".as_slice();
     let bad_frame = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\xff\xff\xff\xff\xff\xff".as_slice();
     for garbage in [nothing, bad_frame] {
         let mut stream = TcpStream::connect(&one.address).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         // The connection must be closed, with or without an error.
-        let _ = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.unwrap();
+        let _ = timeout(WAIT_TIMEOUT, stream.read_to_end(&mut Vec::new()))
+            .await
+            .unwrap();
     }
     // A silent connection is closed too, after a timeout: before the handshake and after it.
     let mut silent = TcpStream::connect(&one.address).await.unwrap();
-    let _ = timeout(PATIENCE, silent.read_to_end(&mut Vec::new())).await.unwrap();
-    let mut silent = tls(&one.address).await;
-    let _ = timeout(PATIENCE, silent.read_to_end(&mut Vec::new())).await.unwrap();
+    let _ = timeout(WAIT_TIMEOUT, silent.read_to_end(&mut Vec::new()))
+        .await
+        .unwrap();
+    let mut silent = connect_tls(&one.address).await;
+    let _ = timeout(WAIT_TIMEOUT, silent.read_to_end(&mut Vec::new()))
+        .await
+        .unwrap();
 
-    let mut http = tls(&one.address).await;
-    let token = KEY.admin_token().to_text();
+    let mut http = connect_tls(&one.address).await;
+    let token = CLUSTER_KEY.admin_token().to_text();
     let request = format!(
         "GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n",
         *token
@@ -548,7 +571,7 @@ async fn garbage_closes_the_connection_but_not_the_node() {
     http.read_to_string(&mut text).await.unwrap();
     assert!(text.starts_with("HTTP/1.1 200"), "{text}");
     assert!(text.contains("sched_connections_timed_out_total 1"), "{text}");
-    one.submit(sample(soon(1))).await.unwrap();
+    one.submit(sample(after_delay(1))).await.unwrap();
     one.node.stop().await;
 }
 
@@ -557,15 +580,15 @@ async fn queued_tasks_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (node, address) = start_in(&dir, |_| {}).await;
     let request = v1::SubmitRequest {
-        request: key(),
-        task: Some(sample(soon(1000))),
+        request: new_request_key(),
+        task: Some(sample(after_delay(1000))),
         late_ok: false,
         document: None,
     };
     let id = connect(&address).await.submit(request).await.unwrap().into_inner().id;
     node.stop().await;
     let (node, address) = start_in(&dir, |_| {}).await;
-    let subject = Some(wait_request::Subject::Task(by_id(id).unwrap()));
+    let subject = Some(wait_request::Subject::Task(task_ref(id).unwrap()));
     let request = v1::WaitRequest {
         subject,
         timeout_ms: 30_000,

@@ -2,7 +2,7 @@
 
 use crate::api::ApiContext;
 use crate::api::lists::page_size;
-use crate::api::reads::barrier;
+use crate::api::reads::read_barrier;
 use crate::auth::Caller;
 use crate::shared::OrStop;
 use crate::status::ApiError;
@@ -21,10 +21,10 @@ use tokio::time::{Instant, sleep};
 /// Longest wait for new lines.
 const WAIT_MS_MAX: u32 = 60_000;
 /// Interval between looks for new lines.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A line with its part and number.
-type Numbered = (AuditLog, u64, AuditLine);
+type NumberedLine = (AuditLog, u64, AuditLine);
 
 /// What to read.
 struct Query {
@@ -42,13 +42,13 @@ pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) 
         return Err(Reject::invalid("wait_ms", problem).into());
     }
     let until = Instant::now() + Duration::from_millis(call.wait_ms.into());
-    let query = query(&call)?;
-    barrier(api).await?;
+    let query = parse_query(&call)?;
+    read_barrier(api).await?;
     loop {
         let (lines, next) = {
             let view = api.replica.view();
-            caller.on(&view, Call::Audit)?;
-            query.lines(&view).or_stop()
+            caller.authorize(&view, Call::Audit)?;
+            query.read_lines(&view).or_stop()
         };
         if !lines.is_empty() || Instant::now() >= until {
             let lines = lines
@@ -60,13 +60,13 @@ pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) 
             });
         }
         tokio::select! {
-            () = sleep(LOOK_AGAIN) => {}
+            () = sleep(POLL_INTERVAL) => {}
             () = api.stopping.cancelled() => return Err(status::stopping().into()),
         }
     }
 }
 
-fn query(call: &AuditRequest) -> Result<Query, ApiError> {
+fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
     let logs = match AuditPart::try_from(call.part) {
         Ok(AuditPart::Unspecified) => AuditLog::ALL.to_vec(),
         Ok(AuditPart::Cluster) => vec![AuditLog::Cluster],
@@ -90,7 +90,7 @@ fn query(call: &AuditRequest) -> Result<Query, ApiError> {
 
 impl Query {
     /// Returns the lines, the oldest first, and the number with which to continue.
-    fn lines(&self, view: &impl View) -> Result<(Vec<Numbered>, u64), Fault> {
+    fn read_lines(&self, view: &impl View) -> Result<(Vec<NumberedLine>, u64), Fault> {
         let heads = state::meta(view)?.audit;
         let (mut lines, mut next) = (Vec::new(), 0);
         for log in &self.logs {
@@ -99,7 +99,7 @@ impl Query {
                 Some(since) => first_line_since(view, *log, head, since)?,
                 None => self.from.max(head.first),
             };
-            let found = self.lines_of(view, *log, head, first)?;
+            let found = self.read_log_lines(view, *log, head, first)?;
             next = first + found.len() as u64;
             lines.extend(found);
         }
@@ -111,7 +111,13 @@ impl Query {
         Ok((lines, next))
     }
 
-    fn lines_of(&self, view: &impl View, log: AuditLog, head: &AuditHead, first: u64) -> Result<Vec<Numbered>, Fault> {
+    fn read_log_lines(
+        &self,
+        view: &impl View,
+        log: AuditLog,
+        head: &AuditHead,
+        first: u64,
+    ) -> Result<Vec<NumberedLine>, Fault> {
         // The first key of a part begins at number 0.
         if first >= head.next {
             return Ok(Vec::new());
@@ -120,7 +126,7 @@ impl Query {
         let pairs = view.scan(Table::Audit, &from, &to, self.limit)?;
         let decode = |(number, (key, value)): (u64, &(Vec<u8>, Vec<u8>))| {
             let line: AuditLine = decode_record(Table::Audit, key, Kind::AuditLine, value)?;
-            Ok::<Numbered, Fault>((log, number, line))
+            Ok::<NumberedLine, Fault>((log, number, line))
         };
         (first..).zip(&pairs).map(decode).collect()
     }
@@ -161,7 +167,7 @@ mod tests {
     }
 
     fn read(tables: &MemTables, call: &AuditRequest) -> (Vec<(AuditLog, u64)>, u64) {
-        let (lines, next) = query(call).unwrap().lines(tables).unwrap();
+        let (lines, next) = parse_query(call).unwrap().read_lines(tables).unwrap();
         (lines.into_iter().map(|(log, number, _)| (log, number)).collect(), next)
     }
 
@@ -175,7 +181,7 @@ mod tests {
         };
         let (mut lines, mut hash) = (Vec::new(), [0; 32]);
         loop {
-            let (page, next) = query(&call).unwrap().lines(&tables).unwrap();
+            let (page, next) = parse_query(&call).unwrap().read_lines(&tables).unwrap();
             if page.is_empty() {
                 assert_eq!(next, call.from);
                 break;
@@ -203,6 +209,6 @@ mod tests {
             from: 1,
             ..AuditRequest::default()
         };
-        assert!(query(&call).is_err(), "each part has its own numbers");
+        assert!(parse_query(&call).is_err(), "each part has its own numbers");
     }
 }

@@ -7,9 +7,9 @@ mod secrets;
 mod tokens;
 mod trust;
 
-use super::service::{Answer, admit_long, serve};
+use super::service::{RpcResult, admit_long_call, serve};
 use crate::api::ApiContext;
-use crate::auth::split;
+use crate::auth::split_request;
 use crate::{reporter, status};
 use sched_core::Reject;
 use sched_core::access::Principal;
@@ -49,21 +49,21 @@ serve! {
         get_trust(GetTrustRequest) -> TrustReply = trust::get;
     }
 
-    async fn audit(&self, request: Request<AuditRequest>) -> Answer<AuditReply> {
-        let _permit = admit_long(&self.api, &self.long)?;
-        let (caller, call) = split(request)?;
+    async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditReply> {
+        let _permit = admit_long_call(&self.api, &self.long)?;
+        let (caller, call) = split_request(request)?;
         Ok(Response::new(audit::read(&self.api, &caller, call).await?))
     }
 
-    async fn report(&self, request: Request<ReportRequest>) -> Answer<ReportReply> {
-        let (caller, call) = split(request)?;
+    async fn report(&self, request: Request<ReportRequest>) -> RpcResult<ReportReply> {
+        let (caller, call) = split_request(request)?;
         // Users with a token could otherwise write what they want into the audit log.
         if !matches!(caller.principal, Principal::Key { .. }) {
             let problem = "only nodes report, which have the cluster key".to_owned();
-            return Err(status::rejected(&Reject::Denied { problem }));
+            return Err(status::from_reject(&Reject::Denied { problem }));
         }
         let recorded = reporter::record(&self.api, &call).await;
-        recorded.map_err(|error| status::refuse(&error))?;
+        recorded.map_err(|error| status::from_propose_error(&error))?;
         Ok(Response::new(ReportReply {}))
     }
 }

@@ -1,9 +1,9 @@
 //! Rules of namespaces.
 
 use crate::api::ApiContext;
-use crate::api::changes::change;
-use crate::api::idempotency::Asked;
-use crate::api::reads::barrier;
+use crate::api::changes::propose_change;
+use crate::api::idempotency::RequestContext;
+use crate::api::reads::read_barrier;
 use crate::auth::Caller;
 use crate::shared::OrStop;
 use crate::status::ApiError;
@@ -24,14 +24,14 @@ pub(super) async fn set(
     caller: &Caller,
     mut call: SetNamespaceRequest,
 ) -> Result<SetNamespaceReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let rules = rules_from_wire(call.rules.unwrap_or_default())?;
     let set = AccessChange::SetNamespace {
         namespace: call.name.clone(),
         rules: Box::new(rules),
         generation: call.generation,
     };
-    change(api, &asked, Command::Access(Box::new(set))).await?;
+    propose_change(api, &asked, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key, Kind::Namespace).or_stop();
     // It may have been deleted meanwhile.
@@ -45,9 +45,9 @@ pub(super) async fn delete(
     caller: &Caller,
     mut call: DeleteNamespaceRequest,
 ) -> Result<DeleteNamespaceReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let delete = AccessChange::DeleteNamespace { namespace: call.name };
-    change(api, &asked, Command::Access(Box::new(delete))).await?;
+    propose_change(api, &asked, Command::Access(Box::new(delete))).await?;
     Ok(DeleteNamespaceReply {})
 }
 
@@ -56,9 +56,9 @@ pub(super) async fn list(
     caller: &Caller,
     _: ListNamespacesRequest,
 ) -> Result<ListNamespacesReply, ApiError> {
-    barrier(api).await?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    caller.on(&view, Call::ListNamespaces)?;
+    caller.authorize(&view, Call::ListNamespaces)?;
     let (from, to) = Key::namespaces_range();
     let most = usize::try_from(NAMESPACES_MAX).unwrap_or(usize::MAX);
     let mut namespaces = Vec::new();

@@ -1,11 +1,11 @@
 //! Secrets. Their values are encrypted before they are proposed, and no call returns them.
 
 use crate::api::ApiContext;
-use crate::api::changes::{change, propose, remembered};
-use crate::api::idempotency::Asked;
-use crate::api::reads::barrier;
+use crate::api::changes::{propose, propose_change, remembered};
+use crate::api::idempotency::RequestContext;
+use crate::api::reads::read_barrier;
 use crate::auth::Caller;
-use crate::secrets::{Place, key_of, newest_key, seal};
+use crate::secrets::{SecretId, key_for_epoch, newest_key, seal};
 use crate::shared::{OrStop, offload};
 use crate::status::ApiError;
 use crate::{state, status};
@@ -29,11 +29,11 @@ use sched_trust::ClusterKey;
 /// Attempts to set a secret while others change it.
 const CONFLICTS_MAX: usize = 5;
 /// Secrets read at once. Each has up to 32 KiB.
-const PAGE: usize = 100;
+const SECRETS_PER_PAGE: usize = 100;
 /// Bytes that encryption adds to a value.
 const TAG_BYTES: usize = 16;
 
-fn namespace_of(name: String) -> String {
+fn namespace_or_default(name: String) -> String {
     if name.is_empty() {
         DEFAULT_NAMESPACE.to_owned()
     } else {
@@ -48,25 +48,25 @@ pub(super) async fn set(
 ) -> Result<SetSecretReply, ApiError> {
     // The hash of a request is stored, and would help to guess the value.
     let value = std::mem::take(&mut call.value);
-    let mut asked = Asked::read(caller, &mut call)?;
+    let mut asked = RequestContext::from_request(caller, &mut call)?;
     let new = NewSecret {
-        namespace: namespace_of(call.namespace),
+        namespace: namespace_or_default(call.namespace),
         name: call.name,
         value,
         hosts: allow_list_from_wire("hosts", call.hosts)?,
     };
     caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
     new.check()?;
-    asked.content = new.content(&api.keys.cluster(), asked.content);
+    asked.content = new.content_hash(&api.keys.newest_cluster_key(), asked.content);
     for _ in 0..CONFLICTS_MAX {
         let (version, command) = {
             let view = api.replica.view();
-            let version = version_of(&view, &new.namespace, &new.name).or_stop();
+            let version = secret_version(&view, &new.namespace, &new.name).or_stop();
             if remembered(&view, &asked, Call::SetSecret)?.is_some() {
                 return Ok(SetSecretReply { version });
             }
             let (epoch, key) = newest_key(&api.keys, &state::trust(&view).or_stop())?;
-            let sealed = new.sealed((epoch, &*key), version + 1);
+            let sealed = new.to_sealed_command((epoch, &*key), version + 1);
             let command = sealed.ok_or_else(|| status::internal("a secret could not be encrypted"))?;
             (version + 1, command)
         };
@@ -82,7 +82,7 @@ pub(super) async fn set(
 }
 
 /// Returns the version of a secret; 0 if it does not exist.
-fn version_of(view: &impl View, namespace: &str, name: &str) -> Result<u64, Fault> {
+fn secret_version(view: &impl View, namespace: &str, name: &str) -> Result<u64, Fault> {
     let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name), Kind::Secret)?;
     Ok(secret.map_or(0, |secret| secret.version))
 }
@@ -107,15 +107,15 @@ impl NewSecret {
     }
 
     /// Adds the value to the hash of the request. Without the cluster key, a guess cannot be checked.
-    fn content(&self, key: &ClusterKey, request: u64) -> u64 {
+    fn content_hash(&self, key: &ClusterKey, request: u64) -> u64 {
         // Versions begin at 1, so this key encrypts nothing.
         let mixed = key.secret_key(&self.value, &self.namespace, &self.name, 0);
         hash::stable_hash(&[&request.to_be_bytes()[..], &mixed[..]].concat())
     }
 
     /// Returns the command that sets a version of the secret.
-    fn sealed(&self, key: (u32, &ClusterKey), version: u64) -> Option<Command> {
-        let place = Place {
+    fn to_sealed_command(&self, key: (u32, &ClusterKey), version: u64) -> Option<Command> {
+        let place = SecretId {
             namespace: &self.namespace,
             name: &self.name,
             version,
@@ -135,12 +135,12 @@ pub(super) async fn delete(
     caller: &Caller,
     mut call: DeleteSecretRequest,
 ) -> Result<DeleteSecretReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let delete = AccessChange::DeleteSecret {
-        namespace: namespace_of(call.namespace),
+        namespace: namespace_or_default(call.namespace),
         name: call.name,
     };
-    change(api, &asked, Command::Access(Box::new(delete))).await?;
+    propose_change(api, &asked, Command::Access(Box::new(delete))).await?;
     Ok(DeleteSecretReply {})
 }
 
@@ -149,9 +149,9 @@ pub(super) async fn list(
     caller: &Caller,
     call: ListSecretsRequest,
 ) -> Result<ListSecretsReply, ApiError> {
-    barrier(api).await?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    let access = caller.on(&view, Call::ListSecrets)?;
+    let access = caller.authorize(&view, Call::ListSecrets)?;
     let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
         access.check_call(Call::ListSecrets, Some(namespace))?;
@@ -159,8 +159,8 @@ pub(super) async fn list(
     let trust = state::trust(&view).or_stop();
     let keys = api.keys.clone();
     let secrets = offload(move || {
-        let is_locked = |secret: &Secret| key_of(&keys, &trust, secret.value.epoch).is_none();
-        secrets_in(&view, &access, namespace.as_deref(), is_locked).or_stop()
+        let is_locked = |secret: &Secret| key_for_epoch(&keys, &trust, secret.value.epoch).is_none();
+        list_visible_secrets(&view, &access, namespace.as_deref(), is_locked).or_stop()
     });
     Ok(ListSecretsReply {
         secrets: secrets.await?,
@@ -168,7 +168,7 @@ pub(super) async fn list(
 }
 
 /// Returns the secrets of a namespace, or all that the caller may see.
-fn secrets_in(
+fn list_visible_secrets(
     view: &impl View,
     access: &Access,
     namespace: Option<&str>,
@@ -177,7 +177,7 @@ fn secrets_in(
     let (mut from, to) = namespace.map_or_else(Key::all_secrets_range, Key::secrets_range);
     let mut secrets = Vec::new();
     loop {
-        let page = view.scan(Table::Access, &from, &to, PAGE)?;
+        let page = view.scan(Table::Access, &from, &to, SECRETS_PER_PAGE)?;
         for (key, value) in &page {
             let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
             let (namespace, name) = decode_secret(key).ok_or_else(|| Fault::Inconsistent("key of a secret".into()))?;
@@ -186,7 +186,7 @@ fn secrets_in(
             }
         }
         match page.last() {
-            Some((last, _)) if page.len() == PAGE => from = [last.as_slice(), &[0]].concat(),
+            Some((last, _)) if page.len() == SECRETS_PER_PAGE => from = [last.as_slice(), &[0]].concat(),
             _ => return Ok(secrets),
         }
     }
@@ -205,9 +205,9 @@ mod tests {
             hosts: AllowList::ANY,
         };
         let (key, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
-        assert_eq!(new("a").content(&key, 1), new("a").content(&key, 1));
-        assert_ne!(new("a").content(&key, 1), new("b").content(&key, 1));
-        assert_ne!(new("a").content(&key, 1), new("a").content(&key, 2));
-        assert_ne!(new("a").content(&key, 1), new("a").content(&other, 1));
+        assert_eq!(new("a").content_hash(&key, 1), new("a").content_hash(&key, 1));
+        assert_ne!(new("a").content_hash(&key, 1), new("b").content_hash(&key, 1));
+        assert_ne!(new("a").content_hash(&key, 1), new("a").content_hash(&key, 2));
+        assert_ne!(new("a").content_hash(&key, 1), new("a").content_hash(&other, 1));
     }
 }

@@ -1,10 +1,10 @@
 //! Access tokens. The caller makes the secret of a token and sends only its hash.
 
 use crate::api::ApiContext;
-use crate::api::changes::{change, other_call};
-use crate::api::idempotency::Asked;
+use crate::api::changes::{key_reused_error, propose_change};
+use crate::api::idempotency::RequestContext;
 use crate::api::lists::page_size;
-use crate::api::reads::barrier;
+use crate::api::reads::read_barrier;
 use crate::auth::Caller;
 use crate::shared::OrStop;
 use crate::status::ApiError;
@@ -22,10 +22,10 @@ use sched_proto::v1::{
 };
 
 /// Proposes a change and returns the id of the token that it created.
-async fn created(api: &ApiContext, asked: &Asked, access: AccessChange) -> Result<u64, ApiError> {
-    match change(api, asked, Command::Access(Box::new(access))).await? {
+async fn propose_new_token(api: &ApiContext, asked: &RequestContext, access: AccessChange) -> Result<u64, ApiError> {
+    match propose_change(api, asked, Command::Access(Box::new(access))).await? {
         Reply::AccessToken { id } => Ok(id),
-        _ => Err(other_call()),
+        _ => Err(key_reused_error()),
     }
 }
 
@@ -34,9 +34,9 @@ pub(super) async fn create(
     caller: &Caller,
     mut call: CreateTokenRequest,
 ) -> Result<CreateTokenReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let token = new_token_from_wire(call)?;
-    let id = created(api, &asked, AccessChange::CreateToken(token)).await?;
+    let id = propose_new_token(api, &asked, AccessChange::CreateToken(token)).await?;
     Ok(CreateTokenReply { id })
 }
 
@@ -45,16 +45,16 @@ pub(super) async fn revoke(
     caller: &Caller,
     mut call: RevokeTokenRequest,
 ) -> Result<RevokeTokenReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let revoke = AccessChange::RevokeToken { id: call.id };
-    change(api, &asked, Command::Access(Box::new(revoke))).await?;
+    propose_change(api, &asked, Command::Access(Box::new(revoke))).await?;
     Ok(RevokeTokenReply {})
 }
 
 pub(super) async fn login(api: &ApiContext, caller: &Caller, mut call: LoginRequest) -> Result<LoginReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let hash = secret_hash_from_wire(&call.secret_sha256)?;
-    let id = created(
+    let id = propose_new_token(
         api,
         &asked,
         AccessChange::Login {
@@ -76,7 +76,7 @@ pub(super) async fn logout(
     caller: &Caller,
     mut call: LogoutRequest,
 ) -> Result<LogoutReply, ApiError> {
-    let asked = Asked::read(caller, &mut call)?;
+    let asked = RequestContext::from_request(caller, &mut call)?;
     let Principal::Token(id) = caller.principal else {
         return Ok(Err(Reject::wrong_state(
             "the caller",
@@ -85,7 +85,7 @@ pub(super) async fn logout(
         ))?);
     };
     let revoke = AccessChange::RevokeToken { id };
-    change(api, &asked, Command::Access(Box::new(revoke))).await?;
+    propose_change(api, &asked, Command::Access(Box::new(revoke))).await?;
     Ok(LogoutReply {})
 }
 
@@ -95,9 +95,9 @@ pub(super) async fn list(
     call: ListTokensRequest,
 ) -> Result<ListTokensReply, ApiError> {
     let limit = page_size(call.limit)?;
-    barrier(api).await?;
+    read_barrier(api).await?;
     let view = api.replica.view();
-    caller.on(&view, Call::ListTokens)?;
+    caller.authorize(&view, Call::ListTokens)?;
     let (from, to) = Key::access_tokens_range(call.after.saturating_add(1));
     let mut pairs = view.scan(Table::Access, &from, &to, limit + 1).or_stop();
     let more = pairs.len() > limit;

@@ -11,11 +11,11 @@
 //! invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the leader.
 
 use crate::api::ApiContext;
-use crate::api::changes::{change, remembered};
-use crate::api::idempotency::Asked;
-use crate::api::reads::barrier;
+use crate::api::changes::{propose_change, remembered};
+use crate::api::idempotency::RequestContext;
+use crate::api::reads::read_barrier;
 use crate::auth::Caller;
-use crate::leader::seal_again;
+use crate::leader::reencrypt_secrets;
 use crate::shared::{OrStop, offload};
 use crate::status::ApiError;
 use crate::{state, status};
@@ -33,25 +33,25 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// How long a call waits until a majority has stored the new key. The client calls again.
-const STORED_TIMEOUT: Duration = Duration::from_secs(5);
+const KEY_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between looks at who has stored it.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Secrets read at once. Each has up to 32 KiB.
-const PAGE: usize = 100;
+const SECRETS_PER_PAGE: usize = 100;
 
 pub(super) async fn get(api: &ApiContext, caller: &Caller, _: GetTrustRequest) -> Result<TrustReply, ApiError> {
-    barrier(api).await?;
-    caller.on(&api.replica.view(), Call::GetTrust)?;
-    current(api).await
+    read_barrier(api).await?;
+    caller.authorize(&api.replica.view(), Call::GetTrust)?;
+    current_trust_reply(api).await
 }
 
-async fn current(api: &ApiContext) -> Result<TrustReply, ApiError> {
+async fn current_trust_reply(api: &ApiContext) -> Result<TrustReply, ApiError> {
     let members = api.replica.members().into_iter().map(|member| member.node);
     let (view, members) = (api.replica.view(), members.collect::<Vec<NodeId>>());
-    Ok(offload(move || reply(&view, &members).or_stop()).await?)
+    Ok(offload(move || build_trust_reply(&view, &members).or_stop()).await?)
 }
 
-fn reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, Fault> {
+fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, Fault> {
     let trust = state::trust(view)?;
     let key = |(epoch, fingerprint): (&u32, &[u8; 16])| ClusterKeyInfo {
         epoch: *epoch,
@@ -61,22 +61,22 @@ fn reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply, Fault> {
     Ok(TrustReply {
         keys: trust.keys.iter().map(key).collect(),
         waiting_for: waiting.map(|node| node.0).collect(),
-        secrets_left: secrets_left(view, trust.epoch())?,
+        secrets_left: count_secrets_to_reencrypt(view, trust.epoch())?,
     })
 }
 
 /// Counts the secrets that are not encrypted with the key of this epoch.
-fn secrets_left(view: &impl View, epoch: u32) -> Result<u64, Fault> {
+fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, Fault> {
     let (mut from, to) = Key::all_secrets_range();
     let mut left = 0;
     loop {
-        let page = view.scan(Table::Access, &from, &to, PAGE)?;
+        let page = view.scan(Table::Access, &from, &to, SECRETS_PER_PAGE)?;
         for (key, value) in &page {
             let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
             left += u64::from(secret.value.epoch != epoch);
         }
         match page.last() {
-            Some((last, _)) if page.len() == PAGE => from = [last.as_slice(), &[0]].concat(),
+            Some((last, _)) if page.len() == SECRETS_PER_PAGE => from = [last.as_slice(), &[0]].concat(),
             _ => return Ok(left),
         }
     }
@@ -87,36 +87,43 @@ pub(super) async fn rotate(
     caller: &Caller,
     mut call: RotateKeyRequest,
 ) -> Result<TrustReply, ApiError> {
-    let mut asked = Asked::read(caller, &mut call)?;
+    let mut asked = RequestContext::from_request(caller, &mut call)?;
     if remembered(&api.replica.view(), &asked, Call::RotateKey)?.is_none() {
-        let fingerprint = match begun(api) {
+        let fingerprint = match unrecorded_key_fingerprint(api) {
             Some(fingerprint) => fingerprint,
-            None => new_key(api, call.now).await?,
+            None => create_cluster_key(api, call.now).await?,
         };
         tracing::warn!(%fingerprint, by = caller.access.name, "the cluster gets a new key");
-        add(api, &asked, fingerprint, false).await?;
+        propose_add_key(api, &asked, fingerprint, false).await?;
     }
     if call.now {
-        stored_by_majority(api).await?;
-        seal_again(api).await?;
+        wait_for_majority_to_store_key(api).await?;
+        reencrypt_secrets(api).await?;
         asked.key = None;
-        add(api, &asked, api.keys.fingerprint(), true).await?;
+        propose_add_key(api, &asked, api.keys.fingerprint(), true).await?;
         tracing::warn!(by = caller.access.name, "the older cluster keys were invalidated");
     }
     // The caller may have authenticated with a key that is invalid now, and needs the new fingerprint.
-    current(api).await
+    current_trust_reply(api).await
 }
 
-async fn add(api: &ApiContext, asked: &Asked, fingerprint: Fingerprint, alone: bool) -> Result<(), ApiError> {
+async fn propose_add_key(
+    api: &ApiContext,
+    asked: &RequestContext,
+    fingerprint: Fingerprint,
+    alone: bool,
+) -> Result<(), ApiError> {
     let add = AccessChange::AddKey {
         fingerprint: fingerprint.0,
         alone,
     };
-    change(api, asked, Command::Access(Box::new(add))).await.map(|_| ())
+    propose_change(api, asked, Command::Access(Box::new(add)))
+        .await
+        .map(|_| ())
 }
 
 /// Returns the fingerprint of a key that the leader has stored, and could not record yet.
-fn begun(api: &ApiContext) -> Option<Fingerprint> {
+fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
     let trust = state::trust(&api.replica.view()).or_stop();
     let own = api.keys.fingerprint();
     let is_new = trust.find_epoch(&own.0).is_none() && !trust.invalid.contains(&own.0);
@@ -124,13 +131,13 @@ fn begun(api: &ApiContext) -> Option<Fingerprint> {
 }
 
 /// Makes and stores a new cluster key, and returns its fingerprint. `alone` says that the old key does not sign it.
-async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiError> {
+async fn create_cluster_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiError> {
     let trust = state::trust(&api.replica.view()).or_stop();
     let keys = api.keys.clone();
-    let (stored, members) = stored(api);
-    check(&trust, keys.fingerprint(), stored > members / 2)?;
+    let (stored, members) = count_members_with_key(api);
+    check_can_add_key(&trust, keys.fingerprint(), stored > members / 2)?;
     let stored = offload(move || {
-        let old = keys.cluster();
+        let old = keys.newest_cluster_key();
         let new = if alone {
             ClusterKey::generate()
         } else {
@@ -142,7 +149,7 @@ async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiE
         Ok::<Fingerprint, String>(fingerprint)
     });
     Ok(stored.await?.map_err(|problem| {
-        status::rejected(&Reject::wrong_state(
+        status::from_reject(&Reject::wrong_state(
             "the cluster key",
             format!("still the old one: {problem}"),
             "see the leader's log, or invalidate the older keys: schedcli trust rotate --now",
@@ -151,7 +158,7 @@ async fn new_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiE
 }
 
 /// Checks that a key can be added. The leader's own must be the newest one, unless that one may be lost, because no majority has stored it.
-fn check(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Reject> {
+fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Reject> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {
         return Err(Reject::overloaded(
@@ -170,7 +177,7 @@ fn check(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<()
 }
 
 /// Returns how many members have stored the newest key, and how many there are.
-fn stored(api: &ApiContext) -> (usize, usize) {
+fn count_members_with_key(api: &ApiContext) -> (usize, usize) {
     let stored_by = state::trust(&api.replica.view()).or_stop().stored_by;
     let members = api.replica.members();
     let stored = members.iter().filter(|member| stored_by.contains(&member.node)).count();
@@ -178,10 +185,10 @@ fn stored(api: &ApiContext) -> (usize, usize) {
 }
 
 /// Waits until a majority of the members has stored the newest key.
-async fn stored_by_majority(api: &ApiContext) -> Result<(), ApiError> {
-    let until = Instant::now() + STORED_TIMEOUT;
+async fn wait_for_majority_to_store_key(api: &ApiContext) -> Result<(), ApiError> {
+    let until = Instant::now() + KEY_REPLICATION_TIMEOUT;
     loop {
-        let (stored, members) = stored(api);
+        let (stored, members) = count_members_with_key(api);
         if stored > members / 2 {
             return Ok(());
         }
@@ -191,7 +198,7 @@ async fn stored_by_majority(api: &ApiContext) -> Result<(), ApiError> {
             );
             return Err(status::overloaded(&text, 1000).into());
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -205,7 +212,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
-    fn the_reply_says_what_a_rotation_waits_for() {
+    fn trust_reply_lists_members_and_secrets_pending_rotation() {
         let put = |key: Key<'_>, value| Change::Put {
             table: key.table(),
             key: key.encode(),
@@ -234,7 +241,7 @@ mod tests {
         }
         let mut tables = MemTables::new();
         tables.write(changes);
-        let reply = reply(&tables, &[NodeId(7), NodeId(8)]).unwrap();
+        let reply = build_trust_reply(&tables, &[NodeId(7), NodeId(8)]).unwrap();
         assert_eq!(reply.keys.iter().map(|key| key.epoch).collect::<Vec<_>>(), [0, 1]);
         assert_eq!((reply.waiting_for, reply.secrets_left), (vec![8], 1));
     }
@@ -245,16 +252,20 @@ mod tests {
             keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
             ..ClusterKeyRecord::default()
         };
-        assert_eq!(check(&trust, Fingerprint([1; 16]), true), Ok(()));
-        assert!(check(&trust, Fingerprint([0; 16]), true).is_err());
-        assert_eq!(check(&trust, Fingerprint([0; 16]), false), Ok(()), "the newest is lost");
-        assert!(check(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false).is_err());
+        assert_eq!(check_can_add_key(&trust, Fingerprint([1; 16]), true), Ok(()));
+        assert!(check_can_add_key(&trust, Fingerprint([0; 16]), true).is_err());
+        assert_eq!(
+            check_can_add_key(&trust, Fingerprint([0; 16]), false),
+            Ok(()),
+            "the newest is lost"
+        );
+        assert!(check_can_add_key(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false).is_err());
         trust.keys = (0..CLUSTER_KEYS_MAX as u32)
             .map(|epoch| (epoch, [epoch as u8; 16]))
             .collect();
         let newest = Fingerprint([CLUSTER_KEYS_MAX as u8 - 1; 16]);
         assert!(
-            check(&trust, newest, true)
+            check_can_add_key(&trust, newest, true)
                 .unwrap_err()
                 .to_string()
                 .contains("which is the maximum")

@@ -4,7 +4,7 @@
 //! entries. A part is read only if it got a run, or if a worker that fits it got a free slot. So parts without a worker cost nothing.
 
 use crate::leader::registry::Slots;
-use crate::state::{self, END};
+use crate::state::{self, END_KEY};
 use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::ROUND_ITEMS_MAX;
@@ -15,28 +15,28 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 
 /// Entries per read of a part.
-const PAGE: usize = 32;
+const ENTRIES_PER_PAGE: usize = 32;
 /// Reads after which a round ends. The next one continues.
 const ROUND_READS_MAX: usize = 256;
 
 /// Class and priority.
 type PartId = (u64, i8);
 /// Order of the runs within a part.
-type Order = (Timestamp, RunId);
+type SortKey = (Timestamp, RunId);
 
 /// After all runs.
-const LAST: Order = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
+const SORT_KEY_MAX: SortKey = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
 
 /// A part that may have runs.
 struct Part {
     /// All ready runs before this are being assigned.
-    head: Order,
+    head: SortKey,
     /// Absent until a run of the part is read.
     demands: Option<WorkerRequirements>,
 }
 
 /// A run with a reserved slot.
-pub(super) struct Planned {
+pub(super) struct PlannedAssignment {
     pub(super) item: AssignItem,
     place: ReadyPosition,
 }
@@ -59,7 +59,7 @@ pub(super) struct ReadyList {
     is_cut: bool,
 }
 
-fn place((class, priority): PartId, (due, run): Order) -> ReadyPosition {
+fn ready_place((class, priority): PartId, (due, run): SortKey) -> ReadyPosition {
     ReadyPosition {
         class,
         priority,
@@ -87,12 +87,12 @@ impl ReadyList {
     }
 
     /// Notes that the assignment of a run is applied.
-    pub(super) fn assigned(&mut self, run: RunId) {
+    pub(super) fn mark_assigned(&mut self, run: RunId) {
         self.assigning.remove(&run);
     }
 
     /// Takes back a run that was not assigned. It may still be ready.
-    pub(super) fn put_back(&mut self, planned: &Planned) {
+    pub(super) fn requeue(&mut self, planned: &PlannedAssignment) {
         let latest = self.assigning.remove(&planned.item.run);
         // Two classes can have the same number, so the demands may have been those of another run.
         self.forget_demands((planned.place.class, planned.place.priority));
@@ -100,17 +100,19 @@ impl ReadyList {
     }
 
     /// Begins a search for all parts, which replaces effects that are missing.
-    pub(super) fn search(&mut self) {
+    pub(super) fn start_search(&mut self) {
         self.search = Some(Vec::new());
     }
 
     /// Marks the parts that fit a worker whose slots were freed.
-    pub(super) fn note_freed(&mut self, slots: &mut Slots<'_>) {
+    pub(super) fn mark_parts_for_freed_slots(&mut self, slots: &mut Slots<'_>) {
         for session in slots.take_freed() {
-            let served = slots.queues_of(session).filter_map(|queue| self.by_queue.get(queue));
+            let served = slots
+                .session_queues(session)
+                .filter_map(|queue| self.by_queue.get(queue));
             for id in served.flatten() {
                 let demands = self.parts.get(id).and_then(|part| part.demands.as_ref());
-                if demands.is_some_and(|demands| slots.fits(session, demands)) {
+                if demands.is_some_and(|demands| slots.matches_demands(session, demands)) {
                     self.changed.insert(*id);
                 }
             }
@@ -128,25 +130,25 @@ impl ReadyList {
     }
 
     /// Reserves slots for the first runs of the changed parts, by priority and due time.
-    pub(super) fn plan(&mut self, view: &impl View, slots: &mut Slots<'_>) -> Result<Vec<Planned>, Fault> {
+    pub(super) fn plan(&mut self, view: &impl View, slots: &mut Slots<'_>) -> Result<Vec<PlannedAssignment>, Fault> {
         let mut planned = Vec::new();
         // Parts that the search has not found yet may have higher priorities. It takes one round unless there are hundreds.
         self.continue_search(view)?;
-        let rank = |id: PartId, head: Order| (id.1, Reverse(head), id.0);
+        let rank = |id: PartId, head: SortKey| (id.1, Reverse(head), id.0);
         self.changed.append(&mut self.waiting);
         let mut waiting = Vec::new();
         let changed = std::mem::take(&mut self.changed).into_iter();
         let mut firsts: BinaryHeap<_> = changed
             .filter_map(|id| Some(rank(id, self.parts.get(&id)?.head)))
             .collect();
-        let (mut pages, mut reads) = (BTreeMap::<PartId, VecDeque<Order>>::new(), 0);
+        let (mut pages, mut reads) = (BTreeMap::<PartId, VecDeque<SortKey>>::new(), 0);
         while planned.len() < ROUND_ITEMS_MAX
             && reads < ROUND_READS_MAX
             && let Some((priority, _, class)) = firsts.pop()
         {
             let id = (class, priority);
             let Some(part) = self.parts.get_mut(&id) else { continue };
-            let choose = |demands| match slots.choose(demands) {
+            let choose = |demands| match slots.choose_worker(demands) {
                 Some(session) => Some((session, false)),
                 None => Some((slots.choose_to_prefetch(demands, &waiting)?, true)),
             };
@@ -160,7 +162,7 @@ impl ReadyList {
                     self.waiting.insert(id);
                     continue;
                 }
-                (Some(Some((session, prefetch))), Some(&(due, run))) if run != LAST.1 => {
+                (Some(Some((session, prefetch))), Some(&(due, run))) if run != SORT_KEY_MAX.1 => {
                     if prefetch && !self.assigning.contains_key(&run) && !may_be_prefetched(view, run)? {
                         waiting.extend(part.demands.clone());
                         self.waiting.insert(id);
@@ -171,19 +173,19 @@ impl ReadyList {
                         .front()
                         .copied()
                         .unwrap_or((due, RunId::new(run.task, run.number + 1)));
-                    let (item, place) = (AssignItem { run, session, prefetch }, place(id, (due, run)));
+                    let (item, place) = (AssignItem { run, session, prefetch }, ready_place(id, (due, run)));
                     if self.assigning.insert(run, place).is_none() {
                         slots.hold(session, run, None);
-                        planned.push(Planned { item, place });
+                        planned.push(PlannedAssignment { item, place });
                     }
                 }
                 _ => {
                     reads += 1;
-                    *page = self.read(view, id)?;
+                    *page = self.read_part(view, id)?;
                 }
             }
             match self.parts.get(&id).map(|part| part.head) {
-                Some(head) if head != LAST => firsts.push(rank(id, head)),
+                Some(head) if head != SORT_KEY_MAX => firsts.push(rank(id, head)),
                 _ => self.remove(id),
             }
         }
@@ -193,22 +195,22 @@ impl ReadyList {
         Ok(planned)
     }
 
-    /// Returns the first runs of a part, followed by [`LAST`] if it has no others. Updates its head and its demands.
-    fn read(&mut self, view: &impl View, id: PartId) -> Result<VecDeque<Order>, Fault> {
-        let mut page = VecDeque::with_capacity(PAGE);
+    /// Returns the first runs of a part, followed by [`SORT_KEY_MAX`] if it has no others. Updates its head and its demands.
+    fn read_part(&mut self, view: &impl View, id: PartId) -> Result<VecDeque<SortKey>, Fault> {
+        let mut page = VecDeque::with_capacity(ENTRIES_PER_PAGE);
         let Some(part) = self.parts.get_mut(&id) else {
             return Ok(page);
         };
-        let [from, to] = [part.head, LAST].map(|order| Key::Ready(place(id, order)).encode());
-        for (key, _) in view.scan(Table::Ready, &from, &to, PAGE)? {
+        let [from, to] = [part.head, SORT_KEY_MAX].map(|order| Key::Ready(ready_place(id, order)).encode());
+        for (key, _) in view.scan(Table::Ready, &from, &to, ENTRIES_PER_PAGE)? {
             let ReadyPosition { due, run, .. } = decode(&key)?;
             page.push_back((due, run));
         }
-        part.head = page.front().copied().unwrap_or(LAST);
-        if page.len() < PAGE {
-            page.push_back(LAST);
+        part.head = page.front().copied().unwrap_or(SORT_KEY_MAX);
+        if page.len() < ENTRIES_PER_PAGE {
+            page.push_back(SORT_KEY_MAX);
         }
-        if part.demands.is_none() && part.head != LAST {
+        if part.demands.is_none() && part.head != SORT_KEY_MAX {
             let first = part.head.1;
             let run = state::run(view, first)?;
             let run = run.ok_or_else(|| Fault::Inconsistent(format!("ready run {first} has no record")))?;
@@ -222,10 +224,10 @@ impl ReadyList {
     fn continue_search(&mut self, view: &impl View) -> Result<(), Fault> {
         for _ in 0..ROUND_READS_MAX {
             let Some(from) = self.search.take() else { break };
-            if let Some((key, _)) = view.scan(Table::Ready, &from, &END, 1)?.first() {
+            if let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.first() {
                 let first = decode(key)?;
                 self.add(first);
-                self.search = Some(Key::Ready(place((first.class, first.priority), LAST)).encode());
+                self.search = Some(Key::Ready(ready_place((first.class, first.priority), SORT_KEY_MAX)).encode());
             }
         }
         Ok(())

@@ -33,7 +33,7 @@ pub(super) struct Signal {
 
 impl Signal {
     /// Returns the signal that the scheduler works.
-    pub(super) fn of_cluster(url: &str) -> Self {
+    pub(super) fn for_cluster(url: &str) -> Self {
         Self {
             url: url.to_owned(),
             event: "",
@@ -57,7 +57,7 @@ impl Signal {
     }
 
     /// Returns the addresses that it may reach.
-    pub(super) fn reach(&self) -> EgressRule {
+    pub(super) fn egress_policy(&self) -> EgressRule {
         self.rules
             .as_ref()
             .map_or(EgressRule::PRIVATE, NamespaceRules::egress_rule)
@@ -65,7 +65,7 @@ impl Signal {
 }
 
 /// Returns the signal for the start or the end of a run. There is none if it or its task was deleted or has changed meanwhile.
-pub(super) fn of_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<Signal>, Fault> {
+pub(super) fn signal_for_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<Signal>, Fault> {
     let (Some(run), Some(status)) = (state::run(view, id)?, state::status(view, id.task)?) else {
         return Ok(None);
     };
@@ -84,14 +84,14 @@ pub(super) fn of_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<
     Ok(Some(Signal {
         url,
         event,
-        text: text(&run),
+        text: describe_run(&run),
         subject: id.to_string(),
-        run_id: Some(uuid((id, run.tries_before.unwrap_or(0)), run.scheduled_at)),
+        run_id: Some(run_uuid((id, run.tries_before.unwrap_or(0)), run.scheduled_at)),
         rules: Some(NamespaceRules::read(view, &status.namespace)?),
     }))
 }
 
-fn text(run: &Run) -> String {
+fn describe_run(run: &Run) -> String {
     let mut text = format!("run {} is {}\n", run.id, run.state.as_str());
     if !run.reason.is_empty() {
         text.push_str(&run.reason);
@@ -101,7 +101,7 @@ fn text(run: &Run) -> String {
 }
 
 /// Returns a UUID of version 8 that depends only on the run and its round of tries.
-fn uuid((run, round): (RunId, u32), scheduled_at: Timestamp) -> String {
+fn run_uuid((run, round): (RunId, u32), scheduled_at: Timestamp) -> String {
     let seed = format!("{run} {round} {scheduled_at}");
     let bits = TraceContext::new(seed.as_bytes(), false).trace;
     let bits = (bits & !(0xf000_u128 << 64)) | (0x8000_u128 << 64);
@@ -112,14 +112,14 @@ fn uuid((run, round): (RunId, u32), scheduled_at: Timestamp) -> String {
 
 /// Signals by address. Those to one address are sent one after the other, because an end before its start would count as a new start.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(super) struct SignalQueues {
     /// An address with a request in flight has an entry, with the signals that wait for it.
     waiting: HashMap<String, VecDeque<Signal>>,
     /// Signals that wait or are in flight.
     count: usize,
 }
 
-impl Lines {
+impl SignalQueues {
     /// Adds a signal, and returns it if it can be sent now.
     ///
     /// # Errors
@@ -138,7 +138,7 @@ impl Lines {
     }
 
     /// Notes that the signal to an address was sent or given up, and returns the next one.
-    pub(super) fn next(&mut self, url: &str) -> Option<Signal> {
+    pub(super) fn finish_and_pop(&mut self, url: &str) -> Option<Signal> {
         self.count = self.count.saturating_sub(1);
         let next = self.waiting.get_mut(url).and_then(VecDeque::pop_front);
         if next.is_none() {
@@ -156,7 +156,7 @@ mod tests {
         Signal {
             event,
             run_id: (event != "log").then(|| "1".to_owned()),
-            ..Signal::of_cluster(url)
+            ..Signal::for_cluster(url)
         }
     }
 
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn each_run_has_its_own_uuid() {
         let task = sched_core::TaskId(1);
-        let [one, other] = [1, 2].map(|number| uuid((RunId::new(task, number), 0), Timestamp::EPOCH));
+        let [one, other] = [1, 2].map(|number| run_uuid((RunId::new(task, number), 0), Timestamp::EPOCH));
         assert_ne!(one, other);
         let lengths: Vec<usize> = one.split('-').map(str::len).collect();
         assert_eq!(lengths, [8, 4, 4, 4, 12]);
@@ -196,23 +196,23 @@ mod tests {
 
     #[test]
     fn signals_to_one_address_keep_their_order() {
-        let mut lines = Lines::default();
+        let mut lines = SignalQueues::default();
         assert_eq!(lines.push(signal("a", "start")), Ok(Some(signal("a", "start"))));
         assert_eq!(lines.push(signal("a", "")), Ok(None));
         assert_eq!(lines.push(signal("b", "start")), Ok(Some(signal("b", "start"))));
-        assert_eq!(lines.next("a"), Some(signal("a", "")));
-        assert_eq!(lines.next("a"), None);
+        assert_eq!(lines.finish_and_pop("a"), Some(signal("a", "")));
+        assert_eq!(lines.finish_and_pop("a"), None);
         assert_eq!(lines.push(signal("a", "start")), Ok(Some(signal("a", "start"))));
     }
 
     #[test]
     fn the_number_of_signals_is_bounded() {
-        let mut lines = Lines::default();
+        let mut lines = SignalQueues::default();
         for _ in 0..SIGNALS_MAX {
             assert!(lines.push(signal("a", "start")).is_ok());
         }
         assert_eq!(lines.push(signal("b", "start")), Err(signal("b", "start").into()));
-        lines.next("a");
+        lines.finish_and_pop("a");
         assert!(lines.push(signal("b", "start")).is_ok());
     }
 }

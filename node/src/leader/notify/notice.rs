@@ -11,7 +11,7 @@ use sched_core::{Fault, Timestamp, hash};
 use serde_json::{Value, json};
 
 /// Notifications read at once.
-const PAGE: usize = 1024;
+const NOTICES_PER_PAGE: usize = 1024;
 
 /// A notification.
 #[derive(Debug)]
@@ -27,9 +27,9 @@ pub(super) struct Notice {
 }
 
 /// Returns the numbers and receivers of the next waiting notifications.
-pub(super) fn page(view: &impl View, first: u64) -> Result<Vec<(u64, NotifyTarget)>, Fault> {
+pub(super) fn read_notice_page(view: &impl View, first: u64) -> Result<Vec<(u64, NotifyTarget)>, Fault> {
     let (from, to) = Key::notices_range_from(first);
-    let pairs = view.scan(Table::Notices, &from, &to, PAGE)?;
+    let pairs = view.scan(Table::Notices, &from, &to, NOTICES_PER_PAGE)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let stored: notice::Notice = decode_record(Table::Notices, key, Kind::Notice, value)?;
         let number = decode_notice(key).ok_or_else(|| Fault::Inconsistent("key of a notification".into()))?;
@@ -39,12 +39,12 @@ pub(super) fn page(view: &impl View, first: u64) -> Result<Vec<(u64, NotifyTarge
 }
 
 /// Returns a waiting notification, if it still waits.
-pub(super) fn read(view: &impl View, number: u64) -> Result<Option<Notice>, Fault> {
+pub(super) fn read_notice(view: &impl View, number: u64) -> Result<Option<Notice>, Fault> {
     let stored: Option<notice::Notice> = read_record(view, &Key::Notice(number), Kind::Notice)?;
-    stored.map(|stored| written(view, stored)).transpose()
+    stored.map(|stored| render_notice(view, stored)).transpose()
 }
 
-fn written(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
+fn render_notice(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
     let namespace = stored.namespace;
     let (key, subject, body) = match stored.event {
         Event::Run {
@@ -57,7 +57,7 @@ fn written(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
             scheduled_at,
             ended_at,
         } => {
-            let (name, event, word) = (name_of(view, run.task)?, on.as_str(), state.as_str());
+            let (name, event, word) = (task_name(view, run.task)?, on.as_str(), state.as_str());
             // A retried run ends again, and so does a resolved LOST one. Each end is a separate event.
             let when = match (state, ended_at) {
                 (RunState::Lost { token, .. }, _) => format!("lost-{}-{}", token.index, token.position),
@@ -76,7 +76,7 @@ fn written(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
                 "scheduled_at": scheduled_at.to_string(),
                 "ended_at": ended_at.map(|at| at.to_string()),
             });
-            let subject = format!("{}: run {run} is {word}", shown(name.as_deref(), run.task));
+            let subject = format!("{}: run {run} is {word}", task_display_name(name.as_deref(), run.task));
             (format!("{run}:{event}:{when}"), subject, body)
         }
         Event::Miss {
@@ -87,7 +87,7 @@ fn written(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
             count,
             reason,
         } => {
-            let name = name_of(view, task)?;
+            let name = task_name(view, task)?;
             let body = json!({
                 "event": NotifyEvent::Miss.as_str(),
                 "task": task.0,
@@ -99,10 +99,13 @@ fn written(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
                 "count": count,
                 "reason": reason,
             });
-            let subject = format!("{}: {count} missed, from {first}", shown(name.as_deref(), task));
+            let subject = format!(
+                "{}: {count} missed, from {first}",
+                task_display_name(name.as_deref(), task)
+            );
             (format!("{task}:miss:{line}"), subject, body)
         }
-        Event::Alarm { alarm, over } => of_alarm(&alarm, over),
+        Event::Alarm { alarm, over } => render_alarm(&alarm, over),
     };
     Ok(Notice {
         to: stored.to,
@@ -114,7 +117,7 @@ fn written(view: &impl View, stored: notice::Notice) -> Result<Notice, Fault> {
     })
 }
 
-fn of_alarm(alarm: &notice::Alarm, over: bool) -> (String, String, Value) {
+fn render_alarm(alarm: &notice::Alarm, over: bool) -> (String, String, Value) {
     let (event, word) = if over {
         ("alarm-over", "over")
     } else {
@@ -136,8 +139,8 @@ fn of_alarm(alarm: &notice::Alarm, over: bool) -> (String, String, Value) {
 }
 
 /// Returns an alarm for a receiver, from a node that cannot ask the cluster to send it.
-pub(super) fn direct(to: NotifyTarget, alarm: &notice::Alarm, over: bool) -> Notice {
-    let (key, subject, body) = of_alarm(alarm, over);
+pub(super) fn direct_alarm_notice(to: NotifyTarget, alarm: &notice::Alarm, over: bool) -> Notice {
+    let (key, subject, body) = render_alarm(alarm, over);
     Notice {
         to,
         namespace: String::new(),
@@ -149,11 +152,11 @@ pub(super) fn direct(to: NotifyTarget, alarm: &notice::Alarm, over: bool) -> Not
 }
 
 /// Returns the name of a task, if it has one and still exists.
-fn name_of(view: &impl View, id: TaskId) -> Result<Option<String>, Fault> {
+fn task_name(view: &impl View, id: TaskId) -> Result<Option<String>, Fault> {
     Ok(state::task(view, id)?.and_then(|task| task.spec.name))
 }
 
-fn shown(name: Option<&str>, id: TaskId) -> String {
+fn task_display_name(name: Option<&str>, id: TaskId) -> String {
     name.map_or_else(|| format!("task {id}"), str::to_owned)
 }
 
@@ -183,14 +186,14 @@ mod tests {
             let items = vec![Item::internal(command)];
             let outcomes = self.tables.apply(self.index, Timestamp::from_millis(5000), items);
             let outcome = outcomes.unwrap().remove(0);
-            let numbers: Vec<u64> = page(&self.tables, self.told)
+            let numbers: Vec<u64> = read_notice_page(&self.tables, self.told)
                 .unwrap()
                 .into_iter()
                 .map(|(number, _)| number)
                 .collect();
             self.told += numbers.len() as u64;
             let shown = |number: u64| {
-                let notice = read(&self.tables, number).unwrap().unwrap();
+                let notice = read_notice(&self.tables, number).unwrap().unwrap();
                 let (event, state) = (notice.body["event"].as_str(), notice.body["state"].as_str());
                 assert!(notice.key.contains(event.unwrap()), "{}", notice.key);
                 format!("{} {}", event.unwrap(), state.unwrap_or_default())
@@ -215,7 +218,7 @@ mod tests {
         }
     }
 
-    fn open() -> Command {
+    fn session_open_command() -> Command {
         Command::SessionOpen {
             worker: "w".into(),
             journal: 7,
@@ -234,7 +237,7 @@ mod tests {
         let mut log = Log::default();
         let task = log.submit(Schedule::Now, NextRun::Never);
         let run = RunId::new(task, 1);
-        let (Reply::Session { id: session, .. }, _) = log.apply(open()) else {
+        let (Reply::Session { id: session, .. }, _) = log.apply(session_open_command()) else {
             panic!("no session");
         };
         let items = vec![AssignItem::new(run, session)];
@@ -285,7 +288,7 @@ mod tests {
         // What was sent is deleted, and the rest stays.
         let (reply, _) = log.apply(Command::NoticesDone { numbers: vec![0, 1, 1] });
         assert_eq!(reply, Reply::Count { count: 2, more: false });
-        let left: Vec<u64> = page(&log.tables, 0)
+        let left: Vec<u64> = read_notice_page(&log.tables, 0)
             .unwrap()
             .into_iter()
             .map(|(number, _)| number)
@@ -295,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_is_told_when_it_begins_and_when_it_is_over() {
+    fn alarm_notifies_once_when_raised_and_once_when_resolved() {
         let mut log = Log::default();
         let mut set = Box::new(Config::default());
         set.set(ALARMS, "http://x,mailto:ann@example.org").unwrap();
@@ -317,7 +320,7 @@ mod tests {
         };
         assert_eq!(log.apply(end()).1, ["alarm-over ", "alarm-over "]);
         assert!(log.apply(end()).1.is_empty());
-        let notice = read(&log.tables, 0).unwrap().unwrap();
+        let notice = read_notice(&log.tables, 0).unwrap().unwrap();
         assert_eq!(notice.key, "alarm:quorum:f5793160aed287b0:5000");
     }
 
@@ -330,7 +333,7 @@ mod tests {
                 advice: String::new(),
                 since: Timestamp::EPOCH,
             };
-            of_alarm(&alarm, false).0
+            render_alarm(&alarm, false).0
         };
         let names = [
             "down:n3.example.org",

@@ -14,7 +14,7 @@ const IN_FLIGHT_PER_RECEIVER_MAX: usize = 4;
 
 /// A notification that waits for its next attempt.
 #[derive(Clone, Debug)]
-pub(super) struct Waiting {
+pub(super) struct PendingNotice {
     pub(super) number: u64,
     to: NotifyTarget,
     /// Failed attempts of this leader.
@@ -28,14 +28,14 @@ pub(super) struct Waiting {
 pub(super) struct Queue {
     /// Number of the first notification that is not in the queue yet.
     pub(super) next: u64,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingNotice>,
     in_flight: Vec<NotifyTarget>,
 }
 
 impl Queue {
     /// Adds a new notification.
     pub(super) fn push(&mut self, number: u64, to: NotifyTarget) {
-        self.again(Waiting {
+        self.requeue(PendingNotice {
             number,
             to,
             tries: 0,
@@ -44,16 +44,18 @@ impl Queue {
     }
 
     /// Adds a notification after a failed attempt.
-    pub(super) fn again(&mut self, waiting: Waiting) {
+    pub(super) fn requeue(&mut self, waiting: PendingNotice) {
         self.waiting.push_back(waiting);
     }
 
     /// Takes the oldest notification that can be sent now. The caller must call [`Queue::release`] afterwards.
-    pub(super) fn take(&mut self, now: Instant) -> Option<Waiting> {
+    pub(super) fn take_sendable(&mut self, now: Instant) -> Option<PendingNotice> {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
-        let may_go = |waiting: &Waiting| waiting.not_before.is_none_or(|at| at <= now) && self.is_free(&waiting.to);
+        let may_go = |waiting: &PendingNotice| {
+            waiting.not_before.is_none_or(|at| at <= now) && self.has_capacity_for(&waiting.to)
+        };
         let index = self.waiting.iter().position(may_go)?;
         let waiting = self.waiting.remove(index)?;
         self.in_flight.push(waiting.to.clone());
@@ -71,12 +73,12 @@ impl Queue {
         before - self.waiting.len() as u64
     }
 
-    fn is_free(&self, to: &NotifyTarget) -> bool {
+    fn has_capacity_for(&self, to: &NotifyTarget) -> bool {
         self.in_flight.iter().filter(|other| *other == to).count() < IN_FLIGHT_PER_RECEIVER_MAX
     }
 
     /// Marks a notification as no longer in flight.
-    pub(super) fn release(&mut self, waiting: &Waiting) {
+    pub(super) fn release(&mut self, waiting: &PendingNotice) {
         if let Some(index) = self.in_flight.iter().position(|to| *to == waiting.to) {
             self.in_flight.swap_remove(index);
         }
@@ -87,7 +89,7 @@ impl Queue {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
-        let free = self.waiting.iter().filter(|waiting| self.is_free(&waiting.to));
+        let free = self.waiting.iter().filter(|waiting| self.has_capacity_for(&waiting.to));
         free.filter_map(|waiting| waiting.not_before).min()
     }
 }
@@ -97,55 +99,58 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn to(url: &str) -> NotifyTarget {
+    fn webhook(url: &str) -> NotifyTarget {
         NotifyTarget::Webhook { url: url.into() }
     }
 
     #[test]
     fn a_hanging_receiver_does_not_block_others() {
         let (mut queue, now) = (Queue::default(), Instant::now());
-        (0..100).for_each(|number| queue.push(number, to("http://hangs")));
-        queue.push(100, to("http://answers"));
-        let taken: Vec<_> = std::iter::from_fn(|| queue.take(now)).collect();
+        (0..100).for_each(|number| queue.push(number, webhook("http://hangs")));
+        queue.push(100, webhook("http://answers"));
+        let taken: Vec<_> = std::iter::from_fn(|| queue.take_sendable(now)).collect();
         let numbers: Vec<_> = taken.iter().map(|waiting| waiting.number).collect();
         assert_eq!(numbers, [0, 1, 2, 3, 100]);
         queue.release(&taken[0]);
-        assert_eq!(queue.take(now).unwrap().number, 4);
-        assert!(queue.take(now).is_none());
+        assert_eq!(queue.take_sendable(now).unwrap().number, 4);
+        assert!(queue.take_sendable(now).is_none());
     }
 
     #[test]
     fn notifications_in_flight_are_bounded() {
         let mut queue = Queue::default();
         for number in 0..2 * IN_FLIGHT_MAX as u64 {
-            queue.push(number, to(&format!("http://{number}")));
+            queue.push(number, webhook(&format!("http://{number}")));
         }
-        assert_eq!(std::iter::from_fn(|| queue.take(Instant::now())).count(), IN_FLIGHT_MAX);
+        assert_eq!(
+            std::iter::from_fn(|| queue.take_sendable(Instant::now())).count(),
+            IN_FLIGHT_MAX
+        );
     }
 
     #[test]
     fn notifications_that_the_state_has_dropped_are_forgotten() {
         let (mut queue, last) = (Queue::default(), 2 * NOTICES_MAX);
-        (0..last).for_each(|number| queue.push(number, to("http://hangs")));
+        (0..last).for_each(|number| queue.push(number, webhook("http://hangs")));
         assert_eq!(queue.forget_before(NOTICES_MAX), 0);
-        queue.push(last, to("http://hangs"));
+        queue.push(last, webhook("http://hangs"));
         assert_eq!(queue.forget_before(NOTICES_MAX), NOTICES_MAX);
-        assert_eq!(queue.take(Instant::now()).unwrap().number, NOTICES_MAX);
+        assert_eq!(queue.take_sendable(Instant::now()).unwrap().number, NOTICES_MAX);
     }
 
     #[test]
     fn a_delayed_notification_does_not_block_others() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         let later = now + Duration::from_secs(1);
-        queue.push(1, to("http://x"));
-        let mut first = queue.take(now).unwrap();
+        queue.push(1, webhook("http://x"));
+        let mut first = queue.take_sendable(now).unwrap();
         queue.release(&first);
         first.not_before = Some(later);
-        queue.again(first);
+        queue.requeue(first);
         assert_eq!(queue.next_due(), Some(later));
-        queue.push(2, to("http://x"));
-        assert_eq!(queue.take(now).unwrap().number, 2);
-        assert!(queue.take(now).is_none());
-        assert_eq!(queue.take(later).unwrap().number, 1);
+        queue.push(2, webhook("http://x"));
+        assert_eq!(queue.take_sendable(now).unwrap().number, 2);
+        assert!(queue.take_sendable(now).is_none());
+        assert_eq!(queue.take_sendable(later).unwrap().number, 1);
     }
 }

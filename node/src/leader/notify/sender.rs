@@ -22,7 +22,7 @@ use std::time::Duration;
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Outcome of one attempt.
-pub(super) enum Sent {
+pub(super) enum SendOutcome {
     /// The receiver accepted it.
     Taken,
     /// Temporary failure: try again later.
@@ -55,19 +55,19 @@ impl Sender {
         notice: &Notice,
         rules: &NamespaceRules,
         secrets: Result<Vec<Bytes>, String>,
-    ) -> Sent {
+    ) -> SendOutcome {
         let secrets = match secrets {
             Ok(secrets) => secrets,
-            Err(problem) => return Sent::Refused(problem),
+            Err(problem) => return SendOutcome::Refused(problem),
         };
         if let Err(refusal) = check_recipient(rules, &notice.to) {
-            return Sent::Refused(refusal.to_string());
+            return SendOutcome::Refused(refusal.to_string());
         }
         match &notice.to {
             NotifyTarget::Webhook { url } => {
-                post(url, (notice.key.as_str(), &self.body(notice)), rules, &secrets).await
+                post_webhook(url, (notice.key.as_str(), &self.body(notice)), rules, &secrets).await
             }
-            NotifyTarget::Mail { to } => self.mail(to, notice).await,
+            NotifyTarget::Mail { to } => self.send_mail(to, notice).await,
         }
     }
 
@@ -85,32 +85,37 @@ impl Sender {
         body
     }
 
-    async fn mail(&self, to: &str, notice: &Notice) -> Sent {
+    async fn send_mail(&self, to: &str, notice: &Notice) -> SendOutcome {
         if self.options.relay.is_none() || self.options.from.is_none() {
-            return Sent::Refused("the leader needs both --smtp-relay and --smtp-from".to_owned());
+            return SendOutcome::Refused("the leader needs both --smtp-relay and --smtp-from".to_owned());
         }
         let mail = Action::Mail(MailAction {
             to: vec![to.to_owned()],
             subject: notice.subject.clone(),
-            text: text(&self.body(notice)),
+            text: format_mail_text(&self.body(notice)),
             ..MailAction::default()
         });
         let name = format!("notify-{}", notice.key.replace(':', "-"));
         let id = message_id(&name, &(self.options.cluster)());
         match tokio::time::timeout(self.options.timeout, self.mail.deliver(&mail, &id, &mut Vec::new())).await {
-            Ok(Ok(_)) => Sent::Taken,
-            Ok(Err(outcome)) => judge_relay(outcome),
-            Err(_) => Sent::Later("the relay did not answer in time".to_owned()),
+            Ok(Ok(_)) => SendOutcome::Taken,
+            Ok(Err(outcome)) => classify_mail_outcome(outcome),
+            Err(_) => SendOutcome::Later("the relay did not answer in time".to_owned()),
         }
     }
 }
 
 /// Posts a notification with the headers of Standard Webhooks.
-async fn post(url: &str, (id, body): (&str, &serde_json::Value), rules: &NamespaceRules, secrets: &[Bytes]) -> Sent {
+async fn post_webhook(
+    url: &str,
+    (id, body): (&str, &serde_json::Value),
+    rules: &NamespaceRules,
+    secrets: &[Bytes],
+) -> SendOutcome {
     // It dials only addresses that the rules allow, whatever the name resolves to.
     let client = match egress_client(&rules.egress_rule()) {
         Ok(client) => client,
-        Err(problem) => return Sent::Refused(problem),
+        Err(problem) => return SendOutcome::Refused(problem),
     };
     let (body, seconds) = (body.to_string(), clock::wall().as_millis() / 1000);
     let mut request = client
@@ -123,36 +128,36 @@ async fn post(url: &str, (id, body): (&str, &serde_json::Value), rules: &Namespa
         request = request.header("webhook-signature", sign(secrets, id, seconds, &body));
     }
     match request.body(body).send().await {
-        Ok(answer) => judge(answer.status()),
+        Ok(answer) => classify_http_status(answer.status()),
         // Addresses of webhooks are secrets: none goes to the log.
-        Err(e) if e.is_builder() => Sent::Refused(format_error_chain(&e.without_url())),
-        Err(e) => Sent::Later(format_error_chain(&e.without_url())),
+        Err(e) if e.is_builder() => SendOutcome::Refused(format_error_chain(&e.without_url())),
+        Err(e) => SendOutcome::Later(format_error_chain(&e.without_url())),
     }
 }
 
-fn judge(status: StatusCode) -> Sent {
+fn classify_http_status(status: StatusCode) -> SendOutcome {
     let problem = format!("answered {status}");
     if status.is_success() {
-        Sent::Taken
+        SendOutcome::Taken
     } else if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-        Sent::Later(problem)
+        SendOutcome::Later(problem)
     } else {
-        Sent::Refused(problem)
+        SendOutcome::Refused(problem)
     }
 }
 
-fn judge_relay(outcome: Outcome) -> Sent {
+fn classify_mail_outcome(outcome: Outcome) -> SendOutcome {
     match outcome.verdict {
-        Some(Verdict::Snooze { reason, .. }) => Sent::Later(reason),
+        Some(Verdict::Snooze { reason, .. }) => SendOutcome::Later(reason),
         // Without a reply code from the relay, the connection failed.
-        Some(Verdict::Failure { reason }) if outcome.exit_code.is_none() => Sent::Later(reason),
-        Some(Verdict::Failure { reason }) => Sent::Refused(reason),
-        _ => Sent::Refused("the mail was not sent".to_owned()),
+        Some(Verdict::Failure { reason }) if outcome.exit_code.is_none() => SendOutcome::Later(reason),
+        Some(Verdict::Failure { reason }) => SendOutcome::Refused(reason),
+        _ => SendOutcome::Refused("the mail was not sent".to_owned()),
     }
 }
 
 /// Formats the JSON fields as text, one per line.
-fn text(body: &serde_json::Value) -> String {
+fn format_mail_text(body: &serde_json::Value) -> String {
     let mut text = String::new();
     for (key, value) in body.as_object().into_iter().flatten() {
         // Writing into a String cannot fail.
@@ -179,18 +184,28 @@ mod tests {
             (404, false),
         ] {
             let status = StatusCode::from_u16(status).unwrap_or_default();
-            assert_eq!(matches!(judge(status), Sent::Later(_)), again, "{status}");
-            assert!(!matches!(judge(status), Sent::Taken), "{status}");
+            assert_eq!(
+                matches!(classify_http_status(status), SendOutcome::Later(_)),
+                again,
+                "{status}"
+            );
+            assert!(!matches!(classify_http_status(status), SendOutcome::Taken), "{status}");
         }
-        assert!(matches!(judge(StatusCode::NO_CONTENT), Sent::Taken));
         assert!(matches!(
-            judge_relay(Outcome::snooze(1, "4xx").with_code(451)),
-            Sent::Later(_)
+            classify_http_status(StatusCode::NO_CONTENT),
+            SendOutcome::Taken
         ));
-        assert!(matches!(judge_relay(Outcome::failure("no connection")), Sent::Later(_)));
         assert!(matches!(
-            judge_relay(Outcome::failure("5xx").with_code(550)),
-            Sent::Refused(_)
+            classify_mail_outcome(Outcome::snooze(1, "4xx").with_code(451)),
+            SendOutcome::Later(_)
+        ));
+        assert!(matches!(
+            classify_mail_outcome(Outcome::failure("no connection")),
+            SendOutcome::Later(_)
+        ));
+        assert!(matches!(
+            classify_mail_outcome(Outcome::failure("5xx").with_code(550)),
+            SendOutcome::Refused(_)
         ));
     }
 }

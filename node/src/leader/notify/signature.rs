@@ -4,7 +4,7 @@
 //! secret is exchanged, two of them sign each notification.
 
 use super::notice::Notice;
-use crate::leader::starts::value;
+use crate::leader::starts::decrypt_secret;
 use crate::shared::Shared;
 use bytes::Bytes;
 use data_encoding::{BASE64, BASE64_NOPAD};
@@ -20,7 +20,11 @@ const SECRET_PREFIX: &str = "whsec_";
 
 /// Returns the secrets that sign a notification: those of the task's namespace, or of the default namespace for an alarm. The inner error says
 /// why one cannot be used.
-pub(super) fn secrets(shared: &Shared, view: &impl View, notice: &Notice) -> Result<Result<Vec<Bytes>, String>, Fault> {
+pub(super) fn load_signing_secrets(
+    shared: &Shared,
+    view: &impl View,
+    notice: &Notice,
+) -> Result<Result<Vec<Bytes>, String>, Fault> {
     let names = match notice.to.signing_secrets() {
         Ok(names) => names,
         Err(problem) => return Ok(Err(problem)),
@@ -36,7 +40,7 @@ pub(super) fn secrets(shared: &Shared, view: &impl View, notice: &Notice) -> Res
     };
     let mut secrets = Vec::with_capacity(names.len());
     for name in names {
-        match value(shared, view, (namespace, name), |secret| secret.hosts.allows(&host))? {
+        match decrypt_secret(shared, view, (namespace, name), |secret| secret.hosts.allows(&host))? {
             Ok(value) => secrets.push(value),
             Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
         }
@@ -45,7 +49,7 @@ pub(super) fn secrets(shared: &Shared, view: &impl View, notice: &Notice) -> Res
 }
 
 /// Returns the key of a secret. One that is not base64 is the key itself.
-fn key(secret: &[u8]) -> hmac::Key {
+fn hmac_key(secret: &[u8]) -> hmac::Key {
     let text = secret.strip_prefix(SECRET_PREFIX.as_bytes()).unwrap_or(secret);
     let text = text.trim_ascii();
     // Libraries for receivers accept a key without padding, too.
@@ -58,7 +62,7 @@ fn key(secret: &[u8]) -> hmac::Key {
 pub(super) fn sign(secrets: &[Bytes], id: &str, seconds: i64, body: &str) -> String {
     let content = format!("{id}.{seconds}.{body}");
     let signature = |secret: &Bytes| {
-        let tag = hmac::sign(&key(secret), content.as_bytes());
+        let tag = hmac::sign(&hmac_key(secret), content.as_bytes());
         format!("v1,{}", BASE64.encode(tag.as_ref()))
     };
     secrets.iter().map(signature).collect::<Vec<_>>().join(" ")
@@ -70,7 +74,7 @@ mod tests {
 
     /// The example of the specification.
     #[test]
-    fn signatures_are_those_of_the_standard() {
+    fn signatures_match_the_standard_webhooks_example() {
         let (id, body) = ("msg_p5jXN8AQM9LWM0D4loKWxJek", r#"{"test": 2432232314}"#);
         let secret = Bytes::from_static(b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
         let expected = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
@@ -86,7 +90,7 @@ mod tests {
 
     /// The signature is that of standardwebhooks 1.4.2 for Python, with both secrets.
     #[test]
-    fn a_secret_needs_no_padding() {
+    fn base64_secret_is_accepted_without_padding() {
         for secret in ["whsec_AAECAwQFBgcICQoLDA0ODw==", "whsec_AAECAwQFBgcICQoLDA0ODw"] {
             let signature = sign(&[Bytes::from_static(secret.as_bytes())], "a", 1_767_225_600, "{}");
             assert_eq!(signature, "v1,ng9RTyO4QY/D4Efx3Re64bZEg5120kYQA0Tm7/eWetY=", "{secret}");

@@ -3,7 +3,7 @@
 //! A run has its slot from the plan of its assignment until its end is reported or applied. Workers with free slots are indexed by queue and
 //! load, so a choice does not depend on the number of workers, unless it needs certain labels.
 
-use super::{Entry, State, names_of_drained};
+use super::{SessionEntry, State, drained_worker_names};
 use crate::state;
 use parking_lot::MutexGuard;
 use sched_core::Fault;
@@ -18,7 +18,7 @@ type Rank = (bool, u32, SessionId);
 
 /// Workers with free slots.
 #[derive(Default)]
-pub(super) struct Index {
+pub(super) struct FreeSlotIndex {
     /// By queue. The empty name stands for runs without one.
     by_queue: BTreeMap<String, BTreeSet<Rank>>,
     /// Those that got a free slot since the dispatcher's last round.
@@ -27,25 +27,25 @@ pub(super) struct Index {
     has_backlog: bool,
 }
 
-impl Entry {
+impl SessionEntry {
     fn queue_names(&self) -> impl Iterator<Item = &str> {
         let unnamed = serves_queue(&self.queues, None).then_some("");
         self.queues.iter().map(String::as_str).chain(unnamed)
     }
 
-    pub(super) fn fits(&self, demands: &WorkerRequirements) -> bool {
+    pub(super) fn matches_demands(&self, demands: &WorkerRequirements) -> bool {
         demands.allows_worker(&self.queues, &self.labels, &self.namespaces)
     }
 
     fn rank(&self, id: SessionId) -> Option<Rank> {
-        let has_place = self.takes_runs() && self.busy() < self.slots + self.prefetch;
-        (has_place && !self.is_drained).then_some((self.free() == 0, self.busy(), id))
+        let has_place = self.accepts_runs() && self.used_slots() < self.slots + self.prefetch;
+        (has_place && !self.is_drained).then_some((self.free_slots() == 0, self.used_slots(), id))
     }
 
     /// Replaces the attempts with those that the tables list. Planned ones stay.
-    pub(super) fn load_held(&mut self, view: &impl View, id: SessionId) -> Result<(), Fault> {
+    pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), Fault> {
         self.held.retain(|_, token| token.is_none());
-        for run in state::held_by(view, id)? {
+        for run in state::runs_held_by(view, id)? {
             let holder = state::run(view, run)?.and_then(|run| run.state.holder());
             self.held.extend(holder.map(|(token, _)| (run, Some(token))));
         }
@@ -63,7 +63,11 @@ impl Entry {
 
 impl State {
     /// Changes a session, and updates the index. `change` must leave its queues alone.
-    pub(super) fn change<T>(&mut self, id: SessionId, change: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+    pub(super) fn update_session<T>(
+        &mut self,
+        id: SessionId,
+        change: impl FnOnce(&mut SessionEntry) -> T,
+    ) -> Option<T> {
         let entry = self.sessions.get_mut(&id)?;
         let before = entry.rank(id);
         let result = change(entry);
@@ -98,9 +102,9 @@ pub(in crate::leader) struct Slots<'a>(pub(super) MutexGuard<'a, State>);
 impl Slots<'_> {
     /// Returns the best worker with a free slot: the one with most of the preferred labels, then one that need not be avoided, then the
     /// least loaded one.
-    pub(in crate::leader) fn choose(&self, demands: &WorkerRequirements) -> Option<SessionId> {
+    pub(in crate::leader) fn choose_worker(&self, demands: &WorkerRequirements) -> Option<SessionId> {
         let mut best = None;
-        for (id, entry) in self.fitting(demands, false) {
+        for (id, entry) in self.matching_workers(demands, false) {
             let distance = demands.preference_penalty(&entry.worker, &entry.labels);
             if distance == (0, false) {
                 return Some(id);
@@ -118,35 +122,42 @@ impl Slots<'_> {
         demands: &WorkerRequirements,
         waiting: &[WorkerRequirements],
     ) -> Option<SessionId> {
-        let is_spare = |(_, entry): &(_, &Entry)| !waiting.iter().any(|waiting| entry.fits(waiting));
-        self.fitting(demands, true).find(is_spare).map(|(id, _)| id)
+        let is_spare = |(_, entry): &(_, &SessionEntry)| !waiting.iter().any(|waiting| entry.matches_demands(waiting));
+        self.matching_workers(demands, true).find(is_spare).map(|(id, _)| id)
     }
 
     /// Returns the workers that fit, of those with a free slot or of those that only prefetch.
-    fn fitting(&self, demands: &WorkerRequirements, is_full: bool) -> impl Iterator<Item = (SessionId, &Entry)> {
+    fn matching_workers(
+        &self,
+        demands: &WorkerRequirements,
+        is_full: bool,
+    ) -> impl Iterator<Item = (SessionId, &SessionEntry)> {
         let ranks = self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default());
         let ranks = ranks
             .into_iter()
             .flat_map(move |ranks| ranks.range((is_full, 0, SessionId::default())..));
         let ranks = ranks.take_while(move |rank| rank.0 == is_full);
         let entries = ranks.filter_map(|&(.., id)| Some((id, self.0.sessions.get(&id)?)));
-        entries.filter(|(_, entry)| entry.fits(demands))
+        entries.filter(|(_, entry)| entry.matches_demands(demands))
     }
 
     /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots.
     pub(in crate::leader) fn choose_for_new_run(&self, demands: &WorkerRequirements) -> Option<SessionId> {
         let index = &self.0.index;
-        (!index.has_backlog && index.freed.is_empty()).then(|| self.choose(demands))?
+        (!index.has_backlog && index.freed.is_empty()).then(|| self.choose_worker(demands))?
     }
 
     /// Whether a worker may take runs with these demands.
-    pub(in crate::leader) fn fits(&self, id: SessionId, demands: &WorkerRequirements) -> bool {
-        self.0.sessions.get(&id).is_some_and(|entry| entry.fits(demands))
+    pub(in crate::leader) fn matches_demands(&self, id: SessionId, demands: &WorkerRequirements) -> bool {
+        self.0
+            .sessions
+            .get(&id)
+            .is_some_and(|entry| entry.matches_demands(demands))
     }
 
     /// Returns the queues of a worker, with the empty name for runs without one.
-    pub(in crate::leader) fn queues_of(&self, id: SessionId) -> impl Iterator<Item = &str> {
-        self.0.sessions.get(&id).into_iter().flat_map(Entry::queue_names)
+    pub(in crate::leader) fn session_queues(&self, id: SessionId) -> impl Iterator<Item = &str> {
+        self.0.sessions.get(&id).into_iter().flat_map(SessionEntry::queue_names)
     }
 
     /// Whether a run has a slot of this worker.
@@ -159,12 +170,12 @@ impl Slots<'_> {
 
     /// Gives a slot to an attempt, or without a token to a run whose assignment is planned.
     pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
-        self.0.change(id, |entry| entry.held.insert(run, token));
+        self.0.update_session(id, |entry| entry.held.insert(run, token));
     }
 
     /// Frees the slot of this attempt or plan. A later attempt of the same run keeps its own.
     pub(in crate::leader) fn release(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
-        self.0.change(id, |entry| {
+        self.0.update_session(id, |entry| {
             if entry.held.get(&run) == Some(&token) {
                 entry.held.remove(&run);
                 entry.progress.remove(&run);
@@ -175,7 +186,7 @@ impl Slots<'_> {
     /// Frees the slots of the [`Reservation`](super::Reservation)s that were dropped.
     pub(in crate::leader) fn end_reservations(&mut self) {
         for id in std::mem::take(&mut self.0.ended_reservations) {
-            self.0.change(id, |entry| {
+            self.0.update_session(id, |entry| {
                 entry.reserved = entry.reserved.saturating_sub(1);
                 entry.forget_stray_progress();
             });
@@ -200,20 +211,20 @@ impl Slots<'_> {
             self.0.drained.remove(worker);
         }
         for id in self.0.by_name.get(worker).cloned().unwrap_or_default() {
-            self.0.change(id, |entry| entry.is_drained = drained);
+            self.0.update_session(id, |entry| entry.is_drained = drained);
         }
     }
 
     /// Reads from the tables what missed effects would have said.
     pub(in crate::leader) fn reload(&mut self, view: &impl View) -> Result<(), Fault> {
-        self.0.drained = names_of_drained(view)?;
-        let is_drained = |(id, entry): (&SessionId, &Entry)| (*id, self.0.drained.contains(&entry.worker));
+        self.0.drained = drained_worker_names(view)?;
+        let is_drained = |(id, entry): (&SessionId, &SessionEntry)| (*id, self.0.drained.contains(&entry.worker));
         for (id, is_drained) in self.0.sessions.iter().map(is_drained).collect::<Vec<_>>() {
-            let reload = |entry: &mut Entry| {
+            let reload = |entry: &mut SessionEntry| {
                 entry.is_drained = is_drained;
-                entry.load_held(view, id)
+                entry.load_held_attempts(view, id)
             };
-            self.0.change(id, reload).transpose()?;
+            self.0.update_session(id, reload).transpose()?;
         }
         Ok(())
     }

@@ -8,24 +8,26 @@ fn run(n: u64) -> RunId {
 }
 
 /// Connects a worker that holds nothing according to the tables.
-fn connect(registry: &Registry, index: u64, opened: Opened, link: &Arc<Link>) -> bool {
-    registry.link(session(index), opened, link, MemTables::new).unwrap()
+fn connect(registry: &Registry, index: u64, opened: SessionParams, link: &Arc<Link>) -> bool {
+    registry
+        .attach_link(session(index), opened, link, MemTables::new)
+        .unwrap()
 }
 
 /// Plans a run with these demands, and returns the index of its session.
-fn place(registry: &Registry, n: u64, demands: &WorkerRequirements) -> Option<u64> {
+fn place_run(registry: &Registry, n: u64, demands: &WorkerRequirements) -> Option<u64> {
     let mut slots = registry.slots();
-    let chosen = slots.choose(demands)?;
+    let chosen = slots.choose_worker(demands)?;
     slots.hold(chosen, run(n), None);
     Some(chosen.0.index)
 }
 
-fn anywhere() -> WorkerRequirements {
+fn no_demands() -> WorkerRequirements {
     WorkerRequirements::for_new_run("default", None, &Placement::default())
 }
 
-fn opened(worker: &str, slots: u32) -> Opened {
-    Opened {
+fn session_params(worker: &str, slots: u32) -> SessionParams {
+    SessionParams {
         worker: worker.into(),
         journal: worker.bytes().map(u128::from).sum(),
         labels: BTreeMap::new(),
@@ -48,37 +50,42 @@ fn registry() -> Registry {
 
 /// Confirms the quorum once a second after `from`. Returns the first expiry, and after how many seconds it is due.
 fn first_expiry(registry: &Registry, from: Duration) -> (u64, Expiry) {
-    let due = |after| Some((after, registry.expired(from + Duration::from_secs(after)).pop()?));
+    let due = |after| {
+        Some((
+            after,
+            registry.expire_due_leases(from + Duration::from_secs(after)).pop()?,
+        ))
+    };
     (0..1000).find_map(due).unwrap()
 }
 
 #[test]
 fn runs_go_to_connected_workers_with_free_slots() {
     let registry = registry();
-    assert_eq!(place(&registry, 1, &anywhere()), None);
+    assert_eq!(place_run(&registry, 1, &no_demands()), None);
     let (a, _rx_a) = Link::new();
     let (b, _rx_b) = Link::new();
-    assert!(connect(&registry, 1, opened("a", 1), &a) && connect(&registry, 2, opened("b", 2), &b));
-    let placed = [1, 2, 3, 4].map(|n| place(&registry, n, &anywhere()));
+    assert!(connect(&registry, 1, session_params("a", 1), &a) && connect(&registry, 2, session_params("b", 2), &b));
+    let placed = [1, 2, 3, 4].map(|n| place_run(&registry, n, &no_demands()));
     assert_eq!(placed, [Some(1), Some(2), Some(2), None], "the least loaded one first");
     registry.slots().release(session(2), run(2), None);
-    assert_eq!(registry.slots().choose(&anywhere()), Some(session(2)));
+    assert_eq!(registry.slots().choose_worker(&no_demands()), Some(session(2)));
     assert!(registry.is_name_taken("a", 1) && !registry.is_name_taken("a", u128::from(b'a')));
-    registry.unlink(session(1), &a);
+    registry.detach_link(session(1), &a);
     assert!(
         !registry.is_name_taken("a", 1),
         "it may be the same worker with a new journal"
     );
-    registry.unlink(session(2), &a);
+    registry.detach_link(session(2), &a);
     assert_eq!(registry.capacity().0, 1, "the end of an old connection has no effect");
     registry.drain(session(2), &a);
     assert!(!registry.contact(session(2)).unwrap().leaving, "nor has its goodbye");
     registry.drain(session(2), &b);
-    assert_eq!(registry.slots().choose(&anywhere()), None);
+    assert_eq!(registry.slots().choose_worker(&no_demands()), None);
 }
 
 #[test]
-fn runs_follow_their_demands() {
+fn worker_choice_respects_namespace_queue_and_labels() {
     let labels = |text: &str| -> BTreeMap<String, String> {
         let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
         pairs
@@ -96,11 +103,11 @@ fn runs_follow_their_demands() {
         connect(
             &registry,
             index,
-            Opened {
+            SessionParams {
                 labels,
                 queues,
                 namespaces,
-                ..opened(worker, 1)
+                ..session_params(worker, 1)
             },
             &link,
         );
@@ -130,38 +137,42 @@ fn runs_follow_their_demands() {
             },
             avoid: named(avoid),
         };
-        assert_eq!(registry.slots().choose(&demands), expected.map(session), "{row:?}");
+        assert_eq!(
+            registry.slots().choose_worker(&demands),
+            expected.map(session),
+            "{row:?}"
+        );
     }
 }
 
 #[test]
-fn only_its_own_end_frees_the_slot_of_an_attempt() {
+fn slot_is_released_only_with_the_matching_attempt_token() {
     let (registry, (link, _rx)) = (registry(), Link::new());
-    connect(&registry, 1, opened("a", 1), &link);
+    connect(&registry, 1, session_params("a", 1), &link);
     let token = |index| Some(AttemptToken { index, position: 0 });
     let mut slots = registry.slots();
     slots.hold(session(1), run(1), token(6));
     for (ended, is_free) in [(token(5), false), (None, false), (token(6), true)] {
         slots.release(session(1), run(1), ended);
-        assert_eq!(slots.choose(&anywhere()).is_some(), is_free, "{ended:?}");
+        assert_eq!(slots.choose_worker(&no_demands()).is_some(), is_free, "{ended:?}");
     }
 }
 
 #[test]
-fn a_new_run_gets_no_slot_that_a_ready_run_may_wait_for() {
+fn reservation_is_denied_while_ready_runs_may_need_the_slot() {
     let (registry, (link, _rx)) = (registry(), Link::new());
-    connect(&registry, 1, opened("a", 1), &link);
+    connect(&registry, 1, session_params("a", 1), &link);
     assert!(
-        registry.reserve(&anywhere()).is_none(),
+        registry.reserve(&no_demands()).is_none(),
         "the dispatcher has not seen the slot"
     );
     registry.slots().take_freed();
     registry.slots().set_backlog(true);
-    assert!(registry.reserve(&anywhere()).is_none());
+    assert!(registry.reserve(&no_demands()).is_none());
     registry.slots().set_backlog(false);
-    drop(registry.reserve(&anywhere()).unwrap());
+    drop(registry.reserve(&no_demands()).unwrap());
     assert_eq!(
-        registry.slots().choose(&anywhere()),
+        registry.slots().choose_worker(&no_demands()),
         None,
         "its attempt may be on the way"
     );
@@ -173,34 +184,34 @@ fn a_new_run_gets_no_slot_that_a_ready_run_may_wait_for() {
 fn leases_expire_without_a_confirmed_heartbeat() {
     let registry = registry();
     let (link, mut rx) = Link::new();
-    connect(&registry, 1, opened("a", 1), &link);
-    let now = registry.clock.boot();
-    let left = registry.until_expiry(now);
-    registry.heartbeat(session(1), &link, 7);
-    let beats = registry.take_beats();
-    assert!(!beats.is_empty() && registry.take_beats().is_empty());
-    assert_eq!(registry.until_expiry(now), left, "not yet confirmed");
-    registry.confirm(beats);
-    assert!(registry.until_expiry(now) > left);
+    connect(&registry, 1, session_params("a", 1), &link);
+    let now = registry.clock.since_boot();
+    let left = registry.time_until_next_expiry(now);
+    registry.record_heartbeat(session(1), &link, 7);
+    let beats = registry.take_heartbeats();
+    assert!(!beats.is_empty() && registry.take_heartbeats().is_empty());
+    assert_eq!(registry.time_until_next_expiry(now), left, "not yet confirmed");
+    registry.confirm_heartbeats(beats);
+    assert!(registry.time_until_next_expiry(now) > left);
     assert_eq!(rx.try_recv().unwrap().unwrap().heartbeat_ack.unwrap().seq, 7);
-    assert_eq!(first_expiry(&registry, registry.clock.boot()).0, 11);
-    registry.heartbeat(session(1), &link, 8);
-    registry.confirm(registry.take_beats());
+    assert_eq!(first_expiry(&registry, registry.clock.since_boot()).0, 11);
+    registry.record_heartbeat(session(1), &link, 8);
+    registry.confirm_heartbeats(registry.take_heartbeats());
     assert!(rx.try_recv().is_err(), "too late");
     // Opened again by a connection that then broke: the new lease expires later, under the newer opening.
     let newer = AttemptToken { index: 9, position: 0 };
-    registry.opened_again(session(1), newer);
-    let (after, expiry) = first_expiry(&registry, registry.clock.boot());
+    registry.restart_lease(session(1), newer);
+    let (after, expiry) = first_expiry(&registry, registry.clock.since_boot());
     assert_eq!((after, expiry.bound), (11, newer));
 }
 
 #[test]
-fn time_without_a_quorum_is_no_silence() {
+fn time_without_a_quorum_does_not_count_against_leases() {
     let registry = registry();
     let (link, mut rx) = Link::new();
-    connect(&registry, 1, opened("a", 1), &link);
+    connect(&registry, 1, session_params("a", 1), &link);
     let outage = Duration::from_secs(120);
-    let back = registry.clock.boot() + outage;
+    let back = registry.clock.since_boot() + outage;
     let (after, first) = first_expiry(&registry, back);
     assert_eq!((after, first.silence.as_secs(), first.is_first), (12, 12, true));
     let silence = |ms, next_ms| Silence {
@@ -209,13 +220,13 @@ fn time_without_a_quorum_is_no_silence() {
         next_ms,
         resume: None,
     };
-    registry.stays_silent(session(1), first.bound, silence(12_000, 19_000));
+    registry.schedule_next_expiry(session(1), first.bound, silence(12_000, 19_000));
     assert!(rx.try_recv().unwrap().unwrap().refused.is_some());
     let back = back + first.silence + outage;
     let (after, second) = first_expiry(&registry, back);
     assert_eq!((after, second.silence.as_secs(), second.is_first), (5, 17, false));
-    registry.stays_silent(session(1), first.bound, silence(17_000, 19_000));
-    let (after, third) = first_expiry(&registry, back + RECORD_EVERY);
+    registry.schedule_next_expiry(session(1), first.bound, silence(17_000, 19_000));
+    let (after, third) = first_expiry(&registry, back + SILENCE_RECORD_INTERVAL);
     assert_eq!((after, third.silence.as_secs()), (2, 19));
 }
 
@@ -223,12 +234,12 @@ fn time_without_a_quorum_is_no_silence() {
 fn a_large_fleet_gets_time_to_reconnect() {
     let (registry, (link, _rx)) = (registry(), Link::new());
     for index in 1..=5000 {
-        connect(&registry, index, opened(&index.to_string(), 1), &link);
+        connect(&registry, index, session_params(&index.to_string(), 1), &link);
     }
-    let back = registry.clock.boot() + Duration::from_secs(120);
-    assert!(registry.expired(back).is_empty());
-    registry.heartbeat(session(7), &link, 1);
-    registry.confirm(registry.take_beats());
+    let back = registry.clock.since_boot() + Duration::from_secs(120);
+    assert!(registry.expire_due_leases(back).is_empty());
+    registry.record_heartbeat(session(7), &link, 1);
+    registry.confirm_heartbeats(registry.take_heartbeats());
     let (after, expiry) = first_expiry(&registry, back);
     assert_eq!(
         (after, expiry.session),
@@ -243,12 +254,12 @@ fn a_large_fleet_gets_time_to_reconnect() {
 async fn end_of_term_redirects_workers_and_rejects_new_links() {
     let registry = registry();
     let (link, mut rx) = Link::new();
-    connect(&registry, 1, opened("a", 1), &link);
+    connect(&registry, 1, session_params("a", 1), &link);
     registry.close("n2:7400".into());
     assert_eq!(rx.try_recv().unwrap().unwrap().redirect.unwrap().leader, "n2:7400");
-    link.gone().await;
+    link.wait_closed().await;
     let (late, mut rx) = Link::new();
-    assert!(!connect(&registry, 2, opened("b", 1), &late));
+    assert!(!connect(&registry, 2, session_params("b", 1), &late));
     assert!(rx.try_recv().unwrap().unwrap().redirect.is_some());
 }
 
@@ -256,17 +267,17 @@ async fn end_of_term_redirects_workers_and_rejects_new_links() {
 fn progress_belongs_to_one_attempt() {
     let registry = registry();
     let (link, _rx) = Link::new();
-    connect(&registry, 1, opened("a", 2), &link);
+    connect(&registry, 1, session_params("a", 2), &link);
     let token = |index| AttemptToken { index, position: 0 };
     let said = |message: &str| Progress {
         message: message.into(),
         ..Progress::default()
     };
-    registry.note_progress(session(1), run(1), token(5), said("not held"));
+    registry.record_progress(session(1), run(1), token(5), said("not held"));
     registry.slots().hold(session(1), run(1), None);
     assert_eq!(registry.progress(run(1), token(5), session(1)), None);
-    registry.note_progress(session(1), run(1), token(5), said("half"));
-    connect(&registry, 1, opened("a", 2), &link);
+    registry.record_progress(session(1), run(1), token(5), said("half"));
+    connect(&registry, 1, session_params("a", 2), &link);
     assert_eq!(
         registry.progress(run(1), token(5), session(1)),
         Some(said("half")),
@@ -282,16 +293,16 @@ fn progress_belongs_to_one_attempt() {
 }
 
 #[test]
-fn progress_that_overtakes_the_dispatcher_is_kept() {
+fn progress_reported_before_the_assignment_is_seen_is_kept() {
     let registry = registry();
     let (link, _rx) = Link::new();
-    connect(&registry, 1, opened("a", 2), &link);
+    connect(&registry, 1, session_params("a", 2), &link);
     registry.slots().take_freed();
     let token = AttemptToken { index: 5, position: 0 };
     let is_known = |n| registry.progress(run(n), token, session(1)).is_some();
-    let reservations = [(); 2].map(|()| registry.reserve(&anywhere()).unwrap());
+    let reservations = [(); 2].map(|()| registry.reserve(&no_demands()).unwrap());
     for n in 1..=3 {
-        registry.note_progress(session(1), run(n), token, Progress::default());
+        registry.record_progress(session(1), run(n), token, Progress::default());
     }
     assert_eq!([1, 2, 3].map(is_known), [true, true, false], "one for each slot");
     registry.slots().hold(session(1), run(1), Some(token));

@@ -72,7 +72,7 @@ impl Cluster {
 }
 
 impl Round {
-    fn next(&self) -> Option<Timestamp> {
+    fn next_due(&self) -> Option<Timestamp> {
         self.heads.values().min().copied()
     }
 }
@@ -113,13 +113,13 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
             let run = state::run(&cluster.tables, run).unwrap().unwrap();
             assert_eq!(run.occurrence, sched_core::run::RunOrigin::Scheduled);
         }
-        cluster.apply(now, round.burst().unwrap());
+        cluster.apply(now, round.burst_command().unwrap());
     }
     state::meta(&cluster.tables).unwrap().missed
 }
 
 #[test]
-fn a_wait_within_a_burst_misses_nothing_but_an_outage_does() {
+fn occurrences_are_missed_after_an_outage_but_not_within_a_burst() {
     let round = ROUND_ITEMS_MAX as u64;
     for (rounds, missed) in [
         ([0, 14, 28, 42], 0),
@@ -145,7 +145,7 @@ fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
     }
     loop {
         let round = cluster.plan(&mut planner(), 0, now);
-        let Some(burst) = round.burst() else {
+        let Some(burst) = round.burst_command() else {
             assert!(round.fires.is_empty(), "the burst has ended too early");
             return state::meta(&cluster.tables).unwrap().missed;
         };
@@ -167,20 +167,20 @@ fn a_frequent_task_catches_up_after_a_burst_within_limits() {
 }
 
 #[test]
-fn due_tasks_are_fired_and_the_next_one_sets_the_timer() {
+fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
     let mut cluster = Cluster::new();
     let once = cluster.submit(0, Schedule::At(at(1000)), 1000);
     let often = cluster.submit(0, every(1000), 1000);
     cluster.submit(0, Schedule::At(at(5000)), 5000);
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 999);
-    assert!(round.is_empty() && round.next() == Some(at(1000)));
+    assert!(round.is_empty() && round.next_due() == Some(at(1000)));
 
     let round = cluster.plan(&mut planner, 0, 1000);
     let tasks: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(tasks, [once, often]);
     assert_eq!(round.first_runs.len(), 2, "both can be assigned in the same log entry");
-    assert_eq!(round.next(), Some(at(5000)));
+    assert_eq!(round.next_due(), Some(at(5000)));
     let fired = cluster.apply(
         1000,
         Command::Fire {
@@ -200,7 +200,7 @@ fn due_tasks_are_fired_and_the_next_one_sets_the_timer() {
 
     let round = cluster.plan(&mut planner, 1000, 1000);
     assert!(
-        round.is_empty() && round.next() == Some(at(2000)),
+        round.is_empty() && round.next_due() == Some(at(2000)),
         "the periodic task is due again"
     );
     let round = cluster.plan(&mut planner, 1000, 2000);
@@ -220,7 +220,7 @@ fn a_round_is_bounded_and_the_next_one_continues() {
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 10_000);
     assert!(round.full && round.len() == ROUND_ITEMS_MAX);
-    let last = round.next().unwrap();
+    let last = round.next_due().unwrap();
     cluster.apply(
         10_000,
         Command::Fire {
@@ -244,11 +244,11 @@ fn a_pause_ends_at_its_time() {
     cluster.apply(0, pause);
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 3000);
-    assert!(round.is_empty() && round.next() == Some(at(3500)));
+    assert!(round.is_empty() && round.next_due() == Some(at(3500)));
     let mut round = cluster.plan(&mut planner, 0, 3600);
     cluster.apply(3600, round.others.remove(0));
     assert_eq!(
-        cluster.plan(&mut planner, 3600, 3600).next(),
+        cluster.plan(&mut planner, 3600, 3600).next_due(),
         Some(at(4000)),
         "missed occurrences are not made up for"
     );
@@ -311,10 +311,10 @@ fn a_higher_priority_overtakes_a_burst() {
     let burst: Vec<TaskId> = (0..2 * ROUND_ITEMS_MAX).map(|_| submit(-1, 1000)).collect();
     let (plain, urgent) = (submit(0, 1200), submit(100, 1500));
     submit(100, 9000);
-    let wake = Wake::default();
-    wake.poke_all();
+    let wake = TickerWaker::default();
+    wake.request_full_scan();
     let round = planner()
-        .plan(&cluster.tables, wake.take(at(1500)), at(1500), false)
+        .plan(&cluster.tables, wake.take_due(at(1500)), at(1500), false)
         .unwrap();
     let fired: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(fired[..3], [urgent, plain, burst[0]]);
@@ -322,28 +322,28 @@ fn a_higher_priority_overtakes_a_burst() {
 }
 
 #[test]
-fn only_the_first_entry_of_a_part_wakes_the_ticker() {
-    let wake = Wake::default();
+fn only_the_earliest_entry_of_a_priority_wakes_the_ticker() {
+    let wake = TickerWaker::default();
     for (priority, due, is_woken) in [(0, 5, true), (0, 3, true), (0, 4, false), (1, 9, true)] {
-        wake.poke(priority, at(due));
+        wake.notify_due(priority, at(due));
         assert_eq!(wake.notify.notified().now_or_never().is_some(), is_woken, "{due}");
     }
-    assert_eq!(wake.take(at(8)), [(0, at(3))].into());
+    assert_eq!(wake.take_due(at(8)), [(0, at(3))].into());
     // An entry arrives during the round.
-    wake.poke(0, at(6));
-    wake.poke_each([(0, at(7))].into());
-    assert_eq!(wake.take(at(9)), [(0, at(6)), (1, at(9))].into());
+    wake.notify_due(0, at(6));
+    wake.merge_heads([(0, at(7))].into());
+    assert_eq!(wake.take_due(at(9)), [(0, at(6)), (1, at(9))].into());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_came_due_while_the_machine_was_suspended_is_fired_soon() {
+async fn ticker_wakes_soon_for_tasks_that_became_due_during_suspend() {
     const HOUR_MS: i64 = 3_600_000;
     let now_ms = Arc::new(AtomicI64::new(0));
     let wall_ms = now_ms.clone();
     let clock = Clock::new(|| Duration::ZERO, move || at(wall_ms.load(Ordering::Relaxed)));
-    let (wake, began) = (Wake::default(), tokio::time::Instant::now());
-    wake.poke_each([(0, at(HOUR_MS))].into());
-    let mut sleeping = Box::pin(sleep(&clock, &wake));
+    let (wake, began) = (TickerWaker::default(), tokio::time::Instant::now());
+    wake.merge_heads([(0, at(HOUR_MS))].into());
+    let mut sleeping = Box::pin(sleep_until_due(&clock, &wake));
     assert!(futures::poll!(&mut sleeping).is_pending());
     // The timers have stood still.
     now_ms.store(HOUR_MS, Ordering::Relaxed);
@@ -362,7 +362,7 @@ fn submit_with_missing_zone(cluster: &mut Cluster, policy: Policy) -> TaskId {
 }
 
 #[test]
-fn an_occurrence_without_a_search_follows_the_missed_policy() {
+fn missed_policy_applies_when_the_schedule_does_not_compile() {
     for (missed, late_ms, runs) in [
         (MissedRunPolicy::Latest, 500, true),
         (MissedRunPolicy::Latest, 20_000, true),
@@ -407,7 +407,7 @@ fn refused_occurrences_are_not_counted() {
             items: items.clone(),
         };
         let reply = cluster.apply(100_000, fire);
-        assert_eq!(fired(&counters, 1, items.len(), Some(Ok(reply))), refused);
+        assert_eq!(record_fire_result(&counters, 1, items.len(), Some(Ok(reply))), refused);
         assert_eq!(counters.missed.get(), missed);
     }
 }
@@ -430,7 +430,7 @@ fn a_search_is_repeated_even_after_a_shutdown() {
     cluster.apply(7000, round.others.remove(0));
     let round = cluster.plan(&mut planner, 7000, 7000);
     assert!(
-        round.is_empty() && round.next() == Some(at(91_000)),
+        round.is_empty() && round.next_due() == Some(at(91_000)),
         "found, and not searched again"
     );
     let status = state::status(&cluster.tables, id).unwrap().unwrap();

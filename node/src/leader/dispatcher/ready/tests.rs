@@ -1,6 +1,6 @@
 use super::*;
 use crate::leader::link::Link;
-use crate::leader::registry::{Opened, Registry};
+use crate::leader::registry::{Registry, SessionParams};
 use sched_core::Effect;
 use sched_core::access::AllowList;
 use sched_core::command::{Command, Item};
@@ -20,9 +20,9 @@ struct Leader {
     reads: Cell<usize>,
 }
 
-struct Counting<'a>(&'a MemTables, &'a Cell<usize>);
+struct CountingView<'a>(&'a MemTables, &'a Cell<usize>);
 
-impl View for Counting<'_> {
+impl View for CountingView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
         self.1.set(self.1.get() + 1);
         self.0.get(table, key)
@@ -44,12 +44,12 @@ const WORKER: SessionId = SessionId(AttemptToken { index: 1, position: 0 });
 impl Leader {
     /// Returns a leader with one worker, which serves the queues `a` and `b`.
     fn new(slots: u32) -> Self {
-        Self::prefetching(slots, 0)
+        Self::with_prefetch(slots, 0)
     }
 
-    fn prefetching(slots: u32, prefetch: u32) -> Self {
+    fn with_prefetch(slots: u32, prefetch: u32) -> Self {
         let registry = Registry::load(&MemTables::new(), Arc::default()).unwrap();
-        let opened = Opened {
+        let opened = SessionParams {
             worker: "w".into(),
             journal: 1,
             labels: BTreeMap::new(),
@@ -60,7 +60,9 @@ impl Leader {
             draining: false,
             bound: WORKER.0,
         };
-        registry.link(WORKER, opened, &Link::new().0, MemTables::new).unwrap();
+        registry
+            .attach_link(WORKER, opened, &Link::new().0, MemTables::new)
+            .unwrap();
         Self {
             tables: MemTables::new(),
             registry,
@@ -107,13 +109,13 @@ impl Leader {
     }
 
     /// Plans rounds until no other is needed. Nothing is applied, as if all of them were in flight.
-    fn plan(&mut self) -> Vec<Planned> {
+    fn plan(&mut self) -> Vec<PlannedAssignment> {
         let (mut slots, mut planned) = (self.registry.slots(), Vec::new());
         loop {
-            self.list.note_freed(&mut slots);
+            self.list.mark_parts_for_freed_slots(&mut slots);
             planned.extend(
                 self.list
-                    .plan(&Counting(&self.tables, &self.reads), &mut slots)
+                    .plan(&CountingView(&self.tables, &self.reads), &mut slots)
                     .unwrap(),
             );
             if !self.list.has_more() {
@@ -122,28 +124,28 @@ impl Leader {
         }
     }
 
-    fn tasks(&mut self) -> Vec<u64> {
+    fn plan_task_ids(&mut self) -> Vec<u64> {
         self.plan().iter().map(|planned| planned.item.run.task.0).collect()
     }
 
-    fn free(&self, task: u64) {
+    fn free_slot(&self, task: u64) {
         self.registry.slots().release(WORKER, RunId::new(TaskId(task), 1), None);
     }
 }
 
 #[test]
-fn priority_and_due_time_hold_across_parts() {
+fn runs_are_planned_by_priority_then_due_time_across_queues() {
     let mut leader = Leader::new(4);
     for (queue, priority) in [("a", 0), ("b", 0), ("c", 9), ("a", -1), ("a", 0), ("b", 5)] {
         leader.submit(queue, priority);
     }
-    assert_eq!(leader.tasks(), [6, 1, 2, 5]);
+    assert_eq!(leader.plan_task_ids(), [6, 1, 2, 5]);
     leader.submit("b", 0);
-    assert_eq!(leader.tasks(), [0; 0], "no slot is free");
-    leader.free(6);
-    assert_eq!(leader.tasks(), [7]);
-    leader.free(7);
-    assert_eq!(leader.tasks(), [4]);
+    assert_eq!(leader.plan_task_ids(), [0; 0], "no slot is free");
+    leader.free_slot(6);
+    assert_eq!(leader.plan_task_ids(), [7]);
+    leader.free_slot(7);
+    assert_eq!(leader.plan_task_ids(), [4]);
 }
 
 #[test]
@@ -151,40 +153,40 @@ fn a_refused_run_is_planned_again_and_one_in_flight_is_not() {
     let mut leader = Leader::new(9);
     (0..3).for_each(|_| leader.submit("a", 0));
     let planned = leader.plan();
-    leader.list.search();
-    assert_eq!(leader.tasks(), [0; 0]);
-    leader.list.put_back(&planned[1]);
-    assert_eq!(leader.tasks(), [2]);
+    leader.list.start_search();
+    assert_eq!(leader.plan_task_ids(), [0; 0]);
+    leader.list.requeue(&planned[1]);
+    assert_eq!(leader.plan_task_ids(), [2]);
 }
 
 #[test]
-fn a_new_leader_finds_more_parts_and_runs_than_a_round_takes() {
+fn search_finds_all_ready_runs_across_several_rounds() {
     let runs = 2 * ROUND_ITEMS_MAX + 1;
     let mut leader = Leader::new(10_000);
     (0..runs).for_each(|_| leader.submit("a", 0));
     (0..3 * ROUND_READS_MAX).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
     leader.list = ReadyList::default();
-    leader.list.search();
-    assert_eq!(leader.tasks(), Vec::from_iter(1..=runs as u64));
+    leader.list.start_search();
+    assert_eq!(leader.plan_task_ids(), Vec::from_iter(1..=runs as u64));
 }
 
 #[test]
-fn a_freed_slot_costs_one_read_beside_any_number_of_unserved_queues() {
+fn freed_slot_costs_one_read_regardless_of_unserved_queues() {
     let mut leader = Leader::new(1);
     (0..1000).for_each(|_| leader.submit("a", 0));
     (0..1000).for_each(|n| leader.submit(&format!("unserved-{n}"), 1));
-    assert_eq!(leader.tasks(), [1]);
+    assert_eq!(leader.plan_task_ids(), [1]);
     leader.reads.set(0);
     for task in 1..1000 {
-        leader.free(task);
-        assert_eq!(leader.tasks(), [task + 1]);
+        leader.free_slot(task);
+        assert_eq!(leader.plan_task_ids(), [task + 1]);
     }
     assert_eq!(leader.reads.get(), 999);
 }
 
 #[test]
 fn prefetched_runs_do_not_starve_one_that_needs_a_slot() {
-    let mut leader = Leader::prefetching(1, 2);
+    let mut leader = Leader::with_prefetch(1, 2);
     (0..2).for_each(|_| leader.submit("a", 0));
     let prefetched: Vec<bool> = leader.plan().iter().map(|planned| planned.item.prefetch).collect();
     assert_eq!(prefetched, [false, true]);
@@ -198,12 +200,12 @@ fn prefetched_runs_do_not_starve_one_that_needs_a_slot() {
     );
     for _ in 0..2 {
         leader.submit("a", 0);
-        assert_eq!(leader.tasks(), [0; 0]);
+        assert_eq!(leader.plan_task_ids(), [0; 0]);
     }
-    leader.free(1);
-    assert_eq!(leader.tasks(), [0; 0]);
-    leader.free(2);
-    assert_eq!(leader.tasks(), [3, 4, 5]);
+    leader.free_slot(1);
+    assert_eq!(leader.plan_task_ids(), [0; 0]);
+    leader.free_slot(2);
+    assert_eq!(leader.plan_task_ids(), [3, 4, 5]);
 }
 
 #[test]
@@ -221,8 +223,8 @@ fn a_run_that_moves_while_it_is_being_assigned_is_planned_again() {
         next: None,
     });
     assert!(leader.list.has_changes());
-    assert_eq!(leader.tasks(), [0; 0]);
-    leader.free(1);
-    leader.list.put_back(&planned[0]);
-    assert_eq!(leader.tasks(), [1]);
+    assert_eq!(leader.plan_task_ids(), [0; 0]);
+    leader.free_slot(1);
+    leader.list.requeue(&planned[0]);
+    assert_eq!(leader.plan_task_ids(), [1]);
 }
