@@ -8,13 +8,13 @@ mod lists;
 mod members;
 mod runs;
 
-pub(crate) use definitions::{Config, ConfigWhat, DeleteHistory, Update};
-pub(crate) use import::{CarrierWord, Import, SystemWord};
-pub(crate) use lists::{Export, List, TaskStateWord};
+pub(crate) use definitions::{Config, ConfigVerb, DeleteHistory, Update};
+pub(crate) use import::{CarrierArg, Import, SourceSystem};
+pub(crate) use lists::{Export, List, TaskStateArg};
 pub(crate) use members::{Backup, ClusterVerb, Replace};
 pub(crate) use runs::{Backfill, Cancel, Explain, Ledger, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
 
-use crate::flags::{RecurrenceFlags, TASK, TaskFlags, kinds, pair, whole};
+use crate::flags::{RecurrenceFlags, TASK_GROUP, TaskFlags, exclusive_action_fields, parse_integer, parse_key_value};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use sched_document::{ACTION_FIELDS, SCHEDULE_FIELDS, name, request};
@@ -35,7 +35,7 @@ use std::path::PathBuf;
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalOptions,
     #[command(subcommand)]
     pub(crate) verb: Verb,
 }
@@ -46,7 +46,7 @@ pub(crate) const ENDPOINT_VARIABLE: &str = "SCHED_ENDPOINT";
 /// Options of every verb.
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
+pub(crate) struct GlobalOptions {
     /// Addresses of nodes, separated by commas; any node works [default: the context's addresses, or 127.0.0.1:7400]
     #[arg(
         long,
@@ -86,7 +86,7 @@ pub(crate) struct Global {
     pub(crate) deadline: String,
 }
 
-impl Global {
+impl GlobalOptions {
     /// Returns the namespace of names and new tasks.
     pub(crate) fn namespace(&self) -> &str {
         self.namespace.as_deref().unwrap_or("default")
@@ -108,7 +108,7 @@ pub(crate) enum Format {
 
 impl Format {
     /// Whether the format is meant for people.
-    pub(crate) fn is_for_people(self) -> bool {
+    pub(crate) fn is_human_readable(self) -> bool {
         matches!(self, Format::Table | Format::Wide)
     }
 }
@@ -161,7 +161,7 @@ pub(crate) enum Verb {
     /// Import the jobs of cron, systemd, Kubernetes and other schedulers; shows a plan first
     Import(Import),
     /// Show the status of the cluster
-    Status(Nothing),
+    Status(NoArgs),
     /// Show parts of the scheduler
     Show(Show),
     /// Remove everything from the spool
@@ -169,14 +169,14 @@ pub(crate) enum Verb {
     /// Shut the scheduler down: nothing is fired until `start`; the nodes keep running
     Shutdown(Shutdown),
     /// Start the scheduler again
-    Start(StartAgain),
+    Start(StartArgs),
     /// Show and change the settings of the cluster
     Config(Config),
     /// Reset the cluster's time after a node with a wrong clock has set it far ahead
     #[command(
         after_help = "Refused unless the time is ahead of the clocks of a majority; `schedcli check` reports that. Your name is recorded."
     )]
-    ResetClock(Nothing),
+    ResetClock(NoArgs),
     /// Check the cluster for problems
     Check(Check),
     /// List the nodes
@@ -218,7 +218,7 @@ pub(crate) enum Verb {
 #[derive(Args, Debug)]
 #[command(
     group(clap::ArgGroup::new("when").args(SCHEDULE_FIELDS)),
-    group(clap::ArgGroup::new("kind").args(kinds()).arg("file")),
+    group(clap::ArgGroup::new("kind").args(exclusive_action_fields()).arg("file")),
     group(clap::ArgGroup::new("what").args(ACTION_FIELDS).arg("file").required(true).multiple(true)),
     after_help = "Without a schedule the task runs at once. With a name it can be enqueued only once.\n\n\
         Examples:\n  \
@@ -234,13 +234,13 @@ pub(crate) enum Verb {
 )]
 pub(crate) struct Enqueue {
     /// Submit the tasks of a YAML or JSON file, - for standard input; an existing task with the same name is updated if it differs
-    #[arg(long, short, value_name = "FILE", conflicts_with = TASK)]
+    #[arg(long, short, value_name = "FILE", conflicts_with = TASK_GROUP)]
     pub(crate) file: Option<PathBuf>,
     /// Show what would change and when the task would start, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// With --file: dequeue named tasks that are in the file's namespaces but not in the file; `all` of them, or only tasks with this label
-    #[arg(long, value_name = "all|K=V", requires = "file", value_parser = prune)]
+    #[arg(long, value_name = "all|K=V", requires = "file", value_parser = parse_prune)]
     pub(crate) prune: Option<Prune>,
     /// Wait until the task has ended; exit with 1 when it failed
     #[arg(long)]
@@ -258,10 +258,10 @@ pub(crate) enum Prune {
     Label(String, String),
 }
 
-fn prune(text: &str) -> Result<Prune, String> {
+fn parse_prune(text: &str) -> Result<Prune, String> {
     match text {
         "all" => Ok(Prune::All),
-        text => pair(text).map(|(key, value)| Prune::Label(key, value)),
+        text => parse_key_value(text).map(|(key, value)| Prune::Label(key, value)),
     }
 }
 
@@ -290,7 +290,7 @@ pub(crate) struct MoveTask {
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
     /// Refuse unless the task is at this generation
-    #[arg(long, value_name = "N", value_parser = whole::<u64>)]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u64>)]
     pub(crate) generation: Option<u64>,
 }
 
@@ -340,7 +340,7 @@ pub(crate) struct Zone {
 #[derive(Args, Debug)]
 pub(crate) struct Paging {
     /// Maximum number of results; 0 means no limit
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = whole::<u32>)]
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = parse_integer::<u32>)]
     pub(crate) limit: u32,
     /// Continue where the previous page ended
     #[arg(long, value_name = "C", default_value = "", hide_default_value = true)]
@@ -356,7 +356,7 @@ pub(crate) struct Next {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
     /// Explain an expression of another system; see docs/moving-in.md
-    #[arg(long, value_name = "SYSTEM", value_parser = systems(), requires = "expression", conflicts_with_all = [name::SCHEDULE_CALENDARS, name::SCHEDULE_DST, "explain"])]
+    #[arg(long, value_name = "SYSTEM", value_parser = system_parser(), requires = "expression", conflicts_with_all = [name::SCHEDULE_CALENDARS, name::SCHEDULE_DST, "explain"])]
     pub(crate) from: Option<String>,
     /// With --from: the expression
     #[arg(value_name = "EXPRESSION", requires = "from", conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE])]
@@ -371,28 +371,28 @@ pub(crate) struct Next {
     #[arg(long)]
     pub(crate) explain: bool,
     /// How many
-    #[arg(short = 'n', long = "count", value_name = "N", default_value_t = 5, value_parser = up_to_10_000)]
+    #[arg(short = 'n', long = "count", value_name = "N", default_value_t = 5, value_parser = parse_count)]
     pub(crate) count: u32,
 }
 
 /// Returns the possible values of [`Next::from`].
-fn systems() -> PossibleValuesParser {
+fn system_parser() -> PossibleValuesParser {
     PossibleValuesParser::new(sched_import::Dialect::ALL.map(|(_, word)| word))
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli status --output json")]
-pub(crate) struct Nothing {}
+pub(crate) struct NoArgs {}
 
 #[derive(Args, Debug)]
 #[command(arg_required_else_help = true)]
 pub(crate) struct Show {
     #[command(subcommand)]
-    pub(crate) what: ShowWhat,
+    pub(crate) what: ShowVerb,
 }
 
 #[derive(Subcommand, Debug)]
-pub(crate) enum ShowWhat {
+pub(crate) enum ShowVerb {
     /// List accepted operations that are not yet in the queue, oldest first
     #[command(after_help = "Example:\n  schedcli show spool --limit 0")]
     Spool(Paging),
@@ -405,13 +405,13 @@ pub(crate) enum ShowWhat {
 )]
 pub(crate) struct Workers {
     #[command(subcommand)]
-    pub(crate) what: Option<WorkersWhat>,
+    pub(crate) what: Option<WorkersVerb>,
     #[command(flatten)]
     pub(crate) paging: Paging,
 }
 
 #[derive(Subcommand, Debug)]
-pub(crate) enum WorkersWhat {
+pub(crate) enum WorkersVerb {
     /// Stop assigning runs to a worker, even after it reconnects; its current runs continue
     Drain {
         /// The worker's name
@@ -448,7 +448,7 @@ pub(crate) struct Shutdown {
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  schedcli start")]
-pub(crate) struct StartAgain {}
+pub(crate) struct StartArgs {}
 
 #[derive(Args, Debug)]
 #[command(
@@ -474,38 +474,38 @@ pub(crate) struct Completions {
 pub(crate) struct Mcp {
     /// Changes that the model may make, separated by commas; by default it can only read
     #[arg(long, value_enum, value_name = "WHAT", value_delimiter = ',')]
-    pub(crate) allow: Vec<AllowWord>,
+    pub(crate) allow: Vec<AllowedChange>,
 }
 
 /// Changes that a language model may make.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum AllowWord {
+pub(crate) enum AllowedChange {
     /// Run a task now
     Run,
     /// Give a failed run a new round of tries
     Retry,
 }
 
-impl AllowWord {
+impl AllowedChange {
     /// Returns the path of the request in the HTTP API.
     pub(crate) fn path(self) -> &'static str {
         match self {
-            AllowWord::Run => "/tasks/{task}/run",
-            AllowWord::Retry => "/runs/{run}/retry",
+            AllowedChange::Run => "/tasks/{task}/run",
+            AllowedChange::Retry => "/runs/{run}/retry",
         }
     }
 }
 
 /// Parses a number that counts from 1.
-fn from_one(text: &str) -> Result<u32, String> {
-    match whole(text)? {
+fn parse_positive(text: &str) -> Result<u32, String> {
+    match parse_integer(text)? {
         0 => Err(format!("{text:?} is less than 1; expected for example 10")),
         number => Ok(number),
     }
 }
 
-fn up_to_10_000(text: &str) -> Result<u32, String> {
-    match from_one(text)? {
+fn parse_count(text: &str) -> Result<u32, String> {
+    match parse_positive(text)? {
         10_001.. => Err(format!("{text:?} is more than 10000; expected for example 10")),
         number => Ok(number),
     }

@@ -34,10 +34,12 @@ pub(crate) enum CliError {
 
 impl CliError {
     /// Returns the exit code.
-    pub(crate) fn code(&self) -> u8 {
+    pub(crate) fn exit_code(&self) -> u8 {
         match self {
             CliError::Usage(_) => USAGE,
-            CliError::Client(error) | CliError::About(_, error) | CliError::Advised(error, _) => client_code(error),
+            CliError::Client(error) | CliError::About(_, error) | CliError::Advised(error, _) => {
+                client_exit_code(error)
+            }
             CliError::Said(code) => *code,
             // The reader has seen enough: `schedcli list | head`.
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
@@ -55,7 +57,7 @@ impl CliError {
     }
 }
 
-fn client_code(error: &ClientError) -> u8 {
+fn client_exit_code(error: &ClientError) -> u8 {
     match error {
         ClientError::Endpoint { .. } | ClientError::Credentials(_) | ClientError::Invalid(_) => USAGE,
         ClientError::Unreachable { .. } | ClientError::Protocol { .. } | ClientError::Untrusted { .. } => UNREACHABLE,

@@ -11,18 +11,18 @@ use sched_document::{ACTION_FIELDS, Document, Field, ValueKind, fields, name};
 use std::path::Path;
 
 /// Reads `K=V`.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), String> {
     text.parse().map(|Label { key, value }| (key, value))
 }
 
 /// Reads a whole number.
-pub(crate) fn whole<T: std::str::FromStr>(text: &str) -> Result<T, String> {
+pub(crate) fn parse_integer<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     text.parse()
         .map_err(|_| format!("{text:?} is not a whole number within its bounds; expected for example 10"))
 }
 
 /// Returns the flag of a field, without dashes; `command` has none and follows `--`.
-pub(crate) fn flag_of(name: &str) -> String {
+pub(crate) fn flag_name(name: &str) -> String {
     match name {
         name::SCHEDULE_CALENDARS => "calendar".to_owned(),
         "labels" => "label".to_owned(),
@@ -33,7 +33,7 @@ pub(crate) fn flag_of(name: &str) -> String {
 }
 
 /// Returns the name of a field on the command line.
-fn called(name: &str) -> Option<String> {
+fn flag_for_field(name: &str) -> Option<String> {
     // A field that `update` removes is named by its flag, too.
     if name == "unset" {
         return Some("--unset".to_owned());
@@ -41,41 +41,48 @@ fn called(name: &str) -> Option<String> {
     let field = sched_document::field(name)?;
     Some(match field.form {
         ValueKind::Command => "CMD".to_owned(),
-        _ => format!("--{}", flag_of(name)),
+        _ => format!("--{}", flag_name(name)),
     })
 }
 
 /// Replaces field names by flags: at the start of a message, and in backticks within it.
-pub(crate) fn in_flags(message: &str) -> String {
+pub(crate) fn replace_fields_with_flags(message: &str) -> String {
     let front = message
         .split_once(": ")
-        .and_then(|(field, rest)| Some((called(field)?, rest)));
+        .and_then(|(field, rest)| Some((flag_for_field(field)?, rest)));
     let (front, rest) = match front {
         Some((flag, rest)) => (format!("{flag}: "), rest),
         None => (String::new(), message),
     };
-    let parts = rest.split('`').enumerate().map(|(index, part)| match called(part) {
-        Some(flag) if index % 2 == 1 => flag,
-        _ if index % 2 == 1 => format!("`{part}`"),
-        _ => part.to_owned(),
-    });
+    let parts = rest
+        .split('`')
+        .enumerate()
+        .map(|(index, part)| match flag_for_field(part) {
+            Some(flag) if index % 2 == 1 => flag,
+            _ if index % 2 == 1 => format!("`{part}`"),
+            _ => part.to_owned(),
+        });
     front + &parts.collect::<String>()
 }
 
 /// Returns the mistake in a flag.
-pub(crate) fn usage(reject: Reject) -> CliError {
-    CliError::Usage(in_flags(&reject.to_string()))
+pub(crate) fn usage_error(reject: Reject) -> CliError {
+    CliError::Usage(replace_fields_with_flags(&reject.to_string()))
 }
 
 /// Returns the mistake in a field of a request, whose flag has its name.
 pub(crate) fn request_usage(reject: Reject) -> CliError {
     match reject {
-        Reject::Invalid { field, problem } => CliError::Usage(format!("--{}: {}", flag_of(&field), in_flags(&problem))),
-        reject => usage(reject),
+        Reject::Invalid { field, problem } => CliError::Usage(format!(
+            "--{}: {}",
+            flag_name(&field),
+            replace_fields_with_flags(&problem)
+        )),
+        reject => usage_error(reject),
     }
 }
 
-fn heading(field: &Field) -> &'static str {
+fn help_heading(field: &Field) -> &'static str {
     match field.name.split('.').next() {
         Some("schedule") => "Schedule (one of them; none means now)",
         Some("action") => "Action (one of -- CMD, --image, --kubernetes, --http, --mail-to, --queue, --sample)",
@@ -85,25 +92,25 @@ fn heading(field: &Field) -> &'static str {
 }
 
 /// The one kind of action that a command can belong to.
-const IMAGE: &str = name::ACTION_IMAGE;
+const IMAGE_FIELD: &str = name::ACTION_IMAGE;
 
 /// Returns the fields for kinds of actions that exclude each other: all but the command, which a container can have.
-pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
+pub(crate) fn exclusive_action_fields() -> impl Iterator<Item = &'static str> {
     ACTION_FIELDS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
 }
 
-fn arg(field: &'static Field) -> Arg {
+fn build_arg(field: &'static Field) -> Arg {
     let arg = Arg::new(field.name.as_str())
-        .help(in_flags(&field.help))
-        .help_heading(heading(field))
+        .help(replace_fields_with_flags(&field.help))
+        .help_heading(help_heading(field))
         .value_name(field.value);
     if field.form == ValueKind::Command {
         return arg
             .last(true)
             .num_args(1..)
-            .conflicts_with_all(kinds().filter(|kind| *kind != IMAGE));
+            .conflicts_with_all(exclusive_action_fields().filter(|kind| *kind != IMAGE_FIELD));
     }
-    let arg = arg.long(flag_of(&field.name));
+    let arg = arg.long(flag_name(&field.name));
     if field.form == ValueKind::Flag {
         return arg.action(ArgAction::SetTrue).value_name(None);
     }
@@ -119,7 +126,7 @@ fn arg(field: &'static Field) -> Arg {
     }
 }
 
-fn read(matches: &ArgMatches, wanted: impl Fn(&Field) -> bool) -> Document {
+fn read_document(matches: &ArgMatches, wanted: impl Fn(&Field) -> bool) -> Document {
     let mut document = Document::default();
     for field in fields().iter().filter(|field| wanted(field)) {
         let id = field.name.as_str();
@@ -133,25 +140,25 @@ fn read(matches: &ArgMatches, wanted: impl Fn(&Field) -> bool) -> Document {
 }
 
 /// The group of all flags that describe a task.
-pub(crate) const TASK: &str = "task";
+pub(crate) const TASK_GROUP: &str = "task";
 
 /// Every field. The namespace is a flag of all verbs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TaskFlags(pub(crate) Document);
 
-fn is_of_a_task(field: &Field) -> bool {
+fn is_task_field(field: &Field) -> bool {
     field.name != "namespace"
 }
 
 impl Args for TaskFlags {
     fn augment_args(command: Command) -> Command {
         let is_main = |field: &&Field| field.name.starts_with("schedule.") || field.name.starts_with("action.");
-        let fields = fields().iter().filter(|field| is_of_a_task(field));
-        let group = ArgGroup::new(TASK).multiple(true);
+        let fields = fields().iter().filter(|field| is_task_field(field));
+        let group = ArgGroup::new(TASK_GROUP).multiple(true);
         let group = group.args(fields.clone().map(|field| field.name.as_str()));
         // The help begins with the required fields.
         let (main, rest): (Vec<_>, Vec<_>) = fields.partition(is_main);
-        command.args(main.into_iter().chain(rest).map(arg)).group(group)
+        command.args(main.into_iter().chain(rest).map(build_arg)).group(group)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -161,7 +168,7 @@ impl Args for TaskFlags {
 
 impl FromArgMatches for TaskFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(Self(read(matches, is_of_a_task)))
+        Ok(Self(read_document(matches, is_task_field)))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -174,7 +181,7 @@ impl FromArgMatches for TaskFlags {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecurrenceFlags(pub(crate) Document);
 
-fn is_of_a_recurrence(field: &Field) -> bool {
+fn is_recurrence_field(field: &Field) -> bool {
     const FLAGS: [&str; 11] = [
         "every",
         "anchor",
@@ -196,8 +203,8 @@ fn is_of_a_recurrence(field: &Field) -> bool {
 
 impl Args for RecurrenceFlags {
     fn augment_args(command: Command) -> Command {
-        let fields = fields().iter().filter(|field| is_of_a_recurrence(field));
-        command.args(fields.map(|field| arg(field).help_heading(None::<&str>)))
+        let fields = fields().iter().filter(|field| is_recurrence_field(field));
+        command.args(fields.map(|field| build_arg(field).help_heading(None::<&str>)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -207,7 +214,7 @@ impl Args for RecurrenceFlags {
 
 impl FromArgMatches for RecurrenceFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(Self(read(matches, is_of_a_recurrence)))
+        Ok(Self(read_document(matches, is_recurrence_field)))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -217,10 +224,10 @@ impl FromArgMatches for RecurrenceFlags {
 }
 
 /// Reads the files that flags name: `@FILE` stands for the content of a file.
-pub(crate) fn with_files(document: &Document, folder: &Path) -> Result<Document, CliError> {
+pub(crate) fn expand_file_references(document: &Document, folder: &Path) -> Result<Document, CliError> {
     let read = |field: &Field, file: &str| {
-        let bytes = input::file(&folder.join(file), PAYLOAD_BYTES_MAX);
-        bytes.map_err(|problem| usage(Reject::invalid(&field.name, format!("{file}: {problem}"))))
+        let bytes = input::read_file(&folder.join(file), PAYLOAD_BYTES_MAX);
+        bytes.map_err(|problem| usage_error(Reject::invalid(&field.name, format!("{file}: {problem}"))))
     };
     let mut document = document.clone();
     for field in fields() {
@@ -235,8 +242,8 @@ pub(crate) fn with_files(document: &Document, folder: &Path) -> Result<Document,
                 if let Some((key, value)) = item.split_once(*separator)
                     && let Some(file) = value.strip_prefix(' ').unwrap_or(value).strip_prefix('@')
                 {
-                    let text = String::from_utf8(input::without_newline(read(field, file)?));
-                    let problem = |_| usage(Reject::invalid(&field.name, format!("{file}: is not UTF-8 text")));
+                    let text = String::from_utf8(input::strip_trailing_newline(read(field, file)?));
+                    let problem = |_| usage_error(Reject::invalid(&field.name, format!("{file}: is not UTF-8 text")));
                     *item = format!("{key}{separator}{}", text.map_err(problem)?);
                 }
             }

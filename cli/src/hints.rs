@@ -1,7 +1,7 @@
 //! Hints for invalid command lines: habits from other tools, and words that a shell has split.
 
 /// Verbs of other tools, with ours.
-const VERBS: [(&str, &str); 24] = [
+const VERB_SUGGESTIONS: [(&str, &str); 24] = [
     ("add", "enqueue"),
     ("submit", "enqueue"),
     ("create", "enqueue"),
@@ -29,9 +29,9 @@ const VERBS: [(&str, &str); 24] = [
 ];
 
 /// Returns advice about the words after the program's name, of which `unexpected` was one too many.
-pub(crate) fn of(words: &[String], unexpected: Option<&str>) -> Option<String> {
+pub(crate) fn usage_hint(words: &[String], unexpected: Option<&str>) -> Option<String> {
     let verb = words.iter().find(|word| !word.starts_with('-'))?;
-    if let Some((_, ours)) = VERBS.iter().find(|(theirs, _)| theirs == verb) {
+    if let Some((_, ours)) = VERB_SUGGESTIONS.iter().find(|(theirs, _)| theirs == verb) {
         return Some(format!("did you mean `schedcli {ours}`?"));
     }
     if verb == "restore" || words.windows(2).any(|pair| pair == ["cluster", "restore"]) {
@@ -106,7 +106,7 @@ mod tests {
         ] {
             // An underscore stands for a quoted space.
             let words: Vec<String> = line.split_whitespace().map(|word| word.replace('_', " ")).collect();
-            assert_eq!(of(&words, unexpected).as_deref(), advice, "{line}");
+            assert_eq!(usage_hint(&words, unexpected).as_deref(), advice, "{line}");
         }
     }
 }

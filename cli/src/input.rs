@@ -5,25 +5,25 @@ use std::io::{IsTerminal as _, Read};
 use std::path::Path;
 
 /// Reads a file, but no more than could ever be accepted.
-pub(crate) fn file(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
+pub(crate) fn read_file(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
     let file = std::fs::File::open(path).map_err(|error| error.to_string())?;
-    bounded(file, bytes_max)
+    read_limited(file, bytes_max)
 }
 
 /// Reads a secret without a newline at its end: from the terminal, without showing it, or from standard input.
-pub(crate) fn secret(question: &str, bytes_max: usize) -> Result<Vec<u8>, CliError> {
+pub(crate) fn read_secret(question: &str, bytes_max: usize) -> Result<Vec<u8>, CliError> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
         let typed = rpassword::prompt_password(question);
         let typed = typed.map_err(|error| CliError::Usage(format!("the terminal: {error}")))?;
         return Ok(typed.into_bytes());
     }
-    let read =
-        bounded(stdin.lock(), bytes_max).map_err(|problem| CliError::Usage(format!("standard input: {problem}")))?;
-    Ok(without_newline(read))
+    let read = read_limited(stdin.lock(), bytes_max)
+        .map_err(|problem| CliError::Usage(format!("standard input: {problem}")))?;
+    Ok(strip_trailing_newline(read))
 }
 
-fn bounded(source: impl Read, bytes_max: usize) -> Result<Vec<u8>, String> {
+fn read_limited(source: impl Read, bytes_max: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = source.take(bytes_max as u64 + 1).read_to_end(&mut bytes);
     read.map_err(|error| error.to_string())?;
@@ -34,7 +34,7 @@ fn bounded(source: impl Read, bytes_max: usize) -> Result<Vec<u8>, String> {
 }
 
 /// Leaves out the newline that editors and `echo` put at the end of a text. Other bytes stay as they are.
-pub(crate) fn without_newline(mut bytes: Vec<u8>) -> Vec<u8> {
+pub(crate) fn strip_trailing_newline(mut bytes: Vec<u8>) -> Vec<u8> {
     if std::str::from_utf8(&bytes).is_ok() && bytes.last() == Some(&b'\n') {
         bytes.pop();
         if bytes.last() == Some(&b'\r') {
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_newline_at_the_end_of_a_text_is_left_out() {
+    fn only_trailing_newline_of_text_is_stripped() {
         for (bytes, expected) in [
             (&b"secret\n"[..], &b"secret"[..]),
             (b"secret\r\n", b"secret"),
@@ -59,13 +59,13 @@ mod tests {
             (b"", b""),
             (b"\xff\x00\n", b"\xff\x00\n"),
         ] {
-            assert_eq!(without_newline(bytes.to_vec()), expected);
+            assert_eq!(strip_trailing_newline(bytes.to_vec()), expected);
         }
     }
 
     #[test]
-    fn too_much_is_refused() {
-        assert_eq!(bounded(&b"1234"[..], 4).as_deref(), Ok(&b"1234"[..]));
-        assert!(bounded(&b"12345"[..], 4).is_err_and(|problem| problem.contains("more than 4 bytes")));
+    fn input_over_size_limit_is_refused() {
+        assert_eq!(read_limited(&b"1234"[..], 4).as_deref(), Ok(&b"1234"[..]));
+        assert!(read_limited(&b"12345"[..], 4).is_err_and(|problem| problem.contains("more than 4 bytes")));
     }
 }

@@ -37,7 +37,7 @@ fn main() -> ExitCode {
                 Some(ContextValue::String(word)) => Some(word.as_str()),
                 _ => None,
             };
-            let hint = hints::of(&words, unexpected);
+            let hint = hints::usage_hint(&words, unexpected);
             if hint.is_some() {
                 // Words that look alike: `shutdown` for `stop`.
                 error.remove(ContextKind::SuggestedSubcommand);
@@ -50,13 +50,13 @@ fn main() -> ExitCode {
         }
         error.exit()
     });
-    match verbs::carry_out(args) {
+    match verbs::execute(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if !error.is_silent() {
                 output::print_message(&format!("schedcli: {error}"));
             }
-            ExitCode::from(error.code())
+            ExitCode::from(error.exit_code())
         }
     }
 }

@@ -6,10 +6,14 @@ use serde::Serialize;
 use std::io::{IsTerminal as _, Write as _};
 
 /// Writes data in the requested format: a table for people, or the underlying values for programs.
-pub(crate) fn data<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
+pub(crate) fn print_data<T: Serialize>(
+    format: Format,
+    value: &T,
+    table: impl FnOnce(&T) -> String,
+) -> Result<(), CliError> {
     let text = match format {
         // No text may send control sequences to the terminal.
-        Format::Table | Format::Wide => visible(&table(value)),
+        Format::Table | Format::Wide => escape_controls(&table(value)),
         Format::Json => {
             let json = serde_json::to_string_pretty(value).map_err(std::io::Error::other)?;
             format!("{json}\n")
@@ -34,11 +38,11 @@ pub(crate) fn is_terminal() -> bool {
 
 /// Writes a message to standard error. A closed one is ignored.
 pub(crate) fn print_message(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{}", visible(text));
+    let _ = writeln!(std::io::stderr(), "{}", escape_controls(text));
 }
 
 /// Prints a hint that is only useful to a person.
-pub(crate) fn hint(text: &str) {
+pub(crate) fn print_hint(text: &str) {
     if std::io::stderr().is_terminal() {
         print_message(text);
     }
@@ -54,24 +58,24 @@ pub(crate) struct TerminalFilter {
 
 impl TerminalFilter {
     /// Returns a filter for a terminal, unless the user wants the raw output.
-    pub(crate) fn wanted(is_terminal: bool, raw: bool) -> Option<Self> {
+    pub(crate) fn new_if_needed(is_terminal: bool, raw: bool) -> Option<Self> {
         (is_terminal && !raw).then(Self::default)
     }
 
     /// Returns the text that can be shown after this piece.
-    pub(crate) fn piece(&mut self, bytes: &[u8]) -> String {
+    pub(crate) fn filter_chunk(&mut self, bytes: &[u8]) -> String {
         self.rest.extend_from_slice(bytes);
         let mut shown = String::with_capacity(self.rest.len());
         let mut at = 0;
         while at < self.rest.len() {
             match std::str::from_utf8(&self.rest[at..]) {
                 Ok(text) => {
-                    shown.push_str(&visible(text));
+                    shown.push_str(&escape_controls(text));
                     at = self.rest.len();
                 }
                 Err(error) => {
                     let good = at + error.valid_up_to();
-                    shown.push_str(&visible(&String::from_utf8_lossy(&self.rest[at..good])));
+                    shown.push_str(&escape_controls(&String::from_utf8_lossy(&self.rest[at..good])));
                     at = good;
                     match error.error_len() {
                         Some(bad) => {
@@ -89,7 +93,7 @@ impl TerminalFilter {
     }
 
     /// Returns the rest at the end of the input.
-    pub(crate) fn end(&mut self) -> &'static str {
+    pub(crate) fn finish(&mut self) -> &'static str {
         if std::mem::take(&mut self.rest).is_empty() {
             ""
         } else {
@@ -99,7 +103,7 @@ impl TerminalFilter {
 }
 
 /// Makes control characters visible, except those that end a line or make a column.
-pub(crate) fn visible(text: &str) -> String {
+pub(crate) fn escape_controls(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -116,28 +120,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_cannot_drive_the_terminal() {
+    fn terminal_filter_escapes_control_sequences() {
         let mut filter = TerminalFilter::default();
-        assert_eq!(filter.piece(b"a\tb\n\x1b]0;title\x07"), "a\tb\n\\u{1b}]0;title\\u{7}");
-        assert_eq!(filter.piece(b"over\rwrite"), "over\\rwrite");
+        assert_eq!(
+            filter.filter_chunk(b"a\tb\n\x1b]0;title\x07"),
+            "a\tb\n\\u{1b}]0;title\\u{7}"
+        );
+        assert_eq!(filter.filter_chunk(b"over\rwrite"), "over\\rwrite");
     }
 
     #[test]
-    fn only_a_terminal_is_kept_from_raw_output_and_only_unless_asked() {
-        assert!(TerminalFilter::wanted(true, false).is_some());
+    fn filter_applies_only_to_terminal_without_raw_flag() {
+        assert!(TerminalFilter::new_if_needed(true, false).is_some());
         for (is_terminal, raw) in [(true, true), (false, false), (false, true)] {
-            assert!(TerminalFilter::wanted(is_terminal, raw).is_none());
+            assert!(TerminalFilter::new_if_needed(is_terminal, raw).is_none());
         }
     }
 
     #[test]
-    fn characters_cut_by_a_piece_are_put_together() {
+    fn characters_split_across_chunks_are_reassembled() {
         let mut filter = TerminalFilter::default();
         let text = "ä漢😀";
-        let shown: String = text.as_bytes().chunks(1).map(|byte| filter.piece(byte)).collect();
+        let shown: String = text
+            .as_bytes()
+            .chunks(1)
+            .map(|byte| filter.filter_chunk(byte))
+            .collect();
         assert_eq!(shown, text);
-        assert_eq!(filter.piece(b"\xff!\xe6"), "\u{fffd}!");
-        assert_eq!(filter.end(), "\u{fffd}");
-        assert_eq!(filter.end(), "");
+        assert_eq!(filter.filter_chunk(b"\xff!\xe6"), "\u{fffd}!");
+        assert_eq!(filter.finish(), "\u{fffd}");
+        assert_eq!(filter.finish(), "");
     }
 }

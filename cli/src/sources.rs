@@ -1,6 +1,6 @@
 //! Files of other schedulers: found below the given paths, within limits.
 
-use crate::args::SystemWord;
+use crate::args::SourceSystem;
 use crate::error::CliError;
 use sched_core::text::decode_bom;
 use sched_import::File;
@@ -15,23 +15,23 @@ const FILES_MAX: usize = 10_000;
 const DEPTH_MAX: usize = 8;
 
 /// Reads files, all files of that system below folders, and standard input.
-pub(crate) fn read(system: SystemWord, paths: &[PathBuf]) -> Result<Vec<File>, CliError> {
+pub(crate) fn read(system: SourceSystem, paths: &[PathBuf]) -> Result<Vec<File>, CliError> {
     let mut found = Vec::new();
     for path in paths {
         if path.as_os_str() == "-" || !path.is_dir() {
             found.push(path.clone());
         } else {
-            let depth = if system == SystemWord::Crontab { 1 } else { DEPTH_MAX };
+            let depth = if system == SourceSystem::Crontab { 1 } else { DEPTH_MAX };
             walk(system, path, depth, &mut found)?;
         }
     }
     let mut left = BYTES_MAX;
-    found.iter().map(|path| file(path, &mut left)).collect()
+    found.iter().map(|path| read_file(path, &mut left)).collect()
 }
 
 /// Adds the files below a folder, in the order of their names. Links to folders are not followed, so that there are no cycles.
-fn walk(system: SystemWord, folder: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), CliError> {
-    let failed = |error: std::io::Error| problem(folder, &error.to_string());
+fn walk(system: SourceSystem, folder: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), CliError> {
+    let failed = |error: std::io::Error| path_error(folder, &error.to_string());
     let entries = std::fs::read_dir(folder).map_err(failed)?;
     let mut entries = entries.collect::<Result<Vec<_>, _>>().map_err(failed)?;
     entries.sort_by_key(std::fs::DirEntry::file_name);
@@ -41,9 +41,9 @@ fn walk(system: SystemWord, folder: &Path, depth: usize, found: &mut Vec<PathBuf
             if depth > 1 {
                 walk(system, &path, depth - 1, found)?;
             }
-        } else if path.is_file() && is_of(system, &path) {
+        } else if path.is_file() && is_file_of_system(system, &path) {
             if found.len() == FILES_MAX {
-                return Err(problem(
+                return Err(path_error(
                     folder,
                     &format!("more than {FILES_MAX} files; name fewer folders"),
                 ));
@@ -55,30 +55,30 @@ fn walk(system: SystemWord, folder: &Path, depth: usize, found: &mut Vec<PathBuf
 }
 
 /// Whether a file of a folder belongs to a system. Files that are named are read in any case.
-fn is_of(system: SystemWord, path: &Path) -> bool {
+fn is_file_of_system(system: SourceSystem, path: &Path) -> bool {
     let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
     let is_hidden = path
         .file_name()
         .is_some_and(|name| name.to_string_lossy().starts_with('.'));
     let endings: &[&str] = match system {
-        SystemWord::Crontab => return !is_hidden,
-        SystemWord::Systemd => &["timer", "service", "conf"],
-        SystemWord::Kubernetes => &["yaml", "yml", "json"],
-        SystemWord::Dkron => &["json"],
-        SystemWord::Quartz => &["xml"],
+        SourceSystem::Crontab => return !is_hidden,
+        SourceSystem::Systemd => &["timer", "service", "conf"],
+        SourceSystem::Kubernetes => &["yaml", "yml", "json"],
+        SourceSystem::Dkron => &["json"],
+        SourceSystem::Quartz => &["xml"],
     };
     !is_hidden && endings.contains(&ending)
 }
 
-fn file(path: &Path, left: &mut u64) -> Result<File, CliError> {
-    let failed = |error: std::io::Error| problem(path, &error.to_string());
+fn read_file(path: &Path, left: &mut u64) -> Result<File, CliError> {
+    let failed = |error: std::io::Error| path_error(path, &error.to_string());
     let is_stdin = path.as_os_str() == "-";
     let source: Box<dyn Read> = if is_stdin {
         Box::new(std::io::stdin())
     } else {
         // A pipe or a device may never end.
         if !std::fs::metadata(path).map_err(failed)?.is_file() {
-            return Err(problem(path, "is neither a file nor a folder"));
+            return Err(path_error(path, "is neither a file nor a folder"));
         }
         Box::new(std::fs::File::open(path).map_err(failed)?)
     };
@@ -86,19 +86,19 @@ fn file(path: &Path, left: &mut u64) -> Result<File, CliError> {
     source.take(*left + 1).read_to_end(&mut bytes).map_err(failed)?;
     *left = left
         .checked_sub(bytes.len() as u64)
-        .ok_or_else(|| problem(path, &format!("with it, the files have more than {BYTES_MAX} bytes")))?;
+        .ok_or_else(|| path_error(path, &format!("with it, the files have more than {BYTES_MAX} bytes")))?;
     let text = String::from_utf8(decode_bom(&bytes).into_owned());
     let text = text.ok().filter(|text| !text.contains('\0'));
     // `crontab -l` prints the crontab of the calling user.
     let owner = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
     Ok(File {
         path: path.display().to_string(),
-        text: text.ok_or_else(|| problem(path, "is not UTF-8 text"))?,
+        text: text.ok_or_else(|| path_error(path, "is not UTF-8 text"))?,
         owner: owner.filter(|_| is_stdin),
     })
 }
 
-fn problem(path: &Path, what: &str) -> CliError {
+fn path_error(path: &Path, what: &str) -> CliError {
     CliError::Usage(format!("{}: {what}", path.display()))
 }
 
@@ -107,19 +107,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_windows_are_read() {
+    fn files_with_bom_or_utf16_are_decoded() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("crontab");
         let wide: Vec<u8> = "\u{feff}é".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in ["é".into(), "\u{feff}é".into(), wide] {
             std::fs::write(&path, &bytes).expect("written");
-            let files = read(SystemWord::Crontab, std::slice::from_ref(&path)).expect("readable");
+            let files = read(SourceSystem::Crontab, std::slice::from_ref(&path)).expect("readable");
             assert_eq!(files[0].text, "é", "{bytes:?}");
         }
     }
 
     #[test]
-    fn cycles_devices_and_binary_data_end() {
+    fn symlink_cycles_are_skipped_and_devices_and_binary_files_refused() {
         let folder = tempfile::tempdir().expect("a folder");
         let at = |name: &str| folder.path().join(name);
         std::fs::write(at("a.yaml"), "a").expect("written");
@@ -127,7 +127,7 @@ mod tests {
         std::fs::create_dir(at("deep")).expect("a folder");
         std::os::unix::fs::symlink(folder.path(), at("deep/again")).expect("a link");
         std::os::unix::fs::symlink("/dev/zero", at("zero.yaml")).expect("a link");
-        let files = read(SystemWord::Kubernetes, &[folder.path().to_owned()]).expect("readable");
+        let files = read(SourceSystem::Kubernetes, &[folder.path().to_owned()]).expect("readable");
         assert_eq!(files.len(), 1);
         std::fs::write(at("c.yaml"), [0, 255]).expect("written");
         for (path, what) in [
@@ -135,7 +135,7 @@ mod tests {
             (PathBuf::from("/dev/zero"), "neither"),
             (at("absent"), "No such file"),
         ] {
-            let error = read(SystemWord::Kubernetes, &[path]).expect_err(what).to_string();
+            let error = read(SourceSystem::Kubernetes, &[path]).expect_err(what).to_string();
             assert!(error.contains(what), "{error}");
         }
     }

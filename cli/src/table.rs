@@ -24,10 +24,10 @@ impl Table {
     }
 
     /// Adds a row.
-    pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = String>) {
+    pub(crate) fn add_row(&mut self, cells: impl IntoIterator<Item = String>) {
         let cells = cells
             .into_iter()
-            .map(|cell| shortened_to(&printable(&cell), CELL_CHARS_MAX))
+            .map(|cell| shortened_to(&escape_line(&cell), CELL_CHARS_MAX))
             .collect();
         self.rows.push(cells);
     }
@@ -59,7 +59,7 @@ impl Table {
 }
 
 /// Makes control characters visible, so that no text of a task can control the terminal: `\x1b`, `\n`, `\u{202e}`.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn escape_line(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         if is_safe_to_display(c) {
@@ -79,28 +79,28 @@ mod tests {
     #[test]
     fn wide_characters_take_two_columns() {
         let mut table = Table::new(&["NAME", "ID"]);
-        table.row(["日本語".to_owned(), "1".to_owned()]);
+        table.add_row(["日本語".to_owned(), "1".to_owned()]);
         assert_eq!(table.render(), "NAME    ID\n日本語  1\n");
     }
 
     #[test]
     fn columns_are_aligned_and_cut() {
         let mut table = Table::new(&["ID", "NAME"]);
-        table.row(["1".to_owned(), "ä".to_owned()]);
-        table.row(["1000".to_owned(), "x".repeat(100)]);
+        table.add_row(["1".to_owned(), "ä".to_owned()]);
+        table.add_row(["1000".to_owned(), "x".repeat(100)]);
         let expected = format!("ID    NAME\n1     ä\n1000  {}…\n", "x".repeat(60));
         assert_eq!(table.render(), expected);
     }
 
     #[test]
-    fn no_text_drives_the_terminal() {
+    fn control_characters_in_cells_are_escaped() {
         for (text, shown) in [
             ("plain ä 漢", "plain ä 漢"),
             ("\x1b[31mred\x07", "\\u{1b}[31mred\\u{7}"),
             ("two\nlines\t\r", "two\\nlines\\t\\r"),
             ("\u{202e}evil\u{9b}", "\\u{202e}evil\\u{9b}"),
         ] {
-            assert_eq!(printable(text), shown);
+            assert_eq!(escape_line(text), shown);
         }
     }
 }

@@ -27,9 +27,9 @@ mod update;
 mod warnings;
 mod workers;
 
-use crate::args::{Cli, ENDPOINT_VARIABLE, Global, Paging, Verb};
+use crate::args::{Cli, ENDPOINT_VARIABLE, GlobalOptions, Paging, Verb};
 use crate::error::{CliError, NOT_FOUND};
-use crate::flags::in_flags;
+use crate::flags::replace_fields_with_flags;
 use crate::output;
 use crate::view::time;
 use jiff::tz::TimeZone;
@@ -59,29 +59,29 @@ const PAGE_ITEMS: u32 = sched_proto::limits::PAGE_ITEMS_MAX;
 const TRACE_VARIABLE: &str = "TRACEPARENT";
 
 /// Advice for when the cluster is not the one of the current context.
-const ELSEWHERE: &str = "You are logged in to another cluster: see `schedcli context list`. To log in to this one, too, on a node's machine:\n  \
+const OTHER_CLUSTER_ADVICE: &str = "You are logged in to another cluster: see `schedcli context list`. To log in to this one, too, on a node's machine:\n  \
     schedcli login HOST:PORT --data-dir FOLDER --context NAME";
 
 /// Advice for when the user has no token, and no key of this cluster.
-const NOT_LOGGED_IN: &str = "You are not logged in to this cluster. Ask an admin for a token (`schedcli token create`), or on a node's machine:\n  \
+const NOT_LOGGED_IN_ADVICE: &str = "You are not logged in to this cluster. Ask an admin for a token (`schedcli token create`), or on a node's machine:\n  \
     schedcli login HOST:PORT --data-dir FOLDER";
 
 /// Client, credentials and global options of a verb.
 struct Cluster {
     client: Client,
     credentials: Credentials,
-    global: Global,
+    global: GlobalOptions,
 }
 
 /// Executes the command line.
-pub(crate) fn carry_out(args: Cli) -> Result<(), CliError> {
+pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
     let global = args.global;
     match args.verb {
         Verb::Next(next) if !next.schedule.0.has(name::SCHEDULE_CALENDARS) => {
             next::next(global.output, &next, &Calendars::default())
         }
-        Verb::Import(import) if !import.apply && !import.prune => import::show(&global, &import),
-        Verb::Completions(completions) => self::completions(completions.shell),
+        Verb::Import(import) if !import.apply && !import.prune => import::show_plan(&global, &import),
+        Verb::Completions(completions) => self::print_completions(completions.shell),
         Verb::Schema => output::write(format!("{:#}\n", sched_document::file_schema()).as_bytes()),
         Verb::Context(args) => contexts::context(&global, &args.verb),
         verb => {
@@ -91,9 +91,9 @@ pub(crate) fn carry_out(args: Cli) -> Result<(), CliError> {
                 .map_err(|error| CliError::Usage(format!("this process cannot do network I/O: {error}")))?;
             match verb {
                 Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
-                verb => match trace() {
-                    Some(trace) => runtime.block_on(with_trace(trace, with_cluster(global, verb))),
-                    None => runtime.block_on(with_cluster(global, verb)),
+                verb => match parent_trace() {
+                    Some(trace) => runtime.block_on(with_trace(trace, connect_and_execute(global, verb))),
+                    None => runtime.block_on(connect_and_execute(global, verb)),
                 },
             }
         }
@@ -101,24 +101,24 @@ pub(crate) fn carry_out(args: Cli) -> Result<(), CliError> {
 }
 
 /// Returns the value of an environment variable.
-fn environment(name: &str) -> Option<OsString> {
+fn env_var(name: &str) -> Option<OsString> {
     std::env::var_os(name)
 }
 
 /// Returns the trace of the process that has started this one. Commands of tasks have one, so the tasks that they enqueue belong to it.
-fn trace() -> Option<TraceContext> {
+fn parent_trace() -> Option<TraceContext> {
     std::env::var(TRACE_VARIABLE).ok()?.parse().ok()
 }
 
-fn options(global: &Global) -> Result<Options, CliError> {
+fn client_options(global: &GlobalOptions) -> Result<Options, CliError> {
     Ok(Options {
-        deadline: duration("--deadline", &global.deadline)?,
+        deadline: parse_duration_flag("--deadline", &global.deadline)?,
         ..Options::default()
     })
 }
 
 /// Returns the addresses that the user has given, if any.
-fn endpoints(global: &Global, credentials: &Credentials) -> Option<Vec<String>> {
+fn endpoints(global: &GlobalOptions, credentials: &Credentials) -> Option<Vec<String>> {
     let is_from_variable = std::env::var(ENDPOINT_VARIABLE).is_ok_and(|value| value == global.endpoint.join(","));
     let given = global.endpoint.iter().map(|endpoint| endpoint.trim().to_owned());
     let given: Vec<String> = given.filter(|endpoint| !endpoint.is_empty()).collect();
@@ -131,15 +131,15 @@ fn endpoints(global: &Global, credentials: &Credentials) -> Option<Vec<String>> 
     }
 }
 
-async fn with_cluster(global: Global, verb: Verb) -> Result<(), CliError> {
-    let options = options(&global)?;
+async fn connect_and_execute(global: GlobalOptions, verb: Verb) -> Result<(), CliError> {
+    let options = client_options(&global)?;
     let is_local = global.endpoint.iter().all(|endpoint| is_loopback(endpoint.trim()));
     let find = if is_local {
         Credentials::find_or_create
     } else {
         Credentials::find
     };
-    let credentials = find(&environment, global.context.as_deref()).map_err(ClientError::from)?;
+    let credentials = find(&env_var, global.context.as_deref()).map_err(ClientError::from)?;
     let mut client = Client::builder().options(options).credentials(credentials.clone());
     if let Some(endpoints) = endpoints(&global, &credentials) {
         client = client.endpoints(endpoints);
@@ -158,23 +158,23 @@ async fn with_cluster(global: Global, verb: Verb) -> Result<(), CliError> {
             }
         )
     };
-    match carry_out_there(&cluster, verb, options.deadline).await {
+    match execute_on_cluster(&cluster, verb, options.deadline).await {
         Err(CliError::Client(error)) if matches!(*error, ClientError::Refused(_)) => {
-            Err(similar(&cluster, *error).await)
+            Err(suggest_similar_task(&cluster, *error).await)
         }
         // Only a context has addresses. It takes precedence over the cluster key of this user or of a data folder.
         Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
-            Err(CliError::Advised(error, ELSEWHERE))
+            Err(CliError::Advised(error, OTHER_CLUSTER_ADVICE))
         }
         Err(CliError::Client(error)) if is_other_cluster(&error) && cluster.credentials.is_cluster_key() => {
-            Err(CliError::Advised(error, NOT_LOGGED_IN))
+            Err(CliError::Advised(error, NOT_LOGGED_IN_ADVICE))
         }
         done => done,
     }
 }
 
 /// Adds the name of a task that was probably meant.
-async fn similar(cluster: &Cluster, error: ClientError) -> CliError {
+async fn suggest_similar_task(cluster: &Cluster, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
     };
@@ -201,7 +201,7 @@ async fn similar(cluster: &Cluster, error: ClientError) -> CliError {
     ClientError::Refused(failure).into()
 }
 
-async fn carry_out_there(cluster: &Cluster, verb: Verb, deadline: Duration) -> Result<(), CliError> {
+async fn execute_on_cluster(cluster: &Cluster, verb: Verb, deadline: Duration) -> Result<(), CliError> {
     match verb {
         Verb::Enqueue(enqueue) => enqueue::enqueue(cluster, *enqueue).await,
         Verb::Dequeue(dequeue) => tasks::dequeue(cluster, &dequeue).await,
@@ -234,7 +234,7 @@ async fn carry_out_there(cluster: &Cluster, verb: Verb, deadline: Duration) -> R
         Verb::Cluster(verb) => members::change(cluster, &verb, deadline).await,
         Verb::Calendar(args) => calendar::calendar(cluster, &args.verb).await,
         Verb::Workers(workers) => workers::workers(cluster, &workers).await,
-        Verb::Next(next) => next::among_calendars(cluster, &next).await,
+        Verb::Next(next) => next::next_with_cluster_calendars(cluster, &next).await,
         Verb::Export(export) => export::export(cluster, &export).await,
         Verb::Import(import) => import::apply(cluster, &import).await,
         Verb::Token(args) => tokens::token(cluster, &args.verb).await,
@@ -250,7 +250,7 @@ async fn carry_out_there(cluster: &Cluster, verb: Verb, deadline: Duration) -> R
     }
 }
 
-fn completions(shell: clap_complete::Shell) -> Result<(), CliError> {
+fn print_completions(shell: clap_complete::Shell) -> Result<(), CliError> {
     let mut command = <Cli as clap::CommandFactory>::command();
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, "schedcli", &mut script);
@@ -258,12 +258,12 @@ fn completions(shell: clap_complete::Shell) -> Result<(), CliError> {
 }
 
 /// Whether there is a terminal at which to ask the user.
-fn is_somebody_there() -> bool {
+fn is_interactive() -> bool {
     std::io::stdin().is_terminal()
 }
 
 /// Asks the person at the terminal.
-fn ask(question: &str) -> Result<bool, CliError> {
+fn ask_yes_no(question: &str) -> Result<bool, CliError> {
     let mut stderr = std::io::stderr();
     write!(stderr, "{question} [y/N] ")?;
     stderr.flush()?;
@@ -273,14 +273,14 @@ fn ask(question: &str) -> Result<bool, CliError> {
 }
 
 /// The task or run that an argument names.
-enum Named {
+enum TaskOrRun {
     Task(TaskRef),
     Run(RunId),
 }
 
 impl Cluster {
     /// Reads a task: digits are an id, everything else is a name.
-    fn task(&self, word: &str) -> TaskRef {
+    fn task_ref(&self, word: &str) -> TaskRef {
         TaskRef::parse(word, self.global.namespace())
     }
 
@@ -294,34 +294,34 @@ impl Cluster {
     }
 
     /// Reads several tasks, each beside its word.
-    fn tasks<'a>(&self, words: &'a [String]) -> impl ExactSizeIterator<Item = (&'a str, TaskRef)> {
-        words.iter().map(|word| (word.as_str(), self.task(word)))
+    fn task_refs<'a>(&self, words: &'a [String]) -> impl ExactSizeIterator<Item = (&'a str, TaskRef)> {
+        words.iter().map(|word| (word.as_str(), self.task_ref(word)))
     }
 
     /// Reads a run, `42:3` or `backup:3`, or else a task.
-    async fn named(&self, word: &str) -> Result<Named, CliError> {
+    async fn resolve_task_or_run(&self, word: &str) -> Result<TaskOrRun, CliError> {
         if let Ok(run) = word.parse() {
-            return Ok(Named::Run(run));
+            return Ok(TaskOrRun::Run(run));
         }
         if let Some((name, number)) = word.rsplit_once(':')
             && let Ok(number) = number.parse()
         {
-            let task = self.client.task(&self.task(name)).await?.task.unwrap_or_default();
+            let task = self.client.task(&self.task_ref(name)).await?.task.unwrap_or_default();
             let task = TaskId(task.id);
-            return Ok(Named::Run(RunId::new(task, number)));
+            return Ok(TaskOrRun::Run(RunId::new(task, number)));
         }
-        Ok(Named::Task(self.task(word)))
+        Ok(TaskOrRun::Task(self.task_ref(word)))
     }
 
     /// Reads a run; a task stands for its newest run in one of these states.
-    async fn run(&self, word: &str, states: &[v1::RunState]) -> Result<RunId, CliError> {
-        let task = match self.named(word).await? {
-            Named::Run(run) => return Ok(run),
-            Named::Task(task) => task,
+    async fn resolve_run(&self, word: &str, states: &[v1::RunState]) -> Result<RunId, CliError> {
+        let task = match self.resolve_task_or_run(word).await? {
+            TaskOrRun::Run(run) => return Ok(run),
+            TaskOrRun::Task(task) => task,
         };
         let runs = newest_runs(&self.client, &task, states, 1).await?;
         if let Some(id) = runs.into_iter().find_map(|run| run.id) {
-            return Ok(core_id(id));
+            return Ok(to_core_run_id(id));
         }
         let states: Vec<String> = states.iter().map(|state| State(*state).to_string()).collect();
         output::print_message(&format!(
@@ -333,17 +333,17 @@ impl Cluster {
 }
 
 /// Returns a run's id as the client's calls take it.
-fn core_id(run: v1::RunId) -> RunId {
+fn to_core_run_id(run: v1::RunId) -> RunId {
     RunId::new(TaskId(run.task), run.number)
 }
 
 /// Checks names of a flag before anything is sent.
-fn names(flag: &str, names: &[String]) -> Result<(), CliError> {
+fn validate_names(flag: &str, names: &[String]) -> Result<(), CliError> {
     let checked = names.iter().try_for_each(|name| validate::name(flag, name));
     checked.map_err(|reject| CliError::Usage(reject.to_string()))
 }
 
-fn duration(flag: &str, text: &str) -> Result<Duration, CliError> {
+fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
     match parse_duration(text) {
         Ok(ms) => Ok(Duration::from_millis(ms)),
         Err(error) => Err(CliError::Usage(format!("{flag}: {error}"))),
@@ -363,14 +363,14 @@ fn zone(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> {
 }
 
 /// Reads the instant of a flag, in the zone of `--tz`.
-fn instant(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
+fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timestamp, CliError> {
     let read = sched_document::parse_instant(text, zone(tz)?.as_ref());
-    read.map_err(|problem| CliError::Usage(in_flags(&format!("{flag}: {problem}"))))
+    read.map_err(|problem| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}"))))
 }
 
 /// Applies a function to each of several items. A failure does not stop the others. Each failure is printed, and the first decides the exit
 /// code.
-async fn each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
+async fn call_for_each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
     named: impl ExactSizeIterator<Item = (&'a str, N)>,
     done: impl Fn(N) -> F,
 ) -> (Vec<T>, Result<(), CliError>) {
@@ -385,8 +385,8 @@ async fn each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
                 if is_single {
                     return (results, Err(error));
                 }
-                output::print_message(&format!("schedcli: {}", output::visible(&error.to_string())));
-                outcome = outcome.and(Err(CliError::Said(error.code())));
+                output::print_message(&format!("schedcli: {}", output::escape_controls(&error.to_string())));
+                outcome = outcome.and(Err(CliError::Said(error.exit_code())));
             }
         }
     }
@@ -394,7 +394,7 @@ async fn each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
 }
 
 /// Reads a list up to its limit, keeps the entries that `keep` selects, and prints how to continue when there is more.
-async fn pages<R: PagedRpc>(
+async fn fetch_list<R: PagedRpc>(
     cluster: &Cluster,
     request: R,
     paging: &Paging,
@@ -406,7 +406,7 @@ async fn pages<R: PagedRpc>(
     };
     let (list, cursor) = cluster.client.list(request, page, keep).await?;
     if !cursor.is_empty() {
-        output::print_message(&format!("more: --cursor {}", output::visible(&cursor)));
+        output::print_message(&format!("more: --cursor {}", output::escape_controls(&cursor)));
     }
     Ok(list)
 }
@@ -437,7 +437,7 @@ async fn newest_runs(
 }
 
 /// Returns the context for reading task documents and flags.
-fn context<'a>(zones: &'a SystemZones, folder: &'a Path, namespace: &'a str) -> Context<'a> {
+fn document_context<'a>(zones: &'a SystemZones, folder: &'a Path, namespace: &'a str) -> Context<'a> {
     Context {
         zones,
         now: time::now(),
@@ -450,7 +450,7 @@ fn current_folder() -> Result<PathBuf, CliError> {
     std::env::current_dir().map_err(|error| CliError::Usage(format!("the current folder: {error}")))
 }
 
-fn submission(task: sched_document::Task) -> Submission {
+fn to_submission(task: sched_document::Task) -> Submission {
     Submission {
         spec: task.spec,
         late_ok: task.late_ok,

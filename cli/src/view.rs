@@ -1,6 +1,6 @@
 //! Tables for people. Their data comes from [`sched_document::view`], and is also written as JSON and YAML.
 
-use crate::table::{Table, printable};
+use crate::table::{Table, escape_line};
 use sched_core::task::POLICIES;
 use sched_core::text::mask_passwords;
 use sched_document::view::{Applied, Handle, Instant, TaskDetails, TaskView};
@@ -17,28 +17,28 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
 pub(crate) fn handles(handles: &[Handle]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN"]);
     for handle in handles {
-        let (name, next) = (or_dash(handle.name.as_deref()), next_of_handle(handle));
-        let state = shown_state(or_dash(handle.state), handle.paused);
-        table.row([handle.id.to_string(), name, state, or_dash(next.as_deref())]);
+        let (name, next) = (or_dash(handle.name.as_deref()), format_handle_next_run(handle));
+        let state = format_state(or_dash(handle.state), handle.paused);
+        table.add_row([handle.id.to_string(), name, state, or_dash(next.as_deref())]);
     }
     table.render()
 }
 
 /// Lists the tasks of a file.
-pub(crate) fn applied(list: &[Applied]) -> String {
+pub(crate) fn format_apply_results(list: &[Applied]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN", "RESULT"]);
     for Applied { task, result, note } in list {
-        let (name, next) = (or_dash(task.name.as_deref()), next_of_handle(task));
+        let (name, next) = (or_dash(task.name.as_deref()), format_handle_next_run(task));
         let id = if task.id == 0 {
             "-".to_owned()
         } else {
             task.id.to_string()
         };
         let note = note.as_ref().map(|note| format!("; {note}")).unwrap_or_default();
-        table.row([
+        table.add_row([
             id,
             name,
-            shown_state(or_dash(task.state), task.paused),
+            format_state(or_dash(task.state), task.paused),
             or_dash(next.as_deref()),
             format!("{result}{note}"),
         ]);
@@ -47,31 +47,31 @@ pub(crate) fn applied(list: &[Applied]) -> String {
 }
 
 /// Writes an instant on the clock of the task's zone.
-fn clock(task: &TaskView, instant: Option<Instant>) -> Option<String> {
-    time::shown(instant, &task.time_zone)
+fn format_in_task_zone(task: &TaskView, instant: Option<Instant>) -> Option<String> {
+    time::format_instant(instant, &task.time_zone)
 }
 
-fn state_of(task: &TaskView) -> String {
+fn format_task_state(task: &TaskView) -> String {
     match task.waiting {
-        true => shown_state("WAITING", task.paused),
-        false => shown_state(task.state, task.paused),
+        true => format_state("WAITING", task.paused),
+        false => format_state(task.state, task.paused),
     }
 }
 
 /// Writes when a task runs next, taking closed days into account.
-fn next_of(task: &TaskView) -> Option<String> {
-    let next = clock(task, task.next_run);
-    let open = clock(task, task.next_open_run);
-    open_run(next, open, task.closed_by.as_deref())
+fn format_next_run(task: &TaskView) -> Option<String> {
+    let next = format_in_task_zone(task, task.next_run);
+    let open = format_in_task_zone(task, task.next_open_run);
+    format_next_open_run(next, open, task.closed_by.as_deref())
 }
 
-fn next_of_handle(task: &Handle) -> Option<String> {
-    let next = time::shown(task.next_run, &task.time_zone);
-    let open = time::shown(task.next_open_run, &task.time_zone);
-    open_run(next, open, task.closed_by.as_deref())
+fn format_handle_next_run(task: &Handle) -> Option<String> {
+    let next = time::format_instant(task.next_run, &task.time_zone);
+    let open = time::format_instant(task.next_open_run, &task.time_zone);
+    format_next_open_run(next, open, task.closed_by.as_deref())
 }
 
-fn open_run(next: Option<String>, open: Option<String>, closed_by: Option<&str>) -> Option<String> {
+fn format_next_open_run(next: Option<String>, open: Option<String>, closed_by: Option<&str>) -> Option<String> {
     let Some(calendar) = closed_by else {
         return next;
     };
@@ -79,7 +79,7 @@ fn open_run(next: Option<String>, open: Option<String>, closed_by: Option<&str>)
     Some(format!("{open} ({} is closed by {calendar})", next.unwrap_or_default()))
 }
 
-fn shown_state(state: impl Display, paused: bool) -> String {
+fn format_state(state: impl Display, paused: bool) -> String {
     let pause = if paused { " (paused)" } else { "" };
     format!("{state}{pause}")
 }
@@ -88,19 +88,19 @@ fn shown_state(state: impl Display, paused: bool) -> String {
 pub(crate) fn tasks(tasks: &[TaskView], is_wide: bool) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN", "SCHEDULE", "ACTION"]);
     for task in tasks {
-        table.row([
+        table.add_row([
             task.id.to_string(),
             or_dash(task.name.as_deref()),
-            state_of(task),
+            format_task_state(task),
             if is_wide {
                 or_dash(task.next_run)
             } else {
-                or_dash(next_of(task))
+                or_dash(format_next_run(task))
             },
             if is_wide {
                 task.schedule.clone()
             } else {
-                time::in_text(&task.schedule, &task.time_zone)
+                time::localize_instants(&task.schedule, &task.time_zone)
             },
             task.action.clone(),
         ]);
@@ -109,13 +109,13 @@ pub(crate) fn tasks(tasks: &[TaskView], is_wide: bool) -> String {
 }
 
 /// Writes one thing as lines of `key  value`; absent values are left out.
-pub(crate) fn lines(pairs: &[(&str, Option<String>)]) -> String {
+pub(crate) fn format_key_values(pairs: &[(&str, Option<String>)]) -> String {
     let width = pairs.iter().map(|(key, _)| key.len()).max().unwrap_or(0) + 2;
     let mut text = String::new();
     for (key, value) in pairs {
         if let Some(value) = value.as_ref().filter(|value| !value.is_empty()) {
             // Writing into a String cannot fail.
-            let _ = writeln!(text, "{key:<width$}{}", printable(value));
+            let _ = writeln!(text, "{key:<width$}{}", escape_line(value));
         }
     }
     text
@@ -130,32 +130,35 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
     let pause = task.pause.as_ref().map(|pause| {
-        let until = clock(task, pause.until)
+        let until = format_in_task_zone(task, pause.until)
             .map(|until| format!(" until {until}"))
             .unwrap_or_default();
-        let since = clock(task, Some(pause.since)).unwrap_or_default();
+        let since = format_in_task_zone(task, Some(pause.since)).unwrap_or_default();
         format!("since {since}{until} {}", pause.note)
     });
     let some = |text: &str| Some(text.to_owned());
-    let mut text = lines(&[
+    let mut text = format_key_values(&[
         ("id", some(&task.id.to_string())),
         ("name", task.name.clone()),
         ("namespace", some(&task.namespace)),
-        ("state", Some(state_of(task))),
+        ("state", Some(format_task_state(task))),
         ("paused", pause),
-        ("schedule", Some(time::in_text(&task.schedule, &task.time_zone))),
+        (
+            "schedule",
+            Some(time::localize_instants(&task.schedule, &task.time_zone)),
+        ),
         ("time zone", some(&task.time_zone)),
-        ("next run", next_of(task)),
-        ("searched again", clock(task, task.searched_again_at)),
+        ("next run", format_next_run(task)),
+        ("searched again", format_in_task_zone(task, task.searched_again_at)),
         ("action", some(&task.action)),
         ("labels", Some(labels.join(", "))),
         ("owner", some(&task.owner)),
         ("created by", some(&task.by)),
         ("description", some(&task.description)),
         ("generation", some(&task.generation.to_string())),
-        ("created", clock(task, Some(task.created_at))),
-        ("last scheduled", clock(task, task.last_scheduled_at)),
-        ("ended", clock(task, task.ended_at)),
+        ("created", format_in_task_zone(task, Some(task.created_at))),
+        ("last scheduled", format_in_task_zone(task, task.last_scheduled_at)),
+        ("ended", format_in_task_zone(task, task.ended_at)),
         (
             "runs",
             Some(format!(
@@ -166,18 +169,18 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         ("live", Some(task.live.join(" "))),
         ("deferred", Some(task.deferred.join(" "))),
     ]);
-    text.push_str(&stated(details));
+    text.push_str(&format_extra_fields(details));
     if !details.ledger.is_empty() {
         let mut table = Table::new(&["AT", "FACT", "FIRST", "LAST", "COUNT", "REASON"]);
         for line in &details.ledger {
-            let occurrence = |instant: Instant| time::occurrence(instant, &task.time_zone);
-            table.row([
+            let occurrence = |instant: Instant| time::format_occurrence(instant, &task.time_zone);
+            table.add_row([
                 occurrence(line.at),
                 line.fact.to_owned(),
                 or_dash(line.first.map(occurrence).as_deref()),
                 or_dash(line.last.map(occurrence).as_deref()),
                 line.count.to_string(),
-                time::in_text(&line.reason, &task.time_zone),
+                time::localize_instants(&line.reason, &task.time_zone),
             ]);
         }
         text.push('\n');
@@ -187,7 +190,7 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
 }
 
 /// Fields of a document that its task's schedule and action, each in one line, do not show.
-const BESIDE: [(&str, &[&str]); 2] = [
+const EXTRA_FIELDS: [(&str, &[&str]); 2] = [
     (
         "schedule",
         &[
@@ -216,22 +219,22 @@ const BESIDE: [(&str, &[&str]); 2] = [
 
 /// Lists the fields that a task states besides its schedule and action, each under its name in a document, and the policies that the
 /// cluster's settings gave it.
-fn stated(details: &TaskDetails) -> String {
+fn format_extra_fields(details: &TaskDetails) -> String {
     let Some(document) = &details.document else {
         return String::new();
     };
     let mut text = String::new();
-    for (part, names) in BESIDE {
+    for (part, names) in EXTRA_FIELDS {
         let is_beside = |name: &str| names.iter().any(|beside| name == format!("{part}.{beside}"));
-        let mut pairs = given(document, is_beside);
+        let mut pairs = present_fields(document, is_beside);
         if part == "schedule" {
             for (_, value) in &mut pairs {
-                *value = time::in_text(value, &details.task.time_zone);
+                *value = time::localize_instants(value, &details.task.time_zone);
             }
         }
-        text.push_str(&section(part, pairs));
+        text.push_str(&format_section(part, pairs));
     }
-    let mut policies = given(document, |name| name.starts_with("policy."));
+    let mut policies = present_fields(document, |name| name.starts_with("policy."));
     for (name, value) in &details.policy_defaults {
         let policy = POLICIES.iter().find(|policy| policy.name == name.as_str());
         let built_in = policy.and_then(|policy| policy.built_in_default()).unwrap_or_default();
@@ -240,21 +243,17 @@ fn stated(details: &TaskDetails) -> String {
             policies.push((name.replace('_', " "), value));
         }
     }
-    text.push_str(&section("policies", policies));
+    text.push_str(&format_section("policies", policies));
     text
 }
 
 /// Returns the names and values of the fields that pass and that a document has.
-fn given(document: &Document, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
+fn present_fields(document: &Document, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
     let wanted = fields()
         .iter()
         .filter(|field| is_wanted(&field.name) && document.has(&field.name));
     let pair = |name: &str| {
-        let shown: Vec<String> = document
-            .list(name)
-            .iter()
-            .map(|item| without_secret(name, item))
-            .collect();
+        let shown: Vec<String> = document.list(name).iter().map(|item| mask_secret(name, item)).collect();
         let title = name.rsplit('.').next().unwrap_or_default().replace('_', " ");
         (title, shown.join(", "))
     };
@@ -262,7 +261,7 @@ fn given(document: &Document, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, 
 }
 
 /// Masks passwords, and the values of variables and headers whose names suggest a secret.
-fn without_secret(field: &str, item: &str) -> String {
+fn mask_secret(field: &str, item: &str) -> String {
     const SECRETS: [&str; 6] = ["auth", "cookie", "key", "pass", "secret", "token"];
     if matches!(field, name::ACTION_ENV | name::ACTION_HEADER)
         && let Some(end) = item.find(['=', ':'])
@@ -275,7 +274,7 @@ fn without_secret(field: &str, item: &str) -> String {
     mask_passwords(item)
 }
 
-fn section(title: &str, pairs: Vec<(String, String)>) -> String {
+fn format_section(title: &str, pairs: Vec<(String, String)>) -> String {
     if pairs.is_empty() {
         return String::new();
     }
@@ -283,7 +282,7 @@ fn section(title: &str, pairs: Vec<(String, String)>) -> String {
         .iter()
         .map(|(name, text)| (name.as_str(), Some(text.clone())))
         .collect();
-    format!("\n{title}\n{}", lines(&pairs))
+    format!("\n{title}\n{}", format_key_values(&pairs))
 }
 
 pub(crate) mod access;
@@ -294,7 +293,7 @@ mod ledger;
 mod run;
 pub(crate) mod time;
 mod workers;
-pub(crate) use cluster::{check, nodes, spool, status};
+pub(crate) use cluster::{format_check_result, nodes, spool, status};
 pub(crate) use config::settings;
 pub(crate) use ledger::occurrence_table;
 pub(crate) use run::{run_details, runs, wide_runs};

@@ -1,7 +1,7 @@
 //! Access control: logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
 use super::Paging;
-use crate::flags::whole;
+use crate::flags::parse_integer;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Args, Subcommand, ValueEnum};
 use std::num::NonZeroU32;
@@ -92,7 +92,7 @@ pub(crate) struct CreateToken {
     pub(crate) name: String,
     /// Role of the token; docs/security.md lists the calls of each role
     #[arg(long, value_enum, value_name = "ROLE")]
-    pub(crate) role: RoleWord,
+    pub(crate) role: RoleArg,
     /// Only in these namespaces [default: the value of --namespace, or all]
     #[arg(long, short = 'n', value_name = "NS,…", value_delimiter = ',')]
     pub(crate) namespaces: Vec<String>,
@@ -109,7 +109,7 @@ pub(crate) struct CreateToken {
     #[arg(long, value_name = "D|never")]
     pub(crate) expires: Option<String>,
     /// Maximum number of calls per second [default: no limit]
-    #[arg(long, value_name = "N", value_parser = whole::<NonZeroU32>)]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<NonZeroU32>)]
     pub(crate) rate: Option<NonZeroU32>,
     /// For a program, which cannot log in: print a token for direct use, for example in SCHED_TOKEN
     #[arg(long)]
@@ -118,7 +118,7 @@ pub(crate) struct CreateToken {
 
 /// A role. See [`sched_core::access::Role`].
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum RoleWord {
+pub(crate) enum RoleArg {
     /// See tasks and runs
     Viewer,
     /// Also create and change tasks
@@ -139,7 +139,7 @@ pub(crate) enum RoleWord {
 )]
 pub(crate) struct RevokeToken {
     /// Token ids, as `schedcli token list` shows them
-    #[arg(value_name = "ID", required = true, value_parser = whole::<u64>)]
+    #[arg(value_name = "ID", required = true, value_parser = parse_integer::<u64>)]
     pub(crate) ids: Vec<u64>,
     /// Also pause all tasks that were created under their names
     #[arg(long)]
@@ -180,7 +180,7 @@ pub(crate) struct SetNamespace {
     #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// Kinds of actions
-    #[arg(long, value_name = "KIND,…", value_delimiter = ',', value_parser = kinds())]
+    #[arg(long, value_name = "KIND,…", value_delimiter = ',', value_parser = action_kind_parser())]
     pub(crate) actions: Vec<String>,
     /// Users that commands may name; never root
     #[arg(long, value_name = "USER,…", value_delimiter = ',')]
@@ -205,7 +205,7 @@ pub(crate) struct SetNamespace {
 }
 
 /// Returns the names of the kinds of actions. The API and its refusals have another name for `queue`, which is also accepted.
-fn kinds() -> PossibleValuesParser {
+fn action_kind_parser() -> PossibleValuesParser {
     let words = [
         "command",
         "container",
@@ -310,7 +310,7 @@ pub(crate) struct Audit {
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
     /// Maximum number of lines; 0 means no limit
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = whole::<u32>, conflicts_with = "follow")]
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = parse_integer::<u32>, conflicts_with = "follow")]
     pub(crate) limit: u32,
     /// Keep printing new lines as they are written
     #[arg(long, short)]

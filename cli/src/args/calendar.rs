@@ -1,6 +1,6 @@
 //! `calendar` and its verbs.
 
-use crate::flags::whole;
+use crate::flags::parse_integer;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -36,7 +36,7 @@ pub(crate) struct CalendarName {
 
 /// Options of every change of a calendar.
 #[derive(Args, Debug)]
-pub(crate) struct Change {
+pub(crate) struct ChangeOptions {
     /// Zone of days and local times, by its IANA name [default: the imported file's zone, or UTC]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
@@ -44,7 +44,7 @@ pub(crate) struct Change {
     #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
     pub(crate) description: String,
     /// Refuse unless the calendar is at this generation; 0 for one that must not exist
-    #[arg(long, value_name = "N", value_parser = whole::<u64>)]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u64>)]
     pub(crate) generation: Option<u64>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Set {
     #[arg(long, value_name = "T/T")]
     pub(crate) interval: Vec<String>,
     #[command(flatten)]
-    pub(crate) change: Change,
+    pub(crate) change: ChangeOptions,
 }
 
 #[derive(Args, Debug)]
@@ -110,7 +110,7 @@ pub(crate) struct Import {
     #[arg(long, value_name = "T")]
     pub(crate) until: Option<String>,
     #[command(flatten)]
-    pub(crate) change: Change,
+    pub(crate) change: ChangeOptions,
 }
 
 #[derive(Args, Debug)]
@@ -124,6 +124,6 @@ pub(crate) struct Delete {
     #[arg(value_name = "NAME", required = true)]
     pub(crate) names: Vec<String>,
     /// Refuse unless the calendar is at this generation
-    #[arg(long, value_name = "N", value_parser = whole::<u64>)]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u64>)]
     pub(crate) generation: Option<u64>,
 }

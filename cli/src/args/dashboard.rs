@@ -1,7 +1,7 @@
 //! The dashboard, in a browser and in the terminal.
 
-use super::access::RoleWord;
-use crate::flags::whole;
+use super::access::RoleArg;
+use crate::flags::parse_integer;
 use clap::Args;
 
 #[derive(Args, Debug)]
@@ -22,9 +22,9 @@ pub(crate) struct DashboardArgs {
     pub(crate) name: String,
     /// With --print: role of the token
     #[arg(long, value_enum, value_name = "ROLE", requires = "print", default_value = "viewer")]
-    pub(crate) role: RoleWord,
+    pub(crate) role: RoleArg,
     /// Port on this machine; 0 takes a free one
-    #[arg(long, value_name = "N", default_value = "0", value_parser = whole::<u16>, conflicts_with = "print")]
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u16>, conflicts_with = "print")]
     pub(crate) port: u16,
     /// Do not start a browser
     #[arg(long, conflicts_with = "print")]

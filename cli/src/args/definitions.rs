@@ -1,14 +1,14 @@
 //! Verbs that change a task's definition, its history, and the cluster's settings.
 
 use super::Zone;
-use crate::flags::{TaskFlags, kinds, pair, whole};
+use crate::flags::{TaskFlags, exclusive_action_fields, parse_integer, parse_key_value};
 use clap::{Args, Subcommand};
 use sched_document::{SCHEDULE_FIELDS, request};
 
 #[derive(Args, Debug)]
 #[command(
     group(clap::ArgGroup::new("when").args(SCHEDULE_FIELDS)),
-    group(clap::ArgGroup::new("kind").args(kinds())),
+    group(clap::ArgGroup::new("kind").args(exclusive_action_fields())),
     after_help = "Only the given fields change; in labels, variables, --require and --prefer only the given keys. Attempts in progress \
                   continue as they were started. Next tries, waiting runs and future occurrences use the new definition.\n\n\
                   Examples:\n  \
@@ -20,7 +20,7 @@ pub(crate) struct Update {
     #[arg(value_name = "ID|NAME")]
     pub(crate) id: String,
     /// Refuse unless the task is at this generation [default: its generation when it is read]
-    #[arg(long, value_name = "N", value_parser = whole::<u64>)]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u64>)]
     pub(crate) generation: Option<u64>,
     /// Remove a field from the task: policy.tries, schedule.until, labels.team; may be repeated
     #[arg(long, value_name = "FIELD")]
@@ -50,11 +50,11 @@ pub(crate) struct DeleteHistory {
 #[command(arg_required_else_help = true)]
 pub(crate) struct Config {
     #[command(subcommand)]
-    pub(crate) what: ConfigWhat,
+    pub(crate) what: ConfigVerb,
 }
 
 #[derive(Subcommand, Debug)]
-pub(crate) enum ConfigWhat {
+pub(crate) enum ConfigVerb {
     /// List all settings
     #[command(after_help = "Example:\n  schedcli config list")]
     List,
@@ -74,7 +74,7 @@ pub(crate) enum ConfigWhat {
     )]
     Set {
         /// Settings with their new values
-        #[arg(value_name = "KEY=VALUE", required = true, value_parser = pair)]
+        #[arg(value_name = "KEY=VALUE", required = true, value_parser = parse_key_value)]
         settings: Vec<(String, String)>,
     },
     /// Reset settings to their built-in values

@@ -1,6 +1,6 @@
 //! `import`: the jobs of other schedulers.
 
-use crate::flags::pair;
+use crate::flags::parse_key_value;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ use std::path::PathBuf;
 pub(crate) struct Import {
     /// The system that the files come from
     #[arg(value_enum, value_name = "SYSTEM")]
-    pub(crate) system: SystemWord,
+    pub(crate) system: SourceSystem,
     /// Files and folders of that system; - for standard input
     #[arg(value_name = "PATH", required = true)]
     pub(crate) paths: Vec<PathBuf>,
@@ -26,12 +26,12 @@ pub(crate) struct Import {
     pub(crate) from: Option<String>,
     /// For kubernetes: run each Job as a Job again, or as a container on a worker's machine [default: job]
     #[arg(long = "as", value_enum, value_name = "WHAT")]
-    pub(crate) carrier: Option<CarrierWord>,
+    pub(crate) carrier: Option<CarrierArg>,
     /// Zone of schedules that name none, by its IANA name [default: this machine's; for kubernetes UTC]
     #[arg(long, value_name = "Z")]
     pub(crate) tz: Option<String>,
     /// Only on workers with this label; may be repeated
-    #[arg(long, value_name = "K=V", value_parser = pair)]
+    #[arg(long, value_name = "K=V", value_parser = parse_key_value)]
     pub(crate) require: Vec<(String, String)>,
     /// Create the tasks, and update those that exist
     #[arg(long)]
@@ -43,7 +43,7 @@ pub(crate) struct Import {
 
 /// See [`Import::system`].
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum SystemWord {
+pub(crate) enum SourceSystem {
     /// Crontabs of the system and of users
     Crontab,
     /// Timers and their services
@@ -58,7 +58,7 @@ pub(crate) enum SystemWord {
 
 /// See [`Import::carrier`].
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum CarrierWord {
+pub(crate) enum CarrierArg {
     /// A Kubernetes Job
     Job,
     /// A Docker or Podman container

@@ -9,7 +9,7 @@ use sched_document::request;
 pub(crate) struct List {
     /// Only in this state, as the column STATE shows it; may be repeated
     #[arg(long, value_enum, value_name = "S", ignore_case = true)]
-    pub(crate) state: Vec<TaskStateWord>,
+    pub(crate) state: Vec<TaskStateArg>,
     #[command(flatten)]
     pub(crate) request: request::ListTasks,
     #[command(flatten)]
@@ -21,7 +21,7 @@ pub(crate) struct List {
 /// Values of the column STATE in a list. The aliases are words that people try.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 #[value(rename_all = "UPPER")]
-pub(crate) enum TaskStateWord {
+pub(crate) enum TaskStateArg {
     /// Accepted while the scheduler was shut down
     Spooled,
     /// Waits for its time, for another task, or to be triggered

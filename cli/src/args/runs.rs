@@ -1,7 +1,7 @@
 //! Verbs that trigger, list, explain, read and wait for runs.
 
-use super::{Paging, Zone, from_one};
-use crate::flags::{pair, whole};
+use super::{Paging, Zone, parse_positive};
+use crate::flags::{parse_integer, parse_key_value};
 use clap::Args;
 use sched_document::request;
 
@@ -14,7 +14,7 @@ pub(crate) struct RunNow {
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
     /// A parameter of the run; may be repeated
-    #[arg(long, value_name = "K=V", value_parser = pair)]
+    #[arg(long, value_name = "K=V", value_parser = parse_key_value)]
     pub(crate) param: Vec<(String, String)>,
     /// Wait until the run has ended; exit with 1 when it failed
     #[arg(long)]
@@ -55,7 +55,7 @@ pub(crate) struct Ledger {
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
     /// Maximum number of lines
-    #[arg(long, value_name = "N", default_value = "100", value_parser = from_one)]
+    #[arg(long, value_name = "N", default_value = "100", value_parser = parse_positive)]
     pub(crate) limit: u32,
 }
 
@@ -114,10 +114,10 @@ pub(crate) struct Logs {
     #[arg(long, short)]
     pub(crate) follow: bool,
     /// Attempt number, from 1 [default: the newest]
-    #[arg(long, value_name = "N", value_parser = from_one)]
+    #[arg(long, value_name = "N", value_parser = parse_positive)]
     pub(crate) attempt: Option<u32>,
     /// Only this many bytes from the end
-    #[arg(long, value_name = "BYTES", value_parser = whole::<u64>)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_integer::<u64>)]
     pub(crate) tail: Option<u64>,
     /// Do not escape control characters on a terminal
     #[arg(long)]

@@ -1,5 +1,5 @@
 use super::*;
-use crate::flags::{flag_of, in_flags};
+use crate::flags::{flag_name, replace_fields_with_flags};
 use clap::CommandFactory as _;
 use sched_document::ValueKind;
 
@@ -17,7 +17,7 @@ fn parse(line: &[&str]) -> Result<Cli, clap::Error> {
 }
 
 #[test]
-fn what_makes_sense_is_taken() {
+fn valid_command_lines_are_accepted() {
     for line in [
         &["enqueue", "--in", "1s", "--sample", "ok"][..],
         &[
@@ -86,7 +86,7 @@ fn what_makes_sense_is_taken() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_command_lines_exit_with_usage_error() {
     for line in [
         &[][..],
         &["enqueue"],
@@ -143,17 +143,21 @@ fn what_makes_no_sense_is_refused() {
 }
 
 /// Returns the table of all fields of a task document, each with its flag.
-fn table() -> String {
+fn task_field_table() -> String {
     let mut table = String::from("| flag | field | meaning |\n|---|---|---|\n");
     let cell = |text: &str| text.replace('|', "\\|");
     for field in sched_document::fields() {
         let dashes = if field.form == ValueKind::Command {
             "--"
         } else {
-            &format!("--{}", flag_of(&field.name))
+            &format!("--{}", flag_name(&field.name))
         };
         let flag = format!("{dashes} {}", field.value);
-        let (flag, name, help) = (cell(flag.trim()), &field.name, cell(&in_flags(&field.help)));
+        let (flag, name, help) = (
+            cell(flag.trim()),
+            &field.name,
+            cell(&replace_fields_with_flags(&field.help)),
+        );
         table.push_str(&format!("| `{flag}` | `{name}` | {help} |\n"));
     }
     table
@@ -161,11 +165,11 @@ fn table() -> String {
 
 #[test]
 fn the_page_about_tasks_lists_every_flag_and_field() {
-    compare("tasks.md", &table());
+    assert_page_ends_with_table("tasks.md", &task_field_table());
 }
 
 /// Compares the end of a page with what the program says, or rewrites it.
-fn compare(page: &str, table: &str) {
+fn assert_page_ends_with_table(page: &str, table: &str) {
     const MARK: &str = "from the program itself. -->\n\n";
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../docs")
@@ -180,7 +184,7 @@ fn compare(page: &str, table: &str) {
 }
 
 /// Flags whose values cannot be wrong, or are known to be only by a cluster: verb, flag, why.
-const ANYTHING: &[(&str, &str, &str)] = &[
+const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
     ("enqueue", "dir", "a folder is one of the worker's"),
     ("enqueue", "description", "any text"),
     ("enqueue", "entrypoint", "any text"),
@@ -207,7 +211,7 @@ const ANYTHING: &[(&str, &str, &str)] = &[
 ];
 
 /// Returns every flag of every verb that takes a value, under the words of its verb.
-fn flags_with_values(command: &clap::Command, path: &str, found: &mut Vec<(String, String)>) {
+fn collect_flags_with_values(command: &clap::Command, path: &str, found: &mut Vec<(String, String)>) {
     for arg in command.get_arguments() {
         if let Some(long) = arg.get_long()
             && arg.get_action().takes_values()
@@ -217,20 +221,20 @@ fn flags_with_values(command: &clap::Command, path: &str, found: &mut Vec<(Strin
     }
     for verb in command.get_subcommands() {
         let path = format!("{path} {}", verb.get_name());
-        flags_with_values(verb, path.trim(), found);
+        collect_flags_with_values(verb, path.trim(), found);
     }
 }
 
 #[test]
-fn each_flag_that_takes_a_value_has_a_wrong_one_in_the_table() {
+fn every_value_flag_has_an_invalid_value_case() {
     let mut flags = Vec::new();
-    flags_with_values(&Cli::command(), "", &mut flags);
+    collect_flags_with_values(&Cli::command(), "", &mut flags);
     assert!(flags.len() > 90, "{} flags", flags.len());
     // The flags of `update` are those of `enqueue`.
-    let rows = wrong_values::rows();
+    let rows = wrong_values::invalid_value_cases();
     let stands = |verb: &str, flag: &str| {
         rows.iter().any(|row| (row.verb, row.flag) == (verb, flag))
-            || ANYTHING.iter().any(|row| (row.0, row.1) == (verb, flag))
+            || FREE_FORM_FLAGS.iter().any(|row| (row.0, row.1) == (verb, flag))
     };
     let known = |verb: &str, flag: &str| stands(verb, flag) || verb == "update" && stands("enqueue", flag);
     let missing: Vec<_> = flags.iter().filter(|(verb, flag)| !known(verb, flag)).collect();
@@ -242,7 +246,7 @@ fn each_flag_that_takes_a_value_has_a_wrong_one_in_the_table() {
     for (verb, flag) in rows
         .iter()
         .map(|row| (row.verb, row.flag))
-        .chain(ANYTHING.iter().map(|row| (row.0, row.1)))
+        .chain(FREE_FORM_FLAGS.iter().map(|row| (row.0, row.1)))
     {
         assert!(
             is_flag(verb, flag),
@@ -291,5 +295,5 @@ fn list_verbs(command: &clap::Command, name: &str, table: &mut String) {
 fn the_page_about_commands_lists_every_verb_and_flag() {
     let mut table = String::from("| verb | what it does | arguments and flags |\n|---|---|---|\n");
     list_verbs(&Cli::command(), "", &mut table);
-    compare("commands.md", &table);
+    assert_page_ends_with_table("commands.md", &table);
 }

@@ -1,7 +1,7 @@
 //! `enqueue -f`: sends the tasks of a file in batches, and each whose name is taken to the call `Apply`, which changes it or leaves it alone.
 
-use super::order::parents_first;
-use super::{Cluster, context, current_folder, runs, submission, tasks, warnings};
+use super::order::sort_parents_first;
+use super::{Cluster, current_folder, document_context, runs, tasks, to_submission, warnings};
 use crate::args::{Enqueue, Prune};
 use crate::error::{CliError, REFUSED};
 use crate::view::time::now;
@@ -23,14 +23,14 @@ use std::path::Path;
 /// Largest file, in bytes: hundreds of thousands of tasks.
 const FILE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Number of tasks from which on progress is shown.
-const PROGRESS_FROM: usize = 100;
+const PROGRESS_BAR_TASKS_MIN: usize = 100;
 /// Maximum number of refusals that are shown one by one; the rest is counted.
-const REFUSALS_TOLD_MAX: usize = 20;
+const REFUSALS_PRINTED_MAX: usize = 20;
 /// Maximum number of concurrent calls of `Apply`. They share log entries.
 const CONCURRENT_APPLIES_MAX: usize = 32;
 
 /// Options for applying a file, apart from creating and updating its tasks.
-pub(super) struct Changes {
+pub(super) struct ApplyOptions {
     pub(super) dry_run: bool,
     pub(super) prune: Option<Prune>,
     /// Names that are not pruned, although the file has no task for them.
@@ -39,8 +39,8 @@ pub(super) struct Changes {
 }
 
 pub(super) async fn apply(cluster: &Cluster, file: &Path, args: &Enqueue) -> Result<(), CliError> {
-    let (name, text) = read(file)?;
-    let changes = Changes {
+    let (name, text) = read_file(file)?;
+    let changes = ApplyOptions {
         dry_run: args.dry_run,
         prune: args.prune.clone(),
         spared: BTreeSet::new(),
@@ -55,9 +55,9 @@ pub(super) async fn apply_text(
     file: &Path,
     name: String,
     text: &str,
-    args: &Changes,
+    args: &ApplyOptions,
 ) -> Result<(), CliError> {
-    let (submissions, numbers) = submissions(cluster, file, &name, text)?;
+    let (submissions, numbers) = parse_submissions(cluster, file, &name, text)?;
     let mut refusals = Refusals {
         name,
         numbers,
@@ -72,7 +72,7 @@ pub(super) async fn apply_text(
     let mut pruned = Vec::new();
     if let Some(prune) = &args.prune {
         if refusals.told == 0 {
-            pruned = surplus(cluster, prune, &submissions).await?;
+            pruned = find_tasks_to_prune(cluster, prune, &submissions).await?;
             pruned.retain(|task| task.name.as_ref().is_none_or(|name| !args.spared.contains(name)));
         } else {
             output::print_message("schedcli: nothing is dequeued, because tasks of the file were refused");
@@ -86,11 +86,13 @@ pub(super) async fn apply_text(
     let ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();
     let removed = if args.dry_run { "would be removed" } else { "removed" };
     applied.extend(pruned.into_iter().map(|task| Applied::new(task, removed)));
-    output::data(cluster.global.output, &applied, |applied| view::applied(applied))?;
+    output::print_data(cluster.global.output, &applied, |applied| {
+        view::format_apply_results(applied)
+    })?;
     if args.dry_run {
         return refusals.outcome();
     }
-    tasks::tell_survivors(cluster, &ids).await;
+    tasks::warn_about_live_runs(cluster, &ids).await;
     if args.wait {
         for task in applied.iter().filter(|task| !ids.contains(&task.task.id)) {
             runs::wait_for_task(cluster, &TaskRef::Id(TaskId(task.task.id)), None).await?;
@@ -105,7 +107,7 @@ async fn submit(
     submissions: &[Submission],
     refusals: &mut Refusals,
 ) -> Result<Vec<Applied>, CliError> {
-    let progress = progress(submissions.len());
+    let progress = progress_bar(submissions.len());
     // Where tasks follow others, each batch and each `Apply` waits for the one before.
     let is_chained = |submission: &Submission| matches!(submission.spec.schedule, Schedule::After { .. });
     let (batch, concurrent) = match submissions.iter().any(is_chained) {
@@ -138,31 +140,35 @@ async fn submit(
                 return Err(CliError::About(done, Box::new(error)));
             }
             Err(error) => {
-                progress.suspend(|| refusals.tell(index, &submission.spec, &error));
+                progress.suspend(|| refusals.report(index, &submission.spec, &error));
             }
         }
         progress.inc(1);
     }
     progress.finish_and_clear();
-    warnings::print(cluster, warnings::of_file(cluster, &mut accepted)).await;
+    warnings::print(cluster, warnings::check_file_tasks(cluster, &mut accepted)).await;
     Ok(accepted.into_iter().map(|(_, applied)| applied).collect())
 }
 
 /// Returns the named tasks that have not ended and that the file does not have, in the namespaces of its tasks. A file for one namespace
 /// must not empty another.
-async fn surplus(cluster: &Cluster, prune: &Prune, submissions: &[Submission]) -> Result<Vec<Handle>, ClientError> {
+async fn find_tasks_to_prune(
+    cluster: &Cluster,
+    prune: &Prune,
+    submissions: &[Submission],
+) -> Result<Vec<Handle>, ClientError> {
     let mut kept: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for TaskSpec { namespace, name, .. } in submissions.iter().map(|submission| &submission.spec) {
         kept.entry(namespace).or_default().extend(name.as_deref());
     }
     let mut surplus = Vec::new();
     for (namespace, kept) in &kept {
-        surplus.extend(surplus_in(cluster, namespace, prune, kept).await?);
+        surplus.extend(find_tasks_to_prune_in_namespace(cluster, namespace, prune, kept).await?);
     }
     Ok(surplus)
 }
 
-async fn surplus_in(
+async fn find_tasks_to_prune_in_namespace(
     cluster: &Cluster,
     namespace: &str,
     prune: &Prune,
@@ -181,11 +187,11 @@ async fn surplus_in(
         let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
         task.ended_at_unix_ms.is_none() && name.is_some_and(|name| !kept.contains(name))
     };
-    Ok(tasks.into_iter().filter(is_surplus).map(handle_of).collect())
+    Ok(tasks.into_iter().filter(is_surplus).map(to_handle).collect())
 }
 
 /// Reads the file, or standard input for `-`.
-fn read(file: &Path) -> Result<(String, String), CliError> {
+fn read_file(file: &Path) -> Result<(String, String), CliError> {
     let is_stdin = file.as_os_str() == "-";
     let name = if is_stdin {
         "standard input".to_owned()
@@ -211,7 +217,7 @@ fn read(file: &Path) -> Result<(String, String), CliError> {
 
 /// Turns every task of the file into a submission; a mistake in one keeps all from being sent. A task that others follow is moved before
 /// them. Also returns their numbers in the file.
-fn submissions(
+fn parse_submissions(
     cluster: &Cluster,
     file: &Path,
     name: &str,
@@ -219,7 +225,7 @@ fn submissions(
 ) -> Result<(Vec<Submission>, Vec<usize>), CliError> {
     let zones = SystemZones::open();
     let folder = current_folder()?.join(file.parent().unwrap_or(Path::new("")));
-    let context = context(&zones, &folder, cluster.global.namespace());
+    let context = document_context(&zones, &folder, cluster.global.namespace());
     let documents = sched_document::read(name, text).map_err(CliError::Usage)?;
     let mut submissions = Vec::with_capacity(documents.len());
     let mut names = BTreeMap::new();
@@ -240,10 +246,10 @@ fn submissions(
                 )));
             }
         }
-        submissions.push(submission(task));
+        submissions.push(to_submission(task));
     }
     let specs: Vec<&TaskSpec> = submissions.iter().map(|submission| &submission.spec).collect();
-    let order = parents_first(&specs).map_err(|circle| {
+    let order = sort_parents_first(&specs).map_err(|circle| {
         let names: Vec<&str> = circle
             .iter()
             .filter_map(|place| specs[*place].name.as_deref())
@@ -259,8 +265,8 @@ fn submissions(
     Ok((in_order, order.iter().map(|place| place + 1).collect()))
 }
 
-fn progress(tasks: usize) -> ProgressBar {
-    if tasks < PROGRESS_FROM {
+fn progress_bar(tasks: usize) -> ProgressBar {
+    if tasks < PROGRESS_BAR_TASKS_MIN {
         return ProgressBar::hidden();
     }
     // Draws on standard error, and only when that is a terminal.
@@ -282,7 +288,7 @@ async fn apply_if_refused(
         Err(error) if submission.spec.name.is_some() && may_exist.contains(&error.refusal()) => Ok(
             Applied::from_reply(cluster.client.call(submission.to_apply()).await?, false),
         ),
-        reply => Ok(created(reply?, submission)),
+        reply => Ok(created_result(reply?, submission)),
     }
 }
 
@@ -315,10 +321,10 @@ async fn dry_run(
                 applied.push(predicted(reply, spec));
             }
             Err(error) if error.is_unreachable() => return Err(error),
-            Err(error) => refusals.tell(index, spec, &error),
+            Err(error) => refusals.report(index, spec, &error),
         }
     }
-    warnings::print(cluster, warnings::of_specs(cluster, changed.into_iter())).await;
+    warnings::print(cluster, warnings::check_specs(cluster, changed.into_iter())).await;
     Ok(applied)
 }
 
@@ -338,7 +344,7 @@ pub(super) fn predicted(reply: v1::ApplyReply, spec: &TaskSpec) -> Applied {
     applied
 }
 
-fn created(accepted: v1::SubmitReply, submission: &Submission) -> Applied {
+fn created_result(accepted: v1::SubmitReply, submission: &Submission) -> Applied {
     let runs_once = matches!(submission.spec.schedule, Schedule::After { each: false, .. });
     let handle = Handle {
         time_zone: submission.spec.time_zone().unwrap_or_default().to_owned(),
@@ -350,7 +356,7 @@ fn created(accepted: v1::SubmitReply, submission: &Submission) -> Applied {
     }
 }
 
-fn handle_of(task: v1::Task) -> Handle {
+fn to_handle(task: v1::Task) -> Handle {
     Handle::from(TaskView::new(task))
 }
 
@@ -365,18 +371,18 @@ struct Refusals {
 
 impl Refusals {
     /// Prints why a task was refused; `index` is its place among those that were sent.
-    fn tell(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
+    fn report(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
         self.told += 1;
         self.code.get_or_insert(REFUSED);
-        if self.told <= REFUSALS_TOLD_MAX {
+        if self.told <= REFUSALS_PRINTED_MAX {
             let called = spec.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
             let text = format!("schedcli: {}, task {}{called}: {error}", self.name, self.numbers[index]);
-            output::print_message(&output::visible(&text));
+            output::print_message(&output::escape_controls(&text));
         }
     }
 
     fn outcome(&self) -> Result<(), CliError> {
-        if self.told > REFUSALS_TOLD_MAX {
+        if self.told > REFUSALS_PRINTED_MAX {
             output::print_message(&format!("schedcli: {}: {} tasks were refused", self.name, self.told));
         }
         self.code.map_or(Ok(()), |code| Err(CliError::Said(code)))

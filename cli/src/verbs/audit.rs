@@ -1,6 +1,6 @@
 //! `audit`: shows the audit log.
 
-use super::{Cluster, PAGE_ITEMS, instant};
+use super::{Cluster, PAGE_ITEMS, parse_instant_flag};
 use crate::args::Format;
 use crate::args::access::Audit;
 use crate::error::CliError;
@@ -33,7 +33,12 @@ impl Reader {
     }
 
     /// Reads the next page; waits this long for its first line.
-    async fn page(&mut self, client: &Client, limit: u32, wait_ms: u32) -> Result<Vec<v1::AuditLine>, ClientError> {
+    async fn read_page(
+        &mut self,
+        client: &Client,
+        limit: u32,
+        wait_ms: u32,
+    ) -> Result<Vec<v1::AuditLine>, ClientError> {
         let request = v1::AuditRequest {
             part: self.part.into(),
             from: self.from,
@@ -47,11 +52,11 @@ impl Reader {
     }
 
     /// Reads up to `limit` lines.
-    async fn lines(&mut self, client: &Client, limit: usize) -> Result<Vec<v1::AuditLine>, ClientError> {
+    async fn read_lines(&mut self, client: &Client, limit: usize) -> Result<Vec<v1::AuditLine>, ClientError> {
         let mut lines = Vec::new();
         while lines.len() < limit {
             let left = u32::try_from(limit - lines.len()).unwrap_or(u32::MAX);
-            let page = self.page(client, left, 0).await?;
+            let page = self.read_page(client, left, 0).await?;
             if page.is_empty() {
                 break;
             }
@@ -63,7 +68,7 @@ impl Reader {
 
 pub(super) async fn audit(cluster: &Cluster, args: &Audit) -> Result<(), CliError> {
     let since = match &args.since {
-        Some(since) => instant("--since", since, args.tz.as_deref())?,
+        Some(since) => parse_instant_flag("--since", since, args.tz.as_deref())?,
         None => time::now().plus_millis(-DAY_MS),
     };
     let parts = [v1::AuditPart::Cluster, v1::AuditPart::Tasks];
@@ -72,12 +77,12 @@ pub(super) async fn audit(cluster: &Cluster, args: &Audit) -> Result<(), CliErro
     let limit = if has_limit { args.limit as usize } else { usize::MAX };
     // One more, to know whether there are more.
     let limit_each = limit.saturating_add(1);
-    let mut lines = changes.lines(&cluster.client, limit_each).await?;
-    lines.extend(tasks.lines(&cluster.client, limit_each).await?);
+    let mut lines = changes.read_lines(&cluster.client, limit_each).await?;
+    lines.extend(tasks.read_lines(&cluster.client, limit_each).await?);
     // Stable: lines of one part stay in their order.
     lines.sort_by_key(|line| line.at_unix_ms);
     if args.follow {
-        write(cluster, lines)?;
+        print_lines(cluster, lines)?;
         // Until the command is stopped.
         try_join(follow(cluster, changes), follow(cluster, tasks)).await?;
         return Ok(());
@@ -88,26 +93,26 @@ pub(super) async fn audit(cluster: &Cluster, args: &Audit) -> Result<(), CliErro
         lines.truncate(limit);
     }
     let lines: Vec<_> = lines.into_iter().map(AuditLineView::from).collect();
-    output::data(cluster.global.output, &lines, |lines| view::audit(lines))
+    output::print_data(cluster.global.output, &lines, |lines| view::audit(lines))
 }
 
 /// Prints new lines of a part as they come.
 async fn follow(cluster: &Cluster, mut part: Reader) -> Result<(), CliError> {
     loop {
-        let lines = part.page(&cluster.client, PAGE_ITEMS, WAIT_MS).await?;
-        write(cluster, lines)?;
+        let lines = part.read_page(&cluster.client, PAGE_ITEMS, WAIT_MS).await?;
+        print_lines(cluster, lines)?;
     }
 }
 
 /// Prints lines one by one, so that a program can read them as they come: JSON without line breaks, or items of one list in YAML.
-fn write(cluster: &Cluster, lines: Vec<v1::AuditLine>) -> Result<(), CliError> {
+fn print_lines(cluster: &Cluster, lines: Vec<v1::AuditLine>) -> Result<(), CliError> {
     for line in lines.into_iter().map(AuditLineView::from) {
         match cluster.global.output {
             Format::Json => {
                 let json = serde_json::to_string(&line).map_err(std::io::Error::other)?;
                 output::write(format!("{json}\n").as_bytes())?;
             }
-            format => output::data(format, &[line], |lines| view::audit_lines(lines))?,
+            format => output::print_data(format, &[line], |lines| view::audit_lines(lines))?,
         }
     }
     Ok(())

@@ -21,7 +21,7 @@ const SYNC_BYTES: usize = 1 << 20;
 
 /// Summary of a written backup.
 #[derive(Serialize)]
-struct Written {
+struct BackupSummary {
     file: String,
     bytes: u64,
     at: String,
@@ -31,36 +31,36 @@ struct Written {
 pub(super) async fn back_up(cluster: &Cluster, args: &Backup) -> Result<(), CliError> {
     let request = BackupRequest {
         without_key: args.without_key,
-        passphrase: passphrase(args.passphrase_file.as_deref())?.into(),
+        passphrase: read_passphrase(args.passphrase_file.as_deref())?.into(),
     };
     if args.file.as_os_str() == "-" {
-        return copy(cluster, request, output::write).await.map(drop);
+        return stream_backup(cluster, request, output::write).await.map(drop);
     }
-    let mut file = NewFile::create(&args.file)?;
+    let mut file = AtomicFile::create(&args.file)?;
     let end = tokio::select! {
         // Dropping the file deletes it.
-        copied = copy(cluster, request, |bytes| file.write(bytes)) => copied?,
+        copied = stream_backup(cluster, request, |bytes| file.write(bytes)) => copied?,
         _ = tokio::signal::ctrl_c() => return Err(CliError::File("interrupted, no backup was written".to_owned())),
     };
     file.finish()?;
-    let written = Written {
+    let written = BackupSummary {
         file: args.file.display().to_string(),
         bytes: end.bytes,
         at: Timestamp::from_millis(end.at_unix_ms).to_string(),
         node: end.node,
     };
     if !args.without_key && args.passphrase_file.is_none() {
-        output::hint("the file contains the cluster key: every reader of it is an admin");
+        output::print_hint("the file contains the cluster key: every reader of it is an admin");
     }
-    output::data(cluster.global.output, &written, |written| {
+    output::print_data(cluster.global.output, &written, |written| {
         format!("{}: {} bytes, as of {}\n", written.file, written.bytes, written.at)
     })
 }
 
-fn passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
+fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
     let Some(file) = file else { return Ok(Vec::new()) };
     let bad = |problem: &str| CliError::Usage(format!("--passphrase-file: {}: {problem}", file.display()));
-    let read = input::file(file, PASSPHRASE_BYTES_MAX).map_err(|problem| bad(&problem))?;
+    let read = input::read_file(file, PASSPHRASE_BYTES_MAX).map_err(|problem| bad(&problem))?;
     match read.trim_ascii_end() {
         [] => Err(bad("is empty")),
         passphrase => Ok(passphrase.to_vec()),
@@ -68,7 +68,7 @@ fn passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
 }
 
 /// Copies the backup until it is complete.
-async fn copy(
+async fn stream_backup(
     cluster: &Cluster,
     request: BackupRequest,
     mut write: impl FnMut(&[u8]) -> Result<(), CliError>,
@@ -85,7 +85,7 @@ async fn copy(
 }
 
 /// A file that gets its name when it is complete, and is only for its owner.
-struct NewFile {
+struct AtomicFile {
     path: PathBuf,
     folder: PathBuf,
     file: NamedTempFile,
@@ -93,7 +93,7 @@ struct NewFile {
     unsynced: usize,
 }
 
-impl NewFile {
+impl AtomicFile {
     fn create(path: &Path) -> Result<Self, CliError> {
         let failed = |problem: &dyn std::fmt::Display| CliError::Usage(format!("{}: {problem}", path.display()));
         if path.symlink_metadata().is_ok() {
@@ -119,12 +119,12 @@ impl NewFile {
             written = self.file.as_file().sync_data();
             self.unsynced = 0;
         }
-        written.map_err(|error| self.failed(&error))
+        written.map_err(|error| self.file_error(&error))
     }
 
     fn finish(self) -> Result<(), CliError> {
         let synced = self.file.as_file().sync_all();
-        synced.map_err(|error| self.failed(&error))?;
+        synced.map_err(|error| self.file_error(&error))?;
         let Self { path, folder, file, .. } = self;
         let kept = file.persist_noclobber(&path).map(drop);
         let kept = kept.map_err(|error| error.error);
@@ -132,7 +132,7 @@ impl NewFile {
         kept.map_err(|error| CliError::File(format!("{}: {error}", path.display())))
     }
 
-    fn failed(&self, error: &std::io::Error) -> CliError {
+    fn file_error(&self, error: &std::io::Error) -> CliError {
         CliError::File(format!("{}: {error}", self.path.display()))
     }
 }
@@ -146,16 +146,16 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("new");
         let files = || std::fs::read_dir(folder.path()).expect("a folder").count();
-        let mut file = NewFile::create(&path).expect("no file yet");
+        let mut file = AtomicFile::create(&path).expect("no file yet");
         file.write(b"half").expect("room");
         drop(file);
         assert_eq!(files(), 0);
-        let mut file = NewFile::create(&path).expect("no file yet");
+        let mut file = AtomicFile::create(&path).expect("no file yet");
         file.write(b"whole").expect("room");
         assert!(!path.exists());
         file.finish().expect("room");
         assert_eq!(std::fs::read(&path).expect("the file"), b"whole");
-        assert!(NewFile::create(&path).is_err(), "it exists");
+        assert!(AtomicFile::create(&path).is_err(), "it exists");
         assert_eq!(files(), 1);
     }
 }

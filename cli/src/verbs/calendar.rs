@@ -1,9 +1,9 @@
 //! Verbs on calendars.
 
-use super::{Cluster, each};
-use crate::args::calendar::{CalendarName, CalendarVerb, Change, Delete, Import, Set};
+use super::{Cluster, call_for_each};
+use crate::args::calendar::{CalendarName, CalendarVerb, ChangeOptions, Delete, Import, Set};
 use crate::error::CliError;
-use crate::flags::in_flags;
+use crate::flags::replace_fields_with_flags;
 use crate::output;
 use crate::view::{calendar as view, time};
 use jiff::tz::TimeZone;
@@ -13,12 +13,12 @@ use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::{Interval, Zones as _};
 use sched_core::validate;
 use sched_document::view::{CalendarHandle, CalendarSummary, CalendarView};
-use sched_document::{parse_day_range, parse_instant, parse_interval, parse_open_times};
+use sched_document::{parse_day_range, parse_instant, parse_interval};
 use sched_import::calendar::{self, Effect, SkippedEntry};
 use std::io::Read as _;
 
 /// Maximum number of entries that are named when a file is not read completely.
-const LEFT_OUT_MAX: usize = 20;
+const SKIPPED_ENTRIES_PRINTED_MAX: usize = 20;
 
 pub(super) async fn calendar(cluster: &Cluster, verb: &CalendarVerb) -> Result<(), CliError> {
     match verb {
@@ -31,7 +31,7 @@ pub(super) async fn calendar(cluster: &Cluster, verb: &CalendarVerb) -> Result<(
 }
 
 /// Returns the zone data, and the zone that the flags name.
-fn zone(zones: &SystemZones, tz: Option<&str>) -> Result<(String, TimeZone), CliError> {
+fn resolve_zone(zones: &SystemZones, tz: Option<&str>) -> Result<(String, TimeZone), CliError> {
     let name = tz.unwrap_or("UTC");
     let zone = zones.zone(name).ok_or_else(|| {
         CliError::Usage(format!(
@@ -42,30 +42,29 @@ fn zone(zones: &SystemZones, tz: Option<&str>) -> Result<(String, TimeZone), Cli
 }
 
 async fn set(cluster: &Cluster, args: &Set) -> Result<(), CliError> {
-    let (name, zone) = zone(&SystemZones::open(), args.change.tz.as_deref())?;
+    let (name, zone) = resolve_zone(&SystemZones::open(), args.change.tz.as_deref())?;
     let (mut days, mut intervals) = (Vec::new(), Vec::new());
     for text in &args.day {
-        days.extend(parse_day_range(text).map_err(of_flag("--day"))?);
+        days.extend(parse_day_range(text).map_err(flag_error("--day"))?);
     }
     for text in &args.interval {
-        intervals.push(parse_interval(text, &zone).map_err(of_flag("--interval"))?);
+        intervals.push(parse_interval(text, &zone).map_err(flag_error("--interval"))?);
     }
     let spec = CalendarSpec::new(args.change.description.clone(), name, days, intervals);
-    send(cluster, &args.name, &spec, &args.change).await
+    save_calendar(cluster, &args.name, &spec, &args.change).await
 }
 
 async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
     let zones = SystemZones::open();
     // Flags are checked before the file is read, although its zone may be another one.
-    let (given, local) = zone(&zones, args.change.tz.as_deref())?;
-    open(&args.open, &given, &zones)?;
+    let (given, local) = resolve_zone(&zones, args.change.tz.as_deref())?;
+    parse_open_times(&args.open, &given, &zones)?;
     let Some(file) = &args.file else {
-        return follow(cluster, args).await;
+        return import_from_url(cluster, args).await;
     };
     let at = |flag: &str, text: &Option<String>, default_ms: i64| match text {
-        Some(text) => {
-            parse_instant(text, Some(&local)).map_err(|what| CliError::Usage(in_flags(&format!("{flag}: {what}"))))
-        }
+        Some(text) => parse_instant(text, Some(&local))
+            .map_err(|what| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {what}")))),
         None => Ok(time::now().plus_millis(default_ms)),
     };
     let from = at("--from", &args.from, -calendar::RETENTION_MS)?;
@@ -74,7 +73,7 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
         let problem = format!("--until: {until} is not after {from}, from when on the events count; --from sets that");
         return Err(CliError::Usage(problem));
     }
-    let (file, bytes) = read(file)?;
+    let (file, bytes) = read_file(file)?;
     let options = calendar::Options {
         zones: &zones,
         zone: args.change.tz.as_deref(),
@@ -86,9 +85,9 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
     };
     let in_file = |problem: String| CliError::Usage(format!("{file}, {problem}"));
     let events = calendar::read(&bytes, &options).map_err(in_file)?;
-    tell_left_out(&file, &events.left_out, args.strict)?;
+    report_skipped_entries(&file, &events.left_out, args.strict)?;
     let effect = if args.invert { Effect::Open } else { Effect::Close };
-    let open = open(&args.open, &events.zone, &zones)?;
+    let open = parse_open_times(&args.open, &events.zone, &zones)?;
     let spec = events
         .to_calendar(effect, &open, &zones)
         .map_err(|problem| CliError::Usage(format!("{file}: {problem}")))?;
@@ -96,7 +95,7 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
         description: args.change.description.clone(),
         ..spec
     };
-    send(cluster, &args.name, &spec, &args.change).await?;
+    save_calendar(cluster, &args.name, &spec, &args.change).await?;
     if events.assumes_utc {
         let warning = "the file names no time zone, so days and local times are in UTC; --tz sets another";
         output::print_message(&format!("schedcli: warning: {warning}"));
@@ -106,7 +105,7 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
             "schedcli: warning: the calendar closes no time from {from} to {until}"
         ));
     }
-    output::hint(&format!(
+    output::print_hint(&format!(
         "{} events, recurring ones up to {until}, in time zone {}",
         events.count, events.zone
     ));
@@ -114,7 +113,7 @@ async fn import(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
 }
 
 /// Lets the cluster read a file from an address, now and every day.
-async fn follow(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
+async fn import_from_url(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
     let source = CalendarSource {
         url: args.url.clone().unwrap_or_default(),
         zone: args.change.tz.clone().unwrap_or_default(),
@@ -135,27 +134,31 @@ async fn follow(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
             Vec::new(),
         )
     };
-    send(cluster, &args.name, &spec, &args.change).await?;
-    output::hint("the leader reads the address again every day; `schedcli calendar get` shows how that goes");
+    save_calendar(cluster, &args.name, &spec, &args.change).await?;
+    output::print_hint("the leader reads the address again every day; `schedcli calendar get` shows how that goes");
     Ok(())
 }
 
 /// Reads times that stay open.
-fn open(texts: &[String], zone_name: &str, zones: &SystemZones) -> Result<Vec<Interval>, CliError> {
-    parse_open_times(texts, zone_name, zones).map_err(of_flag("--open"))
+fn parse_open_times(texts: &[String], zone_name: &str, zones: &SystemZones) -> Result<Vec<Interval>, CliError> {
+    sched_document::parse_open_times(texts, zone_name, zones).map_err(flag_error("--open"))
 }
 
 /// Prefixes an error about a value with its flag.
-fn of_flag(flag: &str) -> impl Fn(String) -> CliError {
+fn flag_error(flag: &str) -> impl Fn(String) -> CliError {
     move |problem| CliError::Usage(format!("{flag}: {problem}"))
 }
 
 /// Lists the entries that were not read, or refuses the file because of them.
-fn tell_left_out(file: &str, left_out: &[SkippedEntry], is_strict: bool) -> Result<(), CliError> {
-    for one in left_out.iter().take(LEFT_OUT_MAX) {
+fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool) -> Result<(), CliError> {
+    for one in left_out.iter().take(SKIPPED_ENTRIES_PRINTED_MAX) {
         output::print_message(&format!("schedcli: left out: {file}, {one}"));
     }
-    if let Some(more) = left_out.len().checked_sub(LEFT_OUT_MAX).filter(|more| *more > 0) {
+    if let Some(more) = left_out
+        .len()
+        .checked_sub(SKIPPED_ENTRIES_PRINTED_MAX)
+        .filter(|more| *more > 0)
+    {
         output::print_message(&format!("schedcli: left out: {more} more"));
     }
     if is_strict && !left_out.is_empty() {
@@ -167,7 +170,7 @@ fn tell_left_out(file: &str, left_out: &[SkippedEntry], is_strict: bool) -> Resu
     Ok(())
 }
 
-fn read(file: &std::path::Path) -> Result<(String, Vec<u8>), CliError> {
+fn read_file(file: &std::path::Path) -> Result<(String, Vec<u8>), CliError> {
     let is_stdin = file.as_os_str() == "-";
     let name = if is_stdin {
         "standard input".to_owned()
@@ -187,7 +190,12 @@ fn read(file: &std::path::Path) -> Result<(String, Vec<u8>), CliError> {
     Ok((name, bytes))
 }
 
-async fn send(cluster: &Cluster, name: &str, spec: &CalendarSpec, change: &Change) -> Result<(), CliError> {
+async fn save_calendar(
+    cluster: &Cluster,
+    name: &str,
+    spec: &CalendarSpec,
+    change: &ChangeOptions,
+) -> Result<(), CliError> {
     let refused = |reject: sched_core::Reject| CliError::Usage(reject.to_string());
     validate::name("name", name).map_err(refused)?;
     validate::calendar(spec).map_err(refused)?;
@@ -200,13 +208,13 @@ async fn send(cluster: &Cluster, name: &str, spec: &CalendarSpec, change: &Chang
     for warning in &handle.warnings {
         output::print_message(&format!("schedcli: warning: {warning}"));
     }
-    output::data(cluster.global.output, &handle, view::handle)
+    output::print_data(cluster.global.output, &handle, view::format_handle)
 }
 
 async fn get(cluster: &Cluster, args: &CalendarName) -> Result<(), CliError> {
     let reply = cluster.client.calendar(cluster.global.namespace(), &args.name).await?;
     let calendar = CalendarView::new(&args.name, reply);
-    output::data(cluster.global.output, &calendar, view::calendar)
+    output::print_data(cluster.global.output, &calendar, view::calendar)
 }
 
 async fn list(cluster: &Cluster) -> Result<(), CliError> {
@@ -217,7 +225,7 @@ async fn list(cluster: &Cluster) -> Result<(), CliError> {
         .await?
         .calendars;
     let calendars: Vec<_> = calendars.into_iter().map(CalendarSummary::from).collect();
-    output::data(cluster.global.output, &calendars, |calendars| view::list(calendars))
+    output::print_data(cluster.global.output, &calendars, |calendars| view::list(calendars))
 }
 
 async fn delete(cluster: &Cluster, args: &Delete) -> Result<(), CliError> {
@@ -236,6 +244,6 @@ async fn delete(cluster: &Cluster, args: &Delete) -> Result<(), CliError> {
                 .await
         }
     };
-    let (_, outcome) = each(names, one).await;
+    let (_, outcome) = call_for_each(names, one).await;
     outcome
 }

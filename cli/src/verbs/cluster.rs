@@ -1,7 +1,7 @@
 //! Verbs on the scheduler as a whole.
 
-use super::{Cluster, ask, is_somebody_there, pages};
-use crate::args::{ClearSpool, Show, ShowWhat, Shutdown};
+use super::{Cluster, ask_yes_no, fetch_list, is_interactive};
+use crate::args::{ClearSpool, Show, ShowVerb, Shutdown};
 use crate::error::{CliError, REFUSED};
 use crate::{output, view};
 use sched_client::v1;
@@ -12,8 +12,8 @@ use sched_document::view::{
 pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
     let reply = cluster.client.status().await?;
     let status = StatusView::new(reply);
-    output::data(cluster.global.output, &status, view::status)?;
-    unconfirmed(status.confirmed);
+    output::print_data(cluster.global.output, &status, view::status)?;
+    warn_if_unconfirmed(status.confirmed);
     match status.confirmed {
         true => Ok(()),
         false => Err(CliError::Said(REFUSED)),
@@ -23,71 +23,71 @@ pub(super) async fn status(cluster: &Cluster) -> Result<(), CliError> {
 pub(super) async fn nodes(cluster: &Cluster) -> Result<(), CliError> {
     let reply = cluster.client.call(v1::NodesRequest {}).await?;
     let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    output::data(cluster.global.output, &nodes, |nodes| view::nodes(nodes))?;
-    unconfirmed(reply.confirmed);
+    output::print_data(cluster.global.output, &nodes, |nodes| view::nodes(nodes))?;
+    warn_if_unconfirmed(reply.confirmed);
     Ok(())
 }
 
-fn unconfirmed(confirmed: bool) {
+fn warn_if_unconfirmed(confirmed: bool) {
     if !confirmed {
         output::print_message("schedcli: no quorum confirmed this; it is what one node knows, and may be old");
     }
 }
 
 pub(super) async fn show(cluster: &Cluster, args: &Show) -> Result<(), CliError> {
-    let ShowWhat::Spool(paging) = &args.what;
-    let ops = pages(cluster, v1::ShowSpoolRequest::default(), paging, |_| true).await?;
+    let ShowVerb::Spool(paging) = &args.what;
+    let ops = fetch_list(cluster, v1::ShowSpoolRequest::default(), paging, |_| true).await?;
     let ops: Vec<_> = ops.into_iter().map(SpoolView::new).collect();
-    output::data(cluster.global.output, &ops, |ops| view::spool(ops))
+    output::print_data(cluster.global.output, &ops, |ops| view::spool(ops))
 }
 
 pub(super) async fn clear_spool(cluster: &Cluster, args: &ClearSpool) -> Result<(), CliError> {
-    if !args.yes && !confirmed(cluster).await? {
+    if !args.yes && !confirm_clear_spool(cluster).await? {
         output::print_message("schedcli: nothing was removed");
         return Err(CliError::Said(REFUSED));
     }
     let cleared = Cleared {
         removed: cluster.client.call(v1::ClearSpoolRequest::default()).await?.removed,
     };
-    output::data(cluster.global.output, &cleared, |cleared| {
+    output::print_data(cluster.global.output, &cleared, |cleared| {
         format!("{} operations removed\n", cleared.removed)
     })
 }
 
-async fn confirmed(cluster: &Cluster) -> Result<bool, CliError> {
-    if !is_somebody_there() {
+async fn confirm_clear_spool(cluster: &Cluster) -> Result<bool, CliError> {
+    if !is_interactive() {
         let what = "clear-spool removes accepted operations for good; without a terminal to ask at, it needs --yes";
         return Err(CliError::Usage(what.to_owned()));
     }
     let spooled = cluster.client.status().await?.spooled;
-    ask(&format!("Remove all {spooled} operations from the spool for good?"))
+    ask_yes_no(&format!("Remove all {spooled} operations from the spool for good?"))
 }
 
 pub(super) async fn shutdown(cluster: &Cluster, args: &Shutdown) -> Result<(), CliError> {
     cluster.client.shutdown(&args.message).await?;
-    switched(cluster, "SHUTDOWN")
+    print_scheduler_state(cluster, "SHUTDOWN")
 }
 
 pub(super) async fn start(cluster: &Cluster) -> Result<(), CliError> {
     cluster.client.call(v1::StartRequest::default()).await?;
-    switched(cluster, "RUNNING")
+    print_scheduler_state(cluster, "RUNNING")
 }
 
-fn switched(cluster: &Cluster, state: &'static str) -> Result<(), CliError> {
-    output::data(cluster.global.output, &SchedulerState { state }, |now| {
+fn print_scheduler_state(cluster: &Cluster, state: &'static str) -> Result<(), CliError> {
+    output::print_data(cluster.global.output, &SchedulerState { state }, |now| {
         format!("{}\n", now.state)
     })
 }
 
 pub(super) async fn reset_clock(cluster: &Cluster) -> Result<(), CliError> {
     let now = format_instant(cluster.client.call(v1::ResetClockRequest::default()).await?.now_unix_ms);
-    output::data(cluster.global.output, &ClockView { now }, |reset| {
+    output::print_data(cluster.global.output, &ClockView { now }, |reset| {
         format!("{}\n", reset.now)
     })
 }
 
 pub(super) async fn check(cluster: &Cluster) -> Result<(), CliError> {
     let check = CheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
-    output::data(cluster.global.output, &check, view::check)?;
+    output::print_data(cluster.global.output, &check, view::format_check_result)?;
     if check.ok { Ok(()) } else { Err(CliError::Said(REFUSED)) }
 }

@@ -1,7 +1,7 @@
 //! `config`: the settings of the cluster.
 
 use super::Cluster;
-use crate::args::{Config, ConfigWhat};
+use crate::args::{Config, ConfigVerb};
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::v1;
@@ -11,13 +11,13 @@ use sched_document::view::SettingView;
 pub(super) async fn config(cluster: &Cluster, args: &Config) -> Result<(), CliError> {
     let client = &cluster.client;
     let settings = match &args.what {
-        ConfigWhat::List => client.call(v1::GetConfigRequest {}).await?.settings,
-        ConfigWhat::Get { key } => return get(cluster, key).await,
-        ConfigWhat::Set { settings } => client.set_config(settings, &[]).await?,
-        ConfigWhat::Unset { keys } => client.set_config(&[], keys).await?,
+        ConfigVerb::List => client.call(v1::GetConfigRequest {}).await?.settings,
+        ConfigVerb::Get { key } => return get(cluster, key).await,
+        ConfigVerb::Set { settings } => client.set_config(settings, &[]).await?,
+        ConfigVerb::Unset { keys } => client.set_config(&[], keys).await?,
     };
     let settings: Vec<_> = settings.into_iter().map(SettingView::from).collect();
-    output::data(cluster.global.output, &settings, |settings| view::settings(settings))
+    output::print_data(cluster.global.output, &settings, |settings| view::settings(settings))
 }
 
 async fn get(cluster: &Cluster, key: &str) -> Result<(), CliError> {
@@ -29,7 +29,7 @@ async fn get(cluster: &Cluster, key: &str) -> Result<(), CliError> {
             "{key:?} is not a setting that this cluster knows; its release may be too old"
         ))
     })?;
-    output::data(cluster.global.output, &setting, |setting| {
+    output::print_data(cluster.global.output, &setting, |setting| {
         format!("{}\n", setting.value)
     })
 }

@@ -1,7 +1,7 @@
 //! `context`: the clusters that the user has logged in to. Needs no cluster.
 
-use super::environment;
-use crate::args::Global;
+use super::env_var;
+use crate::args::GlobalOptions;
 use crate::args::access::ContextVerb;
 use crate::error::CliError;
 use crate::output;
@@ -10,16 +10,16 @@ use sched_client::ClientError;
 use sched_trust::{Context, Contexts, Fingerprint, TrustError, paths};
 use std::path::{Path, PathBuf};
 
-pub(super) fn context(global: &Global, verb: &ContextVerb) -> Result<(), CliError> {
-    let file = file()?;
+pub(super) fn context(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), CliError> {
+    let file = contexts_path()?;
     match verb {
         ContextVerb::List => {}
         ContextVerb::Use { name } => {
-            known(&file, name)?;
+            find_context(&file, name)?;
             update(&file, |contexts| contexts.current = Some(name.clone()))?;
         }
         ContextVerb::Remove { name } => {
-            let token = known(&file, name)?.token.id;
+            let token = find_context(&file, name)?.token.id;
             update(&file, |contexts| {
                 contexts.contexts.remove(name);
                 contexts.current = contexts.current.take().filter(|current| current != name);
@@ -29,11 +29,11 @@ pub(super) fn context(global: &Global, verb: &ContextVerb) -> Result<(), CliErro
             ));
         }
     }
-    show(global, &file)
+    print_contexts(global, &file)
 }
 
 /// Prints all contexts.
-pub(super) fn show(global: &Global, file: &Path) -> Result<(), CliError> {
+pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), CliError> {
     let Contexts { current, contexts } = read(file)?;
     let view = |(name, context): (String, Context)| ContextView {
         current: current.as_ref() == Some(&name),
@@ -43,18 +43,18 @@ pub(super) fn show(global: &Global, file: &Path) -> Result<(), CliError> {
         token_id: context.token.id,
     };
     let contexts: Vec<_> = contexts.into_iter().map(view).collect();
-    output::data(global.output, &contexts, |contexts| view::contexts(contexts))
+    output::print_data(global.output, &contexts, |contexts| view::contexts(contexts))
 }
 
 /// Returns the file with the user's contexts.
-pub(super) fn file() -> Result<PathBuf, CliError> {
-    let file = paths::contexts(&environment);
+pub(super) fn contexts_path() -> Result<PathBuf, CliError> {
+    let file = paths::contexts(&env_var);
     file.ok_or_else(|| {
         CliError::Usage("there is no home folder for the contexts; set HOME or XDG_CONFIG_HOME".to_owned())
     })
 }
 
-fn known(file: &Path, name: &str) -> Result<Context, CliError> {
+fn find_context(file: &Path, name: &str) -> Result<Context, CliError> {
     let mut contexts = read(file)?.contexts;
     contexts.remove(name).ok_or_else(|| {
         let known: Vec<String> = contexts.into_keys().collect();
@@ -66,7 +66,7 @@ fn known(file: &Path, name: &str) -> Result<Context, CliError> {
 }
 
 /// Checks that a login can be stored under this name. Done first, so that no one-time token is used up in vain.
-pub(super) fn check(file: &Path, name: &str, cluster: Fingerprint) -> Result<(), CliError> {
+pub(super) fn check_can_store_login(file: &Path, name: &str, cluster: Fingerprint) -> Result<(), CliError> {
     update(file, |_| {})?;
     match read(file)?.contexts.get(name) {
         Some(known) if known.token.cluster != cluster => Err(CliError::Usage(format!(
@@ -77,14 +77,14 @@ pub(super) fn check(file: &Path, name: &str, cluster: Fingerprint) -> Result<(),
 }
 
 fn read(file: &Path) -> Result<Contexts, CliError> {
-    Contexts::read(file).map_err(unusable)
+    Contexts::read(file).map_err(to_cli_error)
 }
 
 /// Changes the contexts.
 pub(super) fn update(file: &Path, change: impl FnOnce(&mut Contexts)) -> Result<(), CliError> {
-    Contexts::update(file, change).map_err(unusable)
+    Contexts::update(file, change).map_err(to_cli_error)
 }
 
-fn unusable(error: TrustError) -> CliError {
+fn to_cli_error(error: TrustError) -> CliError {
     ClientError::from(error).into()
 }

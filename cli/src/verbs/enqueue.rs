@@ -1,12 +1,12 @@
 //! `enqueue`: one task from flags, or the tasks of a file.
 
-use super::{Cluster, apply, context, current_folder, runs, submission, warnings};
+use super::{Cluster, apply, current_folder, document_context, runs, to_submission, warnings};
 use crate::args::Enqueue;
 use crate::error::CliError;
-use crate::flags::{in_flags, usage, with_files};
+use crate::flags::{expand_file_references, replace_fields_with_flags, usage_error};
 use crate::output;
 use crate::view::or_dash;
-use crate::view::time::{length, now, on_the_clock};
+use crate::view::time::{format_duration, format_in_zone, now};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
@@ -17,12 +17,12 @@ use sched_document::{Document, name};
 pub(super) async fn enqueue(cluster: &Cluster, args: Enqueue) -> Result<(), CliError> {
     match &args.file {
         Some(file) => apply::apply(cluster, file, &args).await,
-        None => one(cluster, &args).await,
+        None => enqueue_from_flags(cluster, &args).await,
     }
 }
 
-async fn one(cluster: &Cluster, args: &Enqueue) -> Result<(), CliError> {
-    let submission = read(cluster, args)?;
+async fn enqueue_from_flags(cluster: &Cluster, args: &Enqueue) -> Result<(), CliError> {
+    let submission = submission_from_flags(cluster, args)?;
     if args.dry_run {
         return dry_run(cluster, &submission).await;
     }
@@ -30,14 +30,14 @@ async fn one(cluster: &Cluster, args: &Enqueue) -> Result<(), CliError> {
     let submitted = cluster.client.submit(submission).await;
     let handle = match submitted {
         Ok(reply) => Handle::from(reply),
-        Err(error) => return Err(explained(cluster, error).await),
+        Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
     let id = handle.id;
-    output::data(cluster.global.output, &handle, |handle| format!("{}\n", handle.id))?;
-    if cluster.global.output.is_for_people() {
-        tell(&spec, &args.task.0, &handle);
+    output::print_data(cluster.global.output, &handle, |handle| format!("{}\n", handle.id))?;
+    if cluster.global.output.is_human_readable() {
+        report_due_time(&spec, &args.task.0, &handle);
     }
-    warnings::print(cluster, warnings::of(cluster, id, &spec, &args.task.0)).await;
+    warnings::print(cluster, warnings::check_task(cluster, id, &spec, &args.task.0)).await;
     if args.wait {
         return runs::wait_for_task(cluster, &TaskRef::Id(TaskId(id)), None).await;
     }
@@ -53,54 +53,59 @@ async fn dry_run(cluster: &Cluster, submission: &Submission) -> Result<(), CliEr
     };
     let applied = match cluster.client.call(request).await {
         Ok(reply) => apply::predicted(reply, &submission.spec),
-        Err(error) => return Err(explained(cluster, error).await),
+        Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
-    warnings::print(cluster, warnings::of_specs(cluster, std::iter::once(&submission.spec))).await;
-    output::data(cluster.global.output, &[applied], |applied| {
-        crate::view::applied(applied)
+    warnings::print(
+        cluster,
+        warnings::check_specs(cluster, std::iter::once(&submission.spec)),
+    )
+    .await;
+    output::print_data(cluster.global.output, &[applied], |applied| {
+        crate::view::format_apply_results(applied)
     })
 }
 
 /// Prints when a task is due, so that a wrong date or zone is seen at once.
-fn tell(spec: &TaskSpec, document: &Document, handle: &Handle) {
+fn report_due_time(spec: &TaskSpec, document: &Document, handle: &Handle) {
     match handle.next_run {
         Some(Instant(due)) => {
             let wait = due.millis_since(now());
             let zone = spec.time_zone().unwrap_or_default();
-            let clock = on_the_clock(due, zone);
+            let clock = format_in_zone(due, zone);
             let here = jiff::tz::TimeZone::system();
             let local = here
                 .iana_name()
-                .map(|name| on_the_clock(due, name))
+                .map(|name| format_in_zone(due, name))
                 .filter(|local| *local != clock);
             let local = local.map(|local| format!(" ({local} here)")).unwrap_or_default();
-            let wait = u64::try_from(wait).map_or_else(|_| "now".to_owned(), |ms| format!("in {}", length(ms)));
+            let wait =
+                u64::try_from(wait).map_or_else(|_| "now".to_owned(), |ms| format!("in {}", format_duration(ms)));
             output::print_message(&format!("task {} is due {clock}{local}, {wait}", handle.id));
         }
-        None => output::hint(&format!("task {} is {}", handle.id, or_dash(handle.state))),
+        None => output::print_hint(&format!("task {} is {}", handle.id, or_dash(handle.state))),
     }
     if document.has(name::ACTION_COMMAND) && !document.has(name::ACTION_DIR) && !document.has(name::ACTION_IMAGE) {
-        output::hint("it runs in the work folder of its worker; --dir PATH names another");
+        output::print_hint("it runs in the work folder of its worker; --dir PATH names another");
     }
 }
 
 /// Adds advice to the error about a name that is taken.
-async fn explained(cluster: &Cluster, error: ClientError) -> CliError {
+async fn add_name_taken_advice(cluster: &Cluster, error: ClientError) -> CliError {
     let ClientError::Refused(mut failure) = error else {
         return error.into();
     };
-    failure.message = in_flags(&failure.message);
+    failure.message = replace_fields_with_flags(&failure.message);
     if let Some(id) = failure.existing_task
         && let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(id))).await
         && let Some(task) = reply.task
     {
-        failure.message = taken(&task);
+        failure.message = name_taken_message(&task);
     }
     ClientError::Refused(failure).into()
 }
 
 /// Returns advice about the task that has the name.
-fn taken(task: &v1::Task) -> String {
+fn name_taken_message(task: &v1::Task) -> String {
     let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
     let (id, name, state) = (task.id, name.unwrap_or_default(), State(task.state()).to_string());
     if task.ended_at_unix_ms.is_some() {
@@ -113,9 +118,11 @@ fn taken(task: &v1::Task) -> String {
 }
 
 /// Turns the flags into a task, checking all of them before anything is sent.
-fn read(cluster: &Cluster, args: &Enqueue) -> Result<Submission, CliError> {
+fn submission_from_flags(cluster: &Cluster, args: &Enqueue) -> Result<Submission, CliError> {
     let (zones, folder) = (SystemZones::open(), current_folder()?);
-    let context = context(&zones, &folder, cluster.global.namespace());
-    let task = with_files(&args.task.0, &folder)?.to_task(&context).map_err(usage)?;
-    Ok(submission(task))
+    let context = document_context(&zones, &folder, cluster.global.namespace());
+    let task = expand_file_references(&args.task.0, &folder)?
+        .to_task(&context)
+        .map_err(usage_error)?;
+    Ok(to_submission(task))
 }

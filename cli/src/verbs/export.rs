@@ -1,7 +1,7 @@
 //! `export`: tasks as the documents that `enqueue -f` takes.
 
 use super::Cluster;
-use super::order::parents_first;
+use super::order::sort_parents_first;
 use crate::args::{Export, Format};
 use crate::error::{CliError, REFUSED};
 use crate::output;
@@ -15,13 +15,13 @@ use sched_document::{Document, name};
 use sched_proto::convert::to_wire;
 
 /// States of tasks that have not ended.
-const ALIVE: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, TaskState::Running];
+const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, TaskState::Running];
 
 pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliError> {
     let tasks = if args.all {
-        all(cluster).await?
+        fetch_active_tasks(cluster).await?
     } else {
-        named(cluster, &args.tasks).await?
+        fetch_tasks(cluster, &args.tasks).await?
     };
     let mut is_complete = true;
     let mut leave_out = |id: u64, problem: &str| {
@@ -38,7 +38,7 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
             leave_out(task.id, &format!("{field} is not text, so no document can hold it"));
             continue;
         }
-        match with_named_parents(cluster, spec, &tasks).await {
+        match replace_parent_ids_with_names(cluster, spec, &tasks).await {
             Ok(spec) => specs.push(spec),
             Err(ClientError::Invalid(reject)) => leave_out(task.id, &reject.to_string()),
             Err(error) => return Err(error.into()),
@@ -46,7 +46,7 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
     }
     let references: Vec<&TaskSpec> = specs.iter().collect();
     // Tasks of a cluster follow each other in a cycle only after changes that it does not refuse. Then any order is as good.
-    let order = parents_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
+    let order = sort_parents_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
     let documents: Vec<Document> = order
         .into_iter()
         .map(|place| Document::from_spec(&specs[place]))
@@ -55,7 +55,7 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
         Format::Json => Format::Json,
         Format::Table | Format::Wide | Format::Yaml => Format::Yaml,
     };
-    output::data(format, &documents, |_| String::new())?;
+    output::print_data(format, &documents, |_| String::new())?;
     if is_complete {
         Ok(())
     } else {
@@ -64,19 +64,19 @@ pub(super) async fn export(cluster: &Cluster, args: &Export) -> Result<(), CliEr
 }
 
 /// Reads all tasks that have not ended, by id.
-async fn all(cluster: &Cluster) -> Result<Vec<v1::Task>, ClientError> {
+async fn fetch_active_tasks(cluster: &Cluster) -> Result<Vec<v1::Task>, ClientError> {
     let request = v1::ListTasksRequest {
         namespace: cluster.global.namespace.clone(),
-        states: ALIVE.map(|state| to_wire::task_state(state).into()).to_vec(),
+        states: ACTIVE_STATES.map(|state| to_wire::task_state(state).into()).to_vec(),
         ..Default::default()
     };
     cluster.client.list_all(request).await
 }
 
 /// Reads tasks by id or name, each once.
-async fn named(cluster: &Cluster, words: &[String]) -> Result<Vec<v1::Task>, ClientError> {
+async fn fetch_tasks(cluster: &Cluster, words: &[String]) -> Result<Vec<v1::Task>, ClientError> {
     let mut tasks: Vec<v1::Task> = Vec::with_capacity(words.len());
-    for (_, task) in cluster.tasks(words) {
+    for (_, task) in cluster.task_refs(words) {
         let task = cluster.client.task(&task).await?.task.unwrap_or_default();
         if !tasks.iter().any(|known| known.id == task.id) {
             tasks.push(task);
@@ -87,7 +87,7 @@ async fn named(cluster: &Cluster, words: &[String]) -> Result<Vec<v1::Task>, Cli
 
 /// Names the tasks that a task follows, because another cluster gives them other ids. Those that cannot be named are
 /// [`ClientError::Invalid`].
-async fn with_named_parents(
+async fn replace_parent_ids_with_names(
     cluster: &Cluster,
     mut spec: TaskSpec,
     exported: &[v1::Task],

@@ -1,13 +1,13 @@
 //! `import`: the jobs of other schedulers as tasks; and `next --from`, for one expression.
 
-use super::next::lines;
-use super::tokens::quoted;
-use super::{Cluster, apply, instant};
-use crate::args::{CarrierWord, Format, Global, Import, Next, Prune, SystemWord};
+use super::next::format_occurrences;
+use super::tokens::shell_quote;
+use super::{Cluster, apply, parse_instant_flag};
+use crate::args::{CarrierArg, Format, GlobalOptions, Import, Next, Prune, SourceSystem};
 use crate::error::{CliError, REFUSED};
-use crate::flags::usage;
+use crate::flags::usage_error;
 use crate::table::Table;
-use crate::view::time::{in_text, now, on_the_clock};
+use crate::view::time::{format_in_zone, localize_instants, now};
 use crate::{output, sources};
 use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
@@ -22,27 +22,27 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 /// Widest schedule in the table; longer ones are repeated below it.
-const WORDS_MAX: usize = 60;
+const SCHEDULE_CHARS_MAX: usize = 60;
 
 /// Shows the plan, or writes the tasks as documents.
-pub(super) fn show(global: &Global, args: &Import) -> Result<(), CliError> {
-    let jobs = jobs(args)?;
-    output::data(global.output, &documents(&jobs), |tasks| {
+pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), CliError> {
+    let jobs = read_jobs(args)?;
+    output::print_data(global.output, &to_documents(&jobs), |tasks| {
         let also = format!(
             "\nNothing has changed. --apply creates or updates {} tasks; -o yaml writes them.\n",
             tasks.len()
         );
-        plan(&jobs) + &users(&jobs, global.namespace()) + &also
+        format_plan(&jobs) + &allowed_users_advice(&jobs, global.namespace()) + &also
     })
 }
 
 /// Shows the plan, and creates or updates the tasks, as `enqueue -f` does with the same documents. Without `--apply`, it is a dry run.
 pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliError> {
-    let jobs = jobs(args)?;
-    if cluster.global.output.is_for_people() {
-        output::write(output::visible(&format!("{}\n", plan(&jobs))).as_bytes())?;
+    let jobs = read_jobs(args)?;
+    if cluster.global.output.is_human_readable() {
+        output::write(output::escape_controls(&format!("{}\n", format_plan(&jobs))).as_bytes())?;
     }
-    let documents = documents(&jobs);
+    let documents = to_documents(&jobs);
     if documents.is_empty() {
         output::print_message("schedcli: no job can be imported");
         return Err(CliError::Said(REFUSED));
@@ -50,12 +50,12 @@ pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliErr
     if let Some(job) = jobs.iter().find(|job| args.prune && job.is_invalid) {
         return Err(CliError::Usage(format!(
             "--prune: {} is invalid, so its task could be dequeued by mistake; correct or delete it. Nothing has changed",
-            output::visible(&job.source)
+            output::escape_controls(&job.source)
         )));
     }
     let without_task = jobs.iter().filter(|job| job.task.is_none());
     let text = serde_json::to_string(&documents).map_err(|error| CliError::Usage(error.to_string()))?;
-    let changes = apply::Changes {
+    let changes = apply::ApplyOptions {
         dry_run: !args.apply,
         // People suspend a job in the old system once it runs here.
         spared: without_task.map(|job| job.name.clone()).collect(),
@@ -68,8 +68,8 @@ pub(super) async fn apply(cluster: &Cluster, args: &Import) -> Result<(), CliErr
 }
 
 /// Returns advice about the users that the commands name. A new cluster allows none.
-fn users(jobs: &[Job], namespace: &str) -> String {
-    let documents = documents(jobs);
+fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
+    let documents = to_documents(jobs);
     let users: BTreeSet<&str> = documents
         .iter()
         .filter_map(|task| task.text(name::ACTION_USER))
@@ -77,53 +77,53 @@ fn users(jobs: &[Job], namespace: &str) -> String {
     if users.is_empty() {
         return String::new();
     }
-    let (namespace, users) = (quoted(namespace), quoted(&Vec::from_iter(users).join(",")));
+    let (namespace, users) = (shell_quote(namespace), shell_quote(&Vec::from_iter(users).join(",")));
     format!(
         "\nThe namespace must allow the users of these jobs. If it allows none yet:\n  schedcli namespace set {namespace} --users {users}\n"
     )
 }
 
 /// Returns the documents of the jobs that become tasks.
-fn documents(jobs: &[Job]) -> Vec<Document> {
+fn to_documents(jobs: &[Job]) -> Vec<Document> {
     jobs.iter()
         .filter_map(|job| job.task.as_ref())
         .map(Document::from_spec)
         .collect()
 }
 
-fn system_name(system: SystemWord) -> &'static str {
+fn system_name(system: SourceSystem) -> &'static str {
     match system {
-        SystemWord::Crontab => "crontab",
-        SystemWord::Systemd => "systemd",
-        SystemWord::Kubernetes => "kubernetes",
-        SystemWord::Dkron => "dkron",
-        SystemWord::Quartz => "quartz",
+        SourceSystem::Crontab => "crontab",
+        SourceSystem::Systemd => "systemd",
+        SourceSystem::Kubernetes => "kubernetes",
+        SourceSystem::Dkron => "dkron",
+        SourceSystem::Quartz => "quartz",
     }
 }
 
-fn jobs(args: &Import) -> Result<Vec<Job>, CliError> {
+fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     let dialect = match &args.from {
-        Some(_) if args.system != SystemWord::Crontab => {
+        Some(_) if args.system != SourceSystem::Crontab => {
             return Err(CliError::Usage("--from: means something only for crontabs".to_owned()));
         }
         Some(from) => from.parse().map_err(CliError::Usage)?,
-        None if args.system == SystemWord::Crontab => cron_of_this_machine()?,
+        None if args.system == SourceSystem::Crontab => detect_cron_dialect()?,
         None => Dialect::Debian,
     };
     let carrier = match args.carrier {
-        Some(_) if args.system != SystemWord::Kubernetes => {
+        Some(_) if args.system != SourceSystem::Kubernetes => {
             return Err(CliError::Usage("--as: means something only for kubernetes".to_owned()));
         }
-        Some(CarrierWord::Container) => CronJobAction::Container,
-        Some(CarrierWord::Job) | None => CronJobAction::Job,
+        Some(CarrierArg::Container) => CronJobAction::Container,
+        Some(CarrierArg::Job) | None => CronJobAction::Job,
     };
     let files = sources::read(args.system, &args.paths)?;
     let zones = SystemZones::open();
     let zone = match &args.tz {
-        Some(zone) if zones.zone(zone).is_none() => return Err(unknown_zone(zone)),
+        Some(zone) if zones.zone(zone).is_none() => return Err(unknown_zone_error(zone)),
         Some(zone) => zone.clone(),
-        None if args.system == SystemWord::Kubernetes => "UTC".to_owned(),
-        None => zone_of_this_machine()?,
+        None if args.system == SourceSystem::Kubernetes => "UTC".to_owned(),
+        None => system_zone_name()?,
     };
     let context = Context {
         zones: &zones,
@@ -131,13 +131,13 @@ fn jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         now: now(),
     };
     let mut jobs = match args.system {
-        SystemWord::Crontab => sched_import::import_crontabs(&files, dialect, &context),
-        SystemWord::Systemd => sched_import::import_systemd(&files, &context),
-        SystemWord::Kubernetes => {
+        SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context),
+        SourceSystem::Systemd => sched_import::import_systemd(&files, &context),
+        SourceSystem::Kubernetes => {
             sched_import::import_kubernetes(&files, carrier, &context).map_err(CliError::Usage)?
         }
-        SystemWord::Dkron => sched_import::import_dkron(&files, &context).map_err(CliError::Usage)?,
-        SystemWord::Quartz => sched_import::import_quartz(&files, &context).map_err(CliError::Usage)?,
+        SourceSystem::Dkron => sched_import::import_dkron(&files, &context).map_err(CliError::Usage)?,
+        SourceSystem::Quartz => sched_import::import_quartz(&files, &context).map_err(CliError::Usage)?,
     };
     if jobs.is_empty() {
         let what = format!("no job of {} in {} files", system_name(args.system), files.len());
@@ -160,23 +160,23 @@ fn jobs(args: &Import) -> Result<Vec<Job>, CliError> {
             .pairs()
             .filter(|(name, text)| *name != "require" || !is_given(text));
         let pairs = kept.chain(required.iter().map(|label| ("require", label.as_str())));
-        task.policy = PolicySpec::parse(pairs).map_err(usage)?;
+        task.policy = PolicySpec::parse(pairs).map_err(usage_error)?;
     }
     Ok(jobs)
 }
 
-fn unknown_zone(name: &str) -> CliError {
+fn unknown_zone_error(name: &str) -> CliError {
     CliError::Usage(format!(
         "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
     ))
 }
 
 /// Makes timers of the crontabs of a machine with systemd-cron.
-const SYSTEMD_CRON: &str = "/usr/lib/systemd/system-generators/systemd-crontab-generator";
+const SYSTEMD_CRON_GENERATOR: &str = "/usr/lib/systemd/system-generators/systemd-crontab-generator";
 
 /// Returns the cron that this system has, by its name.
-fn cron_of_this_machine() -> Result<Dialect, CliError> {
-    if Path::new(SYSTEMD_CRON).exists() {
+fn detect_cron_dialect() -> Result<Dialect, CliError> {
+    if Path::new(SYSTEMD_CRON_GENERATOR).exists() {
         let what = "--from: systemd-cron reads the crontabs of this machine, and starts some jobs at other times than any cron; see what it \
                     does with `systemctl list-timers`, or use --from debian for what the lines mean to Debian's cron";
         return Err(CliError::Usage(what.to_owned()));
@@ -197,7 +197,7 @@ fn cron_of_this_machine() -> Result<Dialect, CliError> {
     Err(CliError::Usage(what.to_owned()))
 }
 
-fn zone_of_this_machine() -> Result<String, CliError> {
+fn system_zone_name() -> Result<String, CliError> {
     let zone = jiff::tz::TimeZone::system();
     match zone.iana_name() {
         // Without a setting, the machine has UTC.
@@ -211,7 +211,7 @@ fn zone_of_this_machine() -> Result<String, CliError> {
 }
 
 /// Writes the plan for people.
-fn plan(jobs: &[Job]) -> String {
+fn format_plan(jobs: &[Job]) -> String {
     let mut table = Table::new(&["TASK", "SCHEDULE", "NEXT THERE", "NEXT HERE"]);
     let mut details = String::new();
     for job in jobs {
@@ -220,15 +220,15 @@ fn plan(jobs: &[Job]) -> String {
         let here = if job.here == job.there {
             "the same".to_owned()
         } else {
-            times(&job.here, zone)
+            format_times(&job.here, zone)
         };
         let there = if job.there.is_empty() {
             "unknown".to_owned()
         } else {
-            times(&job.there, zone)
+            format_times(&job.there, zone)
         };
-        table.row([job.name.clone(), job.words.clone(), there, here]);
-        let long = (job.words.chars().count() > WORDS_MAX).then(|| format!("runs {}", job.words));
+        table.add_row([job.name.clone(), job.words.clone(), there, here]);
+        let long = (job.words.chars().count() > SCHEDULE_CHARS_MAX).then(|| format!("runs {}", job.words));
         let left_out = (!job.left_out.is_empty()).then(|| format!("not carried over: {}", job.left_out.join("; ")));
         let lines: Vec<String> = long
             .into_iter()
@@ -254,9 +254,9 @@ fn plan(jobs: &[Job]) -> String {
 }
 
 /// Writes instants on the clock of a zone; only the first one has the year.
-fn times(times: &[Timestamp], zone: &str) -> String {
+fn format_times(times: &[Timestamp], zone: &str) -> String {
     let clock = |at: &Timestamp| {
-        let text = on_the_clock(*at, zone);
+        let text = format_in_zone(*at, zone);
         // Without the weekday and the zone.
         text.split(' ').skip(1).take(2).collect::<Vec<_>>().join(" ")
     };
@@ -270,7 +270,7 @@ fn times(times: &[Timestamp], zone: &str) -> String {
 
 /// Output of `next --from`.
 #[derive(Serialize)]
-struct Explained {
+struct ExpressionExplanation {
     /// Meaning of the expression.
     meaning: String,
     /// The same schedule as a task has it.
@@ -283,15 +283,15 @@ struct Explained {
 }
 
 /// Explains one expression of another system.
-pub(super) fn expression(format: Format, from: &str, args: &Next) -> Result<(), CliError> {
+pub(super) fn explain_expression(format: Format, from: &str, args: &Next) -> Result<(), CliError> {
     let zones = SystemZones::open();
     let tz = args.schedule.0.text(name::SCHEDULE_TZ);
     let zone = tz.unwrap_or("UTC");
     if zones.zone(zone).is_none() {
-        return Err(unknown_zone(zone));
+        return Err(unknown_zone_error(zone));
     }
     let after = match &args.after {
-        Some(after) => instant("--after", after, tz)?,
+        Some(after) => parse_instant_flag("--after", after, tz)?,
         None => now(),
     };
     let context = Context {
@@ -311,33 +311,33 @@ pub(super) fn expression(format: Format, from: &str, args: &Next) -> Result<(), 
     })?;
     let texts = |times: Vec<Timestamp>| times.into_iter().map(Instant).collect();
     let count = args.count as usize;
-    let explained = Explained {
+    let explained = ExpressionExplanation {
         meaning: read.words.clone(),
         schedule: read.schedule.to_string(),
         there: texts(read.next_runs_in_source(after, count)),
         here: texts(read.next_runs_after_import(after, count)),
         differences: read.differences(after),
     };
-    output::data(format, &explained, |explained| explained.table(format, zone))
+    output::print_data(format, &explained, |explained| explained.to_text(format, zone))
 }
 
-impl Explained {
-    fn table(&self, format: Format, zone: &str) -> String {
+impl ExpressionExplanation {
+    fn to_text(&self, format: Format, zone: &str) -> String {
         let difference = |text: &String| match format {
             Format::Wide => format!("{text}\n"),
-            _ => format!("{}\n", in_text(text, zone)),
+            _ => format!("{}\n", localize_instants(text, zone)),
         };
         let there = if self.there == self.here {
             String::new()
         } else {
-            format!("there:\n{}", lines(&self.there, format, zone))
+            format!("there:\n{}", format_occurrences(&self.there, format, zone))
         };
         let here = if there.is_empty() { "" } else { "here:\n" };
         format!(
             "{}\nhere: {}\n{there}{here}{}{}",
             self.meaning,
             self.schedule,
-            lines(&self.here, format, zone),
+            format_occurrences(&self.here, format, zone),
             self.differences.iter().map(difference).collect::<String>()
         )
     }

@@ -1,8 +1,8 @@
 //! `login`: gets a personal token, and stores it with the addresses of the cluster.
 
-use super::tokens::{PERSONAL_MS, quoted};
-use super::{contexts, environment, options};
-use crate::args::Global;
+use super::tokens::{PERSONAL_TOKEN_LIFETIME_MS, shell_quote};
+use super::{client_options, contexts, env_var};
+use crate::args::GlobalOptions;
 use crate::args::access::Login;
 use crate::error::CliError;
 use crate::{input, output};
@@ -15,32 +15,35 @@ use std::path::Path;
 /// Longer than any token.
 const TOKEN_BYTES_MAX: usize = 1024;
 /// The node on this machine.
-const ENDPOINT: &str = "127.0.0.1:7400";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
-pub(super) async fn log_in(global: &Global, args: &Login) -> Result<(), CliError> {
-    let (options, file) = (options(global)?, contexts::file()?);
+pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), CliError> {
+    let (options, file) = (client_options(global)?, contexts::contexts_path()?);
     let hosts = hosts(global, args);
-    let name = global.context.clone().unwrap_or_else(|| name_of(&hosts[0]));
+    let name = global
+        .context
+        .clone()
+        .unwrap_or_else(|| default_context_name(&hosts[0]));
     let refused = |reject: sched_core::Reject| CliError::Usage(reject.to_string());
     validate::name("--context", &name).map_err(refused)?;
     let admin = match &args.data_dir {
-        Some(_) => Some(user(args)?),
+        Some(_) => Some(admin_name(args)?),
         None => None,
     };
     let credentials = match &args.data_dir {
-        Some(folder) => key_in(folder)?,
-        None => one_time_token()?.into(),
+        Some(folder) => credentials_from_data_dir(folder)?,
+        None => read_one_time_token()?.into(),
     };
     let given = credentials.token().map_err(ClientError::from)?;
-    contexts::check(&file, &name, given.cluster)?;
+    contexts::check_can_store_login(&file, &name, given.cluster)?;
     let client = Client::builder()
         .endpoints(&hosts)
         .credentials(credentials)
         .options(options);
     let client = client.build()?;
     let token = match admin {
-        Some(name) => client.create_token(of_admin(name)).await?,
-        None => exchanged(&client, given).await?,
+        Some(name) => client.create_token(admin_token_request(name)).await?,
+        None => exchange_token(&client, given).await?,
     };
     contexts::update(&file, |contexts| {
         let context = Context {
@@ -50,11 +53,11 @@ pub(super) async fn log_in(global: &Global, args: &Login) -> Result<(), CliError
         contexts.contexts.insert(name.clone(), context);
         contexts.current = Some(name);
     })?;
-    contexts::show(global, &file)
+    contexts::print_contexts(global, &file)
 }
 
 /// Returns the addresses to log in at; at least one.
-fn hosts(global: &Global, args: &Login) -> Vec<String> {
+fn hosts(global: &GlobalOptions, args: &Login) -> Vec<String> {
     let given = if args.hosts.is_empty() {
         &global.endpoint
     } else {
@@ -63,13 +66,13 @@ fn hosts(global: &Global, args: &Login) -> Vec<String> {
     let given = given.iter().map(|host| host.trim().to_owned());
     let mut hosts: Vec<String> = given.filter(|host| !host.is_empty()).collect();
     if hosts.is_empty() {
-        hosts.push(ENDPOINT.to_owned());
+        hosts.push(DEFAULT_ENDPOINT.to_owned());
     }
     hosts
 }
 
 /// Returns the host of an address, which names the context unless the user does.
-fn name_of(endpoint: &str) -> String {
+fn default_context_name(endpoint: &str) -> String {
     let host = endpoint.trim_start_matches("https://").trim_end_matches('/');
     let host = match host.rsplit_once(':') {
         // An IPv6 address has colons, too.
@@ -79,17 +82,17 @@ fn name_of(endpoint: &str) -> String {
     host.trim_matches(['[', ']']).to_owned()
 }
 
-fn one_time_token() -> Result<Token, CliError> {
-    let bytes = input::secret("Token: ", TOKEN_BYTES_MAX)?;
+fn read_one_time_token() -> Result<Token, CliError> {
+    let bytes = input::read_secret("Token: ", TOKEN_BYTES_MAX)?;
     let token = String::from_utf8_lossy(&bytes).parse::<Token>();
     token.map_err(|error| CliError::Usage(error.to_string()))
 }
 
 /// Returns the credentials of a user who can read a node's data folder.
-fn key_in(folder: &Path) -> Result<Credentials, CliError> {
+fn credentials_from_data_dir(folder: &Path) -> Result<Credentials, CliError> {
     let variable = |name: &str| match name {
         "SCHED_DATA_DIR" => Some(folder.as_os_str().to_owned()),
-        "SCHED_TRUST" => environment(name),
+        "SCHED_TRUST" => env_var(name),
         _ => None,
     };
     match Credentials::find(&variable, None) {
@@ -102,11 +105,11 @@ fn key_in(folder: &Path) -> Result<Credentials, CliError> {
 }
 
 /// Returns the name of the admin: as given, or as this machine knows the user.
-fn user(args: &Login) -> Result<String, CliError> {
-    let known = ["USER", "LOGNAME"].map(|name| environment(name)?.into_string().ok());
+fn admin_name(args: &Login) -> Result<String, CliError> {
+    let known = ["USER", "LOGNAME"].map(|name| env_var(name)?.into_string().ok());
     let name = match &args.name {
         Some(name) => name.clone(),
-        None => first_name(known.into_iter().flatten())?,
+        None => first_nonempty_name(known.into_iter().flatten())?,
     };
     let problem = |reject: sched_core::Reject| CliError::Usage(reject.to_string());
     validate::name("--name", &name).map_err(problem)?;
@@ -114,27 +117,27 @@ fn user(args: &Login) -> Result<String, CliError> {
 }
 
 /// Returns the first name that is not empty. In containers, the user's name can be unknown.
-fn first_name(mut names: impl Iterator<Item = String>) -> Result<String, CliError> {
+fn first_nonempty_name(mut names: impl Iterator<Item = String>) -> Result<String, CliError> {
     names.find(|name| !name.is_empty()).ok_or_else(|| {
         let problem = "--name: is needed, because neither USER nor LOGNAME is set; expected your name, for example ann";
         CliError::Usage(problem.to_owned())
     })
 }
 
-fn of_admin(name: String) -> v1::CreateTokenRequest {
+fn admin_token_request(name: String) -> v1::CreateTokenRequest {
     v1::CreateTokenRequest {
         name,
         role: "admin".to_owned(),
-        lifetime_ms: Some(PERSONAL_MS),
+        lifetime_ms: Some(PERSONAL_TOKEN_LIFETIME_MS),
         ..v1::CreateTokenRequest::default()
     }
 }
 
 /// Exchanges a one-time token. Another one is used as it is.
-async fn exchanged(client: &Client, given: Token) -> Result<Token, ClientError> {
+async fn exchange_token(client: &Client, given: Token) -> Result<Token, ClientError> {
     match client.log_in().await {
         Ok((token, record)) => {
-            output::print_message(&welcome(&record));
+            output::print_message(&welcome_message(&record));
             Ok(token)
         }
         Err(error) if error.refusal() == Some(v1::FailureKind::WrongState) => Ok(given),
@@ -143,7 +146,7 @@ async fn exchanged(client: &Client, given: Token) -> Result<Token, ClientError> 
 }
 
 /// Prints the user's new identity. Commands use the namespace `default` unless they name another one, and not everybody has access to it.
-fn welcome(record: &v1::AccessToken) -> String {
+fn welcome_message(record: &v1::AccessToken) -> String {
     let who = format!("logged in as {}, with the role {}", record.name, record.role);
     let names = record
         .namespaces
@@ -152,7 +155,7 @@ fn welcome(record: &v1::AccessToken) -> String {
         .unwrap_or_default();
     match names {
         [first, ..] if !names.iter().any(|name| name == DEFAULT_NAMESPACE) => {
-            let first = quoted(first);
+            let first = shell_quote(first);
             format!("{who}; your commands need --namespace {first}, or for all of them: export SCHED_NAMESPACE={first}")
         }
         _ => who,
@@ -164,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_without_access_to_the_default_namespace_learn_how_to_name_theirs() {
+    fn welcome_suggests_namespace_when_default_is_not_allowed() {
         let record = |names: &[&str]| v1::AccessToken {
             name: "ann".to_owned(),
             role: "submitter".to_owned(),
@@ -174,15 +177,18 @@ mod tests {
             ..v1::AccessToken::default()
         };
         for names in [&[][..], &["default", "shop"]] {
-            assert_eq!(welcome(&record(names)), "logged in as ann, with the role submitter");
+            assert_eq!(
+                welcome_message(&record(names)),
+                "logged in as ann, with the role submitter"
+            );
         }
-        let limited = welcome(&record(&["my shop", "web"]));
+        let limited = welcome_message(&record(&["my shop", "web"]));
         assert!(limited.ends_with("export SCHED_NAMESPACE='my shop'"), "{limited}");
     }
 
     #[test]
     fn an_admin_without_a_user_name_is_asked_for_one() {
-        let first = |names: &[&str]| first_name(names.iter().map(ToString::to_string));
+        let first = |names: &[&str]| first_nonempty_name(names.iter().map(ToString::to_string));
         assert_eq!(first(&["", "ann"]).ok().as_deref(), Some("ann"));
         assert!(matches!(first(&[""]), Err(CliError::Usage(problem)) if problem.contains("--name: is needed")));
     }
@@ -195,7 +201,7 @@ mod tests {
             ("[::1]:7400", "::1"),
             ("[::1]", "::1"),
         ] {
-            assert_eq!(name_of(endpoint), name);
+            assert_eq!(default_context_name(endpoint), name);
         }
     }
 }

@@ -14,43 +14,46 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Interval between checks of a node that is catching up: far shorter than any copy that is worth waiting for.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 pub(super) async fn change(cluster: &Cluster, verb: &ClusterVerb, patience: Duration) -> Result<(), CliError> {
     let reply = match verb {
         ClusterVerb::Promote(of) => {
-            let node = joined(cluster, &of.node, patience).await?;
-            caught_up(cluster, Change::Promote(node), node, patience).await?
+            let node = wait_for_node(cluster, &of.node, patience).await?;
+            change_after_catch_up(cluster, Change::Promote(node), node, patience).await?
         }
         ClusterVerb::Demote(of) => {
-            let node = named(cluster, &of.node).await?;
+            let node = find_node(cluster, &of.node).await?;
             change_members(&cluster.client, Change::Demote(node)).await?
         }
         ClusterVerb::Remove(of) => {
-            let node = named(cluster, &of.node).await?;
+            let node = find_node(cluster, &of.node).await?;
             change_members(&cluster.client, Change::Remove(node)).await?
         }
         ClusterVerb::Replace(Replace { old, new }) => {
-            let (old, new) = (named(cluster, old).await?, joined(cluster, new, patience).await?);
-            caught_up(cluster, Change::Replace(ReplaceMember { old, new }), new, patience).await?
+            let (old, new) = (
+                find_node(cluster, old).await?,
+                wait_for_node(cluster, new, patience).await?,
+            );
+            change_after_catch_up(cluster, Change::Replace(ReplaceMember { old, new }), new, patience).await?
         }
         ClusterVerb::HandOver => hand_over(cluster, patience).await?,
         ClusterVerb::Backup(args) => return backup::back_up(cluster, args).await,
         ClusterVerb::Upgrade => return upgrade(cluster, patience).await,
     };
     let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    output::data(cluster.global.output, &nodes, |nodes| view::nodes(nodes))
+    output::print_data(cluster.global.output, &nodes, |nodes| view::nodes(nodes))
 }
 
 async fn upgrade(cluster: &Cluster, patience: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
     // The leader asks the nodes for their releases once a second, so it may not know the release of a node that was just restarted.
-    let reply = patiently("for the nodes", patience, || async move {
+    let reply = retry_while_not_ready("for the nodes", patience, || async move {
         client.call(v1::UpgradeRequest::default()).await
     })
     .await?;
     let level = reply.level;
-    output::data(cluster.global.output, &BTreeMap::from([("level", level)]), |_| {
+    output::print_data(cluster.global.output, &BTreeMap::from([("level", level)]), |_| {
         if reply.raised {
             format!("the cluster now uses feature level {level}\n")
         } else {
@@ -60,13 +63,13 @@ async fn upgrade(cluster: &Cluster, patience: Duration) -> Result<(), CliError> 
 }
 
 /// Finds a node by its number, name or address.
-async fn named(cluster: &Cluster, word: &str) -> Result<u64, CliError> {
-    joined(cluster, word, Duration::ZERO).await
+async fn find_node(cluster: &Cluster, word: &str) -> Result<u64, CliError> {
+    wait_for_node(cluster, word, Duration::ZERO).await
 }
 
-/// Like [`named`], but waits up to `patience` for a node that was just started. A mistyped name looks the same, so a message is printed at
+/// Like [`find_node`], but waits up to `patience` for a node that was just started. A mistyped name looks the same, so a message is printed at
 /// once.
-async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64, CliError> {
+async fn wait_for_node(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64, CliError> {
     if let Ok(node) = word.parse() {
         return Ok(node);
     }
@@ -92,7 +95,7 @@ async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64
                     output::print_message(&format!("schedcli: waiting for a node to join: {problem}"));
                     said = true;
                 }
-                sleep(LOOK_AGAIN).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -101,11 +104,11 @@ async fn joined(cluster: &Cluster, word: &str, patience: Duration) -> Result<u64
 /// Names the current leader in the call, so that a repetition after a lost answer does not transfer leadership again.
 async fn hand_over(cluster: &Cluster, patience: Duration) -> Result<NodesReply, ClientError> {
     let client = &cluster.client;
-    let from = patiently("for a leader", patience, || leader(client)).await?;
+    let from = retry_while_not_ready("for a leader", patience, || find_leader(client)).await?;
     change_members(client, Change::HandOver(HandOver { from })).await
 }
 
-async fn leader(client: &Client) -> Result<u64, ClientError> {
+async fn find_leader(client: &Client) -> Result<u64, ClientError> {
     let nodes = client.call(v1::NodesRequest {}).await?.nodes;
     let leader = nodes.iter().find(|node| node.role() == NodeRole::Leader);
     leader.map(|node| node.id).ok_or_else(|| {
@@ -115,7 +118,7 @@ async fn leader(client: &Client) -> Result<u64, ClientError> {
 }
 
 /// Changes the members once this one has caught up.
-async fn caught_up(
+async fn change_after_catch_up(
     cluster: &Cluster,
     change: Change,
     node: u64,
@@ -123,11 +126,11 @@ async fn caught_up(
 ) -> Result<NodesReply, ClientError> {
     let client = &cluster.client;
     let what = format!("for node {node} to catch up");
-    patiently(&what, patience, || async move { change_members(client, change).await }).await
+    retry_while_not_ready(&what, patience, || async move { change_members(client, change).await }).await
 }
 
 /// Repeats a call for up to `patience` while there is no leader, a member is behind, or the leader has not heard from it.
-async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
+async fn retry_while_not_ready<T, F: Future<Output = Result<T, ClientError>>>(
     what: &str,
     patience: Duration,
     ask: impl Fn() -> F,
@@ -141,7 +144,7 @@ async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
                     output::print_message(&format!("schedcli: waiting {what}: {error}"));
                     said = true;
                 }
-                sleep(LOOK_AGAIN).await;
+                sleep(POLL_INTERVAL).await;
             }
             done => return done,
         }

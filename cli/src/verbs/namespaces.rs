@@ -1,10 +1,10 @@
 //! Verbs on the rules of namespaces.
 
 use super::update::is_conflict;
-use super::{Cluster, each, names};
+use super::{Cluster, call_for_each, validate_names};
 use crate::args::access::{NamespaceVerb, SetNamespace};
 use crate::error::CliError;
-use crate::flags::whole;
+use crate::flags::parse_integer;
 use crate::output;
 use crate::view::access as view;
 use sched_client::v1;
@@ -28,7 +28,7 @@ pub(super) async fn namespace(cluster: &Cluster, verb: &NamespaceVerb) -> Result
                 let name = name.to_owned();
                 async move { client.call(v1::DeleteNamespaceRequest { request: None, name }).await }
             };
-            each(named, one).await.1
+            call_for_each(named, one).await.1
         }
     }
 }
@@ -36,13 +36,13 @@ pub(super) async fn namespace(cluster: &Cluster, verb: &NamespaceVerb) -> Result
 async fn list(cluster: &Cluster) -> Result<(), CliError> {
     let namespaces = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
     let namespaces: Vec<_> = namespaces.into_iter().map(NamespaceView::from).collect();
-    output::data(cluster.global.output, &namespaces, |namespaces| {
+    output::print_data(cluster.global.output, &namespaces, |namespaces| {
         view::namespaces(namespaces)
     })
 }
 
 async fn set(cluster: &Cluster, args: &SetNamespace) -> Result<(), CliError> {
-    let change = Change::read(args)?;
+    let change = RulesChange::from_args(args)?;
     for attempt in 1.. {
         let known = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
         let named = |name: &str| known.iter().find(|namespace| namespace.name == name);
@@ -64,7 +64,7 @@ async fn set(cluster: &Cluster, args: &SetNamespace) -> Result<(), CliError> {
                     rules: Some(rules),
                     generation: generation?,
                 });
-                return output::data(cluster.global.output, &now, |now| {
+                return output::print_data(cluster.global.output, &now, |now| {
                     view::namespaces(std::slice::from_ref(now))
                 });
             }
@@ -74,7 +74,7 @@ async fn set(cluster: &Cluster, args: &SetNamespace) -> Result<(), CliError> {
 }
 
 /// New values for some rules; `None` leaves a rule as it is.
-struct Change {
+struct RulesChange {
     actions: Option<Option<v1::AllowList>>,
     users: Option<Option<v1::AllowList>>,
     programs: Option<Option<v1::AllowList>>,
@@ -84,10 +84,10 @@ struct Change {
     images: Option<Option<v1::AllowList>>,
 }
 
-impl Change {
+impl RulesChange {
     /// Reads the flags, checking all of them before anything is sent.
-    fn read(args: &SetNamespace) -> Result<Self, CliError> {
-        names("name", std::slice::from_ref(&args.name))?;
+    fn from_args(args: &SetNamespace) -> Result<Self, CliError> {
+        validate_names("name", std::slice::from_ref(&args.name))?;
         if let Some(root) = args.users.iter().find(|user| ["root", "0"].contains(&user.as_str())) {
             let problem = format!("--users: {root:?} cannot be allowed: commands never run as root; name other users");
             return Err(CliError::Usage(problem));
@@ -96,9 +96,9 @@ impl Change {
         let kind = |kind: &String| kind.replace("queue", "worker");
         let actions: Vec<String> = args.actions.iter().map(kind).collect();
         Ok(Self {
-            actions: allow_list("--actions", &actions)?,
-            users: allow_list("--users", &args.users)?,
-            programs: allow_list("--programs", &args.programs)?,
+            actions: parse_allow_list("--actions", &actions)?,
+            users: parse_allow_list("--users", &args.users)?,
+            programs: parse_allow_list("--programs", &args.programs)?,
             http: match args.http.as_deref() {
                 None => None,
                 Some("default") => Some(None),
@@ -108,16 +108,17 @@ impl Change {
                     Some(Some(reach.to_string()))
                 }
             },
-            mail_domains: allow_list("--mail-domains", &args.mail_domains)?,
+            mail_domains: parse_allow_list("--mail-domains", &args.mail_domains)?,
             tasks_max: match args.tasks_max.as_deref() {
                 None => None,
                 Some("none") => Some(None),
                 Some(text) => {
-                    let number = whole(text).map_err(|problem| CliError::Usage(format!("--tasks-max: {problem}")))?;
+                    let number =
+                        parse_integer(text).map_err(|problem| CliError::Usage(format!("--tasks-max: {problem}")))?;
                     Some(Some(number))
                 }
             },
-            images: allow_list("--images", &args.images)?,
+            images: parse_allow_list("--images", &args.images)?,
         })
     }
 
@@ -135,8 +136,8 @@ impl Change {
 }
 
 /// Reads a list of names, or one of the words `any` and `none`.
-fn allow_list(flag: &str, given: &[String]) -> Result<Option<Option<v1::AllowList>>, CliError> {
-    names(flag, given)?;
+fn parse_allow_list(flag: &str, given: &[String]) -> Result<Option<Option<v1::AllowList>>, CliError> {
+    validate_names(flag, given)?;
     let is_word = |name: &String| name == "any" || name == "none";
     Ok(match given {
         [] => None,
@@ -155,10 +156,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_have_two_words_for_all_and_nothing() {
+    fn allow_list_accepts_any_and_none_only_alone() {
         let list = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(ToString::to_string).collect();
-            allow_list("--users", &names)
+            parse_allow_list("--users", &names)
         };
         let names = |names: &[&str]| v1::AllowList {
             names: names.iter().map(ToString::to_string).collect(),

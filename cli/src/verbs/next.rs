@@ -1,11 +1,11 @@
 //! `next`: when a schedule occurs. Works here, without a cluster, with this machine's zone data.
 
-use super::{Cluster, context, instant};
+use super::{Cluster, document_context, parse_instant_flag};
 use crate::args::{Format, Next};
 use crate::error::{CliError, REFUSED};
-use crate::flags::usage;
+use crate::flags::usage_error;
 use crate::output;
-use crate::view::time::{in_text, occurrence, on_the_clock};
+use crate::view::time::{format_in_zone, format_occurrence, localize_instants};
 use sched_client::zones::SystemZones;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
 use sched_core::validate;
@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The same with calendars of the cluster.
-pub(super) async fn among_calendars(cluster: &Cluster, args: &Next) -> Result<(), CliError> {
+pub(super) async fn next_with_cluster_calendars(cluster: &Cluster, args: &Next) -> Result<(), CliError> {
     let zones = SystemZones::open();
     let mut named = Vec::new();
     for name in args.schedule.0.list(name::SCHEDULE_CALENDARS) {
@@ -31,20 +31,20 @@ pub(super) async fn among_calendars(cluster: &Cluster, args: &Next) -> Result<()
 
 pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result<(), CliError> {
     if let Some(from) = &args.from {
-        return super::import::expression(format, from, args);
+        return super::import::explain_expression(format, from, args);
     }
     let zones = SystemZones::open();
-    let (input, context) = (&args.schedule.0, context(&zones, Path::new(""), "default"));
-    let schedule = input.schedule(&context).map_err(usage)?;
+    let (input, context) = (&args.schedule.0, document_context(&zones, Path::new(""), "default"));
+    let schedule = input.schedule(&context).map_err(usage_error)?;
     let recurrence = Recurrence::compile(&schedule, &args.name, &zones);
     let recurrence = recurrence.map_err(|error| CliError::Usage(error.to_string()))?;
-    let bounds = input.bounds(&context).map_err(usage)?;
+    let bounds = input.bounds(&context).map_err(usage_error)?;
     let open = Occurrences::new(&recurrence.clone().with_bounds(&bounds), calendars);
     if let Some(problem) = open.reason_cannot_move(context.now) {
         return Err(CliError::Usage(format!("--on-closed: {problem}")));
     }
     let after = match &args.after {
-        Some(after) => instant("--after", after, input.text(name::SCHEDULE_TZ))?,
+        Some(after) => parse_instant_flag("--after", after, input.text(name::SCHEDULE_TZ))?,
         None => context.now,
     };
     let (times, gave_up) = next_occurrences(&open, after, args.count);
@@ -52,21 +52,23 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
     if args.explain {
         let meaning = explain(&schedule, &args.name, &zones).map_err(|error| CliError::Usage(error.to_string()))?;
         let explained = Explained::new(&schedule, &recurrence, after, meaning, times.clone());
-        output::data(format, &explained, |explained| table(explained, format, zone))?;
+        output::print_data(format, &explained, |explained| {
+            format_explanation(explained, format, zone)
+        })?;
     } else {
-        output::data(format, &times, |times| lines(times, format, zone))?;
+        output::print_data(format, &times, |times| format_occurrences(times, format, zone))?;
     }
     match gave_up {
         Some(until) => {
             output::print_message(&format!(
                 "schedcli: no further occurrence was found up to {}; there may be one later",
-                on_the_clock(until, zone)
+                format_in_zone(until, zone)
             ));
             Err(CliError::Said(REFUSED))
         }
         None if times.is_empty() => {
             let what = format!("schedcli: {schedule} does not occur after {after}");
-            output::print_message(&in_text(&what, zone));
+            output::print_message(&localize_instants(&what, zone));
             Ok(())
         }
         None => Ok(()),
@@ -74,15 +76,15 @@ pub(super) fn next(format: Format, args: &Next, calendars: &Calendars) -> Result
 }
 
 /// Writes instants on the clock of a zone, one in each line; for a wide table in UTC.
-pub(super) fn lines(times: &[Instant], format: Format, zone: &str) -> String {
+pub(super) fn format_occurrences(times: &[Instant], format: Format, zone: &str) -> String {
     let line = |time: &Instant| match format {
         Format::Wide => format!("{time}\n"),
-        _ => format!("{}\n", occurrence(*time, zone)),
+        _ => format!("{}\n", format_occurrence(*time, zone)),
     };
     times.iter().map(line).collect()
 }
 
-fn table(explained: &Explained, format: Format, zone: &str) -> String {
+fn format_explanation(explained: &Explained, format: Format, zone: &str) -> String {
     let note = match explained.clock {
         "absolute" => {
             "absolute time: runs in both passes of an hour that the clock repeats, and not in one it leaves out\n"
@@ -95,8 +97,8 @@ fn table(explained: &Explained, format: Format, zone: &str) -> String {
         .map(|change| format!("{}\n", change.text));
     let meaning = match format {
         Format::Wide => explained.meaning.clone(),
-        _ => in_text(&explained.meaning, zone),
+        _ => localize_instants(&explained.meaning, zone),
     };
-    let times = lines(&explained.times, format, zone);
+    let times = format_occurrences(&explained.times, format, zone);
     format!("{meaning}\n{times}{}{note}", changes.collect::<String>())
 }

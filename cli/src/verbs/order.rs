@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 ///
 /// # Errors
 /// Returns the places of tasks that follow each other in a circle.
-pub(super) fn parents_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize>> {
+pub(super) fn sort_parents_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize>> {
     let named = specs.iter().enumerate().filter_map(|(place, spec)| {
         let name = spec.name.as_deref()?;
         Some(((spec.namespace.as_str(), name), place))
@@ -91,7 +91,7 @@ mod tests {
             let names = places.into_iter().filter_map(|place| specs[place].name.clone());
             names.collect::<Vec<String>>().join(" ")
         };
-        parents_first(&specs.iter().collect::<Vec<_>>())
+        sort_parents_first(&specs.iter().collect::<Vec<_>>())
             .map(names)
             .map_err(names)
     }
@@ -110,14 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_is_named() {
+    fn dependency_cycle_is_reported_with_its_tasks() {
         for (tasks, circle) in [("a:a", "a"), ("x:a a:b b:c c:a", "a b c")] {
             assert_eq!(order(tasks), Err(circle.to_owned()), "{tasks}");
         }
     }
 
     #[test]
-    fn a_long_chain_needs_no_stack() {
+    fn long_chain_does_not_overflow_the_stack() {
         const LENGTH: usize = 100_000;
         let chain: Vec<String> = (0..LENGTH).map(|n| format!("{n}x:{}x", n + 1)).collect();
         let order = order(&chain.join(" ")).expect("no circle");

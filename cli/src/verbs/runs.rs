@@ -1,11 +1,11 @@
 //! Verbs on runs.
 
-use super::{Cluster, Named, ask, core_id, each, is_somebody_there, pages, warnings};
+use super::{Cluster, TaskOrRun, ask_yes_no, call_for_each, fetch_list, is_interactive, to_core_run_id, warnings};
 use crate::args::{Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, Resolve, RunNow, Runs, Wait};
 use crate::error::{CliError, NOT_FOUND, REFUSED};
 use crate::flags::request_usage;
 use crate::output::{self, TerminalFilter};
-use crate::view::{self, time::in_text};
+use crate::view::{self, time::localize_instants};
 use futures::StreamExt as _;
 use sched_client::{LogsQuery, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
@@ -14,24 +14,24 @@ use sched_proto::convert::to_wire;
 use std::time::Duration;
 
 pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError> {
-    let task = cluster.task(&args.task);
+    let task = cluster.task_ref(&args.task);
     let reply = cluster
         .client
         .trigger(&task, &args.param, args.request_id.as_deref())
         .await?;
     let run = reply.run;
     let handle = RunHandle::from(reply);
-    show(cluster, std::slice::from_ref(&handle), true)?;
-    if cluster.global.output.is_for_people()
+    print_handles(cluster, std::slice::from_ref(&handle), true)?;
+    if cluster.global.output.is_human_readable()
         && let Ok(reply) = cluster.client.task(&task).await
         && let Some(spec) = reply.task.as_ref().and_then(decode_task_spec)
     {
-        for warning in warnings::no_worker(cluster, std::iter::once(&spec)).await {
+        for warning in warnings::check_missing_workers(cluster, std::iter::once(&spec)).await {
             output::print_message(&format!("schedcli: warning: {warning}"));
         }
     }
     match run {
-        Some(run) if args.wait => wait_for_run(cluster, core_id(run), None).await,
+        Some(run) if args.wait => wait_for_run(cluster, to_core_run_id(run), None).await,
         None if args.wait => {
             output::print_message(
                 "schedcli: the scheduler is shut down: the run waits in the spool until `schedcli start`",
@@ -45,12 +45,12 @@ pub(super) async fn run(cluster: &Cluster, args: &RunNow) -> Result<(), CliError
 pub(super) async fn retry(cluster: &Cluster, args: &Runs) -> Result<(), CliError> {
     let client = &cluster.client;
     let failed = [v1::RunState::Failed, v1::RunState::Terminated];
-    on_each(cluster, args, &failed, |run| async move { client.retry(run).await }).await
+    change_each_run(cluster, args, &failed, |run| async move { client.retry(run).await }).await
 }
 
 pub(super) async fn resolve(cluster: &Cluster, args: &Resolve) -> Result<(), CliError> {
     let resolve = |run| cluster.client.call(args.request.to_message(to_wire::run_id(run)));
-    on_each(cluster, &args.runs, &[v1::RunState::Lost], resolve).await
+    change_each_run(cluster, &args.runs, &[v1::RunState::Lost], resolve).await
 }
 
 pub(super) async fn cancel(cluster: &Cluster, args: &Cancel) -> Result<(), CliError> {
@@ -64,7 +64,7 @@ pub(super) async fn cancel(cluster: &Cluster, args: &Cancel) -> Result<(), CliEr
         v1::RunState::Pending,
         v1::RunState::Lost,
     ];
-    on_each(
+    change_each_run(
         cluster,
         &args.runs,
         &alive,
@@ -83,12 +83,12 @@ async fn cancel_all(cluster: &Cluster, tasks: &[String]) -> Result<(), CliError>
         let task = Some(to_wire::task_ref(&task));
         cluster.client.call(v1::CancelAllRequest { request: None, task })
     };
-    let (replies, outcome) = each(cluster.tasks(tasks), cancel).await;
+    let (replies, outcome) = call_for_each(cluster.task_refs(tasks), cancel).await;
     let runs = replies.into_iter().flat_map(|reply| reply.runs);
     let handles: Vec<RunHandle> = runs.map(RunHandle::from).collect();
     match handles.is_empty() && outcome.is_ok() {
-        true => output::data(cluster.global.output, &handles, |_| String::new())?,
-        false => show(cluster, &handles, false)?,
+        true => output::print_data(cluster.global.output, &handles, |_| String::new())?,
+        false => print_handles(cluster, &handles, false)?,
     }
     outcome
 }
@@ -98,11 +98,11 @@ pub(super) async fn backfill(cluster: &Cluster, args: &Backfill) -> Result<(), C
     let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
     let reply = cluster.client.call(request).await?;
     let handles: Vec<RunHandle> = reply.runs.into_iter().map(RunHandle::from).collect();
-    show(cluster, &handles, false)
+    print_handles(cluster, &handles, false)
 }
 
 /// Does the same to each run; a task stands for its newest run in one of these states.
-async fn on_each<F>(
+async fn change_each_run<F>(
     cluster: &Cluster,
     args: &Runs,
     states: &[v1::RunState],
@@ -114,44 +114,44 @@ where
     // All are read before the first is changed: a typing error changes nothing.
     let mut runs = Vec::with_capacity(args.runs.len());
     for word in &args.runs {
-        runs.push(cluster.run(word, states).await?);
+        runs.push(cluster.resolve_run(word, states).await?);
     }
     let words: Vec<String> = runs.iter().map(RunId::to_string).collect();
-    let (replies, outcome) = each(words.iter().map(String::as_str).zip(runs.iter().copied()), done).await;
+    let (replies, outcome) = call_for_each(words.iter().map(String::as_str).zip(runs.iter().copied()), done).await;
     let handles: Vec<RunHandle> = replies.into_iter().map(RunHandle::from).collect();
-    show(cluster, &handles, false)?;
+    print_handles(cluster, &handles, false)?;
     outcome
 }
 
-fn show(cluster: &Cluster, handles: &[RunHandle], is_single: bool) -> Result<(), CliError> {
+fn print_handles(cluster: &Cluster, handles: &[RunHandle], is_single: bool) -> Result<(), CliError> {
     let table = |handles: &[RunHandle]| {
         let line = |handle: &RunHandle| format!("{}\n", handle.run.as_deref().unwrap_or("in the spool"));
         handles.iter().map(line).collect::<String>()
     };
     match (handles, is_single) {
         ([], _) => Ok(()),
-        ([handle], true) => output::data(cluster.global.output, handle, |handle| {
+        ([handle], true) => output::print_data(cluster.global.output, handle, |handle| {
             table(std::slice::from_ref(handle))
         }),
-        _ => output::data(cluster.global.output, &handles, |handles| table(handles)),
+        _ => output::print_data(cluster.global.output, &handles, |handles| table(handles)),
     }
 }
 
 pub(super) async fn list(cluster: &Cluster, args: &ListRuns) -> Result<(), CliError> {
     let scope = cluster.scope(args.zone.tz.as_deref())?;
     let request = args.request.to_message(&scope).map_err(request_usage)?;
-    let runs = pages(cluster, request, &args.page, |_| true).await?;
+    let runs = fetch_list(cluster, request, &args.page, |_| true).await?;
     let runs: Vec<_> = runs.into_iter().map(RunView::new).collect();
-    output::data(cluster.global.output, &runs, |runs| match cluster.global.output {
+    output::print_data(cluster.global.output, &runs, |runs| match cluster.global.output {
         Format::Wide => view::wide_runs(runs),
         _ => view::runs(runs, args.request.task.is_some()),
     })
 }
 
 pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError> {
-    let run = match cluster.named(&args.run).await? {
-        Named::Run(run) => run,
-        Named::Task(task) => newest_run(cluster, &task).await?,
+    let run = match cluster.resolve_task_or_run(&args.run).await? {
+        TaskOrRun::Run(run) => run,
+        TaskOrRun::Task(task) => newest_run(cluster, &task).await?,
     };
     let mut chunks = cluster.client.logs(LogsQuery {
         run,
@@ -160,7 +160,7 @@ pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError>
         tail: args.tail,
         follow: args.follow,
     });
-    let mut filter = TerminalFilter::wanted(output::is_terminal(), args.raw);
+    let mut filter = TerminalFilter::new_if_needed(output::is_terminal(), args.raw);
     let mut expected = None;
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
@@ -174,16 +174,16 @@ pub(super) async fn logs(cluster: &Cluster, args: &Logs) -> Result<(), CliError>
             output::print_message("schedcli: the worker's file is gone or out of reach; this is the end of the output");
         }
         if chunk.tail_only && expected.is_none() && chunk.data.is_empty() {
-            output::hint("no output");
+            output::print_hint("no output");
         }
         expected = Some(chunk.offset + chunk.data.len() as u64);
         match &mut filter {
-            Some(filter) => output::write(filter.piece(&chunk.data).as_bytes())?,
+            Some(filter) => output::write(filter.filter_chunk(&chunk.data).as_bytes())?,
             None => output::write(&chunk.data)?,
         }
     }
     match &mut filter {
-        Some(filter) => output::write(filter.end().as_bytes()),
+        Some(filter) => output::write(filter.finish().as_bytes()),
         None => Ok(()),
     }
 }
@@ -199,25 +199,25 @@ async fn newest_run(cluster: &Cluster, task: &TaskRef) -> Result<RunId, CliError
 
 pub(super) async fn wait(cluster: &Cluster, args: &Wait) -> Result<(), CliError> {
     let timeout = match &args.timeout {
-        Some(timeout) => Some(super::duration("--timeout", timeout)?),
+        Some(timeout) => Some(super::parse_duration_flag("--timeout", timeout)?),
         None => None,
     };
-    match cluster.named(&args.what).await? {
-        Named::Run(run) => {
+    match cluster.resolve_task_or_run(&args.what).await? {
+        TaskOrRun::Run(run) => {
             let waited = cluster.client.wait_run(run, timeout).await?;
             if let Some(run) = &waited.run {
                 let view = RunView::new(run.clone());
-                output::data(cluster.global.output, &view, |view| format!("{}\n", view.state))?;
+                output::print_data(cluster.global.output, &view, |view| format!("{}\n", view.state))?;
             }
-            judge_run(&waited)
+            check_run_outcome(&waited)
         }
-        Named::Task(task) => {
+        TaskOrRun::Task(task) => {
             let waited = cluster.client.wait_task(&task, timeout).await?;
             if let Some(task) = &waited.task {
                 let view = TaskView::new(task.clone());
-                output::data(cluster.global.output, &view, |view| format!("{}\n", view.state))?;
+                output::print_data(cluster.global.output, &view, |view| format!("{}\n", view.state))?;
             }
-            judge_task(&waited)
+            check_task_outcome(&waited)
         }
     }
 }
@@ -229,41 +229,41 @@ pub(super) async fn wait_for_task(
     timeout: Option<Duration>,
 ) -> Result<(), CliError> {
     let waited = cluster.client.wait_task(task, timeout).await?;
-    if cluster.global.output.is_for_people()
+    if cluster.global.output.is_human_readable()
         && let Some(task) = &waited.task
     {
         output::print_message(&format!("task {} is {}", task.id, State(task.state())));
     }
-    judge_task(&waited)
+    check_task_outcome(&waited)
 }
 
 async fn wait_for_run(cluster: &Cluster, run: RunId, timeout: Option<Duration>) -> Result<(), CliError> {
     let waited = cluster.client.wait_run(run, timeout).await?;
-    if cluster.global.output.is_for_people()
+    if cluster.global.output.is_human_readable()
         && let Some(state) = waited.run.as_ref().map(v1::Run::state)
     {
         output::print_message(&format!("run {run} is {}", State(state)));
     }
-    judge_run(&waited)
+    check_run_outcome(&waited)
 }
 
-fn judge_task(waited: &WaitOutcome) -> Result<(), CliError> {
+fn check_task_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
     let finished = waited
         .task
         .as_ref()
         .is_some_and(|task| task.state() == v1::TaskState::Finished);
-    judge(waited, finished)
+    check_wait_outcome(waited, finished)
 }
 
-fn judge_run(waited: &WaitOutcome) -> Result<(), CliError> {
+fn check_run_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
     let finished = waited
         .run
         .as_ref()
         .is_some_and(|run| run.state() == v1::RunState::Finished);
-    judge(waited, finished)
+    check_wait_outcome(waited, finished)
 }
 
-fn judge(waited: &WaitOutcome, finished: bool) -> Result<(), CliError> {
+fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliError> {
     if waited.ended && finished {
         return Ok(());
     }
@@ -272,7 +272,7 @@ fn judge(waited: &WaitOutcome, finished: bool) -> Result<(), CliError> {
     } else if let Some(run) = &waited.run {
         let reason = match run.reason.as_str() {
             "" => "no reason is known".to_owned(),
-            reason => in_text(reason, &run.zone),
+            reason => localize_instants(reason, &run.zone),
         };
         let name = run.id.map(format_run_id).unwrap_or_default();
         // A run that never started has no output.
@@ -281,7 +281,7 @@ fn judge(waited: &WaitOutcome, finished: bool) -> Result<(), CliError> {
             _ => format!("; output: schedcli logs {name}"),
         };
         let text = format!("schedcli: run {name} is {}: {reason}{logs}", State(run.state()));
-        output::print_message(&output::visible(&text));
+        output::print_message(&output::escape_controls(&text));
     }
     Err(CliError::Said(REFUSED))
 }
@@ -290,13 +290,13 @@ pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> R
     let scope = cluster.scope(args.zone.tz.as_deref())?;
     let request = args.request.to_message(&args.task, &scope).map_err(request_usage)?;
     if !args.yes {
-        if !is_somebody_there() {
+        if !is_interactive() {
             let what = "delete-history deletes for good; without a terminal to ask at, it needs --yes";
             return Err(CliError::Usage(what.to_owned()));
         }
-        if !ask(&format!(
+        if !ask_yes_no(&format!(
             "Delete history of task {} for good?",
-            output::visible(&args.task)
+            output::escape_controls(&args.task)
         ))? {
             output::print_message("schedcli: nothing was deleted");
             return Err(CliError::Said(REFUSED));
@@ -307,7 +307,7 @@ pub(super) async fn delete_history(cluster: &Cluster, args: &DeleteHistory) -> R
         runs: reply.runs,
         ledger_lines: reply.ledger_lines,
     };
-    output::data(cluster.global.output, &deleted, |deleted| {
+    output::print_data(cluster.global.output, &deleted, |deleted| {
         format!(
             "{} runs and {} ledger lines deleted\n",
             deleted.runs, deleted.ledger_lines

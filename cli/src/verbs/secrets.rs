@@ -1,6 +1,6 @@
 //! Verbs on secrets.
 
-use super::{Cluster, each, names};
+use super::{Cluster, call_for_each, validate_names};
 use crate::args::access::{SecretVerb, SetSecret};
 use crate::error::CliError;
 use crate::view::access as view;
@@ -28,15 +28,15 @@ pub(super) async fn secret(cluster: &Cluster, verb: &SecretVerb) -> Result<(), C
                         .await
                 }
             };
-            each(named, one).await.1
+            call_for_each(named, one).await.1
         }
     }
 }
 
 async fn set(cluster: &Cluster, args: &SetSecret) -> Result<(), CliError> {
-    names("name", std::slice::from_ref(&args.name))?;
-    names("--hosts", &args.hosts)?;
-    let value = value(args)?;
+    validate_names("name", std::slice::from_ref(&args.name))?;
+    validate_names("--hosts", &args.hosts)?;
+    let value = read_value(args)?;
     if value.is_empty() {
         return Err(CliError::Usage(
             "the value is empty; to delete the secret: schedcli secret delete".to_owned(),
@@ -50,17 +50,20 @@ async fn set(cluster: &Cluster, args: &SetSecret) -> Result<(), CliError> {
         namespace: namespace.to_owned(),
         version,
     };
-    output::data(cluster.global.output, &changed, |changed| {
+    output::print_data(cluster.global.output, &changed, |changed| {
         format!("{} has version {}\n", changed.name, changed.version)
     })
 }
 
 /// Reads the value without an echo, or from standard input.
-fn value(args: &SetSecret) -> Result<Vec<u8>, CliError> {
+fn read_value(args: &SetSecret) -> Result<Vec<u8>, CliError> {
     let Some(file) = &args.from_file else {
-        return input::secret(&format!("Value of {}: ", output::visible(&args.name)), SECRET_BYTES_MAX);
+        return input::read_secret(
+            &format!("Value of {}: ", output::escape_controls(&args.name)),
+            SECRET_BYTES_MAX,
+        );
     };
-    let read = input::file(file, SECRET_BYTES_MAX).map(input::without_newline);
+    let read = input::read_file(file, SECRET_BYTES_MAX).map(input::strip_trailing_newline);
     read.map_err(|problem| CliError::Usage(format!("--from-file: {}: {problem}", file.display())))
 }
 
@@ -68,5 +71,5 @@ async fn list(cluster: &Cluster) -> Result<(), CliError> {
     let namespace = cluster.global.namespace.clone().unwrap_or_default();
     let secrets = cluster.client.call(v1::ListSecretsRequest { namespace }).await?.secrets;
     let secrets: Vec<_> = secrets.into_iter().map(SecretView::from).collect();
-    output::data(cluster.global.output, &secrets, |secrets| view::secrets(secrets))
+    output::print_data(cluster.global.output, &secrets, |secrets| view::secrets(secrets))
 }

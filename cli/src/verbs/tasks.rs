@@ -1,12 +1,12 @@
 //! Verbs on tasks.
 
-use super::{Cluster, Named, each, newest_runs, pages};
-use crate::args::{Dequeue, Explain, Format, Get, Ledger, List, MoveTask, Pause, TaskStateWord, Tasks};
+use super::{Cluster, TaskOrRun, call_for_each, fetch_list, newest_runs};
+use crate::args::{Dequeue, Explain, Format, Get, Ledger, List, MoveTask, Pause, TaskStateArg, Tasks};
 use crate::error::CliError;
 use crate::flags::request_usage;
 use crate::output;
-use crate::table::printable;
-use crate::view::{self, time::in_text};
+use crate::table::escape_line;
+use crate::view::{self, time::localize_instants};
 use sched_client::v1;
 use sched_client::v1::explain_request::Subject;
 use sched_core::TaskId;
@@ -16,23 +16,23 @@ use sched_document::view::{Handle, RunDetails, RunView, State, TaskDetails, Task
 use sched_proto::convert::to_wire;
 
 /// A ledger that keeps changing while it is read is shown as it was read last.
-const LEDGER_READINGS_MAX: u32 = 10;
+const LEDGER_READS_MAX: u32 = 10;
 
-fn show(cluster: &Cluster, replies: Vec<v1::TaskReply>) -> Result<(), CliError> {
+fn print_replies(cluster: &Cluster, replies: Vec<v1::TaskReply>) -> Result<(), CliError> {
     let handles: Vec<Handle> = replies.into_iter().map(Handle::from).collect();
-    show_handles(cluster, &handles)
+    print_handles(cluster, &handles)
 }
 
-fn show_handles(cluster: &Cluster, handles: &[Handle]) -> Result<(), CliError> {
+fn print_handles(cluster: &Cluster, handles: &[Handle]) -> Result<(), CliError> {
     if handles.is_empty() {
         return Ok(());
     }
-    output::data(cluster.global.output, &handles, |handles| view::handles(handles))
+    output::print_data(cluster.global.output, &handles, |handles| view::handles(handles))
 }
 
 /// Adds details that the answer to a change lacks: the zone of the task's times, whether it is paused, and which calendar closes its next
 /// run.
-pub(super) async fn detailed(cluster: &Cluster, reply: v1::TaskReply) -> Handle {
+pub(super) async fn fetch_detailed_handle(cluster: &Cluster, reply: v1::TaskReply) -> Handle {
     let changed = Handle::from(reply);
     match cluster.client.task(&TaskRef::Id(TaskId(changed.id))).await {
         Ok(v1::GetTaskReply { task: Some(task), .. }) => Handle {
@@ -47,12 +47,12 @@ pub(super) async fn detailed(cluster: &Cluster, reply: v1::TaskReply) -> Handle 
 }
 
 /// The same for several tasks, of which it is known whether they are paused.
-async fn all_detailed(cluster: &Cluster, replies: Vec<v1::TaskReply>, paused: bool) -> Vec<Handle> {
+async fn fetch_detailed_handles(cluster: &Cluster, replies: Vec<v1::TaskReply>, paused: bool) -> Vec<Handle> {
     let mut handles = Vec::with_capacity(replies.len());
     for reply in replies {
         handles.push(Handle {
             paused,
-            ..detailed(cluster, reply).await
+            ..fetch_detailed_handle(cluster, reply).await
         });
     }
     handles
@@ -61,17 +61,17 @@ async fn all_detailed(cluster: &Cluster, replies: Vec<v1::TaskReply>, paused: bo
 pub(super) async fn dequeue(cluster: &Cluster, args: &Dequeue) -> Result<(), CliError> {
     let (scope, tasks) = (cluster.scope(None)?, args.tasks.tasks.iter());
     let requests = tasks.map(|task| (task.as_str(), args.request.to_message(task, &scope)));
-    let (replies, outcome) = each(requests, |request| cluster.client.call(request)).await;
+    let (replies, outcome) = call_for_each(requests, |request| cluster.client.call(request)).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
-    show(cluster, replies)?;
+    print_replies(cluster, replies)?;
     if !args.request.kill {
-        tell_survivors(cluster, &ids).await;
+        warn_about_live_runs(cluster, &ids).await;
     }
     outcome
 }
 
 /// Names the runs that continue although their task is gone: a new task of the same name would run beside them.
-pub(super) async fn tell_survivors(cluster: &Cluster, tasks: &[u64]) {
+pub(super) async fn warn_about_live_runs(cluster: &Cluster, tasks: &[u64]) {
     for id in tasks {
         let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(*id))).await else {
             continue;
@@ -93,7 +93,7 @@ pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), 
     // A text that is not a time in any zone is refused before the cluster is asked for the task's zone.
     let mut to = in_zone(Some(args.tz.as_deref().unwrap_or("UTC")))?;
     if args.request.at.is_some() && args.tz.is_none() {
-        let task = cluster.client.task(&cluster.task(&args.task)).await?.task;
+        let task = cluster.client.task(&cluster.task_ref(&args.task)).await?.task;
         to = in_zone(
             task.as_ref()
                 .and_then(decode_task_spec)
@@ -102,8 +102,8 @@ pub(super) async fn move_task(cluster: &Cluster, args: &MoveTask) -> Result<(), 
         )?;
     }
     to.generation = args.generation;
-    let handle = detailed(cluster, cluster.client.call(to).await?).await;
-    output::data(cluster.global.output, &handle, |handle| {
+    let handle = fetch_detailed_handle(cluster, cluster.client.call(to).await?).await;
+    output::print_data(cluster.global.output, &handle, |handle| {
         view::handles(std::slice::from_ref(handle))
     })
 }
@@ -117,65 +117,70 @@ pub(super) async fn pause(cluster: &Cluster, args: &Pause) -> Result<(), CliErro
             args.request.to_message(task, &scope).map_err(request_usage)?,
         ));
     }
-    let (replies, outcome) = each(requests.into_iter(), |request| cluster.client.call(request)).await;
-    show_handles(cluster, &all_detailed(cluster, replies, true).await)?;
+    let (replies, outcome) = call_for_each(requests.into_iter(), |request| cluster.client.call(request)).await;
+    print_handles(cluster, &fetch_detailed_handles(cluster, replies, true).await)?;
     outcome
 }
 
 pub(super) async fn resume(cluster: &Cluster, args: &Tasks) -> Result<(), CliError> {
     let client = &cluster.client;
     let one = |task| async move { client.resume(&task).await };
-    let (replies, outcome) = each(cluster.tasks(&args.tasks.tasks), one).await;
-    show_handles(cluster, &all_detailed(cluster, replies, false).await)?;
+    let (replies, outcome) = call_for_each(cluster.task_refs(&args.tasks.tasks), one).await;
+    print_handles(cluster, &fetch_detailed_handles(cluster, replies, false).await)?;
     outcome
 }
 
 pub(super) async fn get(cluster: &Cluster, args: &Get) -> Result<(), CliError> {
-    match cluster.named(&args.what).await? {
-        Named::Task(task) => {
+    match cluster.resolve_task_or_run(&args.what).await? {
+        TaskOrRun::Task(task) => {
             let details = TaskDetails::new(cluster.client.task(&task).await?);
-            output::data(cluster.global.output, &details, view::task_details)
+            output::print_data(cluster.global.output, &details, view::task_details)
         }
-        Named::Run(run) => {
+        TaskOrRun::Run(run) => {
             let details = RunDetails::new(cluster.client.run(run).await?);
-            output::data(cluster.global.output, &details, view::run_details)
+            output::print_data(cluster.global.output, &details, view::run_details)
         }
     }
 }
 
 /// Returns the task states that are displayed as this one.
-fn states_of(word: TaskStateWord) -> &'static [TaskState] {
+fn to_task_states(word: TaskStateArg) -> &'static [TaskState] {
     match word {
-        TaskStateWord::Spooled => &[TaskState::Spooled],
-        TaskStateWord::Queued => &[TaskState::Queued],
-        TaskStateWord::Running | TaskStateWord::Waiting => &[TaskState::Running],
-        TaskStateWord::Paused => &[TaskState::Spooled, TaskState::Queued, TaskState::Running],
-        TaskStateWord::Failed => &[TaskState::Failed],
-        TaskStateWord::Finished => &[TaskState::Finished],
-        TaskStateWord::Terminated => &[TaskState::Terminated],
+        TaskStateArg::Spooled => &[TaskState::Spooled],
+        TaskStateArg::Queued => &[TaskState::Queued],
+        TaskStateArg::Running | TaskStateArg::Waiting => &[TaskState::Running],
+        TaskStateArg::Paused => &[TaskState::Spooled, TaskState::Queued, TaskState::Running],
+        TaskStateArg::Failed => &[TaskState::Failed],
+        TaskStateArg::Finished => &[TaskState::Finished],
+        TaskStateArg::Terminated => &[TaskState::Terminated],
     }
 }
 
 /// Whether a list shows a task in this state.
-fn is_shown_as(task: &v1::Task, word: TaskStateWord) -> bool {
+fn matches_state_filter(task: &v1::Task, word: TaskStateArg) -> bool {
     let state = State(task.state()).to_string();
-    let may_be = states_of(word).iter().any(|known| known.as_str() == state);
+    let may_be = to_task_states(word).iter().any(|known| known.as_str() == state);
     may_be
         && match word {
-            TaskStateWord::Running => !task.waiting,
-            TaskStateWord::Waiting => task.waiting,
-            TaskStateWord::Paused => task.pause.is_some(),
+            TaskStateArg::Running => !task.waiting,
+            TaskStateArg::Waiting => task.waiting,
+            TaskStateArg::Paused => task.pause.is_some(),
             _ => true,
         }
 }
 
 pub(super) async fn list(cluster: &Cluster, args: &List) -> Result<(), CliError> {
-    let mut states: Vec<TaskState> = args.state.iter().flat_map(|word| states_of(*word)).copied().collect();
+    let mut states: Vec<TaskState> = args
+        .state
+        .iter()
+        .flat_map(|word| to_task_states(*word))
+        .copied()
+        .collect();
     states.sort_unstable();
     states.dedup();
     // Paused tasks have a list of their own.
     let order = match args.state[..] {
-        [TaskStateWord::Paused] => v1::TaskOrder::Paused,
+        [TaskStateArg::Paused] => v1::TaskOrder::Paused,
         _ => v1::TaskOrder::Unspecified,
     };
     let request = v1::ListTasksRequest {
@@ -189,16 +194,17 @@ pub(super) async fn list(cluster: &Cluster, args: &List) -> Result<(), CliError>
             .to_message(&cluster.scope(args.zone.tz.as_deref())?)
             .map_err(request_usage)?
     };
-    let is_wanted = |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| is_shown_as(task, *word));
-    let tasks = pages(cluster, request, &args.page, is_wanted).await?;
+    let is_wanted =
+        |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
+    let tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
     let tasks: Vec<_> = tasks.into_iter().map(TaskView::new).collect();
-    output::data(cluster.global.output, &tasks, |tasks| {
+    output::print_data(cluster.global.output, &tasks, |tasks| {
         view::tasks(tasks, cluster.global.output == Format::Wide)
     })
 }
 
 /// Returns the zone of a task's times; nothing means UTC.
-fn zone_of(reply: &v1::GetTaskReply) -> String {
+fn task_time_zone(reply: &v1::GetTaskReply) -> String {
     let spec = reply.task.as_ref().and_then(decode_task_spec);
     let zone = spec.as_ref().and_then(|spec| spec.time_zone());
     zone.unwrap_or_default().to_owned()
@@ -206,22 +212,22 @@ fn zone_of(reply: &v1::GetTaskReply) -> String {
 
 pub(super) async fn explain(cluster: &Cluster, args: &Explain) -> Result<(), CliError> {
     let (client, format) = (&cluster.client, cluster.global.output);
-    let named = cluster.named(&args.what).await?;
+    let named = cluster.resolve_task_or_run(&args.what).await?;
     let subject = match &named {
-        Named::Task(task) => Subject::Task(to_wire::task_ref(task)),
-        Named::Run(run) => Subject::Run(to_wire::run_id(*run)),
+        TaskOrRun::Task(task) => Subject::Task(to_wire::task_ref(task)),
+        TaskOrRun::Run(run) => Subject::Run(to_wire::run_id(*run)),
     };
     let lines = client.call(v1::ExplainRequest { subject: Some(subject) }).await?.lines;
     // The cluster writes instants in UTC, which is what programs get.
     let zone = match &named {
         _ if format != Format::Table => None,
-        Named::Task(task) => Some(zone_of(&client.task(task).await?)),
-        Named::Run(run) => client.run(*run).await?.run.map(|run| RunView::new(run).time_zone),
+        TaskOrRun::Task(task) => Some(task_time_zone(&client.task(task).await?)),
+        TaskOrRun::Run(run) => client.run(*run).await?.run.map(|run| RunView::new(run).time_zone),
     };
-    output::data(format, &lines, |lines| {
+    output::print_data(format, &lines, |lines| {
         let line = |line: &String| match &zone {
-            Some(zone) => printable(&in_text(line, zone)) + "\n",
-            None => printable(line) + "\n",
+            Some(zone) => escape_line(&localize_instants(line, zone)) + "\n",
+            None => escape_line(line) + "\n",
         };
         lines.iter().map(line).collect()
     })
@@ -229,16 +235,16 @@ pub(super) async fn explain(cluster: &Cluster, args: &Explain) -> Result<(), Cli
 
 /// Shows the outcome of each occurrence as one list: the stored runs, and the ledger lines about occurrences without a run.
 pub(super) async fn ledger(cluster: &Cluster, args: &Ledger) -> Result<(), CliError> {
-    let (client, task) = (&cluster.client, cluster.task(&args.task));
+    let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
     let reply = client.task(&task).await?;
-    let zone = (cluster.global.output != Format::Wide).then(|| zone_of(&reply));
+    let zone = (cluster.global.output != Format::Wide).then(|| task_time_zone(&reply));
     let mut lines = reply.ledger;
     let mut readings = 1;
     // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
     let runs = loop {
         let runs = newest_runs(client, &task, &[], args.limit).await?;
         let now = client.task(&task).await?.ledger;
-        let done = now == lines || readings == LEDGER_READINGS_MAX;
+        let done = now == lines || readings == LEDGER_READS_MAX;
         lines = now;
         if done {
             break runs;
@@ -247,7 +253,7 @@ pub(super) async fn ledger(cluster: &Cluster, args: &Ledger) -> Result<(), CliEr
     };
     let mut list = occurrences(runs, lines);
     list.truncate(usize::try_from(args.limit).unwrap_or(usize::MAX));
-    output::data(cluster.global.output, &list, |list| {
+    output::print_data(cluster.global.output, &list, |list| {
         view::occurrence_table(list, zone.as_deref())
     })
 }

@@ -1,8 +1,8 @@
 //! Verbs on access tokens.
 
-use super::{Cluster, duration, each, names, pages};
+use super::{Cluster, call_for_each, fetch_list, parse_duration_flag, validate_names};
 use crate::args::Paging;
-use crate::args::access::{CreateToken, RevokeToken, RoleWord, TokenVerb};
+use crate::args::access::{CreateToken, RevokeToken, RoleArg, TokenVerb};
 use crate::error::CliError;
 use crate::{output, view};
 use clap::ValueEnum as _;
@@ -17,9 +17,9 @@ use std::num::NonZeroU32;
 
 const DAY_MS: u64 = 86_400_000;
 /// Lifetime of a token for a person or a program.
-pub(super) const PERSONAL_MS: u64 = 90 * DAY_MS;
+pub(super) const PERSONAL_TOKEN_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// Lifetime of a token that works once.
-pub(super) const ONE_TIME_MS: u64 = 3_600_000;
+pub(super) const ONE_TIME_TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
 pub(super) async fn token(cluster: &Cluster, verb: &TokenVerb) -> Result<(), CliError> {
     match verb {
@@ -30,7 +30,7 @@ pub(super) async fn token(cluster: &Cluster, verb: &TokenVerb) -> Result<(), Cli
 }
 
 async fn create(cluster: &Cluster, args: &CreateToken) -> Result<(), CliError> {
-    let request = request(cluster, args)?;
+    let request = build_create_request(cluster, args)?;
     let client = &cluster.client;
     // First, so that no token is created and then not shown.
     let (trust, nodes) = (
@@ -48,65 +48,65 @@ async fn create(cluster: &Cluster, args: &CreateToken) -> Result<(), CliError> {
     let created = NewToken {
         id: token.id,
         name: args.name.clone(),
-        role: word(args.role),
-        command: command(cluster, args, &nodes, &text),
+        role: role_name(args.role),
+        command: setup_command(cluster, args, &nodes, &text),
         token: text,
     };
-    output::data(cluster.global.output, &created, |created| {
+    output::print_data(cluster.global.output, &created, |created| {
         format!("{}\n", created.command.as_ref().unwrap_or(&created.token))
     })?;
-    if cluster.global.output.is_for_people() {
+    if cluster.global.output.is_human_readable() {
         output::print_message(match (args.role, args.program) {
-            (RoleWord::Worker, _) => "the token is not shown again; it works for all replicas of the worker",
+            (RoleArg::Worker, _) => "the token is not shown again; it works for all replicas of the worker",
             (_, true) => {
                 "the token is not shown again; the program finds it in SCHED_TOKEN, or in the file SCHED_TOKEN_FILE"
             }
             _ => "the token in this command works once",
         });
         if !nodes.is_empty() && nodes.iter().all(|node| is_loopback(&node.client_address)) {
-            output::hint(
+            output::print_hint(
                 "only this machine reaches the nodes; for others, start them with --listen 0.0.0.0:7400 --advertise HOST:7400",
             );
         }
         if !args.queues.is_empty() {
-            output::hint("./your-worker is your own program in Rust or Python: see docs/remote-workers.md");
+            output::print_hint("./your-worker is your own program in Rust or Python: see docs/remote-workers.md");
         }
     }
     Ok(())
 }
 
 /// Returns the name of a role.
-pub(super) fn word(role: RoleWord) -> String {
+pub(super) fn role_name(role: RoleArg) -> String {
     role.to_possible_value()
         .map(|word| word.get_name().to_owned())
         .unwrap_or_default()
 }
 
 /// Reads the flags, checking all of them before anything is sent.
-fn request(cluster: &Cluster, args: &CreateToken) -> Result<v1::CreateTokenRequest, CliError> {
-    names("name", std::slice::from_ref(&args.name))?;
+fn build_create_request(cluster: &Cluster, args: &CreateToken) -> Result<v1::CreateTokenRequest, CliError> {
+    validate_names("name", std::slice::from_ref(&args.name))?;
     for (flag, list) in [
         ("--namespaces", &args.namespaces),
         ("--queues", &args.queues),
         ("--labels", &args.labels),
         ("--workers", &args.workers),
     ] {
-        names(flag, list)?;
+        validate_names(flag, list)?;
     }
     let default = match args.role {
-        RoleWord::Worker => None,
-        RoleWord::Node => Some(ONE_TIME_MS),
-        _ => Some(PERSONAL_MS),
+        RoleArg::Worker => None,
+        RoleArg::Node => Some(ONE_TIME_TOKEN_LIFETIME_MS),
+        _ => Some(PERSONAL_TOKEN_LIFETIME_MS),
     };
     let lifetime = match args.expires.as_deref() {
         None => default,
         Some("never") => None,
-        Some(text) => Some(expiry(text)?),
+        Some(text) => Some(parse_lifetime(text)?),
     };
-    let is_direct = args.role == RoleWord::Worker || args.program;
-    let is_exchanged = !is_direct && args.role != RoleWord::Node;
+    let is_direct = args.role == RoleArg::Worker || args.program;
+    let is_exchanged = !is_direct && args.role != RoleArg::Node;
     // Admins and nodes have access to all namespaces, whatever `--namespace` says.
-    let is_limited = !matches!(args.role, RoleWord::Admin | RoleWord::Node);
+    let is_limited = !matches!(args.role, RoleArg::Admin | RoleArg::Node);
     let own = cluster.global.namespace.clone().filter(|_| is_limited);
     let namespaces = match args.namespaces.is_empty() {
         true => own.into_iter().collect(),
@@ -114,13 +114,17 @@ fn request(cluster: &Cluster, args: &CreateToken) -> Result<v1::CreateTokenReque
     };
     Ok(v1::CreateTokenRequest {
         name: args.name.clone(),
-        role: word(args.role),
-        namespaces: allowed(&namespaces),
-        workers: allowed(&args.workers),
-        queues: allowed(&args.queues),
-        labels: allowed(&args.labels),
+        role: role_name(args.role),
+        namespaces: to_allow_list(&namespaces),
+        workers: to_allow_list(&args.workers),
+        queues: to_allow_list(&args.queues),
+        labels: to_allow_list(&args.labels),
         uses: (!is_direct).then_some(1),
-        lifetime_ms: if is_exchanged { Some(ONE_TIME_MS) } else { lifetime },
+        lifetime_ms: if is_exchanged {
+            Some(ONE_TIME_TOKEN_LIFETIME_MS)
+        } else {
+            lifetime
+        },
         personal_lifetime_ms: lifetime.filter(|_| is_exchanged),
         calls_per_second_max: args.rate.map(NonZeroU32::get),
         ..v1::CreateTokenRequest::default()
@@ -128,8 +132,8 @@ fn request(cluster: &Cluster, args: &CreateToken) -> Result<v1::CreateTokenReque
 }
 
 /// Reads a lifetime in milliseconds.
-fn expiry(text: &str) -> Result<u64, CliError> {
-    let ms = duration("--expires", text)?.as_millis() as u64;
+fn parse_lifetime(text: &str) -> Result<u64, CliError> {
+    let ms = parse_duration_flag("--expires", text)?.as_millis() as u64;
     if (1..=DURATION_MS_MAX).contains(&ms) {
         return Ok(ms);
     }
@@ -140,13 +144,13 @@ fn expiry(text: &str) -> Result<u64, CliError> {
 }
 
 /// Returns a list of names; without any, all are allowed.
-fn allowed(names: &[String]) -> Option<v1::AllowList> {
+fn to_allow_list(names: &[String]) -> Option<v1::AllowList> {
     let names = names.to_vec();
     (!names.is_empty()).then_some(v1::AllowList { names })
 }
 
 /// Returns the command that the token's user has to type.
-fn command(cluster: &Cluster, args: &CreateToken, nodes: &[v1::Node], token: &str) -> Option<String> {
+fn setup_command(cluster: &Cluster, args: &CreateToken, nodes: &[v1::Node], token: &str) -> Option<String> {
     let list = |address: fn(&v1::Node) -> &String| {
         let addresses = nodes.iter().map(address).filter(|address| !address.is_empty());
         addresses.cloned().collect::<Vec<_>>().join(",")
@@ -155,32 +159,32 @@ fn command(cluster: &Cluster, args: &CreateToken, nodes: &[v1::Node], token: &st
     if clients.is_empty() {
         clients = cluster.global.endpoint.join(",");
     }
-    let name = quoted(&args.name);
-    let file = quoted(&format!("{}.token", args.name.replace('/', "-")));
+    let name = shell_quote(&args.name);
+    let file = shell_quote(&format!("{}.token", args.name.replace('/', "-")));
     // The shell's own `echo`, so that no list of processes shows the token.
     let stored = format!("(umask 077 && echo {token} > {file})");
     match args.role {
-        RoleWord::Node => {
+        RoleArg::Node => {
             let peers = list(|node| &node.peer_address);
             Some(format!(
                 "schednode run --data-dir {name} --join {peers} --token {token}"
             ))
         }
-        RoleWord::Worker if !args.queues.is_empty() => Some(format!(
+        RoleArg::Worker if !args.queues.is_empty() => Some(format!(
             "{stored} && SCHED_TOKEN_FILE={file} SCHED_ENDPOINT={clients} ./your-worker"
         )),
-        RoleWord::Worker => {
+        RoleArg::Worker => {
             let own_name = args
                 .workers
                 .first()
-                .map(|prefix| format!(" --name {}$(hostname)", quoted(prefix)));
+                .map(|prefix| format!(" --name {}$(hostname)", shell_quote(prefix)));
             let labels: Vec<String> = args
                 .labels
                 .iter()
                 .filter(|label| label.contains('='))
                 .cloned()
                 .collect();
-            let labels = (!labels.is_empty()).then(|| format!(" --labels {}", quoted(&labels.join(","))));
+            let labels = (!labels.is_empty()).then(|| format!(" --labels {}", shell_quote(&labels.join(","))));
             let more = own_name.unwrap_or_default() + &labels.unwrap_or_default();
             Some(format!(
                 "{stored} && schedworker --data-dir {name} --join {clients} --token-file {file}{more}"
@@ -192,7 +196,7 @@ fn command(cluster: &Cluster, args: &CreateToken, nodes: &[v1::Node], token: &st
 }
 
 /// Quotes a word as a shell needs it.
-pub(super) fn quoted(word: &str) -> String {
+pub(super) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         word.to_owned()
@@ -202,9 +206,9 @@ pub(super) fn quoted(word: &str) -> String {
 }
 
 async fn list(cluster: &Cluster, paging: &Paging) -> Result<(), CliError> {
-    let tokens = pages(cluster, v1::ListTokensRequest::default(), paging, |_| true).await?;
+    let tokens = fetch_list(cluster, v1::ListTokensRequest::default(), paging, |_| true).await?;
     let tokens: Vec<_> = tokens.into_iter().map(TokenView::from).collect();
-    output::data(cluster.global.output, &tokens, |tokens| view::access::tokens(tokens))
+    output::print_data(cluster.global.output, &tokens, |tokens| view::access::tokens(tokens))
 }
 
 async fn revoke(cluster: &Cluster, args: &RevokeToken) -> Result<(), CliError> {
@@ -216,22 +220,22 @@ async fn revoke(cluster: &Cluster, args: &RevokeToken) -> Result<(), CliError> {
     }
     // Their records are gone afterwards.
     let users = match args.pause_tasks {
-        true => users(cluster, &args.ids).await?,
+        true => fetch_token_names(cluster, &args.ids).await?,
         false => BTreeSet::new(),
     };
     let client = &cluster.client;
     let words: Vec<String> = args.ids.iter().map(u64::to_string).collect();
     let named = words.iter().zip(&args.ids).map(|(word, id)| (word.as_str(), *id));
-    let (_, outcome) = each(named, |id| client.call(v1::RevokeTokenRequest { request: None, id })).await;
+    let (_, outcome) = call_for_each(named, |id| client.call(v1::RevokeTokenRequest { request: None, id })).await;
     if !users.is_empty() {
         let paused = pause_tasks(cluster, &users).await?;
-        output::data(cluster.global.output, &paused, |paused| view::handles(paused))?;
+        output::print_data(cluster.global.output, &paused, |paused| view::handles(paused))?;
     }
     outcome
 }
 
 /// Returns the names of tokens.
-async fn users(cluster: &Cluster, ids: &[u64]) -> Result<BTreeSet<String>, ClientError> {
+async fn fetch_token_names(cluster: &Cluster, ids: &[u64]) -> Result<BTreeSet<String>, ClientError> {
     let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
     let wanted = tokens.into_iter().filter(|token| ids.contains(&token.id));
     Ok(wanted.map(|token| token.name).collect())

@@ -1,11 +1,11 @@
 //! `top`: what needs attention, in the terminal. The rows are those of the dashboard's first page.
 
-use super::{Cluster, core_id, duration};
+use super::{Cluster, parse_duration_flag, to_core_run_id};
 use crate::args::dashboard::Top;
 use crate::error::CliError;
 use crate::output;
 use crate::view::time;
-use crate::view::time::length;
+use crate::view::time::format_duration;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind};
 use ratatui::layout::{Constraint, Layout};
@@ -28,8 +28,8 @@ const ROWS_MAX: u32 = 20;
 const RUNNING_MAX: u32 = 1000;
 const DAY_MS: i64 = 86_400_000;
 /// Shortest time between updates.
-const EVERY_MIN: Duration = Duration::from_millis(200);
-const KEYS: &str = "↑ ↓ select   Enter output   r retry   c cancel   p pause, resume   q end";
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
+const KEY_HELP: &str = "↑ ↓ select   Enter output   r retry   c cancel   p pause, resume   q end";
 
 /// A row: a task or a run that needs attention.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ struct Screen {
 
 /// The action of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Wish {
+enum KeyAction {
     Retry(RunId),
     Cancel(RunId),
     Pause(TaskId),
@@ -71,18 +71,22 @@ enum Wish {
 }
 
 pub(super) async fn top(cluster: &Cluster, args: &Top) -> Result<(), CliError> {
-    let every = duration("--every", &args.every)?;
+    let every = parse_duration_flag("--every", &args.every)?;
     if !output::is_terminal() {
         let problem = "this is not a terminal; `schedcli status -o json` and `schedcli list -o json` are for programs";
         return Err(CliError::Usage(problem.to_owned()));
     }
     let mut terminal = ratatui::try_init()?;
-    let shown = show(&cluster.client, &mut terminal, every.max(EVERY_MIN)).await;
+    let shown = run_event_loop(&cluster.client, &mut terminal, every.max(REFRESH_INTERVAL_MIN)).await;
     ratatui::restore();
     shown
 }
 
-async fn show(client: &Client, terminal: &mut ratatui::DefaultTerminal, every: Duration) -> Result<(), CliError> {
+async fn run_event_loop(
+    client: &Client,
+    terminal: &mut ratatui::DefaultTerminal,
+    every: Duration,
+) -> Result<(), CliError> {
     let (sender, mut events) = mpsc::unbounded_channel();
     // Reading keys blocks. The thread ends with the process.
     std::thread::spawn(move || {
@@ -100,10 +104,10 @@ async fn show(client: &Client, terminal: &mut ratatui::DefaultTerminal, every: D
             _ = ticks.tick() => screen.update(load(client).await),
             event = events.recv() => {
                 let Some(event) = event else { return Ok(()) };
-                match screen.react(&event) {
-                    Some(Wish::End) => return Ok(()),
+                match screen.handle_event(&event) {
+                    Some(KeyAction::End) => return Ok(()),
                     Some(wish) => {
-                        screen.carry_out(client, wish).await;
+                        screen.execute(client, wish).await;
                         screen.update(load(client).await);
                     }
                     None => {}
@@ -114,9 +118,9 @@ async fn show(client: &Client, terminal: &mut ratatui::DefaultTerminal, every: D
     }
 }
 
-type Loaded = (v1::StatusReply, Vec<Item>);
+type ScreenData = (v1::StatusReply, Vec<Item>);
 
-async fn load(client: &Client) -> Result<Loaded, ClientError> {
+async fn load(client: &Client) -> Result<ScreenData, ClientError> {
     let tasks = |order: TaskOrder| v1::ListTasksRequest {
         order: order.into(),
         limit: ROWS_MAX,
@@ -134,22 +138,26 @@ async fn load(client: &Client) -> Result<Loaded, ClientError> {
         client.call(running),
     )?;
     let now = time::now();
-    let mut items: Vec<Item> = failing.tasks.into_iter().map(|task| of_failing(task, now)).collect();
+    let mut items: Vec<Item> = failing.tasks.into_iter().map(|task| failing_item(task, now)).collect();
     let since = now.plus_millis(-DAY_MS).as_millis();
     let missed = missed
         .tasks
         .into_iter()
         .filter(|task| task.missed_at_unix_ms > Some(since));
-    items.extend(missed.map(|task| of_missed(task, now)));
-    let mut running: Vec<_> = running.runs.into_iter().map(|run| (ran_ms(&run, now), run)).collect();
+    items.extend(missed.map(|task| missed_item(task, now)));
+    let mut running: Vec<_> = running
+        .runs
+        .into_iter()
+        .map(|run| (elapsed_ms(&run, now), run))
+        .collect();
     running.sort_by_key(|(ran, _)| std::cmp::Reverse(*ran));
     running.truncate(ROWS_MAX as usize);
-    items.extend(running.into_iter().map(|(ran, run)| of_running(ran, run)));
+    items.extend(running.into_iter().map(|(ran, run)| running_item(ran, run)));
     Ok((status, items))
 }
 
 /// Returns the newest occurrences as characters, oldest first.
-fn strip(marks: &[i32]) -> String {
+fn format_history_strip(marks: &[i32]) -> String {
     let character = |mark: &i32| match Mark::try_from(*mark) {
         Ok(Mark::Finished) => '▄',
         Ok(Mark::Failed) => 'X',
@@ -162,45 +170,45 @@ fn strip(marks: &[i32]) -> String {
 }
 
 /// Removes control characters.
-fn plain(text: &str) -> String {
+fn strip_controls(text: &str) -> String {
     text.chars().filter(|c| is_safe_to_display(*c)).collect()
 }
 
-fn of_task(kind: &'static str, task: &v1::Task, text: String) -> Item {
+fn task_item(kind: &'static str, task: &v1::Task, text: String) -> Item {
     let name = task.spec.as_ref().and_then(|spec| spec.name.clone());
     Item {
         kind,
         task: TaskId(task.id),
         run: None,
-        name: plain(&name.unwrap_or_else(|| format!("task {}", task.id))),
-        strip: strip(&task.recent),
-        text: plain(&text),
+        name: strip_controls(&name.unwrap_or_else(|| format!("task {}", task.id))),
+        strip: format_history_strip(&task.recent),
+        text: strip_controls(&text),
         is_paused: task.pause.is_some(),
     }
 }
 
-fn of_failing(task: v1::Task, now: Timestamp) -> Item {
+fn failing_item(task: v1::Task, now: Timestamp) -> Item {
     let since = task.failing_since_unix_ms.unwrap_or_default();
-    let since = length(now.as_millis().abs_diff(since));
+    let since = format_duration(now.as_millis().abs_diff(since));
     let run = task.last_failure.clone().unwrap_or_default();
     let text = format!("for {since}: {} {}", run.reason, run.last_line);
     Item {
-        run: run.id.map(core_id),
-        ..of_task("FAILING", &task, text)
+        run: run.id.map(to_core_run_id),
+        ..task_item("FAILING", &task, text)
     }
 }
 
-fn of_missed(task: v1::Task, now: Timestamp) -> Item {
+fn missed_item(task: v1::Task, now: Timestamp) -> Item {
     let at = task.missed_at_unix_ms.unwrap_or_default();
-    let text = format!("a start, {} ago", length(now.as_millis().abs_diff(at)));
-    of_task("MISSED", &task, text)
+    let text = format!("a start, {} ago", format_duration(now.as_millis().abs_diff(at)));
+    task_item("MISSED", &task, text)
 }
 
-fn of_running(ran: u64, run: v1::Run) -> Item {
-    let id = core_id(run.id.unwrap_or_default());
+fn running_item(ran: u64, run: v1::Run) -> Item {
+    let id = to_core_run_id(run.id.unwrap_or_default());
     let usual = run
         .usual_ms
-        .map(|ms| format!(", usually {}", length(ms)))
+        .map(|ms| format!(", usually {}", format_duration(ms)))
         .unwrap_or_default();
     let progress = run.progress.as_ref().and_then(|progress| progress.percent);
     let progress = progress.map(|percent| format!(", {percent} %")).unwrap_or_default();
@@ -209,24 +217,28 @@ fn of_running(ran: u64, run: v1::Run) -> Item {
         kind: if is_long { "TOO LONG" } else { "RUNNING" },
         task: id.task,
         run: Some(id),
-        name: plain(run.task_name.as_deref().unwrap_or("a task without a name")),
+        name: strip_controls(run.task_name.as_deref().unwrap_or("a task without a name")),
         strip: String::new(),
-        text: plain(&format!("{id} for {}{usual}{progress}, on {}", length(ran), run.worker)),
+        text: strip_controls(&format!(
+            "{id} for {}{usual}{progress}, on {}",
+            format_duration(ran),
+            run.worker
+        )),
         is_paused: false,
     }
 }
 
-fn ran_ms(run: &v1::Run, now: Timestamp) -> u64 {
+fn elapsed_ms(run: &v1::Run, now: Timestamp) -> u64 {
     run.started_at_unix_ms
         .map_or(0, |since| now.as_millis().abs_diff(since))
 }
 
-fn summary(status: &v1::StatusReply) -> String {
+fn format_summary(status: &v1::StatusReply) -> String {
     let reachable = status.nodes.iter().filter(|node| node.reachable).count();
     let free = u64::from(status.slots).saturating_sub(status.running);
     let health = match &status.problems[..] {
         [] => "The scheduler is healthy.".to_owned(),
-        problems => plain(&problems.join(" ")),
+        problems => strip_controls(&problems.join(" ")),
     };
     format!(
         "{} failing, {} paused, {} running. {reachable} of {} nodes, {} workers, {free} of {} slots free.\n{health}",
@@ -241,13 +253,13 @@ fn summary(status: &v1::StatusReply) -> String {
 
 impl Screen {
     /// Shows the loaded rows. The selection stays on its task or run.
-    fn update(&mut self, loaded: Result<Loaded, ClientError>) {
+    fn update(&mut self, loaded: Result<ScreenData, ClientError>) {
         match loaded {
             Ok((status, items)) => {
                 let selected = self.selected().map(|item| (item.task, item.run));
                 let place = items.iter().position(|item| Some((item.task, item.run)) == selected);
                 self.is_well = status.problems.is_empty() && status.failing == 0;
-                self.summary = summary(&status);
+                self.summary = format_summary(&status);
                 self.items = items;
                 let last = self.items.len().checked_sub(1);
                 self.table
@@ -255,7 +267,7 @@ impl Screen {
             }
             Err(error) => {
                 self.is_well = false;
-                self.summary = plain(&error.to_string().replace('\n', " "));
+                self.summary = strip_controls(&error.to_string().replace('\n', " "));
             }
         }
     }
@@ -265,14 +277,14 @@ impl Screen {
     }
 
     /// Handles a key. Returns the request to the cluster, if any.
-    fn react(&mut self, event: &Event) -> Option<Wish> {
+    fn handle_event(&mut self, event: &Event) -> Option<KeyAction> {
         let Event::Key(key) = event else { return None };
         if key.kind != KeyEventKind::Press {
             return None;
         }
         self.message.clear();
         if let Some(run) = self.asked.take() {
-            return (key.code == KeyCode::Char('y')).then_some(Wish::Cancel(run));
+            return (key.code == KeyCode::Char('y')).then_some(KeyAction::Cancel(run));
         }
         if self.output.take().is_some() && key.code != KeyCode::Char('q') {
             return None;
@@ -282,39 +294,39 @@ impl Screen {
             self.selected().map(|item| item.task),
         );
         match key.code {
-            KeyCode::Char('q') | KeyCode::Esc => return Some(Wish::End),
+            KeyCode::Char('q') | KeyCode::Esc => return Some(KeyAction::End),
             KeyCode::Down | KeyCode::Char('j') => self.table.select_next(),
             KeyCode::Up | KeyCode::Char('k') => self.table.select_previous(),
-            KeyCode::Enter | KeyCode::Char('o') => return run.map(Wish::Output),
-            KeyCode::Char('r') => return run.map(Wish::Retry),
+            KeyCode::Enter | KeyCode::Char('o') => return run.map(KeyAction::Output),
+            KeyCode::Char('r') => return run.map(KeyAction::Retry),
             KeyCode::Char('c') => {
                 self.asked = run;
                 self.message = run.map(|run| format!("Cancel run {run}? y n")).unwrap_or_default();
             }
             KeyCode::Char('p') => {
                 let is_paused = self.selected().is_some_and(|item| item.is_paused);
-                return task.map(if is_paused { Wish::Resume } else { Wish::Pause });
+                return task.map(if is_paused { KeyAction::Resume } else { KeyAction::Pause });
             }
             _ => {}
         }
         None
     }
 
-    async fn carry_out(&mut self, client: &Client, wish: Wish) {
+    async fn execute(&mut self, client: &Client, wish: KeyAction) {
         let done = match wish {
-            Wish::Retry(run) => client.retry(run).await.map(|_| format!("Run {run} is tried again.")),
-            Wish::Cancel(run) => client.cancel(run).await.map(|_| format!("Run {run} is cancelled.")),
-            Wish::Pause(task) => {
+            KeyAction::Retry(run) => client.retry(run).await.map(|_| format!("Run {run} is tried again.")),
+            KeyAction::Cancel(run) => client.cancel(run).await.map(|_| format!("Run {run} is cancelled.")),
+            KeyAction::Pause(task) => {
                 let paused = client.pause(&TaskRef::Id(task), None, "").await;
                 paused.map(|_| format!("Task {task} is paused."))
             }
-            Wish::Resume(task) => {
+            KeyAction::Resume(task) => {
                 let resumed = client.resume(&TaskRef::Id(task)).await;
                 resumed.map(|_| format!("Task {task} is resumed."))
             }
-            Wish::Output(run) => client.run(run).await.map(|reply| {
+            KeyAction::Output(run) => client.run(run).await.map(|reply| {
                 let text = String::from_utf8_lossy(&reply.output_tail);
-                let lines = text.lines().map(plain).collect::<Vec<_>>();
+                let lines = text.lines().map(strip_controls).collect::<Vec<_>>();
                 self.output = Some(lines.join("\n"));
                 let run = reply.run.unwrap_or_default();
                 format!(
@@ -323,9 +335,9 @@ impl Screen {
                     run.reason
                 )
             }),
-            Wish::End => Ok(String::new()),
+            KeyAction::End => Ok(String::new()),
         };
-        self.message = plain(&done.unwrap_or_else(|error| error.to_string()));
+        self.message = strip_controls(&done.unwrap_or_else(|error| error.to_string()));
     }
 }
 
@@ -340,7 +352,7 @@ fn draw(frame: &mut Frame<'_>, screen: &mut Screen) {
         top,
     );
     let message = if screen.message.is_empty() {
-        KEYS
+        KEY_HELP
     } else {
         &screen.message
     };
@@ -390,9 +402,9 @@ mod tests {
     #[test]
     fn summary_is_healthy_only_without_problems() {
         let mut status = v1::StatusReply::default();
-        assert!(summary(&status).contains("healthy"));
+        assert!(format_summary(&status).contains("healthy"));
         status.problems.push("No worker is connected.".to_owned());
-        let text = summary(&status);
+        let text = format_summary(&status);
         assert!(text.contains("No worker") && !text.contains("healthy"), "{text}");
     }
     use ratatui::Terminal;
@@ -424,12 +436,12 @@ mod tests {
             ..v1::StatusReply::default()
         };
         let mut screen = Screen::default();
-        screen.update(Ok((status, vec![of_failing(task, now), of_missed(other, now)])));
+        screen.update(Ok((status, vec![failing_item(task, now), missed_item(other, now)])));
         screen
     }
 
-    fn press(screen: &mut Screen, code: KeyCode) -> Option<Wish> {
-        screen.react(&Event::Key(KeyEvent::new(code, KeyModifiers::NONE)))
+    fn press(screen: &mut Screen, code: KeyCode) -> Option<KeyAction> {
+        screen.handle_event(&Event::Key(KeyEvent::new(code, KeyModifiers::NONE)))
     }
 
     #[test]
@@ -453,14 +465,17 @@ mod tests {
     fn keys_act_on_the_selected_row() {
         let run = RunId::new(TaskId(42), 7);
         let mut screen = screen();
-        assert_eq!(press(&mut screen, KeyCode::Char('r')), Some(Wish::Retry(run)));
+        assert_eq!(press(&mut screen, KeyCode::Char('r')), Some(KeyAction::Retry(run)));
         assert_eq!(press(&mut screen, KeyCode::Char('c')), None);
         assert_eq!(press(&mut screen, KeyCode::Char('n')), None);
         assert_eq!(press(&mut screen, KeyCode::Char('c')), None);
-        assert_eq!(press(&mut screen, KeyCode::Char('y')), Some(Wish::Cancel(run)));
+        assert_eq!(press(&mut screen, KeyCode::Char('y')), Some(KeyAction::Cancel(run)));
         assert_eq!(press(&mut screen, KeyCode::Down), None);
-        assert_eq!(press(&mut screen, KeyCode::Char('p')), Some(Wish::Pause(TaskId(43))));
+        assert_eq!(
+            press(&mut screen, KeyCode::Char('p')),
+            Some(KeyAction::Pause(TaskId(43)))
+        );
         assert_eq!(press(&mut screen, KeyCode::Char('r')), None, "it has no run");
-        assert_eq!(press(&mut screen, KeyCode::Char('q')), Some(Wish::End));
+        assert_eq!(press(&mut screen, KeyCode::Char('q')), Some(KeyAction::End));
     }
 }

@@ -1,6 +1,6 @@
 //! Verbs on the cluster key.
 
-use super::{Cluster, ask, contexts, is_somebody_there};
+use super::{Cluster, ask_yes_no, contexts, is_interactive};
 use crate::args::access::{Rotate, TrustVerb};
 use crate::error::{CliError, REFUSED};
 use crate::output;
@@ -17,11 +17,11 @@ pub(super) async fn trust(cluster: &Cluster, verb: &TrustVerb) -> Result<(), Cli
 }
 
 fn show(cluster: &Cluster, reply: v1::TrustReply) -> Result<(), CliError> {
-    output::data(cluster.global.output, &TrustView::from(reply), view::trust)
+    output::print_data(cluster.global.output, &TrustView::from(reply), view::trust)
 }
 
 async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
-    if args.now && !args.yes && !confirmed()? {
+    if args.now && !args.yes && !confirm_rotation()? {
         output::print_message("schedcli: the key is the same as before");
         return Err(CliError::Said(REFUSED));
     }
@@ -48,22 +48,22 @@ async fn rotate(cluster: &Cluster, args: &Rotate) -> Result<(), CliError> {
          --cluster-key-file, the key of your user, a Kubernetes Secret"
     ));
     match newest.parse() {
-        Ok(new) => follow(old, new),
+        Ok(new) => update_context_fingerprints(old, new),
         Err(_) => Ok(()),
     }
 }
 
-fn confirmed() -> Result<bool, CliError> {
-    if !is_somebody_there() {
+fn confirm_rotation() -> Result<bool, CliError> {
+    if !is_interactive() {
         let what = "rotate --now locks out every client that does not get the new fingerprint; without a terminal to ask at, it needs --yes";
         return Err(CliError::Usage(what.to_owned()));
     }
-    ask("Invalidate the old key now? Every client needs the new fingerprint then.")
+    ask_yes_no("Invalidate the old key now? Every client needs the new fingerprint then.")
 }
 
 /// Gives the user's own contexts the new fingerprint.
-fn follow(old: Fingerprint, new: Fingerprint) -> Result<(), CliError> {
-    contexts::update(&contexts::file()?, |contexts| {
+fn update_context_fingerprints(old: Fingerprint, new: Fingerprint) -> Result<(), CliError> {
+    contexts::update(&contexts::contexts_path()?, |contexts| {
         let of_cluster = contexts
             .contexts
             .values_mut()

@@ -4,9 +4,9 @@
 //! neither a login nor the cluster's certificate. It needs only a cookie, which it gets for a link that works once. The proxy keeps out
 //! other sites' pages itself, and passes on only the headers that pages need.
 
-use super::tokens::{ONE_TIME_MS, word};
-use super::{Cluster, names};
-use crate::args::Global;
+use super::tokens::{ONE_TIME_TOKEN_LIFETIME_MS, role_name};
+use super::{Cluster, validate_names};
+use crate::args::GlobalOptions;
 use crate::args::dashboard::DashboardArgs;
 use crate::error::CliError;
 use crate::output;
@@ -33,15 +33,15 @@ use tokio::net::TcpListener;
 /// Largest form.
 const BODY_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Lifetime of a session in a browser on another machine.
-const SESSION_MS: u64 = 12 * 3_600_000;
+const SESSION_LIFETIME_MS: u64 = 12 * 3_600_000;
 /// Address of a node when the user names none.
-const ENDPOINT: &str = "127.0.0.1:7400";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 /// Pause after a connection could not be taken.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// First part of the path that works once.
-const ENTER: &str = "/enter/";
+const LOGIN_LINK_PREFIX: &str = "/enter/";
 /// Headers of the browser that pages need.
-const PASSED_ON: [header::HeaderName; 5] = [
+const FORWARDED_HEADERS: [header::HeaderName; 5] = [
     header::ACCEPT,
     header::ACCEPT_ENCODING,
     header::ACCEPT_LANGUAGE,
@@ -49,7 +49,8 @@ const PASSED_ON: [header::HeaderName; 5] = [
     header::COOKIE,
 ];
 /// Headers that belong to one connection.
-const OF_CONNECTION: [header::HeaderName; 3] = [header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH];
+const HOP_BY_HOP_HEADERS: [header::HeaderName; 3] =
+    [header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH];
 
 type Body = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
@@ -68,7 +69,7 @@ struct Proxy {
 
 pub(super) async fn ui(cluster: &Cluster, args: &DashboardArgs) -> Result<(), CliError> {
     if args.print {
-        return print(cluster, args).await;
+        return print_login_token(cluster, args).await;
     }
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
     let listener =
@@ -83,23 +84,23 @@ pub(super) async fn ui(cluster: &Cluster, args: &DashboardArgs) -> Result<(), Cl
         is_used: AtomicBool::new(false),
         problem: Mutex::default(),
     });
-    let link = format!("http://127.0.0.1:{port}{ENTER}{}", proxy.code);
+    let link = format!("http://127.0.0.1:{port}{LOGIN_LINK_PREFIX}{}", proxy.code);
     output::write(format!("{link}\n").as_bytes())?;
-    output::hint("The link works once. Stop the dashboard with Ctrl-C.");
+    output::print_hint("The link works once. Stop the dashboard with Ctrl-C.");
     if output::is_terminal() && !args.no_open {
-        open(&link);
+        open_browser(&link);
     }
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             // Too many files are open. Some connection will end.
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let proxy = proxy.clone();
         tokio::spawn(async move {
             let service = service_fn(|request| {
                 let proxy = proxy.clone();
-                async move { Ok::<_, Infallible>(proxy.answer(request).await) }
+                async move { Ok::<_, Infallible>(proxy.handle_request(request).await) }
             });
             // The browser has closed the connection, or speaks no HTTP.
             let _ = auto::Builder::new(TokioExecutor::new())
@@ -110,7 +111,7 @@ pub(super) async fn ui(cluster: &Cluster, args: &DashboardArgs) -> Result<(), Cl
 }
 
 /// Opens a link in the user's browser, if there is one. The link is printed anyway.
-fn open(link: &str) {
+fn open_browser(link: &str) {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let mut command = Command::new(opener);
     let quiet = command
@@ -121,7 +122,7 @@ fn open(link: &str) {
     let _ = quiet.spawn();
 }
 
-fn text(status: StatusCode, text: &str) -> Response<Body> {
+fn text_response(status: StatusCode, text: &str) -> Response<Body> {
     let body = Full::new(Bytes::from(format!("{text}\n")));
     let mut response = Response::new(body.map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = status;
@@ -131,32 +132,32 @@ fn text(status: StatusCode, text: &str) -> Response<Body> {
 }
 
 /// Compares secrets in constant time.
-fn is_same(one: &str, other: &str) -> bool {
+fn constant_time_eq(one: &str, other: &str) -> bool {
     one.len() == other.len() && one.bytes().zip(other.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
 }
 
 impl Proxy {
-    fn cookie(&self) -> String {
+    fn cookie_name(&self) -> String {
         // Browsers share cookies between ports.
         format!("sched-ui-{}", self.port)
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
-        if let Err((status, problem)) = self.judge(request.method(), request.headers()) {
-            return text(status, problem);
+    async fn handle_request(&self, request: Request<Incoming>) -> Response<Body> {
+        if let Err((status, problem)) = self.check_host_and_origin(request.method(), request.headers()) {
+            return text_response(status, problem);
         }
-        if let Some(code) = request.uri().path().strip_prefix(ENTER) {
-            return self.enter(code);
+        if let Some(code) = request.uri().path().strip_prefix(LOGIN_LINK_PREFIX) {
+            return self.redeem_login_link(code);
         }
-        if !self.is_known(request.headers()) {
+        if !self.has_valid_cookie(request.headers()) {
             let problem =
                 "This browser has not used the link of `schedcli ui`. Run the command again, and open its link.";
-            return text(StatusCode::FORBIDDEN, problem);
+            return text_response(StatusCode::FORBIDDEN, problem);
         }
-        match self.pass_on(request).await {
+        match self.forward(request).await {
             Ok(response) => response,
             Err(problem) => {
-                let mut response = text(StatusCode::BAD_GATEWAY, &problem);
+                let mut response = text_response(StatusCode::BAD_GATEWAY, &problem);
                 // The page comes back by itself.
                 response.headers_mut().insert("refresh", HeaderValue::from_static("3"));
                 response
@@ -165,7 +166,7 @@ impl Proxy {
     }
 
     /// Refuses requests that another site's page makes, or that name another host.
-    fn judge(&self, method: &Method, headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
+    fn check_host_and_origin(&self, method: &Method, headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
         let Some(host) = value("host").filter(|host| own.iter().any(|own| own == host)) else {
@@ -186,25 +187,25 @@ impl Proxy {
     }
 
     /// Gives the browser its cookie, once.
-    fn enter(&self, code: &str) -> Response<Body> {
-        if !is_same(code, &self.code) || self.is_used.swap(true, Ordering::AcqRel) {
-            return text(
+    fn redeem_login_link(&self, code: &str) -> Response<Body> {
+        if !constant_time_eq(code, &self.code) || self.is_used.swap(true, Ordering::AcqRel) {
+            return text_response(
                 StatusCode::FORBIDDEN,
                 "This link was used already. Run `schedcli ui` again.",
             );
         }
-        let mut response = text(StatusCode::SEE_OTHER, "The dashboard is at /ui/now.");
+        let mut response = text_response(StatusCode::SEE_OTHER, "The dashboard is at /ui/now.");
         let headers = response.headers_mut();
         headers.insert(header::LOCATION, HeaderValue::from_static("/ui/now"));
-        let cookie = format!("{}={}; Path=/; HttpOnly; SameSite=Lax", self.cookie(), self.secret);
+        let cookie = format!("{}={}; Path=/; HttpOnly; SameSite=Lax", self.cookie_name(), self.secret);
         if let Ok(cookie) = HeaderValue::try_from(cookie) {
             headers.insert(header::SET_COOKIE, cookie);
         }
         response
     }
 
-    fn is_known(&self, headers: &HeaderMap) -> bool {
-        let name = self.cookie();
+    fn has_valid_cookie(&self, headers: &HeaderMap) -> bool {
+        let name = self.cookie_name();
         let values = headers
             .get_all(header::COOKIE)
             .into_iter()
@@ -212,10 +213,10 @@ impl Proxy {
         let mut pairs = values
             .flat_map(|value| value.split(';'))
             .filter_map(|pair| pair.trim().split_once('='));
-        pairs.any(|(known, value)| known == name && is_same(value, &self.secret))
+        pairs.any(|(known, value)| known == name && constant_time_eq(value, &self.secret))
     }
 
-    async fn pass_on(&self, request: Request<Incoming>) -> Result<Response<Body>, String> {
+    async fn forward(&self, request: Request<Incoming>) -> Result<Response<Body>, String> {
         let (parts, body) = request.into_parts();
         let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
         let body = body
@@ -224,7 +225,7 @@ impl Proxy {
         let mut request = Request::new(body);
         *request.method_mut() = parts.method;
         *request.uri_mut() = parts.uri;
-        for name in PASSED_ON {
+        for name in FORWARDED_HEADERS {
             for value in parts.headers.get_all(&name) {
                 request.headers_mut().append(name.clone(), value.clone());
             }
@@ -233,10 +234,10 @@ impl Proxy {
             .client
             .forward(&request)
             .await
-            .map_err(|error| self.tell(&error.to_string()))?;
-        self.tell("");
+            .map_err(|error| self.report_problem_once(&error.to_string()))?;
+        self.report_problem_once("");
         let mut response = response.map(|body| body.map_err(Into::into).boxed_unsync());
-        for name in OF_CONNECTION {
+        for name in HOP_BY_HOP_HEADERS {
             response.headers_mut().remove(name);
         }
         *response.version_mut() = http::Version::default();
@@ -244,7 +245,7 @@ impl Proxy {
     }
 
     /// Prints why the cluster does not answer, once.
-    fn tell(&self, problem: &str) -> String {
+    fn report_problem_once(&self, problem: &str) -> String {
         let mut last = self.problem.lock();
         if *last != problem {
             problem.clone_into(&mut last);
@@ -264,25 +265,25 @@ struct Login {
 }
 
 /// Prints a one-time token for `/login`.
-async fn print(cluster: &Cluster, args: &DashboardArgs) -> Result<(), CliError> {
-    names("--name", std::slice::from_ref(&args.name))?;
+async fn print_login_token(cluster: &Cluster, args: &DashboardArgs) -> Result<(), CliError> {
+    validate_names("--name", std::slice::from_ref(&args.name))?;
     let token = v1::CreateTokenRequest {
         name: args.name.clone(),
-        role: word(args.role),
+        role: role_name(args.role),
         uses: Some(1),
-        lifetime_ms: Some(ONE_TIME_MS),
-        personal_lifetime_ms: Some(SESSION_MS),
+        lifetime_ms: Some(ONE_TIME_TOKEN_LIFETIME_MS),
+        personal_lifetime_ms: Some(SESSION_LIFETIME_MS),
         ..v1::CreateTokenRequest::default()
     };
     let token = cluster.client.create_token(token).await?;
     let login = Login {
         url: format!(
             "https://{}/login",
-            host(&cluster.global, cluster.credentials.endpoints())
+            dashboard_host(&cluster.global, cluster.credentials.endpoints())
         ),
         token: token.to_text().to_string(),
     };
-    output::data(cluster.global.output, &login, |login| {
+    output::print_data(cluster.global.output, &login, |login| {
         format!(
             "Open {} and enter this token within an hour. It works once.\n{}\n",
             login.url, login.token
@@ -290,13 +291,13 @@ async fn print(cluster: &Cluster, args: &DashboardArgs) -> Result<(), CliError> 
     })
 }
 
-fn host(global: &Global, known: &[String]) -> String {
+fn dashboard_host(global: &GlobalOptions, known: &[String]) -> String {
     let given = global
         .endpoint
         .iter()
         .chain(known)
         .find(|endpoint| !endpoint.is_empty());
-    let host = given.map_or(ENDPOINT, String::as_str);
+    let host = given.map_or(DEFAULT_ENDPOINT, String::as_str);
     host.trim_start_matches("https://").trim_end_matches('/').to_owned()
 }
 
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_other_sites_get_nothing() {
+    fn proxy_refuses_foreign_hosts_and_cross_site_requests() {
         let proxy = proxy();
         let host = ("host", "127.0.0.1:5000");
         let other = ("sec-fetch-site", "cross-site");
@@ -346,7 +347,7 @@ mod tests {
             (Method::POST, &[host, other, page], 403),
             (Method::GET, &[host, other], 403),
         ] {
-            let judged = proxy.judge(&method, &headers(pairs));
+            let judged = proxy.check_host_and_origin(&method, &headers(pairs));
             assert_eq!(
                 judged.err().map_or(200, |(status, _)| status.as_u16()),
                 status,
@@ -356,16 +357,16 @@ mod tests {
     }
 
     #[test]
-    fn the_link_works_once() {
+    fn login_link_works_once() {
         let proxy = proxy();
-        assert_eq!(proxy.enter("other").status(), StatusCode::FORBIDDEN);
-        let first = proxy.enter("code");
+        assert_eq!(proxy.redeem_login_link("other").status(), StatusCode::FORBIDDEN);
+        let first = proxy.redeem_login_link("code");
         assert_eq!(first.status(), StatusCode::SEE_OTHER);
         let cookie = first.headers()[header::SET_COOKIE].to_str().expect("ASCII");
         assert!(cookie.starts_with("sched-ui-5000=secret;"), "{cookie}");
-        assert_eq!(proxy.enter("code").status(), StatusCode::FORBIDDEN);
-        assert!(proxy.is_known(&headers(&[("cookie", "a=b; sched-ui-5000=secret")])));
-        assert!(!proxy.is_known(&headers(&[("cookie", "sched-ui-5000=secreT")])));
-        assert!(!proxy.is_known(&headers(&[("cookie", "sched-ui-5001=secret")])));
+        assert_eq!(proxy.redeem_login_link("code").status(), StatusCode::FORBIDDEN);
+        assert!(proxy.has_valid_cookie(&headers(&[("cookie", "a=b; sched-ui-5000=secret")])));
+        assert!(!proxy.has_valid_cookie(&headers(&[("cookie", "sched-ui-5000=secreT")])));
+        assert!(!proxy.has_valid_cookie(&headers(&[("cookie", "sched-ui-5001=secret")])));
     }
 }

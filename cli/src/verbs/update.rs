@@ -1,9 +1,9 @@
 //! `update`: reads a task, changes the given fields, and writes it back, unless it has changed in between.
 
-use super::{Cluster, context, current_folder, tasks};
+use super::{Cluster, current_folder, document_context, tasks};
 use crate::args::Update;
 use crate::error::CliError;
-use crate::flags::{usage, with_files};
+use crate::flags::{expand_file_references, usage_error};
 use crate::{output, view};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, v1};
@@ -16,8 +16,8 @@ const CONFLICTS_MAX: usize = 5;
 
 pub(super) async fn update(cluster: &Cluster, args: &Update) -> Result<(), CliError> {
     let (zones, folder) = (SystemZones::open(), current_folder()?);
-    let given = with_files(&args.task.0, &folder)?;
-    let named = cluster.task(&args.id);
+    let given = expand_file_references(&args.task.0, &folder)?;
+    let named = cluster.task_ref(&args.id);
     for attempt in 1.. {
         let task = cluster.client.task(&named).await?.task.unwrap_or_default();
         let Some(stored) = decode_task_spec(&task) else {
@@ -26,8 +26,8 @@ pub(super) async fn update(cluster: &Cluster, args: &Update) -> Result<(), CliEr
                 task.id
             )));
         };
-        let context = context(&zones, &folder, &stored.namespace);
-        let changed = apply_changes(&stored, &given, &args.unset, &context).map_err(usage)?;
+        let context = document_context(&zones, &folder, &stored.namespace);
+        let changed = apply_changes(&stored, &given, &args.unset, &context).map_err(usage_error)?;
         let update = sched_client::Update {
             task: TaskRef::Id(TaskId(task.id)),
             generation: args.generation.unwrap_or(task.generation),
@@ -38,8 +38,8 @@ pub(super) async fn update(cluster: &Cluster, args: &Update) -> Result<(), CliEr
         match cluster.client.update(update, given.text("request_id")).await {
             Err(error) if args.generation.is_none() && attempt < CONFLICTS_MAX && is_conflict(&error) => {}
             reply => {
-                let handle = tasks::detailed(cluster, reply?).await;
-                return output::data(cluster.global.output, &handle, |handle| {
+                let handle = tasks::fetch_detailed_handle(cluster, reply?).await;
+                return output::print_data(cluster.global.output, &handle, |handle| {
                     view::handles(std::slice::from_ref(handle))
                 });
             }

@@ -2,7 +2,7 @@
 
 use super::Cluster;
 use crate::output;
-use crate::view::time::on_the_clock;
+use crate::view::time::format_in_zone;
 use sched_client::zones::SystemZones;
 use sched_client::{Submission, v1};
 use sched_core::ids::TaskRef;
@@ -16,13 +16,13 @@ use sched_proto::action::{CONTAINER_QUEUE, KUBERNETES_QUEUE};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Tasks of a file that are read again because they have calendars. Each is a call.
-const LOOKED_UP_MAX: usize = 100;
+const CALENDAR_LOOKUPS_MAX: usize = 100;
 /// Tasks that one warning names.
-const NAMED_MAX: usize = 3;
+const NAMES_PER_WARNING_MAX: usize = 3;
 
 /// Makes checks and prints their warnings, if the output is for people.
 pub(super) async fn print(cluster: &Cluster, checks: impl Future<Output = Vec<String>>) {
-    if cluster.global.output.is_for_people() {
+    if cluster.global.output.is_human_readable() {
         for warning in checks.await {
             output::print_message(&format!("schedcli: warning: {warning}"));
         }
@@ -30,7 +30,7 @@ pub(super) async fn print(cluster: &Cluster, checks: impl Future<Output = Vec<St
 }
 
 /// Checks a task that was just accepted. A check that cannot be made gives no warning.
-pub(super) async fn of(cluster: &Cluster, id: u64, spec: &TaskSpec, document: &Document) -> Vec<String> {
+pub(super) async fn check_task(cluster: &Cluster, id: u64, spec: &TaskSpec, document: &Document) -> Vec<String> {
     let mut warnings = Vec::new();
     if let [word] = document.list(name::ACTION_COMMAND)
         && word.contains(char::is_whitespace)
@@ -41,21 +41,24 @@ pub(super) async fn of(cluster: &Cluster, id: u64, spec: &TaskSpec, document: &D
         ));
     }
     if !spec.bounds.calendars.is_empty() {
-        warnings.extend(closed(cluster, id, spec).await);
+        warnings.extend(check_closed_next_run(cluster, id, spec).await);
     }
-    warnings.extend(of_specs(cluster, std::iter::once(spec)).await);
+    warnings.extend(check_specs(cluster, std::iter::once(spec)).await);
     warnings
 }
 
 /// Checks definitions alone: for skipped months, and for missing workers.
-pub(super) async fn of_specs<'a>(cluster: &Cluster, specs: impl Iterator<Item = &'a TaskSpec> + Clone) -> Vec<String> {
-    let mut warnings = short_months(specs.clone());
-    warnings.extend(no_worker(cluster, specs).await);
+pub(super) async fn check_specs<'a>(
+    cluster: &Cluster,
+    specs: impl Iterator<Item = &'a TaskSpec> + Clone,
+) -> Vec<String> {
+    let mut warnings = check_skipped_months(specs.clone());
+    warnings.extend(check_missing_workers(cluster, specs).await);
     warnings
 }
 
 /// Warns of tasks that skip months or years that do not have their day, in one line for all tasks that skip the same.
-fn short_months<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
+fn check_skipped_months<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
     let zones = SystemZones::open();
     let mut skipping: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for spec in specs {
@@ -71,22 +74,22 @@ fn short_months<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
     }
     let line = |(warning, names): (String, Vec<&str>)| match names.len() {
         0 => warning,
-        1..=NAMED_MAX => format!("{}: {warning}", names.join(", ")),
+        1..=NAMES_PER_WARNING_MAX => format!("{}: {warning}", names.join(", ")),
         all => format!(
             "{} and {} more: {warning}",
-            names[..NAMED_MAX].join(", "),
-            all - NAMED_MAX
+            names[..NAMES_PER_WARNING_MAX].join(", "),
+            all - NAMES_PER_WARNING_MAX
         ),
     };
     skipping.into_iter().map(line).collect()
 }
 
 /// Warns that a calendar closes the next occurrence.
-async fn closed(cluster: &Cluster, id: u64, spec: &TaskSpec) -> Option<String> {
+async fn check_closed_next_run(cluster: &Cluster, id: u64, spec: &TaskSpec) -> Option<String> {
     let task = cluster.client.task(&TaskRef::Id(TaskId(id))).await.ok()?.task?;
     let calendar = task.closed_by.as_ref()?;
     let zone = spec.time_zone().unwrap_or_default();
-    let clock = |ms: i64| on_the_clock(Timestamp::from_millis(ms), zone);
+    let clock = |ms: i64| format_in_zone(Timestamp::from_millis(ms), zone);
     let Some(v1::next_run::Next::AtUnixMs(next)) = task.next_run?.next else {
         return None;
     };
@@ -102,12 +105,12 @@ async fn closed(cluster: &Cluster, id: u64, spec: &TaskSpec) -> Option<String> {
 
 /// A task's requirements for a worker.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Needs {
+struct WorkerRequirements {
     queue: Option<String>,
     labels: Vec<String>,
 }
 
-impl Needs {
+impl WorkerRequirements {
     fn from_spec(spec: &TaskSpec) -> Self {
         let required = spec.policy.pairs().filter(|(name, _)| *name == "require");
         Self {
@@ -132,7 +135,7 @@ impl Needs {
         is_served && self.labels.iter().all(has)
     }
 
-    fn unmet(&self) -> String {
+    fn unmet_message(&self) -> String {
         let labels = self.labels.join(" ");
         match self.queue.as_deref() {
             Some(CONTAINER_QUEUE) if labels.is_empty() => {
@@ -149,9 +152,12 @@ impl Needs {
 }
 
 /// Warns of tasks without a suitable worker, once for each set of requirements.
-pub(super) async fn no_worker<'a>(cluster: &Cluster, specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<String> {
-    let needs: BTreeSet<Needs> = specs
-        .map(Needs::from_spec)
+pub(super) async fn check_missing_workers<'a>(
+    cluster: &Cluster,
+    specs: impl Iterator<Item = &'a TaskSpec>,
+) -> Vec<String> {
+    let needs: BTreeSet<WorkerRequirements> = specs
+        .map(WorkerRequirements::from_spec)
         .filter(|needs| needs.queue.is_some() || !needs.labels.is_empty())
         .collect();
     if needs.is_empty() {
@@ -164,16 +170,20 @@ pub(super) async fn no_worker<'a>(cluster: &Cluster, specs: impl Iterator<Item =
     if !reply.cursor.is_empty() {
         return Vec::new();
     }
-    let is_unmet = |needs: &&Needs| !reply.workers.iter().any(|worker| needs.are_met_by(worker));
-    needs.iter().filter(is_unmet).map(Needs::unmet).collect()
+    let is_unmet = |needs: &&WorkerRequirements| !reply.workers.iter().any(|worker| needs.are_met_by(worker));
+    needs
+        .iter()
+        .filter(is_unmet)
+        .map(WorkerRequirements::unmet_message)
+        .collect()
 }
 
 /// Checks the tasks of a file that were just accepted. If a calendar closes a task's next run, adds the time at which it does run.
-pub(super) async fn of_file(cluster: &Cluster, accepted: &mut [(&Submission, Applied)]) -> Vec<String> {
+pub(super) async fn check_file_tasks(cluster: &Cluster, accepted: &mut [(&Submission, Applied)]) -> Vec<String> {
     let with_calendars = accepted
         .iter_mut()
         .filter(|(submission, applied)| applied.result != "unchanged" && !submission.spec.bounds.calendars.is_empty());
-    for (_, applied) in with_calendars.take(LOOKED_UP_MAX) {
+    for (_, applied) in with_calendars.take(CALENDAR_LOOKUPS_MAX) {
         if let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(applied.task.id))).await
             && let Some(task) = reply.task
         {
@@ -181,5 +191,5 @@ pub(super) async fn of_file(cluster: &Cluster, accepted: &mut [(&Submission, App
         }
     }
     let changed = accepted.iter().filter(|(_, applied)| applied.result != "unchanged");
-    of_specs(cluster, changed.map(|(submission, _)| &submission.spec)).await
+    check_specs(cluster, changed.map(|(submission, _)| &submission.spec)).await
 }

@@ -1,7 +1,7 @@
 //! Verbs on workers.
 
-use super::{Cluster, pages};
-use crate::args::{Workers, WorkersWhat};
+use super::{Cluster, fetch_list};
+use crate::args::{Workers, WorkersVerb};
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::v1;
@@ -9,27 +9,27 @@ use sched_document::view::{Switched, WorkerView};
 use std::time::Duration;
 
 /// Pause between two looks at a worker that is being drained.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn workers(cluster: &Cluster, args: &Workers) -> Result<(), CliError> {
     match &args.what {
         None => list(cluster, args).await,
-        Some(WorkersWhat::Drain { worker, note, wait }) => {
+        Some(WorkersVerb::Drain { worker, note, wait }) => {
             cluster.client.drain_worker(worker, note).await?;
             if *wait {
-                until_empty(cluster, worker).await?;
+                wait_until_drained(cluster, worker).await?;
             }
-            switched(cluster, worker, true)
+            print_drain_state(cluster, worker, true)
         }
-        Some(WorkersWhat::Undrain { worker }) => {
+        Some(WorkersVerb::Undrain { worker }) => {
             cluster.client.undrain_worker(worker).await?;
-            switched(cluster, worker, false)
+            print_drain_state(cluster, worker, false)
         }
     }
 }
 
 /// Waits until a drained worker holds no runs.
-async fn until_empty(cluster: &Cluster, name: &str) -> Result<(), CliError> {
+async fn wait_until_drained(cluster: &Cluster, name: &str) -> Result<(), CliError> {
     let mut told = 0;
     loop {
         let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
@@ -38,24 +38,27 @@ async fn until_empty(cluster: &Cluster, name: &str) -> Result<(), CliError> {
         if running == 0 {
             return Ok(());
         }
-        if std::mem::replace(&mut told, running) != running && cluster.global.output.is_for_people() {
+        if std::mem::replace(&mut told, running) != running && cluster.global.output.is_human_readable() {
             let runs = if running == 1 { "run" } else { "runs" };
-            output::print_message(&format!("waiting for {running} {runs} of {}", output::visible(name)));
+            output::print_message(&format!(
+                "waiting for {running} {runs} of {}",
+                output::escape_controls(name)
+            ));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 
-fn switched(cluster: &Cluster, worker: &str, drained: bool) -> Result<(), CliError> {
+fn print_drain_state(cluster: &Cluster, worker: &str, drained: bool) -> Result<(), CliError> {
     let worker = worker.to_owned();
-    output::data(cluster.global.output, &Switched { worker, drained }, |now| {
+    output::print_data(cluster.global.output, &Switched { worker, drained }, |now| {
         let what = if now.drained { "drained" } else { "gets runs again" };
-        format!("{} {what}\n", output::visible(&now.worker))
+        format!("{} {what}\n", output::escape_controls(&now.worker))
     })
 }
 
 async fn list(cluster: &Cluster, args: &Workers) -> Result<(), CliError> {
-    let workers = pages(cluster, v1::WorkersRequest::default(), &args.paging, |_| true).await?;
+    let workers = fetch_list(cluster, v1::WorkersRequest::default(), &args.paging, |_| true).await?;
     let workers: Vec<_> = workers.into_iter().map(WorkerView::new).collect();
-    output::data(cluster.global.output, &workers, |workers| view::workers(workers))
+    output::print_data(cluster.global.output, &workers, |workers| view::workers(workers))
 }

@@ -1,7 +1,7 @@
 //! Logins, tokens, rules of namespaces, secrets, cluster keys and the audit log.
 
-use super::{lines, or_dash};
-use crate::table::{Table, printable};
+use super::{format_key_values, or_dash};
+use crate::table::{Table, escape_line};
 use sched_document::view::{AuditLineView, NamespaceView, SecretView, TokenView, TrustView};
 use serde::Serialize;
 
@@ -20,7 +20,7 @@ pub(crate) struct ContextView {
 pub(crate) fn contexts(contexts: &[ContextView]) -> String {
     let mut table = Table::new(&["NAME", "CURRENT", "CLUSTER", "TOKEN", "ENDPOINTS"]);
     for context in contexts {
-        table.row([
+        table.add_row([
             context.name.clone(),
             if context.current { "yes" } else { "no" }.to_owned(),
             context.cluster.clone(),
@@ -32,7 +32,7 @@ pub(crate) fn contexts(contexts: &[ContextView]) -> String {
 }
 
 /// Writes the names that are allowed.
-fn allowed(names: Option<&Vec<String>>) -> String {
+fn format_allow_list(names: Option<&Vec<String>>) -> String {
     match names {
         None => "any".to_owned(),
         Some(names) if names.is_empty() => "none".to_owned(),
@@ -61,14 +61,14 @@ pub(crate) fn tokens(tokens: &[TokenView]) -> String {
         ];
         let lists = lists.into_iter().filter(|(_, names)| names.is_some());
         let mut limits: Vec<String> = lists
-            .map(|(what, names)| format!("{what} {}", allowed(names.as_ref())))
+            .map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref())))
             .collect();
         limits.extend(token.calls_per_second_max.map(|calls| format!("{calls} calls/s")));
-        table.row([
+        table.add_row([
             token.id.to_string(),
             token.name.clone(),
             token.role.clone(),
-            allowed(token.namespaces.as_ref()),
+            format_allow_list(token.namespaces.as_ref()),
             token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string()),
             or_dash(token.uses_left),
             // Only the day is known.
@@ -93,14 +93,14 @@ pub(crate) fn namespaces(namespaces: &[NamespaceView]) -> String {
         "TASKS MAX",
     ]);
     for namespace in namespaces {
-        table.row([
+        table.add_row([
             namespace.name.clone(),
-            allowed(namespace.actions.as_ref()),
-            allowed(namespace.users.as_ref()),
-            allowed(namespace.programs.as_ref()),
+            format_allow_list(namespace.actions.as_ref()),
+            format_allow_list(namespace.users.as_ref()),
+            format_allow_list(namespace.programs.as_ref()),
             namespace.http.clone().unwrap_or_else(|| "default".to_owned()),
-            allowed(namespace.mail_domains.as_ref()),
-            allowed(namespace.images.as_ref()),
+            format_allow_list(namespace.mail_domains.as_ref()),
+            format_allow_list(namespace.images.as_ref()),
             namespace
                 .tasks_max
                 .map_or_else(|| "none".to_owned(), |most| most.to_string()),
@@ -114,11 +114,11 @@ pub(crate) fn secrets(secrets: &[SecretView]) -> String {
     let mut table = Table::new(&["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"]);
     for secret in secrets {
         let state = if secret.locked { "LOCKED: set it again" } else { "ok" };
-        table.row([
+        table.add_row([
             secret.namespace.clone(),
             secret.name.clone(),
             secret.version.to_string(),
-            allowed(secret.hosts.as_ref()),
+            format_allow_list(secret.hosts.as_ref()),
             secret.changed_at.to_string(),
             or_dash(Some(&secret.by)),
             state.to_owned(),
@@ -131,10 +131,10 @@ pub(crate) fn secrets(secrets: &[SecretView]) -> String {
 pub(crate) fn trust(trust: &TrustView) -> String {
     let mut table = Table::new(&["KEY", "FINGERPRINT"]);
     for key in &trust.keys {
-        table.row([key.epoch.to_string(), key.fingerprint.clone()]);
+        table.add_row([key.epoch.to_string(), key.fingerprint.clone()]);
     }
     let is_done = trust.waiting_for.is_empty() && trust.secrets_left == 0;
-    let progress = lines(&[
+    let progress = format_key_values(&[
         ("nodes without the newest key", Some(trust.waiting_for.join(", "))),
         ("secrets to encrypt again", Some(trust.secrets_left.to_string())),
     ]);
@@ -145,7 +145,7 @@ pub(crate) fn trust(trust: &TrustView) -> String {
 }
 
 /// Writes the caller and the action of a line.
-fn cells(line: &AuditLineView) -> [String; 5] {
+fn audit_cells(line: &AuditLineView) -> [String; 5] {
     let who = match (line.name.as_str(), line.principal.as_str()) {
         ("", "") => "-".to_owned(),
         (name, principal) => format!("{name} ({principal})"),
@@ -168,13 +168,13 @@ fn cells(line: &AuditLineView) -> [String; 5] {
 pub(crate) fn audit(lines: &[AuditLineView]) -> String {
     let mut table = Table::new(&["AT", "WHO", "FROM", "CALL", "WHAT"]);
     for line in lines {
-        table.row(cells(line));
+        table.add_row(audit_cells(line));
     }
     table.render()
 }
 
 /// Writes lines as they come, when the width of later ones is not known.
 pub(crate) fn audit_lines(lines: &[AuditLineView]) -> String {
-    let line = |line| printable(&cells(line).join("  ")).trim_end().to_owned() + "\n";
+    let line = |line| escape_line(&audit_cells(line).join("  ")).trim_end().to_owned() + "\n";
     lines.iter().map(line).collect()
 }

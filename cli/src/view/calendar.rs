@@ -1,13 +1,13 @@
 //! Calendars.
 
-use super::{lines, time};
+use super::{format_key_values, time};
 use crate::table::Table;
 use sched_document::view::{CalendarHandle, CalendarSummary, CalendarView, Instant, SourceView};
 
 /// Shows a calendar after a change.
-pub(crate) fn handle(handle: &CalendarHandle) -> String {
+pub(crate) fn format_handle(handle: &CalendarHandle) -> String {
     let mut table = Table::new(&["NAME", "GENERATION", "DAYS", "INTERVALS"]);
-    table.row([
+    table.add_row([
         handle.name.clone(),
         handle.generation.to_string(),
         handle.days.to_string(),
@@ -21,13 +21,13 @@ pub(crate) fn calendar(view: &CalendarView) -> String {
     let some = |text: &str| Some(text.to_owned());
     let users: Vec<String> = view.used_by.iter().map(u64::to_string).collect();
     let of_source = |part: fn(&SourceView) -> String| view.source.as_ref().map(part);
-    let at = |part: fn(&SourceView) -> Instant| time::shown(view.source.as_ref().map(part), &view.tz);
-    let mut text = lines(&[
+    let at = |part: fn(&SourceView) -> Instant| time::format_instant(view.source.as_ref().map(part), &view.tz);
+    let mut text = format_key_values(&[
         ("name", some(&view.name)),
         ("description", some(&view.description)),
         ("tz", some(&view.tz)),
         ("generation", some(&view.generation.to_string())),
-        ("changed", time::shown(Some(view.changed_at), &view.tz)),
+        ("changed", time::format_instant(Some(view.changed_at), &view.tz)),
         ("source", of_source(|source| source.url.clone())),
         ("only", of_source(|source| source.only.join(", "))),
         ("except", of_source(|source| source.except.join(", "))),
@@ -45,11 +45,11 @@ pub(crate) fn calendar(view: &CalendarView) -> String {
     }
     let mut table = Table::new(&["FROM", "TO"]);
     for day in &view.days {
-        table.row([day.clone(), "whole day".to_owned()]);
+        table.add_row([day.clone(), "whole day".to_owned()]);
     }
     for interval in &view.intervals {
-        let clock = |instant: Instant| time::shown(Some(instant), &view.tz).unwrap_or_default();
-        table.row([clock(interval.from), clock(interval.to)]);
+        let clock = |instant: Instant| time::format_instant(Some(instant), &view.tz).unwrap_or_default();
+        table.add_row([clock(interval.from), clock(interval.to)]);
     }
     text.push('\n');
     text.push_str(&table.render());
@@ -69,14 +69,14 @@ pub(crate) fn list(calendars: &[CalendarSummary]) -> String {
         "DESCRIPTION",
     ]);
     for calendar in calendars {
-        table.row([
+        table.add_row([
             calendar.name.clone(),
             calendar.generation.to_string(),
             calendar.days.to_string(),
             calendar.intervals.to_string(),
             calendar.tz.clone(),
-            time::shown(Some(calendar.changed_at), &calendar.tz).unwrap_or_default(),
-            source(calendar),
+            time::format_instant(Some(calendar.changed_at), &calendar.tz).unwrap_or_default(),
+            format_source_status(calendar),
             calendar.description.clone(),
         ]);
     }
@@ -84,11 +84,11 @@ pub(crate) fn list(calendars: &[CalendarSummary]) -> String {
 }
 
 /// Writes when the source of a calendar was read, and whether it fails since.
-fn source(calendar: &CalendarSummary) -> String {
+fn format_source_status(calendar: &CalendarSummary) -> String {
     let Some(source) = &calendar.source else {
         return "-".to_owned();
     };
-    let read = time::short(source.read_at, &calendar.tz);
+    let read = time::format_short(source.read_at, &calendar.tz);
     match source.failures {
         0 => format!("read {read}"),
         _ => format!("FAILING, read {read}"),

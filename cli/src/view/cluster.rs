@@ -1,11 +1,11 @@
 //! The cluster as a whole.
 
-use super::{lines, or_dash};
+use super::{format_key_values, or_dash};
 use crate::table::Table;
 use sched_document::view::{CheckView, LatenessView, NodeView, SpoolView, StatusView};
 
 /// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.
-fn lateness(buckets: &[LatenessView]) -> Option<String> {
+fn format_lateness(buckets: &[LatenessView]) -> Option<String> {
     let all: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
     let within = |share: u64| {
         let mut left = (all * share).div_ceil(100);
@@ -23,7 +23,7 @@ fn lateness(buckets: &[LatenessView]) -> Option<String> {
 }
 
 /// Formats counts, such as `2 ready, 1 running`; `None` if they are hidden from the caller.
-fn counts(counts: &[(Option<u64>, &str)]) -> Option<String> {
+fn format_counts(counts: &[(Option<u64>, &str)]) -> Option<String> {
     let counts: Option<Vec<String>> = counts
         .iter()
         .map(|(number, what)| number.map(|number| format!("{number} {what}")))
@@ -49,11 +49,11 @@ pub(crate) fn status(status: &StatusView) -> String {
     rows.extend([
         (
             "tasks",
-            counts(&[(status.spooled, "spooled"), (status.waiting, "waiting")]),
+            format_counts(&[(status.spooled, "spooled"), (status.waiting, "waiting")]),
         ),
         (
             "runs",
-            counts(&[
+            format_counts(&[
                 (status.ready, "ready"),
                 (status.delayed, "waiting"),
                 (status.running, "running"),
@@ -64,9 +64,9 @@ pub(crate) fn status(status: &StatusView) -> String {
         ),
         (
             "occurrences",
-            counts(&[(status.missed, "missed"), (status.skipped, "skipped")]),
+            format_counts(&[(status.missed, "missed"), (status.skipped, "skipped")]),
         ),
-        ("lateness", status.lateness.as_deref().and_then(lateness)),
+        ("lateness", status.lateness.as_deref().and_then(format_lateness)),
         ("workers", Some(format!("{}, {} slots", status.workers, status.slots))),
         ("time", Some(status.now.to_string())),
         (
@@ -77,7 +77,7 @@ pub(crate) fn status(status: &StatusView) -> String {
             )),
         ),
     ]);
-    let mut text = lines(&rows);
+    let mut text = format_key_values(&rows);
     text.push('\n');
     text.push_str(&nodes(&status.nodes));
     text
@@ -96,7 +96,7 @@ pub(crate) fn nodes(nodes: &[NodeView]) -> String {
         "ZONE DATA",
     ]);
     for node in nodes {
-        table.row([
+        table.add_row([
             or_dash(Some(&node.name)),
             node.id.clone(),
             node.role.to_string(),
@@ -119,7 +119,7 @@ pub(crate) fn spool(ops: &[SpoolView]) -> String {
     let mut table = Table::new(&["SEQ", "OPERATION", "TASK", "NAME", "ACCEPTED"]);
     for op in ops {
         let (seq, task) = (op.seq.to_string(), op.task.to_string());
-        table.row([
+        table.add_row([
             seq,
             op.kind.clone(),
             task,
@@ -131,13 +131,13 @@ pub(crate) fn spool(ops: &[SpoolView]) -> String {
 }
 
 /// Shows the findings of a check.
-pub(crate) fn check(check: &CheckView) -> String {
+pub(crate) fn format_check_result(check: &CheckView) -> String {
     let incomplete = if check.complete {
         ""
     } else {
         "; a bound was met, not everything was looked at"
     };
-    let mut text = lines(&[("looked at", Some(format!("{}{incomplete}", check.summary)))]);
+    let mut text = format_key_values(&[("looked at", Some(format!("{}{incomplete}", check.summary)))]);
     if check.findings.is_empty() {
         text.push_str("nothing wrong found\n");
         return text;
@@ -145,11 +145,11 @@ pub(crate) fn check(check: &CheckView) -> String {
     for finding in &check.findings {
         let severity = finding.severity.to_uppercase();
         text.push('\n');
-        text.push_str(&lines(&[(
+        text.push_str(&format_key_values(&[(
             severity.as_str(),
             Some(format!("{}: {}", finding.area, finding.text)),
         )]));
-        text.push_str(&lines(&[("  do", Some(finding.advice.clone()))]));
+        text.push_str(&format_key_values(&[("  do", Some(finding.advice.clone()))]));
     }
     text
 }

@@ -8,7 +8,7 @@ pub(crate) fn settings(settings: &[SettingView]) -> String {
     let mut table = Table::new(&["KEY", "VALUE", "BUILT IN", "SET"]);
     for setting in settings {
         let set = if setting.set { "yes" } else { "no" };
-        table.row([
+        table.add_row([
             setting.key.clone(),
             setting.value.clone(),
             setting.built_in.clone(),

@@ -5,7 +5,8 @@ use sched_document::view::{Instant, OccurrenceView};
 
 /// Lists the outcomes of occurrences, on the clock of a zone. Without one, instants stay in UTC.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
-    let clock = |instant: Instant| zone.map_or_else(|| instant.to_string(), |zone| time::occurrence(instant, zone));
+    let clock =
+        |instant: Instant| zone.map_or_else(|| instant.to_string(), |zone| time::format_occurrence(instant, zone));
     let mut table = Table::new(&[
         "SCHEDULED",
         "LAST",
@@ -17,7 +18,7 @@ pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> S
         "REASON",
     ]);
     for one in list {
-        table.row([
+        table.add_row([
             clock(one.scheduled_at),
             or_dash(one.last.map(clock)),
             one.count.to_string(),
@@ -25,7 +26,7 @@ pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> S
             or_dash(one.late_ms),
             or_dash(one.run.as_deref()),
             or_dash(one.state),
-            zone.map_or_else(|| one.reason.clone(), |zone| time::in_text(&one.reason, zone)),
+            zone.map_or_else(|| one.reason.clone(), |zone| time::localize_instants(&one.reason, zone)),
         ]);
     }
     table.render()

@@ -1,11 +1,11 @@
 //! Runs.
 
-use super::{lines, or_dash, time};
+use super::{format_key_values, or_dash, time};
 use crate::table::Table;
 use sched_client::v1::RunState;
 use sched_document::view::{Instant, ProgressView, RunDetails, RunView};
 
-fn state_of(run: &RunView) -> String {
+fn format_run_state(run: &RunView) -> String {
     match (&run.pending, run.cancelling) {
         (Some(pending), _) => format!("{} ({pending})", run.state),
         (None, true) => format!("{} (cancelling)", run.state),
@@ -14,22 +14,24 @@ fn state_of(run: &RunView) -> String {
 }
 
 /// How long it has run, or ran; unknown for a LOST run.
-fn length_of(run: &RunView) -> Option<String> {
+fn format_run_duration(run: &RunView) -> Option<String> {
     let ms = match run.state.0 {
         RunState::Assigned | RunState::Running => u64::try_from(time::now().millis_since(run.started_at?.0)).ok(),
         RunState::Lost => None,
         _ => run.ran_ms,
     };
-    ms.map(time::length)
+    ms.map(time::format_duration)
 }
 
 /// Returns the reason for its state, or its progress while it runs.
-fn reason_of(run: &RunView) -> String {
-    run.progress.as_ref().map_or_else(|| run.reason.clone(), progress)
+fn reason_or_progress(run: &RunView) -> String {
+    run.progress
+        .as_ref()
+        .map_or_else(|| run.reason.clone(), format_progress)
 }
 
 /// In one line: `40 % resizing`.
-fn progress(progress: &ProgressView) -> String {
+fn format_progress(progress: &ProgressView) -> String {
     match (progress.percent, progress.message.as_str()) {
         (Some(percent), "") => format!("{percent} %"),
         (Some(percent), message) => format!("{percent} % {message}"),
@@ -50,20 +52,20 @@ pub(crate) fn runs(runs: &[RunView], is_of_one_task: bool) -> String {
     let mut table = Table::new(&header);
     for run in runs {
         let started = run.started_at;
-        let started = started.map(|started| time::beside(started, run.scheduled_at, &run.time_zone));
+        let started = started.map(|started| time::format_omitting_same_date(started, run.scheduled_at, &run.time_zone));
         let mut cells = vec![
             run.run.clone(),
             or_dash(run.name.as_deref()),
-            state_of(run),
-            time::short(run.scheduled_at, &run.time_zone),
+            format_run_state(run),
+            time::format_short(run.scheduled_at, &run.time_zone),
             or_dash(started.as_deref()),
-            or_dash(length_of(run).as_deref()),
-            time::in_text(&reason_of(run), &run.time_zone),
+            or_dash(format_run_duration(run).as_deref()),
+            time::localize_instants(&reason_or_progress(run), &run.time_zone),
         ];
         if is_of_one_task {
             cells.remove(NAME_COLUMN);
         }
-        table.row(cells);
+        table.add_row(cells);
     }
     table.render()
 }
@@ -84,9 +86,9 @@ pub(crate) fn wide_runs(runs: &[RunView]) -> String {
     ];
     let mut table = Table::new(&header);
     for run in runs {
-        table.row([
+        table.add_row([
             run.run.clone(),
-            state_of(run),
+            format_run_state(run),
             run.scheduled_at.to_string(),
             or_dash(run.started_at),
             or_dash(run.ended_at),
@@ -94,7 +96,7 @@ pub(crate) fn wide_runs(runs: &[RunView]) -> String {
             or_dash(run.worker.as_deref()),
             run.attempts.to_string(),
             or_dash(run.exit_code),
-            reason_of(run),
+            reason_or_progress(run),
         ]);
     }
     table.render()
@@ -104,11 +106,11 @@ pub(crate) fn wide_runs(runs: &[RunView]) -> String {
 pub(crate) fn run_details(details: &RunDetails) -> String {
     let run = &details.run;
     let params: Vec<_> = run.params.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let clock = |instant: Option<Instant>| time::shown(instant, &run.time_zone);
-    let mut text = lines(&[
+    let clock = |instant: Option<Instant>| time::format_instant(instant, &run.time_zone);
+    let mut text = format_key_values(&[
         ("run", Some(run.run.clone())),
         ("name", run.name.clone()),
-        ("state", Some(state_of(run))),
+        ("state", Some(format_run_state(run))),
         ("delayed until", clock(run.delayed_until)),
         ("scheduled", clock(Some(run.scheduled_at))),
         ("assigned", clock(run.assigned_at)),
@@ -122,14 +124,14 @@ pub(crate) fn run_details(details: &RunDetails) -> String {
             run.progress.as_ref().map(|last| {
                 format!(
                     "{} (at {})",
-                    progress(last),
-                    time::short(last.reported_at, &run.time_zone)
+                    format_progress(last),
+                    time::format_short(last.reported_at, &run.time_zone)
                 )
             }),
         ),
         ("result", details.result.as_ref().map(serde_json::Value::to_string)),
         ("exit code", run.exit_code.map(|code| code.to_string())),
-        ("reason", Some(time::in_text(&run.reason, &run.time_zone))),
+        ("reason", Some(time::localize_instants(&run.reason, &run.time_zone))),
         ("parameters", Some(params.join(", "))),
         ("workers lost", (run.losses > 0).then(|| run.losses.to_string())),
         (
@@ -141,7 +143,7 @@ pub(crate) fn run_details(details: &RunDetails) -> String {
         let mut table = Table::new(&["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"]);
         for attempt in &details.attempt_list {
             let ended = or_dash(attempt.ended.as_deref());
-            table.row([
+            table.add_row([
                 attempt.token.clone(),
                 attempt.worker.clone(),
                 clock(Some(attempt.assigned_at)).unwrap_or_default(),
@@ -153,7 +155,7 @@ pub(crate) fn run_details(details: &RunDetails) -> String {
     }
     if !details.output_tail.is_empty() {
         text.push_str("\noutput:\n");
-        text.push_str(&crate::output::visible(&details.output_tail));
+        text.push_str(&crate::output::escape_controls(&details.output_tail));
         if !text.ends_with('\n') {
             text.push('\n');
         }

@@ -17,8 +17,8 @@ pub(crate) fn now() -> Timestamp {
 
 /// Writes an instant on the clock of a zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`. Seconds are shown only if they
 /// are not zero. An unknown zone is UTC.
-pub(crate) fn on_the_clock(at: Timestamp, zone: &str) -> String {
-    let Some(zoned) = zoned(at, zone) else {
+pub(crate) fn format_in_zone(at: Timestamp, zone: &str) -> String {
+    let Some(zoned) = to_zoned(at, zone) else {
         return at.to_string();
     };
     let format = if zoned.second() == 0 {
@@ -29,28 +29,28 @@ pub(crate) fn on_the_clock(at: Timestamp, zone: &str) -> String {
     zoned.strftime(format).to_string()
 }
 
-fn zoned(at: Timestamp, zone: &str) -> Option<jiff::Zoned> {
+fn to_zoned(at: Timestamp, zone: &str) -> Option<jiff::Zoned> {
     let zone = ZONES.zone(if zone.is_empty() { "UTC" } else { zone });
     let instant = jiff::Timestamp::from_millisecond(at.as_millis()).ok()?;
     Some(instant.to_zoned(zone.unwrap_or(jiff::tz::TimeZone::UTC)))
 }
 
 /// The same for an occurrence. Others may follow within the same second, so milliseconds are shown if they are not zero.
-pub(crate) fn occurrence(at: Instant, zone: &str) -> String {
-    match zoned(at.0, zone) {
+pub(crate) fn format_occurrence(at: Instant, zone: &str) -> String {
+    match to_zoned(at.0, zone) {
         Some(zoned) if zoned.subsec_nanosecond() != 0 => zoned.strftime("%a %Y-%m-%d %H:%M:%S%.f %Z").to_string(),
-        _ => on_the_clock(at.0, zone),
+        _ => format_in_zone(at.0, zone),
     }
 }
 
 /// The same for an instant that may be absent.
-pub(crate) fn shown(at: Option<Instant>, zone: &str) -> Option<String> {
-    at.map(|at| on_the_clock(at.0, zone))
+pub(crate) fn format_instant(at: Option<Instant>, zone: &str) -> Option<String> {
+    at.map(|at| format_in_zone(at.0, zone))
 }
 
 /// The same without the weekday, where columns are narrow: `2026-12-18 03:00 CET`.
-pub(crate) fn short(at: Instant, zone: &str) -> String {
-    let text = on_the_clock(at.0, zone);
+pub(crate) fn format_short(at: Instant, zone: &str) -> String {
+    let text = format_in_zone(at.0, zone);
     match text.split_once(' ') {
         Some((_, rest)) => rest.to_owned(),
         None => text,
@@ -58,22 +58,22 @@ pub(crate) fn short(at: Instant, zone: &str) -> String {
 }
 
 /// Writes an instant beside an earlier one: on the same day of the same clock, only the time.
-pub(crate) fn beside(instant: Instant, earlier: Instant, zone: &str) -> String {
-    match (zoned(instant.0, zone), zoned(earlier.0, zone)) {
+pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone: &str) -> String {
+    match (to_zoned(instant.0, zone), to_zoned(earlier.0, zone)) {
         (Some(at), Some(earlier)) if at.date() == earlier.date() && at.offset() == earlier.offset() => {
             at.strftime("%H:%M:%S").to_string()
         }
-        _ => short(instant, zone),
+        _ => format_short(instant, zone),
     }
 }
 
 /// Puts the instants within a text on the clock of a zone.
-pub(crate) fn in_text(text: &str, zone: &str) -> String {
-    rewrite_instants(text, |at| on_the_clock(at, zone))
+pub(crate) fn localize_instants(text: &str, zone: &str) -> String {
+    rewrite_instants(text, |at| format_in_zone(at, zone))
 }
 
 /// Writes a length of time in its two largest units: `2m10s`, `3d4h`, `250ms`.
-pub(crate) fn length(ms: u64) -> String {
+pub(crate) fn format_duration(ms: u64) -> String {
     let units = [
         ("d", 86_400_000),
         ("h", 3_600_000),
@@ -107,49 +107,55 @@ mod tests {
     }
 
     #[test]
-    fn instants_are_those_of_the_zones_clock() {
+    fn instants_are_formatted_in_the_given_zone() {
         let at: Timestamp = "2026-12-18T02:00:00Z".parse().expect("an instant");
-        assert_eq!(on_the_clock(at, "Europe/Zurich"), "Fri 2026-12-18 03:00 CET");
-        assert_eq!(on_the_clock(at.plus_millis(7001), ""), "Fri 2026-12-18 02:00:07 UTC");
+        assert_eq!(format_in_zone(at, "Europe/Zurich"), "Fri 2026-12-18 03:00 CET");
+        assert_eq!(format_in_zone(at.plus_millis(7001), ""), "Fri 2026-12-18 02:00:07 UTC");
         assert_eq!(
-            shown(Some(instant("2026-12-18T02:00:00.000Z")), "Mars/Olympus").as_deref(),
+            format_instant(Some(instant("2026-12-18T02:00:00.000Z")), "Mars/Olympus").as_deref(),
             Some("Fri 2026-12-18 02:00 UTC")
         );
     }
 
     #[test]
-    fn occurrences_within_a_second_differ() {
+    fn occurrences_show_milliseconds_when_nonzero() {
         let zone = "Europe/Zurich";
         assert_eq!(
-            occurrence(instant("2026-12-18T02:00:00.250Z"), zone),
+            format_occurrence(instant("2026-12-18T02:00:00.250Z"), zone),
             "Fri 2026-12-18 03:00:00.25 CET"
         );
         assert_eq!(
-            occurrence(instant("2026-12-18T02:00:00.000Z"), zone),
+            format_occurrence(instant("2026-12-18T02:00:00.000Z"), zone),
             "Fri 2026-12-18 03:00 CET"
         );
     }
 
     #[test]
-    fn a_start_is_written_beside_its_time() {
+    fn start_time_omits_date_when_same_as_scheduled() {
         let scheduled = "2026-12-18T02:00:00.000Z";
-        assert_eq!(short(instant(scheduled), "Europe/Zurich"), "2026-12-18 03:00 CET");
+        assert_eq!(
+            format_short(instant(scheduled), "Europe/Zurich"),
+            "2026-12-18 03:00 CET"
+        );
         for (started, expected) in [
             ("2026-12-18T02:00:07.001Z", "03:00:07"),
             ("2026-12-18T23:30:00.000Z", "2026-12-19 00:30 CET"),
         ] {
-            assert_eq!(beside(instant(started), instant(scheduled), "Europe/Zurich"), expected);
+            assert_eq!(
+                format_omitting_same_date(instant(started), instant(scheduled), "Europe/Zurich"),
+                expected
+            );
         }
         // The clock is set back: 02:30 is there twice.
         let (first, second) = ("2026-10-25T00:30:00.000Z", "2026-10-25T01:30:00.000Z");
         assert_eq!(
-            beside(instant(second), instant(first), "Europe/Zurich"),
+            format_omitting_same_date(instant(second), instant(first), "Europe/Zurich"),
             "2026-10-25 02:30 CET"
         );
     }
 
     #[test]
-    fn instants_within_a_text_are_on_the_clock_of_the_zone() {
+    fn instants_in_text_are_converted_to_the_zone() {
         for (text, expected) in [
             (
                 "It is next due at 2026-12-18T02:00:00.000Z.",
@@ -164,12 +170,12 @@ mod tests {
                 "UNTIL=20261218T020000Z, Zürich, 日Z",
             ),
         ] {
-            assert_eq!(in_text(text, "Europe/Zurich"), expected);
+            assert_eq!(localize_instants(text, "Europe/Zurich"), expected);
         }
     }
 
     #[test]
-    fn lengths_have_two_units() {
+    fn durations_show_at_most_two_units() {
         for (ms, text) in [
             (0, "0ms"),
             (250, "250ms"),
@@ -178,7 +184,7 @@ mod tests {
             (7_200_000, "2h"),
             (1_414_007_821, "16d8h"),
         ] {
-            assert_eq!(length(ms), text);
+            assert_eq!(format_duration(ms), text);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The workers.
 
-use super::{or_dash, printable};
+use super::{escape_line, or_dash};
 use crate::table::Table;
 use sched_document::view::WorkerView;
 use std::fmt::Write as _;
@@ -19,7 +19,7 @@ pub(crate) fn workers(workers: &[WorkerView]) -> String {
         let contact = worker
             .last_contact_ms
             .map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
-        table.row([
+        table.add_row([
             worker.name.clone(),
             worker.state.to_string(),
             match &worker.drain_note {
@@ -39,7 +39,7 @@ pub(crate) fn workers(workers: &[WorkerView]) -> String {
     for worker in workers {
         if let Some(fault) = &worker.fault {
             // Below the table: it is a sentence. Writing into a String cannot fail.
-            let _ = writeln!(text, "\n{}: {}", printable(&worker.name), printable(fault));
+            let _ = writeln!(text, "\n{}: {}", escape_line(&worker.name), escape_line(fault));
         }
     }
     text

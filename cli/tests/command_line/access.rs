@@ -10,7 +10,7 @@ use sched_trust::{ClusterKey, paths};
 use serde_json::{Value, json};
 
 /// Creates a token, and returns it.
-async fn created(cluster: &impl Endpoints, arguments: &[&str]) -> String {
+async fn create_token(cluster: &impl Endpoints, arguments: &[&str]) -> String {
     let json = ["token", "create", "-o", "json"];
     let created = run(cluster, &[&json[..], arguments].concat()).await.json();
     created["token"].as_str().expect("a token").to_owned()
@@ -21,9 +21,9 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
     let (cluster, ann) = (start_node().await, User::new());
     ann.run("", &["status"], "")
         .await
-        .failed(2, &["no credentials found", "schedcli login"]);
+        .expect_failure(2, &["no credentials found", "schedcli login"]);
     let endpoint = cluster.endpoints().remove(0);
-    let token = created(&cluster, &["ann", "--role", "submitter"]).await;
+    let token = create_token(&cluster, &["ann", "--role", "submitter"]).await;
 
     let login = ["login", endpoint.as_str(), "--context", "shop", "-o", "json"];
     let context = ann.run("", &login, &format!("{token}\n")).await.json();
@@ -36,16 +36,20 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
     }]);
     assert_eq!(context, expected);
     // From now on, the context says where the cluster is, also beside a variable that names another one.
-    ann.run("", &["list"], "").await.done();
-    ann.run("127.0.0.1:1", &["list", "--context", "shop"], "").await.done();
+    ann.run("", &["list"], "").await.expect_success();
+    ann.run("127.0.0.1:1", &["list", "--context", "shop"], "")
+        .await
+        .expect_success();
     ann.run("127.0.0.1:1", &["list", "--deadline", "200ms"], "")
         .await
-        .failed(3, &["127.0.0.1:1"]);
+        .expect_failure(3, &["127.0.0.1:1"]);
 
     let unknown = ann.run("", &["context", "use", "work"], "").await;
-    unknown.failed(2, &["no context \"work\"", "shop"]);
-    run(&cluster, &["token", "revoke", "2"]).await.done();
-    ann.run("", &["list"], "").await.failed(1, &["token 2 was revoked"]);
+    unknown.expect_failure(2, &["no context \"work\"", "shop"]);
+    run(&cluster, &["token", "revoke", "2"]).await.expect_success();
+    ann.run("", &["list"], "")
+        .await
+        .expect_failure(1, &["token 2 was revoked"]);
     let removed = ann.run("", &["context", "remove", "shop", "-o", "json"], "").await;
     assert!(removed.stderr.contains("schedcli token revoke 2"), "{removed:?}");
     assert_eq!(removed.json(), json!([]));
@@ -55,21 +59,23 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
 async fn a_user_without_a_token_is_asked_to_log_in() {
     let (cluster, ann) = (Fixture::start(), User::new());
     let ran = ann.run_with_own_key(&cluster.endpoints()[0], &["list"]).await;
-    ran.failed(3, &["You are not logged in to this cluster", "schedcli token create"]);
+    ran.expect_failure(3, &["You are not logged in to this cluster", "schedcli token create"]);
 }
 
 #[tokio::test]
-async fn a_login_takes_tokens_only_from_where_nobody_sees_them() {
+async fn login_reads_and_validates_token_from_stdin() {
     let (cluster, ann) = (start_node().await, User::new());
     let endpoint = cluster.endpoints().remove(0);
     let endpoint = endpoint.as_str();
     for (input, problem) in [("", "the token is empty"), ("password", "a token begins with `sched_`")] {
-        ann.run("", &["login", endpoint], input).await.failed(2, &[problem]);
+        ann.run("", &["login", endpoint], input)
+            .await
+            .expect_failure(2, &[problem]);
     }
     // A token that is no one-time token is used as it is.
-    let token = created(&cluster, &["ann", "--role", "viewer", "--program"]).await;
-    ann.run("", &["login", endpoint], &token).await.done();
-    ann.run("", &["list"], "").await.done();
+    let token = create_token(&cluster, &["ann", "--role", "viewer", "--program"]).await;
+    ann.run("", &["login", endpoint], &token).await.expect_success();
+    ann.run("", &["list"], "").await.expect_success();
 }
 
 #[tokio::test]
@@ -84,8 +90,8 @@ async fn the_admin_of_a_node_logs_in_with_its_key() {
         ann.run(&endpoint, &["login", "--data-dir", folder], "").await
     };
     let elsewhere = log_in(&other).await;
-    elsewhere.failed(3, &["does not belong to cluster", "SCHED_TRUST"]);
-    log_in(cluster_key()).await.done();
+    elsewhere.expect_failure(3, &["does not belong to cluster", "SCHED_TRUST"]);
+    log_in(cluster_key()).await.expect_success();
     let tokens = ann.run("", &["token", "list", "-o", "json"], "").await.json();
     assert_eq!(
         (&tokens[0]["name"], &tokens[0]["role"]),
@@ -94,18 +100,18 @@ async fn the_admin_of_a_node_logs_in_with_its_key() {
 }
 
 #[tokio::test]
-async fn who_is_logged_in_elsewhere_learns_how_to_log_in_here() {
+async fn login_to_another_cluster_gets_advice_to_log_in_here() {
     let (cluster, ann) = (Fixture::start(), User::new());
-    ann.know("work", &ClusterKey::generate().expect("random numbers"));
+    ann.add_context("work", &ClusterKey::generate().expect("random numbers"));
     let there = ann.run(&cluster.endpoints().remove(0), &["list"], "").await;
-    there.failed(
+    there.expect_failure(
         3,
         &["does not belong to cluster", "schedcli context list", "schedcli login"],
     );
 }
 
 #[tokio::test]
-async fn the_command_of_a_new_token_can_be_typed_as_it_is() {
+async fn token_create_prints_ready_to_run_command() {
     let cluster = full_cluster().await;
     let nodes = "node-1:7400,node-2:7400,node-3:7400";
     for (arguments, begins, ends) in [
@@ -134,7 +140,7 @@ async fn the_command_of_a_new_token_can_be_typed_as_it_is() {
         ),
     ] {
         let words: Vec<&str> = ["token", "create"].into_iter().chain(arguments.split(' ')).collect();
-        let shown = run(&cluster, &words).await.done();
+        let shown = run(&cluster, &words).await.expect_success();
         assert!(
             shown.starts_with(begins) && shown.ends_with(&ends),
             "{arguments}: {shown}"
@@ -143,7 +149,7 @@ async fn the_command_of_a_new_token_can_be_typed_as_it_is() {
 }
 
 #[tokio::test]
-async fn tokens_have_the_rights_and_lifetimes_of_their_purpose() {
+async fn token_limits_and_lifetime_depend_on_role() {
     let cluster = full_cluster().await;
     let hour = 3_600_000;
     let day = 86_400_000;
@@ -156,14 +162,14 @@ async fn tokens_have_the_rights_and_lifetimes_of_their_purpose() {
         ("n --role node", Some(1), Some(hour)),
     ] {
         let arguments: Vec<&str> = arguments.split(' ').collect();
-        created(&cluster, &arguments).await;
+        create_token(&cluster, &arguments).await;
         let token = cluster.executed::<v1::CreateTokenRequest>().pop().expect("a token");
         assert_eq!((token.uses, token.lifetime_ms), (uses, expires), "{arguments:?}");
         assert_eq!(token.namespaces, None);
     }
     // The namespace of all commands also limits tokens, except those that cannot be limited.
     for (role, namespaces) in [("viewer", Some("shop")), ("admin", None)] {
-        created(&cluster, &["ann", "--role", role, "--namespace", "shop"]).await;
+        create_token(&cluster, &["ann", "--role", role, "--namespace", "shop"]).await;
         let token = cluster.executed::<v1::CreateTokenRequest>().pop().expect("a token");
         let names = token.namespaces.as_ref().map(|list| list.names.join(","));
         assert_eq!(names.as_deref(), namespaces);
@@ -174,22 +180,22 @@ async fn tokens_have_the_rights_and_lifetimes_of_their_purpose() {
 async fn the_tasks_of_a_revoked_token_are_paused_when_asked() {
     let cluster = start_node().await;
     let (ann, endpoint) = (User::new(), cluster.endpoint_list());
-    let token = created(&cluster, &["ann", "--role", "submitter", "--program"]).await;
-    ann.run("", &["login", &endpoint], &token).await.done();
+    let token = create_token(&cluster, &["ann", "--role", "submitter", "--program"]).await;
+    ann.run("", &["login", &endpoint], &token).await.expect_success();
     let enqueue = |name| ["enqueue", "--manual", "--name", name, "--sample", "ok"];
-    ann.run("", &enqueue("a"), "").await.done();
-    run(&cluster, &enqueue("b")).await.done();
+    ann.run("", &enqueue("a"), "").await.expect_success();
+    run(&cluster, &enqueue("b")).await.expect_success();
     let paused = run(&cluster, &["token", "revoke", "1", "--pause-tasks", "-o", "json"])
         .await
         .json();
     assert_eq!((&paused[0]["name"], &paused[1]), (&json!("a"), &Value::Null));
     run(&cluster, &["token", "revoke", "1"])
         .await
-        .failed(4, &["token 1 does not exist"]);
+        .expect_failure(4, &["token 1 does not exist"]);
 }
 
 #[tokio::test]
-async fn rules_that_are_not_given_stay() {
+async fn namespace_set_keeps_omitted_rules() {
     let cluster = start_node().await;
     let set = async |arguments: &str| {
         let words = "-o json namespace set ".to_owned() + arguments;
@@ -213,10 +219,10 @@ async fn rules_that_are_not_given_stay() {
         json!(["www"]),
         "a new record begins with what applied before"
     );
-    run(&cluster, &["namespace", "delete", "web"]).await.done();
+    run(&cluster, &["namespace", "delete", "web"]).await.expect_success();
     run(&cluster, &["namespace", "delete", "web"])
         .await
-        .failed(4, &["does not exist"]);
+        .expect_failure(4, &["does not exist"]);
 }
 
 #[tokio::test]
@@ -228,7 +234,7 @@ async fn namespace_set_reads_again_after_a_conflict() {
     );
     run(&cluster, &["namespace", "set", "shop", "--tasks-max", "100"])
         .await
-        .done();
+        .expect_success();
     assert_eq!(cluster.received(), [Call::ListNamespaces, Call::SetNamespace].repeat(2));
 }
 
@@ -238,7 +244,7 @@ async fn secrets_come_from_files_or_standard_input() {
     cluster.reply::<v1::SetSecretRequest>(v1::SetSecretReply { version: 1 });
     let endpoint = cluster.endpoints().remove(0);
     let set = run_at(&endpoint, &["secret", "set", "db"], b"canary\n").await;
-    assert_eq!(set.done(), "db has version 1\n");
+    assert_eq!(set.expect_success(), "db has version 1\n");
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("key");
     std::fs::write(&file, [0xff, b'\n']).expect("written");
@@ -254,7 +260,7 @@ async fn secrets_come_from_files_or_standard_input() {
         "--hosts",
         "a.org,b.org",
     ];
-    run(&cluster, &words).await.done();
+    run(&cluster, &words).await.expect_success();
     let [db, api] = &cluster.executed::<v1::SetSecretRequest>()[..] else {
         panic!("expected two secrets")
     };
@@ -269,18 +275,20 @@ async fn secrets_come_from_files_or_standard_input() {
     );
     run_at(&endpoint, &["secret", "set", "db"], b"\n")
         .await
-        .failed(2, &["the value is empty"]);
-    run(&cluster, &["secret", "delete", "db"]).await.done();
+        .expect_failure(2, &["the value is empty"]);
+    run(&cluster, &["secret", "delete", "db"]).await.expect_success();
 }
 
 #[tokio::test]
-async fn a_new_key_that_replaces_the_old_one_at_once_needs_a_yes() {
+async fn trust_rotate_now_requires_confirmation() {
     let (cluster, ann) = (start_node().await, User::new());
-    let token = created(&cluster, &["ann", "--role", "admin"]).await;
-    ann.run("", &["login", &cluster.endpoints()[0]], &token).await.done();
+    let token = create_token(&cluster, &["ann", "--role", "admin"]).await;
+    ann.run("", &["login", &cluster.endpoints()[0]], &token)
+        .await
+        .expect_success();
     ann.run("", &["trust", "rotate", "--now"], "")
         .await
-        .failed(2, &["--yes"]);
+        .expect_failure(2, &["--yes"]);
     let gentle = run(&start_node().await, &["trust", "rotate"]).await;
     assert!(
         gentle.stderr.contains("copies of the old key keep working"),

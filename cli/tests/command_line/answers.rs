@@ -1,21 +1,23 @@
 //! What people read after a change: times in the task's zone, warnings, advice.
 
-use crate::fixture::{Fixture, T, full_cluster, full_run, full_status};
-use crate::support::{run, run_alone, run_at, start_node};
+use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run, full_status};
+use crate::support::{run, run_at, run_without_cluster, start_node};
 use sched_client::v1;
 
 #[tokio::test]
-async fn answers_are_in_the_zone_of_the_task() {
+async fn change_replies_show_times_in_task_zone() {
     let cluster = start_node().await;
     let flags = "enqueue --name x --at 2030-01-17T10:00 --tz Europe/Zurich --sample ok";
-    run(&cluster, &flags.split(' ').collect::<Vec<_>>()).await.done();
+    run(&cluster, &flags.split(' ').collect::<Vec<_>>())
+        .await
+        .expect_success();
     for words in [
         &["move", "x", "--at", "2030-01-18T10:00"][..],
         &["update", "x", "--tries", "2"],
         &["pause", "x", "--until", "2030-01-01T00:00:00Z"],
         &["resume", "x"],
     ] {
-        let shown = run(&cluster, words).await.done();
+        let shown = run(&cluster, words).await.expect_success();
         assert!(shown.contains("2030-01-18 10:00 CET"), "{words:?}: {shown}");
     }
 }
@@ -24,7 +26,9 @@ async fn answers_are_in_the_zone_of_the_task() {
 async fn lists_and_explanations_are_in_the_zone_of_the_task() {
     let cluster = full_cluster().await;
     let flags = "enqueue --name x --at 2030-01-17T10:00 --tz Europe/Zurich --sample ok";
-    run(&cluster, &flags.split(' ').collect::<Vec<_>>()).await.done();
+    run(&cluster, &flags.split(' ').collect::<Vec<_>>())
+        .await
+        .expect_success();
     for (words, expected) in [
         (&["list"][..], "at Thu 2030-01-17 10:00 CET"),
         (&["explain", "x"], "created at Tue 2023-11-14 23:13:20 CET."),
@@ -34,10 +38,12 @@ async fn lists_and_explanations_are_in_the_zone_of_the_task() {
             "since Fri 2027-01-15 09:00 CET until Sat 2027-01-16 09:00 CET",
         ),
     ] {
-        let shown = run(&cluster, words).await.done();
+        let shown = run(&cluster, words).await.expect_success();
         assert!(shown.contains(expected) && !shown.contains("00Z"), "{words:?}: {shown}");
     }
-    let wide = run(&cluster, &["ledger", "report", "-o", "wide"]).await.done();
+    let wide = run(&cluster, &["ledger", "report", "-o", "wide"])
+        .await
+        .expect_success();
     assert!(wide.contains("2027-01-15T08:00:00.000Z"), "{wide}");
 }
 
@@ -65,7 +71,7 @@ async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
 }
 
 #[tokio::test]
-async fn usual_runs_fit_100_columns() {
+async fn typical_run_list_fits_100_columns() {
     let cluster = full_cluster().await;
     let usual = |number, state: v1::RunState, reason: &str| v1::Run {
         id: Some(v1::RunId { task: 128, number }),
@@ -86,13 +92,13 @@ async fn usual_runs_fit_100_columns() {
             state.runs.insert((128, run.id.expect("given").number), run);
         }
     }
-    let shown = run(&cluster, &["runs"]).await.done();
+    let shown = run(&cluster, &["runs"]).await.expect_success();
     assert!(
         shown.contains("2027-01-15 09:00 CET  09:00:00  12m34s  exit code 1"),
         "{shown}"
     );
     assert!(shown.lines().all(|line| line.chars().count() <= 100), "{shown}");
-    let of_one = run(&cluster, &["runs", "report"]).await.done();
+    let of_one = run(&cluster, &["runs", "report"]).await.expect_success();
     assert!(
         !of_one.contains("nightly-backup"),
         "all have the name that was asked for: {of_one}"
@@ -100,7 +106,7 @@ async fn usual_runs_fit_100_columns() {
 }
 
 #[tokio::test]
-async fn tasks_are_found_by_the_state_that_a_list_shows() {
+async fn list_state_filter_matches_displayed_state() {
     let cluster = full_cluster().await;
     let rows = async |word: &str| {
         let list = run(&cluster, &["list", "--state", word, "-o", "json"]).await.json();
@@ -121,7 +127,7 @@ async fn tasks_are_found_by_the_state_that_a_list_shows() {
         assert_eq!(rows(word).await, expected, "{word}");
     }
     let wrong = run(&cluster, &["list", "--state", "asleep"]).await;
-    wrong.failed(2, &["asleep", "QUEUED", "WAITING", "PAUSED"]);
+    wrong.expect_failure(2, &["asleep", "QUEUED", "WAITING", "PAUSED"]);
 }
 
 #[tokio::test]
@@ -159,7 +165,7 @@ async fn a_run_that_never_started_has_no_output_to_read() {
 }
 
 #[tokio::test]
-async fn a_task_may_follow_one_further_down_in_its_file() {
+async fn task_may_depend_on_later_task_in_same_file() {
     let cluster = start_node().await;
     let endpoint = &cluster.endpoints()[0];
     let follows = |name: &str, parent: &str| {
@@ -169,7 +175,7 @@ async fn a_task_may_follow_one_further_down_in_its_file() {
     let circle = follows("a", "b") + &follows("b", "a");
     run_at(endpoint, &words, circle.as_bytes())
         .await
-        .failed(2, &["circle: a, b"]);
+        .expect_failure(2, &["circle: a, b"]);
     let text = follows("b", "a") + "- {name: a, schedule: {every: 1h}, action: {sample: ok}}\n";
     for more in [&["--dry-run"][..], &[]] {
         let tasks = run_at(endpoint, &[&words[..], more].concat(), text.as_bytes())
@@ -186,7 +192,9 @@ async fn a_task_may_follow_one_further_down_in_its_file() {
 #[tokio::test]
 async fn an_update_says_that_the_task_is_paused() {
     let cluster = full_cluster().await;
-    let shown = run(&cluster, &["update", "report", "--tries", "4"]).await.done();
+    let shown = run(&cluster, &["update", "report", "--tries", "4"])
+        .await
+        .expect_success();
     assert!(shown.contains("(paused)"), "{shown}");
 }
 
@@ -195,7 +203,7 @@ async fn two_tasks_of_a_file_with_one_name_are_refused() {
     let cluster = Fixture::start();
     let text = "- {name: a, action: {sample: ok}}\n".repeat(2);
     let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text.as_bytes()).await;
-    ran.failed(2, &["tasks 1 and 2", "\"a\""]);
+    ran.expect_failure(2, &["tasks 1 and 2", "\"a\""]);
     assert!(cluster.received().is_empty());
 }
 
@@ -205,7 +213,7 @@ async fn task_files_may_be_in_utf_16() {
     let text = "\u{feff}{name: täglich, action: {sample: ok}}\r\n";
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], &wide).await;
-    let shown = ran.done();
+    let shown = ran.expect_success();
     assert!(shown.contains("täglich"), "{shown}");
 }
 
@@ -244,7 +252,7 @@ async fn a_container_without_workers_is_warned_of() {
 }
 
 #[tokio::test]
-async fn a_dry_run_refuses_what_the_cluster_would_refuse() {
+async fn dry_run_refuses_unknown_parent_or_calendar() {
     let cluster = start_node().await;
     for (schedule, problem) in [
         ("after: nobody", "there is no task nobody"),
@@ -262,21 +270,21 @@ async fn a_dry_run_refuses_what_the_cluster_would_refuse() {
 }
 
 #[tokio::test]
-async fn advice_names_what_was_meant() {
-    let stop = run_alone(&["stop", "backup"]).await;
+async fn errors_suggest_similar_verb_or_task_name() {
+    let stop = run_without_cluster(&["stop", "backup"]).await;
     assert!(!stop.stderr.contains("shutdown"), "{stop:?}");
-    stop.failed(2, &["`schedcli cancel`"]);
+    stop.expect_failure(2, &["`schedcli cancel`"]);
     let cluster = start_node().await;
     run(&cluster, &["enqueue", "--manual", "--name", "z18", "--sample", "ok"])
         .await
-        .done();
+        .expect_success();
     run(&cluster, &["get", "z8"])
         .await
-        .failed(4, &["did you mean \"z18\"?"]);
+        .expect_failure(4, &["did you mean \"z18\"?"]);
     run(&cluster, &["enqueue", "--after", "z8", "--sample", "ok"])
         .await
-        .failed(1, &["--after: there is no task z8", "did you mean \"z18\"?"]);
-    run(&cluster, &["dequeue", "z18"]).await.done();
+        .expect_failure(1, &["--after: there is no task z8", "did you mean \"z18\"?"]);
+    run(&cluster, &["dequeue", "z18"]).await.expect_success();
     let ran = run(&cluster, &["get", "z8"]).await;
     assert!(ran.code == 4 && !ran.stderr.contains("did you mean"), "{ran:?}");
 }
@@ -285,8 +293,10 @@ async fn advice_names_what_was_meant() {
 async fn passwords_are_masked_and_bounds_are_shown() {
     let cluster = Fixture::start();
     let flags = "enqueue --name x --every 5m --count 7 --http https://ann:pass@x.org/ --header Authorization:abc";
-    run(&cluster, &flags.split(' ').collect::<Vec<_>>()).await.done();
-    let shown = run(&cluster, &["get", "x"]).await.done();
+    run(&cluster, &flags.split(' ').collect::<Vec<_>>())
+        .await
+        .expect_success();
+    let shown = run(&cluster, &["get", "x"]).await.expect_success();
     assert!(
         shown.contains("https://ann:***@x.org/") && !shown.contains("abc"),
         "{shown}"
@@ -300,14 +310,14 @@ async fn passwords_are_masked_and_bounds_are_shown() {
 }
 
 #[tokio::test]
-async fn runs_show_how_long_the_worker_took() {
+async fn run_list_shows_duration_measured_by_worker() {
     let cluster = full_cluster().await;
     let late = v1::Run {
-        ended_at_unix_ms: Some(T + 864_000_000),
+        ended_at_unix_ms: Some(BASE_TIME_MS + 864_000_000),
         ran_ms: Some(42_000),
         ..full_run()
     };
     cluster.state().runs.insert((1, 2), late);
-    let shown = run(&cluster, &["runs"]).await.done();
+    let shown = run(&cluster, &["runs"]).await.expect_success();
     assert!(shown.contains(" 42s ") && !shown.contains("10d"), "{shown}");
 }

@@ -39,7 +39,7 @@ async fn calendars_are_set_imported_shown_and_deleted() {
     // It exists by now.
     run(&cluster, &[&set[..], &interval[..]].concat())
         .await
-        .failed(1, &["generation 1"]);
+        .expect_failure(1, &["generation 1"]);
     let shown = run(&cluster, &["calendar", "get", "holidays", "-o", "json"])
         .await
         .json();
@@ -74,22 +74,24 @@ async fn calendars_are_set_imported_shown_and_deleted() {
     let broken = HOLIDAYS.replace("PT12H", "12 hours");
     run_at(&endpoints, &[&import[..], &["--strict"]].concat(), broken.as_bytes())
         .await
-        .failed(2, &["standard input, line 9", "12 hours", "PT2H30M", "--strict"]);
+        .expect_failure(2, &["standard input, line 9", "12 hours", "PT2H30M", "--strict"]);
 
     assert!(
         run(&cluster, &["calendar", "list"])
             .await
-            .done()
+            .expect_success()
             .contains("Europe/Zurich")
     );
-    run(&cluster, &["calendar", "delete", "holidays"]).await.done();
+    run(&cluster, &["calendar", "delete", "holidays"])
+        .await
+        .expect_success();
     run(&cluster, &["calendar", "get", "holidays"])
         .await
-        .failed(4, &["does not exist"]);
+        .expect_failure(4, &["does not exist"]);
 }
 
 #[tokio::test]
-async fn an_address_is_left_to_the_cluster_with_all_options() {
+async fn import_from_url_sends_source_with_all_options() {
     let cluster = Fixture::start();
     let url = "https://example.org/private/holidays.ics";
     let import = ["calendar", "import", "holidays", "--url", url, "--tz", "Europe/Zurich"];
@@ -103,7 +105,9 @@ async fn an_address_is_left_to_the_cluster_with_all_options() {
         "--invert",
         "--strict",
     ];
-    run(&cluster, &[&import[..], &options[..]].concat()).await.done();
+    run(&cluster, &[&import[..], &options[..]].concat())
+        .await
+        .expect_success();
     let calendar = cluster.executed::<v1::SetCalendarRequest>().remove(0).calendar;
     let summary = v1::CalendarSummary {
         source: calendar.clone().and_then(|calendar| calendar.source),
@@ -133,14 +137,14 @@ async fn an_address_is_left_to_the_cluster_with_all_options() {
         "problem": null,
     });
     assert_eq!(shown["source"], expected);
-    let table = run(&cluster, &["calendar", "get", "holidays"]).await.done();
+    let table = run(&cluster, &["calendar", "get", "holidays"]).await.expect_success();
     assert!(table.contains(url) && table.contains("next read"), "{table}");
-    let list = run(&cluster, &["calendar", "list"]).await.done();
+    let list = run(&cluster, &["calendar", "list"]).await.expect_success();
     assert!(list.contains("read 1970-01-01"), "{list}");
 }
 
 /// Imports a file in UTC and returns what it says, and the days and intervals of the calendar.
-async fn imported(cluster: &Cluster, flags: &[&str], file: &str) -> (String, String) {
+async fn import_calendar(cluster: &Cluster, flags: &[&str], file: &str) -> (String, String) {
     let import = [
         "calendar",
         "import",
@@ -160,11 +164,11 @@ async fn imported(cluster: &Cluster, flags: &[&str], file: &str) -> (String, Str
 }
 
 #[tokio::test]
-async fn an_import_says_what_it_leaves_out_and_keeps_times_open() {
+async fn import_reports_skipped_events_and_keeps_open_times() {
     let cluster = start_node().await;
     let file = "BEGIN:VCALENDAR\nBEGIN:VEVENT\nSUMMARY:Christmas\nDTSTART:20271224\nDTEND:20271226\nEND:VEVENT\n\
         BEGIN:VEVENT\nSUMMARY:Party\nDTSTART;TZID=Nowhere:20270601T180000\nDURATION:PT2H\nEND:VEVENT\nEND:VCALENDAR\n";
-    let (said, closed) = imported(&cluster, &[], file).await;
+    let (said, closed) = import_calendar(&cluster, &[], file).await;
     assert_eq!(closed, "[2027-12-24,2027-12-25] []");
     for part in [
         "standard input, line 9 (Party)",
@@ -183,18 +187,18 @@ async fn an_import_says_what_it_leaves_out_and_keeps_times_open() {
         "--open",
         "2027-12-24T00:00/2027-12-24T12:00",
     ];
-    let (said, closed) = imported(&cluster, &half, file).await;
+    let (said, closed) = import_calendar(&cluster, &half, file).await;
     assert_eq!(
         (said.as_str(), closed.as_str()),
         ("", "[2027-12-25] [{from:2027-12-24T12:00,to:2027-12-25T00:00}]")
     );
-    let (_, closed) = imported(&cluster, &["--only", "christmas", "--open", "2027-12-25"], file).await;
+    let (_, closed) = import_calendar(&cluster, &["--only", "christmas", "--open", "2027-12-25"], file).await;
     assert_eq!(closed, "[2027-12-24] []");
-    let (_, closed) = imported(&cluster, &["--only", "christmas", "--invert"], file).await;
+    let (_, closed) = import_calendar(&cluster, &["--only", "christmas", "--invert"], file).await;
     let expected = "[] [{from:2027-01-01T00:00,to:2027-12-24T00:00},{from:2027-12-26T00:00,to:2027-12-31T00:00}]";
     assert_eq!(closed, expected);
     // An empty feed is valid, but may be unexpected.
-    let (said, closed) = imported(&cluster, &[], "BEGIN:VCALENDAR\nEND:VCALENDAR\n").await;
+    let (said, closed) = import_calendar(&cluster, &[], "BEGIN:VCALENDAR\nEND:VCALENDAR\n").await;
     assert_eq!(closed, "[] []");
     assert!(said.contains("closes no time"), "{said}");
 }

@@ -1,8 +1,8 @@
 //! Changing definitions, history and settings.
 
-use crate::fixture::{Fixture, T};
-use crate::support::{run, run_alone, start_node, start_node_with_slots};
-use crate::verbs::action;
+use crate::fixture::{BASE_TIME_MS, Fixture};
+use crate::support::{run, run_without_cluster, start_node, start_node_with_slots};
+use crate::verbs::decode_action;
 use sched_client::v1;
 use sched_core::Timestamp;
 use sched_core::call::Call;
@@ -13,33 +13,33 @@ use sched_proto::action::Action;
 use sched_proto::convert::{failure, from_wire};
 
 /// Returns a task as the cluster has it.
-fn stored(cluster: &Fixture, id: u64) -> TaskSpec {
+fn stored_spec(cluster: &Fixture, id: u64) -> TaskSpec {
     let spec = cluster.state().tasks[&id].spec.clone().expect("a task");
-    from_wire::task_spec(spec, Timestamp::from_millis(T)).expect("acceptable")
+    from_wire::task_spec(spec, Timestamp::from_millis(BASE_TIME_MS)).expect("acceptable")
 }
 
 async fn update(cluster: &Fixture, flags: &[&str]) -> TaskSpec {
-    run(cluster, &[&["update", "x"], flags].concat()).await.done();
-    stored(cluster, 1)
+    run(cluster, &[&["update", "x"], flags].concat()).await.expect_success();
+    stored_spec(cluster, 1)
 }
 
 /// A cluster with a task `x`.
-async fn with_task(flags: &[&str]) -> Fixture {
+async fn cluster_with_task(flags: &[&str]) -> Fixture {
     let cluster = Fixture::start();
     run(&cluster, &[&["enqueue", "--name", "x"], flags].concat())
         .await
-        .done();
+        .expect_success();
     cluster
 }
 
 #[tokio::test]
-async fn an_update_changes_what_is_given_and_nothing_else() {
+async fn update_changes_only_given_fields() {
     let flags = "--cron 0_9_*_*_* --tz Europe/Zurich --jitter 30s --until 2028-01-01 --label team=a --label tier=1 --owner ann \
                  --tries 3 --group g:2 --require gpu=yes --env A=1 --env B=2 --stdin @/dev/null --dir /srv -- cat @x";
     let flags: Vec<String> = flags.split_whitespace().map(|flag| flag.replace('_', " ")).collect();
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let cluster = with_task(&flags).await;
-    let before = stored(&cluster, 1);
+    let cluster = cluster_with_task(&flags).await;
+    let before = stored_spec(&cluster, 1);
     assert_eq!(
         update(&cluster, &["--description", "d"]).await,
         TaskSpec {
@@ -64,7 +64,7 @@ async fn an_update_changes_what_is_given_and_nothing_else() {
     assert_eq!(now.labels.len(), 3);
     assert_eq!((now.labels["team"].as_str(), now.labels["tier"].as_str()), ("b", "1"));
     assert_eq!(now.policy.pairs().filter(|(name, _)| *name == "require").count(), 2);
-    let Action::Command(command) = action(&now) else {
+    let Action::Command(command) = decode_action(&now) else {
         panic!("{now:?}")
     };
     assert_eq!(
@@ -92,7 +92,7 @@ async fn an_update_changes_what_is_given_and_nothing_else() {
         &["--http", "http://localhost/x", "--expect-header", "Content-Type: json"],
     )
     .await;
-    let Action::Http(http) = action(&now) else {
+    let Action::Http(http) = decode_action(&now) else {
         panic!("{now:?}")
     };
     assert_eq!(
@@ -100,7 +100,7 @@ async fn an_update_changes_what_is_given_and_nothing_else() {
         ("GET", "Content-Type")
     );
     let kept = update(&cluster, &["--http-timeout", "5s"]).await;
-    let Action::Http(http) = action(&kept) else {
+    let Action::Http(http) = decode_action(&kept) else {
         panic!("{kept:?}")
     };
     assert_eq!((http.expect_headers.len(), http.timeout_ms), (1, Some(5_000)));
@@ -126,8 +126,8 @@ async fn an_update_changes_what_is_given_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn what_no_text_can_hold_survives_an_update() {
-    let cluster = with_task(&["--", "cat"]).await;
+async fn update_preserves_binary_stdin() {
+    let cluster = cluster_with_task(&["--", "cat"]).await;
     {
         let mut state = cluster.state();
         let spec = state.tasks.get_mut(&1).expect("task 1").spec.as_mut().expect("a task");
@@ -140,7 +140,7 @@ async fn what_no_text_can_hold_survives_an_update() {
         command.stdin = vec![0xff, 0, b'@'].into();
     }
     let now = update(&cluster, &["--dir", "/tmp"]).await;
-    let Action::Command(command) = action(&now) else {
+    let Action::Command(command) = decode_action(&now) else {
         panic!("{now:?}")
     };
     assert_eq!(
@@ -148,30 +148,30 @@ async fn what_no_text_can_hold_survives_an_update() {
         (&[0xff, 0, b'@'][..], Some("/tmp"))
     );
     let now = update(&cluster, &["--unset", "action.stdin"]).await;
-    let Action::Command(command) = action(&now) else {
+    let Action::Command(command) = decode_action(&now) else {
         panic!("{now:?}")
     };
     assert!(command.stdin.is_empty());
 }
 
 #[tokio::test]
-async fn an_update_of_another_generation_is_refused_when_one_is_named_and_else_read_again() {
-    let cluster = with_task(&["--manual", "--sample", "ok"]).await;
+async fn update_conflict_is_retried_unless_generation_is_given() {
+    let cluster = cluster_with_task(&["--manual", "--sample", "ok"]).await;
     let conflict = Fault::Refuse(failure(v1::FailureKind::Conflict, "task 1 is at generation 3"));
     cluster.fault_at(Call::Update, conflict.clone());
     let named = ["update", "x", "--generation", "7", "--tries", "2"];
-    run(&cluster, &named).await.failed(1, &["generation 3"]);
-    run(&cluster, &named).await.done();
+    run(&cluster, &named).await.expect_failure(1, &["generation 3"]);
+    run(&cluster, &named).await.expect_success();
     assert_eq!(cluster.executed::<v1::UpdateRequest>()[0].generation, 7);
     // It changes between the read and the write, once.
     cluster.fault_at(Call::Update, conflict);
-    run(&cluster, &["update", "x", "--tries", "4"]).await.done();
-    assert_eq!(stored(&cluster, 1).policy.get("tries"), Some("4"));
+    run(&cluster, &["update", "x", "--tries", "4"]).await.expect_success();
+    assert_eq!(stored_spec(&cluster, 1).policy.get("tries"), Some("4"));
 }
 
 #[tokio::test]
-async fn what_an_update_cannot_mean_is_refused_before_anything_is_sent() {
-    let cluster = with_task(&["--every", "5m", "--sample", "ok"]).await;
+async fn invalid_update_is_refused_before_sending() {
+    let cluster = cluster_with_task(&["--every", "5m", "--sample", "ok"]).await;
     for (flags, parts) in [
         (&[][..], &["update: names nothing to change", "--tries 3"][..]),
         (&["--unset", "tries"], &["--unset", "\"tries\"", "policy.tries"]),
@@ -184,7 +184,7 @@ async fn what_an_update_cannot_mean_is_refused_before_anything_is_sent() {
     ] {
         run(&cluster, &[&["update", "x"], flags].concat())
             .await
-            .failed(2, parts);
+            .expect_failure(2, parts);
     }
     assert!(!cluster.received().contains(&Call::Update));
 }
@@ -211,9 +211,9 @@ async fn settings_are_listed_set_and_unset() {
         (setting("grace")["value"].as_str(), setting("grace")["set"].as_bool()),
         (Some("1h"), Some(false))
     );
-    assert_eq!(run(&cluster, &["config", "get", "tries"]).await.done(), "3\n");
-    run(&cluster, &["config", "unset", "tries"]).await.done();
-    assert_eq!(run(&cluster, &["config", "get", "tries"]).await.done(), "1\n");
+    assert_eq!(run(&cluster, &["config", "get", "tries"]).await.expect_success(), "3\n");
+    run(&cluster, &["config", "unset", "tries"]).await.expect_success();
+    assert_eq!(run(&cluster, &["config", "get", "tries"]).await.expect_success(), "1\n");
     for (words, parts) in [
         (
             &["set", "trys=3"][..],
@@ -231,13 +231,15 @@ async fn settings_are_listed_set_and_unset() {
         (&["unset", "x"], &["\"x\" is not a setting"]),
         (&["get", "over_lap"], &["did you mean \"overlap\"?"]),
     ] {
-        run(&cluster, &[&["config"], words].concat()).await.failed(2, parts);
+        run(&cluster, &[&["config"], words].concat())
+            .await
+            .expect_failure(2, parts);
     }
 }
 
 #[tokio::test]
-async fn history_is_deleted_when_somebody_means_it() {
-    let cluster = with_task(&["--manual", "--sample", "ok"]).await;
+async fn delete_history_requires_confirmation() {
+    let cluster = cluster_with_task(&["--manual", "--sample", "ok"]).await;
     cluster.reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply {
         runs: 3,
         ledger_lines: 0,
@@ -250,7 +252,9 @@ async fn history_is_deleted_when_somebody_means_it() {
         (Some(3), Some(0))
     );
     let words = "delete-history x --before 2027-03-01 --tz Europe/Zurich --state failed -y";
-    run(&cluster, &words.split(' ').collect::<Vec<_>>()).await.done();
+    run(&cluster, &words.split(' ').collect::<Vec<_>>())
+        .await
+        .expect_success();
     let sent = cluster.executed::<v1::DeleteHistoryRequest>();
     let sent: Vec<_> = sent
         .iter()
@@ -265,22 +269,22 @@ async fn history_is_deleted_when_somebody_means_it() {
     );
     run(&cluster, &["delete-history", "x"])
         .await
-        .failed(2, &["delete-history", "--yes"]);
+        .expect_failure(2, &["delete-history", "--yes"]);
 
-    run_alone(&["delete-history", "x", "-y", "--state", "lost"])
+    run_without_cluster(&["delete-history", "x", "-y", "--state", "lost"])
         .await
-        .failed(2, &["lost", "finished"]);
-    run_alone(&["delete-history", "x", "-y", "--before", "soon"])
+        .expect_failure(2, &["lost", "finished"]);
+    run_without_cluster(&["delete-history", "x", "-y", "--before", "soon"])
         .await
-        .failed(2, &["--before", "soon"]);
+        .expect_failure(2, &["--before", "soon"]);
 }
 
 #[tokio::test]
-async fn a_file_that_differs_from_a_task_that_has_ended_says_how_its_name_is_freed() {
+async fn applying_file_over_ended_task_suggests_dequeue() {
     let cluster = start_node_with_slots(1).await;
     run(&cluster, &["enqueue", "--name", "x", "--sample", "ok", "--wait"])
         .await
-        .done();
+        .expect_success();
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("x.yaml");
     std::fs::write(&path, "name: x\naction: {sample: fail}\n").expect("writable");

@@ -4,15 +4,15 @@ use crate::support::{run_in, start_node};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const REPO_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-fn page(name: &str) -> String {
-    let path = Path::new(TOP).join("docs").join(name);
+fn read_page(name: &str) -> String {
+    let path = Path::new(REPO_ROOT).join("docs").join(name);
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 /// Splits a command line at spaces, except within single quotes.
-fn words(line: &str) -> Vec<String> {
+fn split_command_line(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     for (index, piece) in line.split('\'').enumerate() {
         if index % 2 == 1 {
@@ -25,13 +25,13 @@ fn words(line: &str) -> Vec<String> {
 }
 
 /// Runs the examples of a page, and returns the page with what they print now.
-async fn played(page: &str) -> String {
+async fn run_page_examples(page: &str) -> String {
     let mut pieces = page.split("```console\n");
     let mut text = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
         let (block, rest) = piece.split_once("```").expect("a block ends");
         text.push_str("```console\n");
-        text.push_str(&played_block(block).await);
+        text.push_str(&run_example_block(block).await);
         text.push_str("```");
         text.push_str(rest);
     }
@@ -39,7 +39,7 @@ async fn played(page: &str) -> String {
 }
 
 /// Runs the commands of a block in a folder and with a cluster of their own. `$ cat FILE` makes the file from what follows.
-async fn played_block(block: &str) -> String {
+async fn run_example_block(block: &str) -> String {
     let folder = tempfile::tempdir().expect("a folder");
     let cluster = start_node().await;
     let mut steps: Vec<(&str, String)> = Vec::new();
@@ -61,15 +61,15 @@ async fn played_block(block: &str) -> String {
             std::fs::write(path, &output).expect("writable");
             output
         } else {
-            let line = words(command.strip_prefix("schedcli ").expect("a command of schedcli"));
+            let line = split_command_line(command.strip_prefix("schedcli ").expect("a command of schedcli"));
             let line: Vec<&str> = line.iter().map(String::as_str).collect();
             let ran = run_in(folder.path(), &cluster, &line).await;
             match output.strip_prefix("exit 2: ") {
                 Some(part) => {
-                    ran.failed(2, &[part.trim()]);
+                    ran.expect_failure(2, &[part.trim()]);
                     output
                 }
-                None => ran.done(),
+                None => ran.expect_success(),
             }
         };
         text.push_str(&format!("$ {command}\n{now}"));
@@ -79,20 +79,20 @@ async fn played_block(block: &str) -> String {
 
 /// Checks the `console` blocks of all pages. The `sh` blocks need real nodes: `tests/tests/cluster/docs.rs` runs them.
 #[tokio::test]
-async fn commands_print_what_the_pages_show() {
+async fn console_examples_in_docs_match_actual_output() {
     let mut examples = 0;
-    for entry in std::fs::read_dir(Path::new(TOP).join("docs")).expect("a folder") {
+    for entry in std::fs::read_dir(Path::new(REPO_ROOT).join("docs")).expect("a folder") {
         let name = entry.expect("an entry").file_name();
         let name = name.to_str().expect("text");
         if !name.ends_with(".md") {
             continue;
         }
-        let page = page(name);
+        let page = read_page(name);
         examples += page.matches("\n$ schedcli ").count();
-        let now = played(&page).await;
+        let now = run_page_examples(&page).await;
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             if now != page {
-                std::fs::write(Path::new(TOP).join("docs").join(name), now).expect("writable");
+                std::fs::write(Path::new(REPO_ROOT).join("docs").join(name), now).expect("writable");
             }
             continue;
         }
@@ -114,11 +114,11 @@ async fn commands_print_what_the_pages_show() {
 }
 
 /// Puts the text of all Rust files below a folder together.
-fn sources(folder: &Path, text: &mut String) {
+fn collect_sources(folder: &Path, text: &mut String) {
     for entry in std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display())) {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            sources(&path, text);
+            collect_sources(&path, text);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             text.push_str(&std::fs::read_to_string(&path).expect("a Rust file is text"));
         }
@@ -129,9 +129,9 @@ fn sources(folder: &Path, text: &mut String) {
 fn every_test_that_a_page_names_exists() {
     let mut tests = String::new();
     for folder in ["core/tests", "cli/tests", "tests/tests", "worker/src/tests"] {
-        sources(&Path::new(TOP).join(folder), &mut tests);
+        collect_sources(&Path::new(REPO_ROOT).join(folder), &mut tests);
     }
-    let page = page("from-indico.md");
+    let page = read_page("from-indico.md");
     let cells = page
         .lines()
         .filter_map(|line| line.strip_suffix(" |")?.rsplit_once("| "));
@@ -142,7 +142,7 @@ fn every_test_that_a_page_names_exists() {
         };
         named += 1;
         let exists = match name.ends_with(".txt") {
-            true => Path::new(TOP).join("core/testscripts").join(name).exists(),
+            true => Path::new(REPO_ROOT).join("core/testscripts").join(name).exists(),
             false => tests.contains(&format!("fn {name}(")),
         };
         assert!(exists, "docs/from-indico.md names {name}, which does not exist");
@@ -154,17 +154,17 @@ fn every_test_that_a_page_names_exists() {
 type Row = BTreeMap<String, String>;
 
 /// Reads the cells of a line, if it is one of a table.
-fn cells(line: &str) -> Option<Vec<String>> {
+fn parse_cells(line: &str) -> Option<Vec<String>> {
     let inner = line.strip_prefix('|')?.strip_suffix('|')?.replace("\\|", "\0");
     let cell = |cell: &str| cell.trim().replace('\0', "|");
     Some(inner.split('|').map(cell).collect())
 }
 
 /// Reads the tables of a page.
-fn rows(name: &str) -> Vec<Row> {
+fn read_table_rows(name: &str) -> Vec<Row> {
     let (mut rows, mut heads) = (Vec::new(), Vec::new());
-    for line in page(name).lines() {
-        match cells(line) {
+    for line in read_page(name).lines() {
+        match parse_cells(line) {
             None => heads.clear(),
             Some(cells) if cells.iter().all(|cell| cell.trim_matches('-').is_empty()) && !heads.is_empty() => {}
             Some(cells) if heads.is_empty() => heads = cells,
@@ -178,24 +178,24 @@ fn rows(name: &str) -> Vec<Row> {
 }
 
 /// Returns what stands between backticks in a column of a row.
-fn quoted<'a>(row: &'a Row, head: &str) -> Vec<&'a str> {
+fn code_spans<'a>(row: &'a Row, head: &str) -> Vec<&'a str> {
     let cell = row.get(head).map(String::as_str).unwrap_or_default();
     cell.split('`').skip(1).step_by(2).collect()
 }
 
 /// Returns every verb that does something, from the page that is made from the program itself.
-pub(crate) fn verbs() -> Vec<String> {
-    let rows = rows("commands.md");
+pub(crate) fn documented_verbs() -> Vec<String> {
+    let rows = read_table_rows("commands.md");
     rows.iter()
-        .flat_map(|row| quoted(row, "verb"))
+        .flat_map(|row| code_spans(row, "verb"))
         .map(str::to_owned)
         .collect()
 }
 
 /// Returns every flag with which `enqueue` describes a task: `--at`.
 pub(crate) fn flags_of_enqueue() -> Vec<String> {
-    let rows = rows("tasks.md");
-    let flags = rows.iter().flat_map(|row| quoted(row, "flag"));
+    let rows = read_table_rows("tasks.md");
+    let flags = rows.iter().flat_map(|row| code_spans(row, "flag"));
     let first = |flag: &str| flag.split_whitespace().next().unwrap_or_default().to_owned();
     flags.map(first).collect()
 }

@@ -4,7 +4,7 @@ use crate::support::{run, run_at, start_node};
 use sched_core::Timestamp;
 use std::time::SystemTime;
 
-fn ago(ms: i64) -> String {
+fn instant_ms_ago(ms: i64) -> String {
     let now = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .expect("after 1970");
@@ -13,21 +13,21 @@ fn ago(ms: i64) -> String {
 }
 
 #[tokio::test]
-async fn a_dry_run_says_what_becomes_of_a_past_time() {
+async fn dry_run_reports_whether_past_time_is_refused_or_runs_at_once() {
     let cluster = start_node().await;
-    let soon_enough = ago(600_000);
+    let soon_enough = instant_ms_ago(600_000);
     let at = async |at: &str, more: &[&str]| {
         let words = ["enqueue", "--dry-run", "--sample", "ok", "--at", at];
         run(&cluster, &[&words[..], more].concat()).await
     };
     at("2020-01-01T00:00:00Z", &[])
         .await
-        .failed(1, &["--at: 2020", "in the past", "--late-ok"]);
+        .expect_failure(1, &["--at: 2020", "in the past", "--late-ok"]);
     for ran in [
         at("2020-01-01T00:00:00Z", &["--late-ok"]).await,
         at(&soon_enough, &[]).await,
     ] {
-        let shown = ran.done();
+        let shown = ran.expect_success();
         assert!(shown.contains("would be created; runs at once"), "{shown}");
     }
     // The same in a file.
@@ -47,7 +47,9 @@ async fn a_dry_run_shows_the_first_run_of_a_new_definition() {
     let try_out = async |schedule: &str, more: &[&str]| {
         let text = format!("{{name: a, schedule: {{{schedule}}}, action: {{sample: ok}}}}");
         let words = [&["enqueue", "-f", "-"][..], more].concat();
-        run_at(&cluster.endpoints()[0], &words, text.as_bytes()).await.done()
+        run_at(&cluster.endpoints()[0], &words, text.as_bytes())
+            .await
+            .expect_success()
     };
     let at = |year: u32| format!("at: \"{year}-01-15T10:00\", tz: Europe/Zurich");
     assert!(
@@ -62,5 +64,5 @@ async fn a_dry_run_shows_the_first_run_of_a_new_definition() {
         "{shown}"
     );
     let taken = run(&cluster, &["enqueue", "--dry-run", "--name", "a", "--sample", "ok"]).await;
-    taken.failed(1, &["there is a task \"a\" already"]);
+    taken.expect_failure(1, &["there is a task \"a\" already"]);
 }

@@ -3,20 +3,20 @@
 use crate::docs::flags_of_enqueue;
 use crate::fixture::Fixture;
 use crate::support::run;
-use crate::verbs::{action, enqueued};
+use crate::verbs::{decode_action, enqueue_and_read_spec};
 use sched_core::task::POLICIES;
 use sched_proto::action::{Action, ProcessLimits};
 
 #[tokio::test]
-async fn flags_that_go_with_others_reach_the_cluster_too() {
+async fn exdate_calendar_user_and_limit_flags_reach_the_cluster() {
     let cluster = Fixture::start();
     let line = "--rrule FREQ=DAILY --exdate 2027-01-06T00:00:00Z --calendar holidays --calendar freeze \
                 --user backup --limit-cpu 90s --limit-memory 64M --limit-files 100 -- ls";
     let flags: Vec<&str> = line.split_whitespace().collect();
-    let spec = enqueued(&cluster, &flags).await;
+    let spec = enqueue_and_read_spec(&cluster, &flags).await;
     assert!(spec.schedule.to_string().contains(" -1 dates"), "{}", spec.schedule);
     assert_eq!(spec.bounds.calendars, ["holidays", "freeze"]);
-    let Action::Command(command) = action(&spec) else {
+    let Action::Command(command) = decode_action(&spec) else {
         panic!("{:?}", spec.action);
     };
     let expected = ProcessLimits {
@@ -40,7 +40,7 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
     let env = format!("A=@{file}");
     let line = "--env B=b@c --secret-env PGPASSWORD=db --secret-input sql -- psql";
     let flags: Vec<&str> = ["--env", env.as_str()].into_iter().chain(line.split(' ')).collect();
-    let Action::Command(command) = action(&enqueued(&cluster, &flags).await) else {
+    let Action::Command(command) = decode_action(&enqueue_and_read_spec(&cluster, &flags).await) else {
         panic!("no command");
     };
     assert_eq!(
@@ -58,13 +58,13 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
         "--secret-header",
         "Authorization=Bearer {api}",
     ];
-    let Action::Http(http) = action(&enqueued(&cluster, &flags).await) else {
+    let Action::Http(http) = decode_action(&enqueue_and_read_spec(&cluster, &flags).await) else {
         panic!("no http");
     };
     assert_eq!(http.headers[0].value, "from a file");
     let secret = &http.secret_headers["Authorization"];
     assert_eq!((secret.prefix.as_str(), secret.name.as_str()), ("Bearer ", "api"));
-    let shown = run(&cluster, &["get", "2"]).await.done();
+    let shown = run(&cluster, &["get", "2"]).await.expect_success();
     assert!(shown.contains("Authorization=Bearer {api}"), "{shown}");
 }
 
@@ -73,7 +73,7 @@ async fn containers_and_jobs_reach_the_cluster() {
     let cluster = Fixture::start();
     let line = "--image alpine --entrypoint /bin/sh --volume /srv:/srv:ro --cpus 0.5 --pull always --network none --privileged -- -c ls";
     let flags: Vec<&str> = line.split_whitespace().collect();
-    let Action::Container(container) = action(&enqueued(&cluster, &flags).await) else {
+    let Action::Container(container) = decode_action(&enqueue_and_read_spec(&cluster, &flags).await) else {
         panic!("no container");
     };
     assert_eq!(
@@ -87,8 +87,12 @@ async fn containers_and_jobs_reach_the_cluster() {
     assert!(container.privileged && container.volumes.len() == 1 && container.limits.is_some());
 
     let job = r#"{"spec":{"template":{"spec":{"containers":[{"name":"a","image":"alpine"}]}}}}"#;
-    let spec = enqueued(&cluster, &["--kubernetes", job]).await;
-    assert!(matches!(action(&spec), Action::Kubernetes(_)), "{:?}", spec.action);
+    let spec = enqueue_and_read_spec(&cluster, &["--kubernetes", job]).await;
+    assert!(
+        matches!(decode_action(&spec), Action::Kubernetes(_)),
+        "{:?}",
+        spec.action
+    );
 }
 
 #[tokio::test]
@@ -100,7 +104,7 @@ async fn every_policy_has_a_flag_that_reaches_the_cluster() {
         .flat_map(|policy| [flag(policy.name), policy.example.to_owned()]);
     let flags: Vec<String> = flags.chain(["--sample".to_owned(), "ok".to_owned()]).collect();
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let spec = enqueued(&cluster, &flags).await;
+    let spec = enqueue_and_read_spec(&cluster, &flags).await;
     for policy in POLICIES {
         assert_eq!(spec.policy.get(policy.name), Some(policy.example), "{}", policy.name);
     }
@@ -108,7 +112,7 @@ async fn every_policy_has_a_flag_that_reaches_the_cluster() {
 
 /// A flag without a test may have no effect.
 #[test]
-fn no_flag_of_enqueue_is_forgotten() {
+fn every_enqueue_flag_is_used_in_a_test() {
     let tests = [
         include_str!("enqueue.rs"),
         include_str!("verbs.rs"),

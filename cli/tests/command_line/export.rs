@@ -22,38 +22,38 @@ async fn an_export_applied_to_an_empty_cluster_gives_the_same_export() {
     let cluster = start_node().await;
     run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], FILE.as_bytes())
         .await
-        .done();
+        .expect_success();
     // By id, which another cluster would not know.
     run(
         &cluster,
         &["enqueue", "--name", "by-id", "--after-each", "1", "--sample", "ok"],
     )
     .await
-    .done();
+    .expect_success();
     for format in ["table", "json"] {
         let words = ["export", "--all", "-o", format];
-        let exported = run(&cluster, &words).await.done();
+        let exported = run(&cluster, &words).await.expect_success();
         for number in ["9007199254740993", "1800000000000000001"] {
             assert!(exported.contains(number), "{exported}");
         }
         let other = start_node().await;
         run_at(&other.endpoints()[0], &["enqueue", "-f", "-"], exported.as_bytes())
             .await
-            .done();
+            .expect_success();
 
-        assert_eq!(run(&other, &words).await.done(), exported);
+        assert_eq!(run(&other, &words).await.expect_success(), exported);
     }
     let one = run(&cluster, &["export", "by-id", "-o", "json"]).await.json();
     assert_eq!(one[0]["schedule"]["after_each"], serde_json::json!(["first"]));
 }
 
 #[tokio::test]
-async fn what_no_document_can_hold_is_left_out_and_told() {
+async fn export_skips_and_reports_tasks_with_binary_fields() {
     let cluster = Fixture::start();
     for name in ["bytes", "text"] {
         run(&cluster, &["enqueue", "--manual", "--name", name, "--", "cat"])
             .await
-            .done();
+            .expect_success();
     }
     {
         let mut state = cluster.state();

@@ -171,7 +171,7 @@ impl Fixture {
 const OUTPUT: &[u8] = b"looking\n\x1b[31mbroken";
 
 /// Begins 2027-01-15T08:00:00Z.
-pub(crate) const T: i64 = 1_800_000_000_000;
+pub(crate) const BASE_TIME_MS: i64 = 1_800_000_000_000;
 
 /// A run in which every field is set.
 pub(crate) fn full_run() -> v1::Run {
@@ -180,10 +180,10 @@ pub(crate) fn full_run() -> v1::Run {
         task_name: Some("report".into()),
         state: v1::RunState::Failed.into(),
         manual: true,
-        scheduled_at_unix_ms: T,
-        assigned_at_unix_ms: Some(T + 7),
-        started_at_unix_ms: Some(T + 8),
-        ended_at_unix_ms: Some(T + 1_008),
+        scheduled_at_unix_ms: BASE_TIME_MS,
+        assigned_at_unix_ms: Some(BASE_TIME_MS + 7),
+        started_at_unix_ms: Some(BASE_TIME_MS + 8),
+        ended_at_unix_ms: Some(BASE_TIME_MS + 1_008),
         late_ms: Some(7),
         ran_ms: Some(1_000),
         worker: "node-1".into(),
@@ -208,7 +208,7 @@ fn attempt(ended: v1::AttemptEnd) -> v1::Attempt {
         token_index: 17,
         token_position: 3,
         worker: "node-1".into(),
-        assigned_at_unix_ms: T + 7,
+        assigned_at_unix_ms: BASE_TIME_MS + 7,
         ended: ended.into(),
     }
 }
@@ -219,8 +219,8 @@ pub(crate) fn pending_run() -> v1::Run {
         id: Some(v1::RunId { task: 1, number: 3 }),
         state: v1::RunState::Pending.into(),
         pending: v1::Pending::Delayed.into(),
-        delayed_until_unix_ms: Some(T + 60_000),
-        scheduled_at_unix_ms: T,
+        delayed_until_unix_ms: Some(BASE_TIME_MS + 60_000),
+        scheduled_at_unix_ms: BASE_TIME_MS,
         ..v1::Run::default()
     }
 }
@@ -233,19 +233,19 @@ pub(crate) async fn full_cluster() -> Fixture {
         .into_iter()
         .chain(flags.split(' '))
         .chain(["a b"]);
-    run(&cluster, &words.collect::<Vec<_>>()).await.done();
+    run(&cluster, &words.collect::<Vec<_>>()).await.expect_success();
     {
         let mut state = cluster.state();
-        fill(state.tasks.get_mut(&1).expect("just enqueued"));
+        populate_task(state.tasks.get_mut(&1).expect("just enqueued"));
         state.runs = [((1, 2), full_run()), ((1, 3), pending_run())].into();
         let missed = v1::LedgerMissed {
-            first_unix_ms: T,
-            last_unix_ms: T + 60_000,
+            first_unix_ms: BASE_TIME_MS,
+            last_unix_ms: BASE_TIME_MS + 60_000,
             count: 2,
             reason: "grace".into(),
         };
         state.ledger = vec![v1::LedgerLine {
-            at_unix_ms: T + 61_000,
+            at_unix_ms: BASE_TIME_MS + 61_000,
             fact: Some(v1::ledger_line::Fact::Missed(missed)),
         }];
     }
@@ -309,7 +309,7 @@ fn script_cluster(cluster: &Fixture) {
         kind: "enqueue".into(),
         task: 4,
         task_name: Some("kept".into()),
-        accepted_at_unix_ms: T,
+        accepted_at_unix_ms: BASE_TIME_MS,
         principal: "ann".into(),
     };
     cluster.reply::<v1::ShowSpoolRequest>(v1::ShowSpoolReply {
@@ -363,8 +363,8 @@ fn script_access(cluster: &Fixture) {
     cluster.reply::<v1::GetTrustRequest>(full_trust());
     cluster.reply::<v1::SetNamespaceRequest>(v1::SetNamespaceReply { generation: 1 });
     let rules = Some(v1::NamespaceRules {
-        actions: list(&["http"]),
-        users: list(&[]),
+        actions: allow_list(&["http"]),
+        users: allow_list(&[]),
         http: Some("public".into()),
         ..Default::default()
     });
@@ -377,7 +377,7 @@ fn script_access(cluster: &Fixture) {
     cluster.set_audit(audit_lines());
 }
 
-fn list(names: &[&str]) -> Option<v1::AllowList> {
+fn allow_list(names: &[&str]) -> Option<v1::AllowList> {
     let names = names.iter().map(ToString::to_string).collect();
     Some(v1::AllowList { names })
 }
@@ -387,15 +387,15 @@ fn full_token() -> v1::AccessToken {
         id: 7,
         name: "img".into(),
         role: "worker".into(),
-        namespaces: list(&["shop"]),
-        workers: list(&["img-"]),
-        queues: list(&["images", "thumbnails"]),
-        labels: list(&[]),
+        namespaces: allow_list(&["shop"]),
+        workers: allow_list(&["img-"]),
+        queues: allow_list(&["images", "thumbnails"]),
+        labels: allow_list(&[]),
         uses_left: None,
-        expires_at_unix_ms: Some(T + 86_400_000),
-        created_at_unix_ms: T,
+        expires_at_unix_ms: Some(BASE_TIME_MS + 86_400_000),
+        created_at_unix_ms: BASE_TIME_MS,
         by: "ann".into(),
-        last_used_unix_ms: Some(T),
+        last_used_unix_ms: Some(BASE_TIME_MS),
         calls_per_second_max: Some(100),
     }
 }
@@ -405,8 +405,8 @@ fn full_secret() -> v1::SecretInfo {
         namespace: "shop".into(),
         name: "db".into(),
         version: 2,
-        hosts: list(&["db.example.org"]),
-        changed_at_unix_ms: T,
+        hosts: allow_list(&["db.example.org"]),
+        changed_at_unix_ms: BASE_TIME_MS,
         by: "ann".into(),
         locked: true,
     }
@@ -429,7 +429,7 @@ pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
     let line = |part: v1::AuditPart, number: u64, call: &str| v1::AuditLine {
         part: part.into(),
         number,
-        at_unix_ms: T + number as i64,
+        at_unix_ms: BASE_TIME_MS + number as i64,
         log_index: 900 + number,
         principal: "token 7".into(),
         name: "ann".into(),
@@ -454,14 +454,14 @@ pub(crate) fn audit_lines() -> Vec<v1::AuditLine> {
     ]
 }
 
-fn fill(task: &mut v1::Task) {
+fn populate_task(task: &mut v1::Task) {
     let spec = from_wire::task_spec(task.spec.clone().unwrap_or_default(), Timestamp::EPOCH).expect("a task");
     let policy = validate::task_spec(&spec, &Policy::default()).expect("valid");
     task.policy_defaults = to_wire::policy_defaults(&spec, &policy);
     task.state = v1::TaskState::Running.into();
     task.generation = 4;
     task.periodic = true;
-    task.last_scheduled_at_unix_ms = Some(T);
+    task.last_scheduled_at_unix_ms = Some(BASE_TIME_MS);
     task.runs_created = 3;
     task.live = vec![2];
     task.deferred = vec![3];
@@ -470,8 +470,8 @@ fn fill(task: &mut v1::Task) {
     task.pause = Some(v1::Pause {
         missed: None,
         note: "month end".into(),
-        until_unix_ms: Some(T + 86_400_000),
-        since_unix_ms: T,
+        until_unix_ms: Some(BASE_TIME_MS + 86_400_000),
+        since_unix_ms: BASE_TIME_MS,
     });
 }
 
@@ -541,13 +541,13 @@ pub(crate) fn full_status() -> v1::StatusReply {
         version: "0.1.0".into(),
         zone_data: "2026b (system)".into(),
         cluster: "00112233445566778899aabbccddeeff".into(),
-        now_unix_ms: T,
+        now_unix_ms: BASE_TIME_MS,
         workers: 3,
         slots: 192,
         failing: 2,
         paused: 1,
         tasks: 9,
-        state_unix_ms: T,
+        state_unix_ms: BASE_TIME_MS,
     }
 }
 
@@ -572,7 +572,7 @@ fn gone_worker() -> v1::Worker {
         name: "w2".into(),
         state: v1::WorkerState::Gone.into(),
         drain: Some(v1::Drain {
-            since_unix_ms: T,
+            since_unix_ms: BASE_TIME_MS,
             principal: String::new(),
             note: "new disk".into(),
         }),

@@ -1,27 +1,27 @@
 //! Texts that users and scripts rely on, kept in files.
 
-use crate::docs::verbs;
+use crate::docs::documented_verbs;
 use crate::fixture::full_cluster;
-use crate::support::{golden, kept, run, run_alone};
+use crate::support::{assert_golden, read_golden, run, run_without_cluster};
 use serde_json::Value;
 use std::fmt::Write as _;
 
 #[tokio::test]
-async fn help_is_as_it_was() {
-    let mut text = run_alone(&["--help"]).await.done();
-    for verb in verbs() {
+async fn help_matches_golden_file() {
+    let mut text = run_without_cluster(&["--help"]).await.expect_success();
+    for verb in documented_verbs() {
         let words: Vec<&str> = verb.split(' ').chain(["-h"]).collect();
-        let help = run_alone(&words).await.done();
+        let help = run_without_cluster(&words).await.expect_success();
         // The same for every verb; shown once, above.
         let (own, _) = help.split_once("\nGlobal options:").expect("global options");
         let example = help.find("\nExample").map_or("", |at| &help[at..]);
         write!(text, "\n==== {verb} ====\n{own}{example}").expect("into a String");
     }
-    golden("help.txt", &text);
+    assert_golden("help.txt", &text);
 }
 
 #[tokio::test]
-async fn data_has_the_shape_it_had() {
+async fn output_formats_match_golden_files() {
     let cluster = full_cluster().await;
     for (format, file) in [
         ("table", "data.txt"),
@@ -68,14 +68,14 @@ async fn data_has_the_shape_it_had() {
             let data = ran.stdout;
             write!(text, "==== {line} ====\n{data}\n").expect("into a String");
         }
-        golden(file, &text);
+        assert_golden(file, &text);
     }
 }
 
 #[tokio::test]
-async fn completion_scripts_know_the_verbs() {
+async fn completion_scripts_contain_the_verbs() {
     for shell in ["bash", "zsh", "fish"] {
-        let script = run_alone(&["completions", shell]).await.done();
+        let script = run_without_cluster(&["completions", shell]).await.expect_success();
         for verb in ["enqueue", "clear-spool", "--rrule"] {
             assert!(script.contains(verb.trim_start_matches('-')), "{shell} lacks {verb}");
         }
@@ -84,13 +84,14 @@ async fn completion_scripts_know_the_verbs() {
 
 #[tokio::test]
 async fn the_schema_needs_no_cluster() {
-    let schema: serde_json::Value = serde_json::from_str(&run_alone(&["schema"]).await.done()).expect("JSON");
+    let schema: serde_json::Value =
+        serde_json::from_str(&run_without_cluster(&["schema"]).await.expect_success()).expect("JSON");
     assert_eq!(schema["definitions"]["task"]["required"][0], "action");
 }
 
 /// The parts of a file of [`data_has_the_shape_it_had`], each under its command line.
-fn parts(file: &str) -> Vec<(String, String)> {
-    let text = kept(file);
+fn golden_sections(file: &str) -> Vec<(String, String)> {
+    let text = read_golden(file);
     let parts = text.split("==== ").skip(1);
     let part = |part: &str| {
         let (line, data) = part.split_once(" ====\n").expect("a command line");
@@ -100,7 +101,7 @@ fn parts(file: &str) -> Vec<(String, String)> {
 }
 
 /// Looks at every key and value: what users wrote themselves, as it is, is theirs.
-fn look(place: &str, value: &Value, wrong: &mut Vec<String>) {
+fn check_conventions(place: &str, value: &Value, wrong: &mut Vec<String>) {
     match value {
         Value::Object(map) => {
             for (key, value) in map {
@@ -123,37 +124,40 @@ fn look(place: &str, value: &Value, wrong: &mut Vec<String>) {
                     wrong.push(format!("{place} is no instant: {value}"));
                 }
                 if !["labels", "params", "document"].contains(&key.as_str()) {
-                    look(&place, value, wrong);
+                    check_conventions(&place, value, wrong);
                 }
             }
         }
-        Value::Array(list) => list.iter().for_each(|value| look(place, value, wrong)),
+        Value::Array(list) => list.iter().for_each(|value| check_conventions(place, value, wrong)),
         _ => {}
     }
 }
 
 /// Leaves keys alone, of a list those of its first element: what a format says of its own.
-fn shape(value: &Value) -> Value {
+fn key_structure(value: &Value) -> Value {
     match value {
-        Value::Object(map) => map.iter().map(|(key, value)| (key.clone(), shape(value))).collect(),
-        Value::Array(list) => list.first().map(shape).into_iter().collect(),
+        Value::Object(map) => map
+            .iter()
+            .map(|(key, value)| (key.clone(), key_structure(value)))
+            .collect(),
+        Value::Array(list) => list.first().map(key_structure).into_iter().collect(),
         _ => Value::Null,
     }
 }
 
 /// What [`data_has_the_shape_it_had`] holds down keeps to the rules: keys, instants, durations; and YAML has the keys that JSON has.
 #[test]
-fn data_keeps_to_its_conventions() {
-    let (json, yaml) = (parts("data.json.txt"), parts("data.yaml.txt"));
+fn output_follows_key_instant_and_duration_conventions() {
+    let (json, yaml) = (golden_sections("data.json.txt"), golden_sections("data.yaml.txt"));
     assert!(json.len() > 15 && json.len() == yaml.len(), "{} parts", json.len());
     let mut wrong = Vec::new();
     for ((line, json), (_, yaml)) in json.iter().zip(&yaml) {
         let json: Value = serde_json::from_str(json).expect("JSON");
         let yaml: Value = serde_saphyr::from_str(yaml).expect("YAML");
-        if shape(&json) != shape(&yaml) {
+        if key_structure(&json) != key_structure(&yaml) {
             wrong.push(format!("{line}: YAML and JSON have different keys"));
         }
-        look(line, &json, &mut wrong);
+        check_conventions(line, &json, &mut wrong);
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

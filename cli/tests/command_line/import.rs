@@ -1,18 +1,18 @@
 //! `import` and `next --from`: the plan, the documents, and what is refused.
 
-use crate::support::{run_alone, run_at};
+use crate::support::{run_at, run_without_cluster};
 
 const CRONTAB: &[u8] =
     b"MAILTO=ops@example.org\n# Nightly\n30 2 */2 * MON /usr/bin/backup --full\n@reboot /usr/bin/mount\n";
 const FLAGS: [&str; 7] = ["import", "crontab", "-", "--from", "debian", "--tz", "Europe/Berlin"];
 
-async fn import(more: &[&str], input: &[u8]) -> crate::support::Ran {
+async fn import(more: &[&str], input: &[u8]) -> crate::support::CliOutput {
     run_at("127.0.0.1:1", &[&FLAGS[..], more].concat(), input).await
 }
 
 #[tokio::test]
 async fn import_shows_a_plan_and_sends_nothing() {
-    let text = import(&[], CRONTAB).await.done();
+    let text = import(&[], CRONTAB).await.expect_success();
     for part in [
         "NEXT THERE",
         "-backup-",
@@ -50,27 +50,32 @@ async fn import_writes_documents_that_can_be_enqueued() {
 }
 
 #[tokio::test]
-async fn import_refuses_what_holds_no_jobs() {
-    import(&[], b"# nothing\n").await.failed(2, &["no job of crontab"]);
-    import(&[], b"\0\x01\xff").await.failed(2, &["is not UTF-8 text"]);
+async fn import_refuses_empty_or_invalid_input() {
+    import(&[], b"# nothing\n")
+        .await
+        .expect_failure(2, &["no job of crontab"]);
+    import(&[], b"\0\x01\xff")
+        .await
+        .expect_failure(2, &["is not UTF-8 text"]);
     import(&["--as", "container"], CRONTAB)
         .await
-        .failed(2, &["--as", "only for kubernetes"]);
-    run_alone(&["import", "kubernetes", "/dev/zero"])
+        .expect_failure(2, &["--as", "only for kubernetes"]);
+    run_without_cluster(&["import", "kubernetes", "/dev/zero"])
         .await
-        .failed(2, &["neither a file nor a folder"]);
-    run_alone(&["import", "quartz", "/absent"])
+        .expect_failure(2, &["neither a file nor a folder"]);
+    run_without_cluster(&["import", "quartz", "/absent"])
         .await
-        .failed(2, &["/absent"]);
+        .expect_failure(2, &["/absent"]);
     for system in ["kubernetes", "dkron", "quartz"] {
         let ran = run_at("127.0.0.1:1", &["import", system, "-", "--tz", "UTC"], b"{[<").await;
-        ran.failed(2, &["-: "]);
+        ran.expect_failure(2, &["-: "]);
     }
 }
 
 #[tokio::test]
 async fn next_explains_expressions_of_other_systems() {
-    let next = async |more: &[&str]| run_alone(&[&["next", "--after", "2027-01-01T00:00:00Z"], more].concat()).await;
+    let next =
+        async |more: &[&str]| run_without_cluster(&[&["next", "--after", "2027-01-01T00:00:00Z"], more].concat()).await;
     let json = next(&["--from", "quartz", "0 0 12 ? * 2-6", "-n", "1", "-o", "json"])
         .await
         .json();
@@ -81,12 +86,12 @@ async fn next_explains_expressions_of_other_systems() {
     );
     next(&["--from", "debian", "5/15 * * * *"])
         .await
-        .failed(2, &["is refused there"]);
+        .expect_failure(2, &["is refused there"]);
     next(&["--from", "systemd", "00:00:00.5"])
         .await
-        .failed(2, &["cannot be carried over"]);
-    next(&["--from", "quartz"]).await.failed(2, &["EXPRESSION"]);
+        .expect_failure(2, &["cannot be carried over"]);
+    next(&["--from", "quartz"]).await.expect_failure(2, &["EXPRESSION"]);
     next(&["--cron", "@daily", "@daily"])
         .await
-        .failed(2, &["cannot be used with"]);
+        .expect_failure(2, &["cannot be used with"]);
 }

@@ -1,8 +1,8 @@
 //! What is said when something is wrong, and with which exit code.
 
 use crate::fixture::Fixture;
-use crate::support::{run, run_alone, run_at, start_node};
-use crate::wrong_values::{Wrong, rows};
+use crate::support::{run, run_at, run_without_cluster, start_node};
+use crate::wrong_values::{InvalidValueCase, invalid_value_cases};
 use sched_client::v1;
 use sched_core::call::Call;
 use sched_fake::Fault;
@@ -10,7 +10,7 @@ use sched_proto::convert::failure;
 
 /// A node that was just started, and a mistyped name.
 #[tokio::test]
-async fn a_missing_member_is_reported_before_it_has_joined() {
+async fn promote_reports_unknown_node_while_waiting_for_it_to_join() {
     let cluster = Fixture::start();
     let node = |id, name: &str| v1::Node {
         id,
@@ -35,7 +35,7 @@ async fn a_missing_member_is_reported_before_it_has_joined() {
 }
 
 #[tokio::test]
-async fn wrong_usage_is_2_and_sends_nothing() {
+async fn usage_error_exits_with_2_and_sends_nothing() {
     let cluster = Fixture::start();
     let long = "x".repeat(257);
     for (arguments, parts) in [
@@ -294,13 +294,13 @@ async fn wrong_usage_is_2_and_sends_nothing() {
         (&["--endpoint", "", "status"], &["0 addresses"]),
         (&["--deadline", "x", "status"], &["--deadline"]),
     ] {
-        run(&cluster, arguments).await.failed(2, parts);
+        run(&cluster, arguments).await.expect_failure(2, parts);
     }
     assert!(cluster.received().is_empty());
 }
 
 /// Returns the words of the command line: verb, what is beside, flag and value, and a command, which comes last.
-fn words(row: &Wrong) -> Vec<String> {
+fn build_command_line(row: &InvalidValueCase) -> Vec<String> {
     let command = row.beside.strip_prefix("-- ");
     let before = if command.is_some() { "" } else { row.beside };
     let mut words: Vec<String> = [row.verb, before]
@@ -317,11 +317,11 @@ fn words(row: &Wrong) -> Vec<String> {
 
 /// Each message names the flag, the value, and what would be right.
 #[tokio::test]
-async fn each_wrong_value_is_named_with_its_flag_and_a_right_one() {
+async fn invalid_value_error_names_flag_value_and_valid_example() {
     let cluster = Fixture::start();
     let mut wrong = Vec::new();
-    for row in rows() {
-        let words = words(&row);
+    for row in invalid_value_cases() {
+        let words = build_command_line(&row);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let ran = run(&cluster, &words).await;
         let flag = format!("--{}", row.flag);
@@ -337,10 +337,10 @@ async fn each_wrong_value_is_named_with_its_flag_and_a_right_one() {
 }
 
 #[tokio::test]
-async fn refusals_are_1_and_unknown_things_are_4() {
+async fn refusal_exits_with_1_and_not_found_with_4() {
     let cluster = start_node().await;
     let ran = run(&cluster, &["enqueue", "--at", "2020-01-01T00:00:00Z", "--sample", "ok"]).await;
-    ran.failed(1, &["--late-ok"]);
+    ran.expect_failure(1, &["--late-ok"]);
     for arguments in [
         &["get", "9"][..],
         &["get", "nobody"],
@@ -353,12 +353,12 @@ async fn refusals_are_1_and_unknown_things_are_4() {
         &["logs", "9"],
         &["wait", "9"],
     ] {
-        run(&cluster, arguments).await.failed(4, &["does not exist"]);
+        run(&cluster, arguments).await.expect_failure(4, &["does not exist"]);
     }
     // The first failure decides, the rest is done all the same.
     run(&cluster, &["enqueue", "--manual", "--name", "here", "--sample", "ok"])
         .await
-        .done();
+        .expect_success();
     let ran = run(&cluster, &["dequeue", "nobody", "here"]).await;
     assert_eq!(ran.code, 4, "{ran:?}");
     assert!(
@@ -368,30 +368,30 @@ async fn refusals_are_1_and_unknown_things_are_4() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_3_and_says_who_was_asked() {
+async fn unreachable_cluster_exits_with_3_and_lists_endpoints() {
     let ran = run_at("127.0.0.1:1,127.0.0.1:2", &["status", "--deadline", "300ms"], b"").await;
-    ran.failed(
+    ran.expect_failure(
         3,
         &["127.0.0.1:1: Connection refused", "127.0.0.1:2: Connection refused"],
     );
 }
 
 #[tokio::test]
-async fn hostile_texts_do_not_reach_the_terminal_as_controls() {
+async fn control_sequences_from_cluster_are_escaped() {
     let cluster = Fixture::start();
     let evil = "\x1b]0;owned\x07";
     let refusal = failure(v1::FailureKind::WrongState, format!("bad {evil}"));
     cluster.fault(0, [Fault::Refuse(refusal)]);
     run(&cluster, &["resume", "x"])
         .await
-        .failed(1, &["bad \\u{1b}]0;owned\\u{7}"]);
+        .expect_failure(1, &["bad \\u{1b}]0;owned\\u{7}"]);
     run(
         &cluster,
         &["enqueue", "--manual", "--description", evil, "--sample", "ok"],
     )
     .await
-    .done();
-    let shown = run(&cluster, &["get", "1"]).await.done();
+    .expect_success();
+    let shown = run(&cluster, &["get", "1"]).await.expect_success();
     assert!(shown.contains("\\u{1b}]0;owned"), "{shown}");
     let json = run(&cluster, &["get", "1", "-o", "json"]).await.json();
     assert_eq!(json["description"], evil, "programs get the text itself");
@@ -413,7 +413,7 @@ async fn a_closed_pipe_is_no_error() {
 
 #[tokio::test]
 async fn without_arguments_the_help_is_shown() {
-    let ran = run_alone(&[]).await;
+    let ran = run_without_cluster(&[]).await;
     assert_eq!(ran.code, 2);
     assert!(ran.stderr.contains("Usage: schedcli"), "{ran:?}");
 }

@@ -1,11 +1,15 @@
 //! `schedcli next`, which needs no cluster.
 
-use crate::support::run_alone;
+use crate::support::run_without_cluster;
 
 #[tokio::test]
-async fn next_is_computed_here() {
+async fn next_lists_occurrences_without_a_cluster() {
     let after = ["--after", "2027-01-01T00:00:00Z"];
-    let next = async |flags: &[&str]| run_alone(&[&["next"], flags, &after[..]].concat()).await.done();
+    let next = async |flags: &[&str]| {
+        run_without_cluster(&[&["next"], flags, &after[..]].concat())
+            .await
+            .expect_success()
+    };
     assert_eq!(
         next(&["--cron", "0 9 * * 1-5", "--tz", "Europe/Zurich", "-n", "2"]).await,
         "Fri 2027-01-01 09:00 CET\nMon 2027-01-04 09:00 CET\n"
@@ -41,17 +45,17 @@ async fn next_is_computed_here() {
         "-o",
         "json",
     ];
-    let ran = run_alone(&[&ended[..], &after[..]].concat()).await;
+    let ran = run_without_cluster(&[&ended[..], &after[..]].concat()).await;
     assert!(ran.stderr.contains("does not occur"), "{ran:?}");
     assert_eq!(ran.json(), serde_json::json!([]));
 }
 
 #[tokio::test]
-async fn next_explains_what_a_schedule_means() {
-    let next = async |flags: &[&str]| run_alone(&[&["next", "--explain"], flags].concat()).await;
+async fn next_explain_describes_schedule_and_clock_changes() {
+    let next = async |flags: &[&str]| run_without_cluster(&[&["next", "--explain"], flags].concat()).await;
     let flags = ["--cron", "30 2 * * *", "--tz", "Europe/Berlin", "-n", "1"];
     let after = ["--after", "2027-03-27T12:00:00Z"];
-    let text = next(&[&flags[..], &after[..]].concat()).await.done();
+    let text = next(&[&flags[..], &after[..]].concat()).await.expect_success();
     let first: Vec<&str> = text.lines().take(3).collect();
     assert_eq!(
         first,
@@ -76,8 +80,10 @@ async fn next_explains_what_a_schedule_means() {
     assert_eq!(skipped["clock_changes"][0]["runs_at"], serde_json::Value::Null);
     let text = next(&["--cron", "*/30 * * * *", "--tz", "Europe/Berlin", "-n", "1"])
         .await
-        .done();
+        .expect_success();
     assert!(text.contains("absolute time"), "{text}");
     // What is refused is refused the same way.
-    next(&["--cron", "0 0 30 2 *"]).await.failed(2, &["never occurs"]);
+    next(&["--cron", "0 0 30 2 *"])
+        .await
+        .expect_failure(2, &["never occurs"]);
 }

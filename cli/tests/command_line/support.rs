@@ -11,24 +11,24 @@ use tokio::process::Command;
 
 /// What one run gave.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct CliOutput {
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl Ran {
-    pub(crate) fn done(self) -> String {
+impl CliOutput {
+    pub(crate) fn expect_success(self) -> String {
         assert_eq!(self.code, 0, "{self:?}");
         self.stdout
     }
 
     pub(crate) fn json(self) -> serde_json::Value {
-        serde_json::from_str(&self.done()).expect("one JSON document")
+        serde_json::from_str(&self.expect_success()).expect("one JSON document")
     }
 
     /// Checks that it failed so, printed no data, and said all of `parts`.
-    pub(crate) fn failed(self, code: i32, parts: &[&str]) {
+    pub(crate) fn expect_failure(self, code: i32, parts: &[&str]) {
         assert_eq!(self.code, code, "{self:?}");
         assert_eq!(self.stdout, "", "{self:?}");
         for part in parts {
@@ -58,16 +58,16 @@ fn command(endpoints: &str, arguments: &[&str]) -> Command {
     command
 }
 
-fn ran(output: Output) -> Ran {
-    Ran {
+fn to_cli_output(output: Output) -> CliOutput {
+    CliOutput {
         code: output.status.code().expect("an exit code"),
         stdout: String::from_utf8(output.stdout).expect("UTF-8"),
         stderr: String::from_utf8(output.stderr).expect("UTF-8"),
     }
 }
 
-pub(crate) async fn run_at(endpoints: &str, arguments: &[&str], input: &[u8]) -> Ran {
-    finish(command(endpoints, arguments), input).await
+pub(crate) async fn run_at(endpoints: &str, arguments: &[&str], input: &[u8]) -> CliOutput {
+    run_to_completion(command(endpoints, arguments), input).await
 }
 
 /// A user with a home folder, and without credentials before the first login.
@@ -83,7 +83,7 @@ impl User {
     }
 
     /// Adds a context for a cluster with this key, and makes it the current one.
-    pub(crate) fn know(&self, name: &str, key: &ClusterKey) {
+    pub(crate) fn add_context(&self, name: &str, key: &ClusterKey) {
         let environment = |wanted: &str| (wanted == "XDG_CONFIG_HOME").then(|| self.home.path().as_os_str().to_owned());
         let file = paths::contexts(&environment).expect("a path");
         let context = Context {
@@ -98,25 +98,25 @@ impl User {
     }
 
     /// Runs a command that can create a cluster key of this user.
-    pub(crate) async fn run_with_own_key(&self, endpoints: &str, arguments: &[&str]) -> Ran {
+    pub(crate) async fn run_with_own_key(&self, endpoints: &str, arguments: &[&str]) -> CliOutput {
         let mut command = command(endpoints, arguments);
         command
             .env_remove("SCHED_TOKEN")
             .env("XDG_STATE_HOME", self.home.path());
-        finish(command, b"").await
+        run_to_completion(command, b"").await
     }
 
     /// Runs a command. Without `endpoints`, the context says where the cluster is.
-    pub(crate) async fn run(&self, endpoints: &str, arguments: &[&str], input: &str) -> Ran {
+    pub(crate) async fn run(&self, endpoints: &str, arguments: &[&str], input: &str) -> CliOutput {
         let mut command = command(endpoints, arguments);
         command
             .env_remove("SCHED_TOKEN")
             .env("XDG_CONFIG_HOME", self.home.path());
-        finish(command, input.as_bytes()).await
+        run_to_completion(command, input.as_bytes()).await
     }
 }
 
-async fn finish(mut command: Command, input: &[u8]) -> Ran {
+async fn run_to_completion(mut command: Command, input: &[u8]) -> CliOutput {
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -127,40 +127,40 @@ async fn finish(mut command: Command, input: &[u8]) -> Ran {
     // One that refuses early reads nothing.
     let _ = stdin.write_all(input).await;
     drop(stdin);
-    ran(child.wait_with_output().await.expect("ends"))
+    to_cli_output(child.wait_with_output().await.expect("ends"))
 }
 
-pub(crate) async fn run(cluster: &impl Endpoints, arguments: &[&str]) -> Ran {
+pub(crate) async fn run(cluster: &impl Endpoints, arguments: &[&str]) -> CliOutput {
     run_at(&cluster.endpoint_list(), arguments, b"").await
 }
 
 /// Runs a command in a folder.
-pub(crate) async fn run_in(folder: &Path, cluster: &impl Endpoints, arguments: &[&str]) -> Ran {
+pub(crate) async fn run_in(folder: &Path, cluster: &impl Endpoints, arguments: &[&str]) -> CliOutput {
     let mut command = command(&cluster.endpoint_list(), arguments);
     command.current_dir(folder);
-    finish(command, b"").await
+    run_to_completion(command, b"").await
 }
 
 /// Runs what needs no cluster.
-pub(crate) async fn run_alone(arguments: &[&str]) -> Ran {
+pub(crate) async fn run_without_cluster(arguments: &[&str]) -> CliOutput {
     run_at("127.0.0.1:1", arguments, b"").await
 }
 
-fn path_of(name: &str) -> PathBuf {
+fn golden_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/command_line/golden")
         .join(name)
 }
 
-/// Returns what [`golden`] compares with.
-pub(crate) fn kept(name: &str) -> String {
-    let path = path_of(name);
+/// Returns what [`assert_golden`] compares with.
+pub(crate) fn read_golden(name: &str) -> String {
+    let path = golden_path(name);
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 /// Compares with a file, or rewrites it.
-pub(crate) fn golden(name: &str, text: &str) {
-    let path = path_of(name);
+pub(crate) fn assert_golden(name: &str, text: &str) {
+    let path = golden_path(name);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, text).expect("writable");
         return;

@@ -1,6 +1,6 @@
 //! What the verbs do.
 
-use crate::fixture::{Fixture, T, full_cluster, full_run};
+use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run};
 use crate::support::{run, run_at, start_node};
 use sched_client::v1;
 use sched_core::Timestamp;
@@ -11,19 +11,19 @@ use sched_proto::action::{Action, Header, MailAction, SampleAction, WorkerAction
 use sched_proto::convert::from_wire;
 
 /// Enqueues with these flags and returns the task as the cluster got it.
-pub(crate) async fn enqueued(cluster: &Fixture, flags: &[&str]) -> TaskSpec {
+pub(crate) async fn enqueue_and_read_spec(cluster: &Fixture, flags: &[&str]) -> TaskSpec {
     let id: u64 = run(cluster, &[&["enqueue"], flags].concat())
         .await
-        .done()
+        .expect_success()
         .trim()
         .parse()
         .expect("an id");
     let spec = cluster.state().tasks[&id].spec.clone().expect("a task");
-    from_wire::task_spec(spec, Timestamp::from_millis(T)).expect("acceptable")
+    from_wire::task_spec(spec, Timestamp::from_millis(BASE_TIME_MS)).expect("acceptable")
 }
 
 /// Returns what a task does.
-pub(crate) fn action(spec: &TaskSpec) -> Action {
+pub(crate) fn decode_action(spec: &TaskSpec) -> Action {
     Action::decode(&spec.action.bytes).expect("known")
 }
 
@@ -39,7 +39,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
         .flat_map(|part| part.split_whitespace())
         .chain(["--", "cat", "-n"])
         .collect();
-    let spec = enqueued(&cluster, &flags).await;
+    let spec = enqueue_and_read_spec(&cluster, &flags).await;
     let Schedule::Rrule {
         rules,
         dtstart,
@@ -74,7 +74,7 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
         ("n", Some("x"), "o")
     );
     assert_eq!(spec.labels["c"], "d=e");
-    let Action::Command(command) = action(&spec) else {
+    let Action::Command(command) = decode_action(&spec) else {
         panic!("{:?}", spec.action);
     };
     let here = std::env::current_dir().expect("a folder");
@@ -97,16 +97,20 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
 async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
     let cluster = Fixture::start();
     let sample = ["--sample", "ok"];
-    let schedule = async |flags: &[&str]| enqueued(&cluster, &[flags, &sample[..]].concat()).await.schedule;
+    let schedule = async |flags: &[&str]| {
+        enqueue_and_read_spec(&cluster, &[flags, &sample[..]].concat())
+            .await
+            .schedule
+    };
     assert_eq!(schedule(&[]).await, Schedule::Now);
     assert_eq!(schedule(&["--in", "1h30m"]).await, Schedule::In { delay_ms: 5_400_000 });
     assert_eq!(
         schedule(&["--at", "2027-01-15T08:00:00Z"]).await,
-        Schedule::At(Timestamp::from_millis(T))
+        Schedule::At(Timestamp::from_millis(BASE_TIME_MS))
     );
     assert_eq!(schedule(&["--manual"]).await, Schedule::Manual);
     let alarm = Schedule::Before {
-        event: Timestamp::from_millis(T),
+        event: Timestamp::from_millis(BASE_TIME_MS),
         before_ms: 900_000,
     };
     assert_eq!(
@@ -115,7 +119,7 @@ async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
     );
     let every = Schedule::Every {
         every_ms: 300_000,
-        anchor: Timestamp::from_millis(T),
+        anchor: Timestamp::from_millis(BASE_TIME_MS),
     };
     assert_eq!(
         schedule(&["--every", "5m", "--anchor", "2027-01-15T08:00:00Z"]).await,
@@ -125,8 +129,8 @@ async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
     let Schedule::Rrule { dtstart, .. } = schedule(&["--rrule", "FREQ=MINUTELY;BYSECOND=40"]).await else {
         panic!("no rule");
     };
-    assert_eq!(dtstart, Timestamp::from_millis(T));
-    let action = async |flags: &[&str]| action(&enqueued(&cluster, flags).await);
+    assert_eq!(dtstart, Timestamp::from_millis(BASE_TIME_MS));
+    let action = async |flags: &[&str]| decode_action(&enqueue_and_read_spec(&cluster, flags).await);
     let Action::Http(http) = action(&[
         "--http",
         "post http://x/y",
@@ -225,7 +229,9 @@ async fn the_forms_of_schedules_and_actions_reach_the_cluster() {
 async fn enqueue_prints_the_id() {
     let cluster = start_node().await;
     assert_eq!(
-        run(&cluster, &["enqueue", "--manual", "--sample", "ok"]).await.done(),
+        run(&cluster, &["enqueue", "--manual", "--sample", "ok"])
+            .await
+            .expect_success(),
         "1\n"
     );
     let json = run(
@@ -324,16 +330,16 @@ async fn a_file_is_applied_again_without_effect() {
 }
 
 #[tokio::test]
-async fn a_file_with_a_mistake_is_not_begun() {
+async fn file_with_invalid_task_sends_nothing() {
     let cluster = Fixture::start();
     let text = b"- {action: {sample: ok}}\n- {name: late, schedule: {cron: nonsense}, action: {sample: ok}}\n";
     let ran = run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text).await;
-    ran.failed(2, &["standard input, task 2 (late): schedule.cron"]);
+    ran.expect_failure(2, &["standard input, task 2 (late): schedule.cron"]);
     assert!(cluster.received().is_empty());
 }
 
 #[tokio::test]
-async fn many_tasks_go_in_batches() {
+async fn large_file_is_submitted_in_batches() {
     let cluster = Fixture::start();
     let text: String = (0..2_500)
         .map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n"))
@@ -358,7 +364,7 @@ async fn lists_are_read_in_pages_up_to_their_limit() {
         .collect();
     run_at(&cluster.endpoints()[0], &["enqueue", "-f", "-"], text.as_bytes())
         .await
-        .done();
+        .expect_success();
     let ids = |json: serde_json::Value| -> Vec<u64> {
         json.as_array()
             .expect("a list")
@@ -380,22 +386,25 @@ async fn lists_are_read_in_pages_up_to_their_limit() {
 }
 
 #[tokio::test]
-async fn output_is_passed_on_as_it_is_to_a_pipe() {
+async fn logs_writes_raw_output_to_a_pipe() {
     let cluster = full_cluster().await;
     let expected = "looking\n\x1b[31mbroken";
-    assert_eq!(run(&cluster, &["logs", "1:2"]).await.done(), expected);
-    assert_eq!(run(&cluster, &["logs", "1:2", "--raw"]).await.done(), expected);
-    assert_eq!(run(&cluster, &["logs", "1:2", "-f"]).await.done(), expected);
+    assert_eq!(run(&cluster, &["logs", "1:2"]).await.expect_success(), expected);
+    assert_eq!(
+        run(&cluster, &["logs", "1:2", "--raw"]).await.expect_success(),
+        expected
+    );
+    assert_eq!(run(&cluster, &["logs", "1:2", "-f"]).await.expect_success(), expected);
 
     assert_eq!(
-        run(&cluster, &["logs", "report"]).await.done(),
+        run(&cluster, &["logs", "report"]).await.expect_success(),
         expected,
         "a task stands for its newest run"
     );
 }
 
 #[tokio::test]
-async fn a_wait_says_how_it_ended() {
+async fn wait_prints_final_state_and_sets_exit_code() {
     let cluster = full_cluster().await;
     let failed = run(&cluster, &["wait", "1:2"]).await;
     assert_eq!((failed.code, failed.stdout.as_str()), (1, "FAILED\n"));
@@ -407,12 +416,12 @@ async fn a_wait_says_how_it_ended() {
             ..full_run()
         },
     );
-    assert_eq!(run(&cluster, &["wait", "1:2"]).await.done(), "FINISHED\n");
+    assert_eq!(run(&cluster, &["wait", "1:2"]).await.expect_success(), "FINISHED\n");
     let late = run(&cluster, &["wait", "report", "--timeout", "10ms"]).await;
     assert_eq!((late.code, late.stdout.as_str()), (1, "RUNNING\n"));
     assert!(late.stderr.contains("time passed"), "{late:?}");
     cluster.state().tasks.get_mut(&1).expect("task 1").state = v1::TaskState::Finished.into();
-    assert_eq!(run(&cluster, &["wait", "report"]).await.done(), "FINISHED\n");
+    assert_eq!(run(&cluster, &["wait", "report"]).await.expect_success(), "FINISHED\n");
 }
 
 #[tokio::test]
@@ -420,14 +429,16 @@ async fn the_scheduler_is_stopped_cleared_and_started() {
     let cluster = full_cluster().await;
 
     assert_eq!(
-        run(&cluster, &["shutdown", "--message", "moving"]).await.done(),
+        run(&cluster, &["shutdown", "--message", "moving"])
+            .await
+            .expect_success(),
         "SHUTDOWN\n"
     );
     assert_eq!(
-        run(&cluster, &["clear-spool", "--yes"]).await.done(),
+        run(&cluster, &["clear-spool", "--yes"]).await.expect_success(),
         "1 operations removed\n"
     );
-    assert_eq!(run(&cluster, &["start"]).await.done(), "RUNNING\n");
+    assert_eq!(run(&cluster, &["start"]).await.expect_success(), "RUNNING\n");
     assert_eq!(cluster.executed::<v1::ShutdownRequest>()[0].message, "moving");
     assert!(cluster.received().contains(&Call::Start));
     cluster.set_finding(v1::Severity::Error);
@@ -439,9 +450,9 @@ async fn the_scheduler_is_stopped_cleared_and_started() {
 }
 
 #[tokio::test]
-async fn a_task_waits_for_others_by_id_and_by_name() {
+async fn after_flag_accepts_task_ids_and_names() {
     let cluster = Fixture::start();
-    let spec = enqueued(
+    let spec = enqueue_and_read_spec(
         &cluster,
         &[
             "--after",
@@ -460,12 +471,12 @@ async fn a_task_waits_for_others_by_id_and_by_name() {
         spec.bounds.expires.expect("given").to_string(),
         "2027-01-01T00:00:00.000Z"
     );
-    let spec = enqueued(&cluster, &["--after-each", "42,fetch", "--sample", "ok"]).await;
+    let spec = enqueue_and_read_spec(&cluster, &["--after-each", "42,fetch", "--sample", "ok"]).await;
     assert_eq!(spec.schedule.to_string(), "after each 42,fetch on success");
 }
 
 #[tokio::test]
-async fn backfill_and_explain_print_what_the_cluster_says() {
+async fn backfill_and_explain_print_the_cluster_reply() {
     let cluster = full_cluster().await;
     let backfilled = run(
         &cluster,
@@ -479,10 +490,13 @@ async fn backfill_and_explain_print_what_the_cluster_says() {
         ],
     )
     .await;
-    assert_eq!(backfilled.done(), "1:1\n1:2\n");
-    let explained = run(&cluster, &["explain", "1"]).await.done().to_owned();
+    assert_eq!(backfilled.expect_success(), "1:1\n1:2\n");
+    let explained = run(&cluster, &["explain", "1"]).await.expect_success().to_owned();
     assert!(explained.starts_with("Task 1 is "), "{explained}");
-    let json = run(&cluster, &["explain", "1", "-o", "json"]).await.done().to_owned();
+    let json = run(&cluster, &["explain", "1", "-o", "json"])
+        .await
+        .expect_success()
+        .to_owned();
     let lines: Vec<String> = serde_json::from_str(&json).expect("an array of lines");
     assert_eq!(lines.len(), 1);
 }

@@ -5,7 +5,7 @@ use sched_core::task::{POLICIES, PolicyField};
 
 /// A wrong value.
 #[derive(Clone, Debug)]
-pub(crate) struct Wrong {
+pub(crate) struct InvalidValueCase {
     /// The verb, or nothing for a flag of all verbs.
     pub(crate) verb: &'static str,
     /// The flag without dashes.
@@ -20,14 +20,14 @@ pub(crate) struct Wrong {
     pub(crate) right: &'static str,
 }
 
-const fn wrong(
+const fn invalid_case(
     verb: &'static str,
     flag: &'static str,
     beside: &'static str,
     value: &'static str,
     right: &'static str,
-) -> Wrong {
-    Wrong {
+) -> InvalidValueCase {
+    InvalidValueCase {
         verb,
         flag,
         beside,
@@ -38,13 +38,18 @@ const fn wrong(
 }
 
 /// Of `enqueue`, with an action.
-const fn task(flag: &'static str, beside: &'static str, value: &'static str, right: &'static str) -> Wrong {
-    wrong("enqueue", flag, beside, value, right)
+const fn enqueue_case(
+    flag: &'static str,
+    beside: &'static str,
+    value: &'static str,
+    right: &'static str,
+) -> InvalidValueCase {
+    invalid_case("enqueue", flag, beside, value, right)
 }
 
 /// The same, where the message repeats a part of the value, or makes it visible.
-const fn shown(shown: &'static str, row: Wrong) -> Wrong {
-    Wrong { shown, ..row }
+const fn with_displayed_value(shown: &'static str, row: InvalidValueCase) -> InvalidValueCase {
+    InvalidValueCase { shown, ..row }
 }
 
 const INSTANT: &str = "2027-03-01T09:00:00Z";
@@ -54,118 +59,127 @@ const NUMBER: &str = "for example 10";
 const NAME: &str = "\"nightly\"";
 
 /// Returns the rows of the table, and one for each policy.
-pub(crate) fn rows() -> Vec<Wrong> {
-    let of_policy = |policy: &PolicyField| Wrong {
+pub(crate) fn invalid_value_cases() -> Vec<InvalidValueCase> {
+    let of_policy = |policy: &PolicyField| InvalidValueCase {
         right: policy.example,
-        ..task(policy.name.replace('_', "-").leak(), "--sample ok", "no such value", "")
+        ..enqueue_case(policy.name.replace('_', "-").leak(), "--sample ok", "no such value", "")
     };
-    let mut rows: Vec<Wrong> = POLICIES.iter().map(of_policy).collect();
-    rows.extend_from_slice(WRONG);
+    let mut rows: Vec<InvalidValueCase> = POLICIES.iter().map(of_policy).collect();
+    rows.extend_from_slice(INVALID_VALUE_CASES);
     rows
 }
 
 /// The table. Each row is a flag; a flag may have several.
-const WRONG: &[Wrong] = &[
+const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     // What every verb takes.
-    wrong("", "endpoint", "status", "ftp://x", "127.0.0.1:7400"),
-    wrong("", "context", "status", "nowhere", "known contexts"),
-    wrong("", "output", "status", "xml", "yaml"),
-    shown("a\\tb", wrong("", "namespace", "enqueue --sample ok", "a\tb", NAME)),
-    wrong("", "deadline", "status", "soon", DURATION),
+    invalid_case("", "endpoint", "status", "ftp://x", "127.0.0.1:7400"),
+    invalid_case("", "context", "status", "nowhere", "known contexts"),
+    invalid_case("", "output", "status", "xml", "yaml"),
+    with_displayed_value(
+        "a\\tb",
+        invalid_case("", "namespace", "enqueue --sample ok", "a\tb", NAME),
+    ),
+    invalid_case("", "deadline", "status", "soon", DURATION),
     // Schedules.
-    task("at", "--sample ok", "noon", INSTANT),
-    task("in", "--sample ok", "soon", DURATION),
-    task("in", "--sample ok", "11y", "2d"),
-    task("every", "--sample ok", "soon", DURATION),
-    task("every", "--sample ok", "1ms", "5m"),
-    task("anchor", "--sample ok --every 1h", "noon", INSTANT),
-    shown(
+    enqueue_case("at", "--sample ok", "noon", INSTANT),
+    enqueue_case("in", "--sample ok", "soon", DURATION),
+    enqueue_case("in", "--sample ok", "11y", "2d"),
+    enqueue_case("every", "--sample ok", "soon", DURATION),
+    enqueue_case("every", "--sample ok", "1ms", "5m"),
+    enqueue_case("anchor", "--sample ok --every 1h", "noon", INSTANT),
+    with_displayed_value(
         "99",
-        task("cron", "--sample ok", "99 * * * *", "0 to 59, for example 30"),
+        enqueue_case("cron", "--sample ok", "99 * * * *", "0 to 59, for example 30"),
     ),
-    task("cron", "--sample ok", "0 9 * *", "30 9 * * MON-FRI"),
-    shown("OFTEN", task("rrule", "--sample ok", "FREQ=OFTEN", "DAILY")),
-    task("dtstart", "--sample ok --rrule FREQ=DAILY", "noon", INSTANT),
-    task("rdate", "--sample ok --rrule FREQ=DAILY", "noon", INSTANT),
-    task("exdate", "--sample ok --rrule FREQ=DAILY", "noon", INSTANT),
-    task("after", "--sample ok", "", "42,nightly"),
-    task("after-each", "--sample ok", "", "42,nightly"),
-    task("on-closed", "--sample ok --cron @daily --calendar c", "maybe", "before"),
-    task("on", "--sample ok --after 1", "maybe", "success"),
-    task("not-before", "--sample ok --every 1h", "noon", INSTANT),
-    task("until", "--sample ok --every 1h", "noon", INSTANT),
-    task("expires", "--sample ok --in 1h", "noon", INSTANT),
-    task("count", "--sample ok --every 1h", "0", NUMBER),
-    task("count", "--sample ok --every 1h", "x", NUMBER),
-    task("jitter", "--sample ok --every 1h", "some", DURATION),
-    shown("a\\tb", task("calendar", "--sample ok --every 1h", "a\tb", NAME)),
-    task("tz", "--sample ok --cron @daily", "Mars/Olympus", ZONE),
-    task("dst", "--sample ok --cron @daily", "maybe", "shift"),
-    task("before", "--sample ok --at 2030-01-01T09:00:00Z", "early", DURATION),
+    enqueue_case("cron", "--sample ok", "0 9 * *", "30 9 * * MON-FRI"),
+    with_displayed_value("OFTEN", enqueue_case("rrule", "--sample ok", "FREQ=OFTEN", "DAILY")),
+    enqueue_case("dtstart", "--sample ok --rrule FREQ=DAILY", "noon", INSTANT),
+    enqueue_case("rdate", "--sample ok --rrule FREQ=DAILY", "noon", INSTANT),
+    enqueue_case("exdate", "--sample ok --rrule FREQ=DAILY", "noon", INSTANT),
+    enqueue_case("after", "--sample ok", "", "42,nightly"),
+    enqueue_case("after-each", "--sample ok", "", "42,nightly"),
+    enqueue_case("on-closed", "--sample ok --cron @daily --calendar c", "maybe", "before"),
+    enqueue_case("on", "--sample ok --after 1", "maybe", "success"),
+    enqueue_case("not-before", "--sample ok --every 1h", "noon", INSTANT),
+    enqueue_case("until", "--sample ok --every 1h", "noon", INSTANT),
+    enqueue_case("expires", "--sample ok --in 1h", "noon", INSTANT),
+    enqueue_case("count", "--sample ok --every 1h", "0", NUMBER),
+    enqueue_case("count", "--sample ok --every 1h", "x", NUMBER),
+    enqueue_case("jitter", "--sample ok --every 1h", "some", DURATION),
+    with_displayed_value(
+        "a\\tb",
+        enqueue_case("calendar", "--sample ok --every 1h", "a\tb", NAME),
+    ),
+    enqueue_case("tz", "--sample ok --cron @daily", "Mars/Olympus", ZONE),
+    enqueue_case("dst", "--sample ok --cron @daily", "maybe", "shift"),
+    enqueue_case("before", "--sample ok --at 2030-01-01T09:00:00Z", "early", DURATION),
     // Actions.
-    task("env", "-- ls", "nonsense", "KEY=VALUE"),
-    shown(
+    enqueue_case("env", "-- ls", "nonsense", "KEY=VALUE"),
+    with_displayed_value(
         "/no/such/file",
-        task("env", "-- ls", "K=@/no/such/file", "No such file"),
+        enqueue_case("env", "-- ls", "K=@/no/such/file", "No such file"),
     ),
-    task("secret-env", "-- ls", "nonsense", "PGPASSWORD=db-password"),
-    task("secret-input", "-- cat", "{}", "db-password"),
-    shown(
+    enqueue_case("secret-env", "-- ls", "nonsense", "PGPASSWORD=db-password"),
+    enqueue_case("secret-input", "-- cat", "{}", "db-password"),
+    with_displayed_value(
         "/no/such/file",
-        task("stdin", "-- cat", "@/no/such/file", "No such file"),
+        enqueue_case("stdin", "-- cat", "@/no/such/file", "No such file"),
     ),
-    task("success-code", "-- ls", "x", NUMBER),
-    task("user", "-- ls", "a b", "backup"),
-    task("limit-cpu", "-- ls", "1500ms", "90s"),
-    task("limit-memory", "-- ls", "9x", "512M"),
-    task("limit-files", "-- ls", "x", NUMBER),
-    task("image", "", "a b", "ghcr.io/acme/backup:1.4"),
-    task("volume", "--image alpine", "nonsense", "/srv/backup:/backup"),
-    task("cpus", "--image alpine", "many", "0.5"),
-    task("pull", "--image alpine", "maybe", "always"),
-    task("network", "--image alpine", "a b", "host"),
-    shown(
+    enqueue_case("success-code", "-- ls", "x", NUMBER),
+    enqueue_case("user", "-- ls", "a b", "backup"),
+    enqueue_case("limit-cpu", "-- ls", "1500ms", "90s"),
+    enqueue_case("limit-memory", "-- ls", "9x", "512M"),
+    enqueue_case("limit-files", "-- ls", "x", NUMBER),
+    enqueue_case("image", "", "a b", "ghcr.io/acme/backup:1.4"),
+    enqueue_case("volume", "--image alpine", "nonsense", "/srv/backup:/backup"),
+    enqueue_case("cpus", "--image alpine", "many", "0.5"),
+    enqueue_case("pull", "--image alpine", "maybe", "always"),
+    enqueue_case("network", "--image alpine", "a b", "host"),
+    with_displayed_value(
         "/no/such/file",
-        task("kubernetes", "", "@/no/such/file", "No such file"),
+        enqueue_case("kubernetes", "", "@/no/such/file", "No such file"),
     ),
-    task("expect-header", "--http http://x", "nonsense", "Content-Type: json"),
-    shown("nowhere", task("http", "", "GET nowhere", "https://example.org/hook")),
-    task("header", "--http http://x", "nonsense", "Name: value"),
-    shown(
+    enqueue_case("expect-header", "--http http://x", "nonsense", "Content-Type: json"),
+    with_displayed_value(
+        "nowhere",
+        enqueue_case("http", "", "GET nowhere", "https://example.org/hook"),
+    ),
+    enqueue_case("header", "--http http://x", "nonsense", "Name: value"),
+    with_displayed_value(
         "/no/such/file",
-        task("header", "--http http://x", "Name: @/no/such/file", "No such file"),
+        enqueue_case("header", "--http http://x", "Name: @/no/such/file", "No such file"),
     ),
-    task(
+    enqueue_case(
         "secret-header",
         "--http http://x",
         "nonsense",
         "Authorization=Bearer {api}",
     ),
-    shown(
+    with_displayed_value(
         "/no/such/file",
-        task("body", "--http http://x", "@/no/such/file", "No such file"),
+        enqueue_case("body", "--http http://x", "@/no/such/file", "No such file"),
     ),
-    task("http-status", "--http http://x", "x", NUMBER),
-    task("http-timeout", "--http http://x", "soon", DURATION),
-    task("progress-timeout", "--queue q", "soon", DURATION),
-    task("expect", "--http http://x", "(ok", "ok|done"),
-    shown("a\\tb", task("queue", "", "a\tb", NAME)),
-    task("payload", "--queue q", "{x", "{\"width\": 640}"),
-    shown(
+    enqueue_case("http-status", "--http http://x", "x", NUMBER),
+    enqueue_case("http-timeout", "--http http://x", "soon", DURATION),
+    enqueue_case("progress-timeout", "--queue q", "soon", DURATION),
+    enqueue_case("expect", "--http http://x", "(ok", "ok|done"),
+    with_displayed_value("a\\tb", enqueue_case("queue", "", "a\tb", NAME)),
+    enqueue_case("payload", "--queue q", "{x", "{\"width\": 640}"),
+    with_displayed_value(
         "/no/such/file",
-        task("payload", "--queue q", "@/no/such/file", "No such file"),
+        enqueue_case("payload", "--queue q", "@/no/such/file", "No such file"),
     ),
-    task("sample", "", "perhaps", "ok,500"),
-    task("mail-to", "--subject s", "Ann <ann@x.org>", "ann@example.org"),
-    task("mail-cc", "--mail-to a@x.org --subject s", "bob", "ann@example.org"),
-    task("mail-from", "--mail-to a@x.org --subject s", "me", "ann@example.org"),
-    shown(
+    enqueue_case("sample", "", "perhaps", "ok,500"),
+    enqueue_case("mail-to", "--subject s", "Ann <ann@x.org>", "ann@example.org"),
+    enqueue_case("mail-cc", "--mail-to a@x.org --subject s", "bob", "ann@example.org"),
+    enqueue_case("mail-from", "--mail-to a@x.org --subject s", "me", "ann@example.org"),
+    with_displayed_value(
         "a\\nBcc: x@y",
-        task("subject", "--mail-to a@x.org", "a\nBcc: x@y", "one line"),
+        enqueue_case("subject", "--mail-to a@x.org", "a\nBcc: x@y", "one line"),
     ),
-    shown(
+    with_displayed_value(
         "/no/such/file",
-        task(
+        enqueue_case(
             "text",
             "--mail-to a@x.org --subject s",
             "@/no/such/file",
@@ -173,160 +187,163 @@ const WRONG: &[Wrong] = &[
         ),
     ),
     // Policies, where a value is nearly right.
-    task("missed", "--sample ok", "all:0", "1 to 1000"),
-    task("tries", "--sample ok", "0", "1 to 1000"),
-    task("retry-factor", "--sample ok", "0.5", "1.5"),
-    task("priority", "--sample ok", "1000", "-100 to 100"),
-    task("group", "--sample ok", "reports:0", "reports:2"),
+    enqueue_case("missed", "--sample ok", "all:0", "1 to 1000"),
+    enqueue_case("tries", "--sample ok", "0", "1 to 1000"),
+    enqueue_case("retry-factor", "--sample ok", "0.5", "1.5"),
+    enqueue_case("priority", "--sample ok", "1000", "-100 to 100"),
+    enqueue_case("group", "--sample ok", "reports:0", "reports:2"),
     // The rest of a task.
-    task("file", "", "/no/such/file.yaml", "No such file"),
-    wrong("enqueue", "prune", "--file x.yaml", "nonsense", "gpu=yes"),
-    task("name", "--sample ok", "42", "t42"),
-    task("label", "--sample ok", "nonsense", "gpu=yes"),
-    shown("a\\tb", task("owner", "--sample ok", "a\tb", NAME)),
-    shown("a\\tb", task("request-id", "--sample ok", "a\tb", NAME)),
+    enqueue_case("file", "", "/no/such/file.yaml", "No such file"),
+    invalid_case("enqueue", "prune", "--file x.yaml", "nonsense", "gpu=yes"),
+    enqueue_case("name", "--sample ok", "42", "t42"),
+    enqueue_case("label", "--sample ok", "nonsense", "gpu=yes"),
+    with_displayed_value("a\\tb", enqueue_case("owner", "--sample ok", "a\tb", NAME)),
+    with_displayed_value("a\\tb", enqueue_case("request-id", "--sample ok", "a\tb", NAME)),
     // Other verbs.
-    wrong("move", "at", "1", "noon", INSTANT),
-    wrong("move", "in", "1", "soon", DURATION),
-    wrong("move", "tz", "1 --at 2027-01-01", "Mars/Olympus", ZONE),
-    wrong("move", "generation", "1 --in 1h", "x", NUMBER),
-    wrong("update", "generation", "1 --tries 2", "x", NUMBER),
-    wrong("delete-history", "before", "1 --yes", "noon", INSTANT),
-    wrong(
+    invalid_case("move", "at", "1", "noon", INSTANT),
+    invalid_case("move", "in", "1", "soon", DURATION),
+    invalid_case("move", "tz", "1 --at 2027-01-01", "Mars/Olympus", ZONE),
+    invalid_case("move", "generation", "1 --in 1h", "x", NUMBER),
+    invalid_case("update", "generation", "1 --tries 2", "x", NUMBER),
+    invalid_case("delete-history", "before", "1 --yes", "noon", INSTANT),
+    invalid_case(
         "delete-history",
         "tz",
         "1 --yes --before 2027-01-01",
         "Mars/Olympus",
         ZONE,
     ),
-    wrong("delete-history", "state", "1 --yes", "SLEEPING", "finished"),
-    wrong("run", "param", "1", "nonsense", "gpu=yes"),
-    shown("a\\tb", wrong("run", "request-id", "1", "a\tb", NAME)),
-    wrong("backfill", "from", "1 --to 2027-01-01T00:00Z", "noon", INSTANT),
-    wrong("backfill", "to", "1 --from 2027-01-01T00:00Z", "noon", INSTANT),
-    wrong(
+    invalid_case("delete-history", "state", "1 --yes", "SLEEPING", "finished"),
+    invalid_case("run", "param", "1", "nonsense", "gpu=yes"),
+    with_displayed_value("a\\tb", invalid_case("run", "request-id", "1", "a\tb", NAME)),
+    invalid_case("backfill", "from", "1 --to 2027-01-01T00:00Z", "noon", INSTANT),
+    invalid_case("backfill", "to", "1 --from 2027-01-01T00:00Z", "noon", INSTANT),
+    invalid_case(
         "backfill",
         "tz",
         "1 --from 2027-01-01 --to 2027-01-02",
         "Mars/Olympus",
         ZONE,
     ),
-    wrong("resolve", "as", "1:1", "done", "finished"),
-    wrong("pause", "until", "1", "noon", INSTANT),
-    wrong("pause", "tz", "1 --until 2027-01-01", "Mars/Olympus", ZONE),
-    wrong("list", "state", "", "SLEEPING", "QUEUED"),
-    wrong("list", "label", "", "nonsense", "gpu=yes"),
-    wrong("list", "limit", "", "x", NUMBER),
-    wrong("runs", "state", "", "SLEEPING", "PENDING"),
-    wrong("list", "due-before", "", "soon", INSTANT),
-    wrong("list", "tz", "", "Mars/Olympus", ZONE),
-    wrong("runs", "since", "", "soon", INSTANT),
-    wrong("runs", "until", "", "soon", INSTANT),
-    wrong("runs", "tz", "", "Mars/Olympus", ZONE),
-    wrong("runs", "label", "", "nonsense", "gpu=yes"),
-    wrong("runs", "limit", "", "x", NUMBER),
-    wrong("ledger", "limit", "report", "0", NUMBER),
-    wrong("logs", "attempt", "1:1", "0", NUMBER),
-    wrong("logs", "tail", "1:1", "x", NUMBER),
-    wrong("wait", "timeout", "1", "soon", DURATION),
-    wrong("next", "every", "", "soon", DURATION),
-    wrong("next", "anchor", "--every 1h", "noon", INSTANT),
-    wrong("next", "cron", "", "0 9 * *", "30 9 * * MON-FRI"),
-    shown("OFTEN", wrong("next", "rrule", "", "FREQ=OFTEN", "DAILY")),
-    wrong("next", "dtstart", "--rrule FREQ=DAILY", "noon", INSTANT),
-    wrong("next", "rdate", "--rrule FREQ=DAILY", "noon", INSTANT),
-    wrong("next", "exdate", "--rrule FREQ=DAILY", "noon", INSTANT),
-    wrong("next", "tz", "--cron @daily", "Mars/Olympus", ZONE),
-    wrong("next", "dst", "--cron @daily", "maybe", "shift"),
-    wrong("next", "after", "--cron @daily", "noon", INSTANT),
-    wrong("next", "from", "@daily", "anacron", "quartz"),
-    wrong("import", "from", "crontab x", "anacron", "busybox"),
-    wrong("import", "as", "kubernetes x", "pod", "container"),
-    wrong("import", "tz", "systemd Cargo.toml", "Mars/Olympus", ZONE),
-    wrong("import", "require", "crontab x", "nonsense", "gpu=yes"),
-    shown("a\\tb", wrong("next", "calendar", "--cron @daily", "a\tb", NAME)),
-    wrong("next", "on-closed", "--cron @daily --calendar c", "maybe", "before"),
-    wrong("next", "count", "--cron @daily", "0", NUMBER),
-    wrong("next", "count", "--cron @daily", "10001", NUMBER),
-    wrong("show spool", "limit", "", "x", NUMBER),
-    wrong("workers", "limit", "", "x", NUMBER),
-    wrong("calendar set", "day", "c", "tomorrow", "2027-12-24..2027-12-26"),
-    wrong(
+    invalid_case("resolve", "as", "1:1", "done", "finished"),
+    invalid_case("pause", "until", "1", "noon", INSTANT),
+    invalid_case("pause", "tz", "1 --until 2027-01-01", "Mars/Olympus", ZONE),
+    invalid_case("list", "state", "", "SLEEPING", "QUEUED"),
+    invalid_case("list", "label", "", "nonsense", "gpu=yes"),
+    invalid_case("list", "limit", "", "x", NUMBER),
+    invalid_case("runs", "state", "", "SLEEPING", "PENDING"),
+    invalid_case("list", "due-before", "", "soon", INSTANT),
+    invalid_case("list", "tz", "", "Mars/Olympus", ZONE),
+    invalid_case("runs", "since", "", "soon", INSTANT),
+    invalid_case("runs", "until", "", "soon", INSTANT),
+    invalid_case("runs", "tz", "", "Mars/Olympus", ZONE),
+    invalid_case("runs", "label", "", "nonsense", "gpu=yes"),
+    invalid_case("runs", "limit", "", "x", NUMBER),
+    invalid_case("ledger", "limit", "report", "0", NUMBER),
+    invalid_case("logs", "attempt", "1:1", "0", NUMBER),
+    invalid_case("logs", "tail", "1:1", "x", NUMBER),
+    invalid_case("wait", "timeout", "1", "soon", DURATION),
+    invalid_case("next", "every", "", "soon", DURATION),
+    invalid_case("next", "anchor", "--every 1h", "noon", INSTANT),
+    invalid_case("next", "cron", "", "0 9 * *", "30 9 * * MON-FRI"),
+    with_displayed_value("OFTEN", invalid_case("next", "rrule", "", "FREQ=OFTEN", "DAILY")),
+    invalid_case("next", "dtstart", "--rrule FREQ=DAILY", "noon", INSTANT),
+    invalid_case("next", "rdate", "--rrule FREQ=DAILY", "noon", INSTANT),
+    invalid_case("next", "exdate", "--rrule FREQ=DAILY", "noon", INSTANT),
+    invalid_case("next", "tz", "--cron @daily", "Mars/Olympus", ZONE),
+    invalid_case("next", "dst", "--cron @daily", "maybe", "shift"),
+    invalid_case("next", "after", "--cron @daily", "noon", INSTANT),
+    invalid_case("next", "from", "@daily", "anacron", "quartz"),
+    invalid_case("import", "from", "crontab x", "anacron", "busybox"),
+    invalid_case("import", "as", "kubernetes x", "pod", "container"),
+    invalid_case("import", "tz", "systemd Cargo.toml", "Mars/Olympus", ZONE),
+    invalid_case("import", "require", "crontab x", "nonsense", "gpu=yes"),
+    with_displayed_value("a\\tb", invalid_case("next", "calendar", "--cron @daily", "a\tb", NAME)),
+    invalid_case("next", "on-closed", "--cron @daily --calendar c", "maybe", "before"),
+    invalid_case("next", "count", "--cron @daily", "0", NUMBER),
+    invalid_case("next", "count", "--cron @daily", "10001", NUMBER),
+    invalid_case("show spool", "limit", "", "x", NUMBER),
+    invalid_case("workers", "limit", "", "x", NUMBER),
+    invalid_case("calendar set", "day", "c", "tomorrow", "2027-12-24..2027-12-26"),
+    invalid_case(
         "calendar set",
         "day",
         "c",
         "2027-12-26..2027-12-24",
         "2027-12-24..2027-12-26",
     ),
-    wrong("calendar set", "interval", "c", "noon/2027-01-01", INSTANT),
-    wrong("calendar set", "tz", "c", "Mars/Olympus", ZONE),
-    wrong("calendar set", "generation", "c", "x", NUMBER),
-    wrong("calendar import", "from", "c /no/such/file", "noon", INSTANT),
-    wrong("calendar import", "until", "c /no/such/file", "noon", INSTANT),
-    wrong(
+    invalid_case("calendar set", "interval", "c", "noon/2027-01-01", INSTANT),
+    invalid_case("calendar set", "tz", "c", "Mars/Olympus", ZONE),
+    invalid_case("calendar set", "generation", "c", "x", NUMBER),
+    invalid_case("calendar import", "from", "c /no/such/file", "noon", INSTANT),
+    invalid_case("calendar import", "until", "c /no/such/file", "noon", INSTANT),
+    invalid_case(
         "calendar import",
         "open",
         "c /no/such/file",
         "tomorrow",
         "2027-12-24..2027-12-26",
     ),
-    wrong("calendar import", "open", "c /no/such/file", "noon/2027-01-01", INSTANT),
-    wrong("calendar import", "url", "c", "webcal://example.org", "https://"),
-    wrong("calendar import", "tz", "c /no/such/file", "Mars/Olympus", ZONE),
-    wrong("calendar import", "generation", "c /no/such/file", "x", NUMBER),
-    wrong("calendar delete", "generation", "c", "x", NUMBER),
+    invalid_case("calendar import", "open", "c /no/such/file", "noon/2027-01-01", INSTANT),
+    invalid_case("calendar import", "url", "c", "webcal://example.org", "https://"),
+    invalid_case("calendar import", "tz", "c /no/such/file", "Mars/Olympus", ZONE),
+    invalid_case("calendar import", "generation", "c /no/such/file", "x", NUMBER),
+    invalid_case("calendar delete", "generation", "c", "x", NUMBER),
     // Access.
-    wrong("login", "data-dir", "", "/no/such/folder", "data folder"),
-    shown(
+    invalid_case("login", "data-dir", "", "/no/such/folder", "data folder"),
+    with_displayed_value(
         "a\\tb",
-        wrong("login", "name", "--data-dir /no/such/folder", "a\tb", NAME),
+        invalid_case("login", "name", "--data-dir /no/such/folder", "a\tb", NAME),
     ),
-    wrong("token create", "role", "ann", "boss", "submitter"),
-    shown(
+    invalid_case("token create", "role", "ann", "boss", "submitter"),
+    with_displayed_value(
         "a\\tb",
-        wrong("token create", "namespaces", "ann --role viewer", "a\tb", NAME),
+        invalid_case("token create", "namespaces", "ann --role viewer", "a\tb", NAME),
     ),
-    shown(
+    with_displayed_value(
         "a\\tb",
-        wrong("token create", "queues", "w --role worker", "a\tb", NAME),
+        invalid_case("token create", "queues", "w --role worker", "a\tb", NAME),
     ),
-    shown(
+    with_displayed_value(
         "a\\tb",
-        wrong("token create", "labels", "w --role worker", "a\tb", NAME),
+        invalid_case("token create", "labels", "w --role worker", "a\tb", NAME),
     ),
-    shown(
+    with_displayed_value(
         "a\\tb",
-        wrong("token create", "workers", "w --role worker", "a\tb", NAME),
+        invalid_case("token create", "workers", "w --role worker", "a\tb", NAME),
     ),
-    wrong("token create", "expires", "ann --role viewer", "soon", DURATION),
-    wrong("token create", "expires", "ann --role viewer", "0s", "or never"),
-    wrong("token create", "expires", "ann --role viewer", "4000d", "3660d"),
-    wrong("token create", "rate", "ann --role viewer", "x", NUMBER),
-    wrong("token create", "rate", "ann --role viewer", "0", NUMBER),
-    wrong("token list", "limit", "", "x", NUMBER),
-    wrong("namespace set", "actions", "shop", "dance", "http"),
-    shown("a\\tb", wrong("namespace set", "users", "shop", "a\tb", NAME)),
-    wrong("namespace set", "users", "shop", "root", "never run as root"),
-    shown("a\\tb", wrong("namespace set", "programs", "shop", "a\tb", NAME)),
-    shown("a\\tb", wrong("namespace set", "images", "shop", "a\tb", NAME)),
-    wrong("namespace set", "http", "shop", "everywhere", "10.0.0.0/8"),
-    shown("a\\tb", wrong("namespace set", "mail-domains", "shop", "a\tb", NAME)),
-    wrong("namespace set", "tasks-max", "shop", "x", NUMBER),
-    wrong("secret set", "from-file", "db", "/no/such/file", "No such file"),
-    wrong(
+    invalid_case("token create", "expires", "ann --role viewer", "soon", DURATION),
+    invalid_case("token create", "expires", "ann --role viewer", "0s", "or never"),
+    invalid_case("token create", "expires", "ann --role viewer", "4000d", "3660d"),
+    invalid_case("token create", "rate", "ann --role viewer", "x", NUMBER),
+    invalid_case("token create", "rate", "ann --role viewer", "0", NUMBER),
+    invalid_case("token list", "limit", "", "x", NUMBER),
+    invalid_case("namespace set", "actions", "shop", "dance", "http"),
+    with_displayed_value("a\\tb", invalid_case("namespace set", "users", "shop", "a\tb", NAME)),
+    invalid_case("namespace set", "users", "shop", "root", "never run as root"),
+    with_displayed_value("a\\tb", invalid_case("namespace set", "programs", "shop", "a\tb", NAME)),
+    with_displayed_value("a\\tb", invalid_case("namespace set", "images", "shop", "a\tb", NAME)),
+    invalid_case("namespace set", "http", "shop", "everywhere", "10.0.0.0/8"),
+    with_displayed_value(
+        "a\\tb",
+        invalid_case("namespace set", "mail-domains", "shop", "a\tb", NAME),
+    ),
+    invalid_case("namespace set", "tasks-max", "shop", "x", NUMBER),
+    invalid_case("secret set", "from-file", "db", "/no/such/file", "No such file"),
+    invalid_case(
         "cluster backup",
         "passphrase-file",
         "backup.sched",
         "/no/such/file",
         "No such file",
     ),
-    shown("a\\tb", wrong("secret set", "hosts", "db", "a\tb", NAME)),
-    shown("a\\tb", wrong("ui", "name", "--print", "a\tb", NAME)),
-    wrong("ui", "role", "--print", "boss", "submitter"),
-    wrong("ui", "port", "", "x", NUMBER),
-    wrong("top", "every", "", "soon", DURATION),
-    wrong("audit", "since", "", "noon", INSTANT),
-    wrong("audit", "tz", "--since 2027-01-01", "Mars/Olympus", ZONE),
-    wrong("audit", "limit", "", "x", NUMBER),
-    wrong("mcp", "allow", "", "delete", "retry"),
+    with_displayed_value("a\\tb", invalid_case("secret set", "hosts", "db", "a\tb", NAME)),
+    with_displayed_value("a\\tb", invalid_case("ui", "name", "--print", "a\tb", NAME)),
+    invalid_case("ui", "role", "--print", "boss", "submitter"),
+    invalid_case("ui", "port", "", "x", NUMBER),
+    invalid_case("top", "every", "", "soon", DURATION),
+    invalid_case("audit", "since", "", "noon", INSTANT),
+    invalid_case("audit", "tz", "--since 2027-01-01", "Mars/Olympus", ZONE),
+    invalid_case("audit", "limit", "", "x", NUMBER),
+    invalid_case("mcp", "allow", "", "delete", "retry"),
 ];
