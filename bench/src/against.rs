@@ -3,8 +3,8 @@
 //! Each build is measured by its own `bench`, which speaks the protocol of its nodes. The two need only agree on the names of rows and
 //! figures, and on where results are written.
 
-use super::idle::{self, Idle};
-use super::row::short;
+use super::idle::{self, IdleUsage};
+use super::row::format_number;
 use anyhow::{Context, Result, ensure};
 use sched_tests::binaries;
 use serde::Serialize;
@@ -16,9 +16,9 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// Default parts.
-const PARTS: [&str; 4] = ["enqueue", "cycle", "failover", IDLE];
+const DEFAULT_PARTS: [&str; 4] = ["enqueue", "cycle", "failover", IDLE_PART];
 /// Part that this program measures for both builds, because older ones do not have it.
-const IDLE: &str = "idle";
+const IDLE_PART: &str = "idle";
 /// Longest time for the parts of one round.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -31,13 +31,13 @@ struct Build {
 }
 
 /// Names a figure: its row, the setting of the row, and the figure with its unit.
-type Name = [String; 3];
+type FigureName = [String; 3];
 
 /// A figure of both builds, from each round.
 #[derive(Clone, Debug, Serialize)]
-pub struct Compared {
+pub struct Comparison {
     /// Row, setting, and figure with its unit.
-    pub name: Name,
+    pub name: FigureName,
     /// Values of the other build.
     pub before: Vec<f64>,
     /// Values of this build.
@@ -48,10 +48,10 @@ pub struct Compared {
 ///
 /// # Errors
 /// There is no build in the folder, or a measurement failed.
-pub async fn compare(folder: &Path, parts: &[&str], duration: Duration, rounds: usize) -> Result<Vec<Compared>> {
-    let parts: &[&str] = if parts.is_empty() { &PARTS } else { parts };
-    let (other, this) = (Build::at(folder)?, Build::this()?);
-    let mut all: Vec<Compared> = Vec::new();
+pub async fn compare(folder: &Path, parts: &[&str], duration: Duration, rounds: usize) -> Result<Vec<Comparison>> {
+    let parts: &[&str] = if parts.is_empty() { &DEFAULT_PARTS } else { parts };
+    let (other, this) = (Build::from_folder(folder)?, Build::current()?);
+    let mut all: Vec<Comparison> = Vec::new();
     for round in 0..rounds.max(1) {
         eprintln!("bench: round {} of {rounds}", round + 1);
         // The builds take turns to go first, so that neither always finds the other's caches.
@@ -68,7 +68,7 @@ pub async fn compare(folder: &Path, parts: &[&str], duration: Duration, rounds: 
             };
             let index = all.iter().position(|known| known.name == name);
             let index = index.unwrap_or_else(|| {
-                all.push(Compared {
+                all.push(Comparison {
                     name,
                     before: Vec::new(),
                     now: Vec::new(),
@@ -84,7 +84,7 @@ pub async fn compare(folder: &Path, parts: &[&str], duration: Duration, rounds: 
 }
 
 impl Build {
-    fn this() -> Result<Self> {
+    fn current() -> Result<Self> {
         Ok(Self {
             folder: binaries::folder()?.canonicalize()?,
             bench: std::env::current_exe().context("the path of the running program")?,
@@ -92,7 +92,7 @@ impl Build {
     }
 
     /// Finds a build by the folder of its programs. Its `bench` is there, or where `make bench` puts it.
-    fn at(folder: &Path) -> Result<Self> {
+    fn from_folder(folder: &Path) -> Result<Self> {
         let folder = folder.canonicalize().with_context(|| folder.display().to_string())?;
         let mut places = [folder.join("bench"), folder.join("../prove/bench")].into_iter();
         let bench = places.find(|place| place.is_file()).with_context(|| {
@@ -108,14 +108,14 @@ impl Build {
     }
 
     /// Measures all parts once.
-    async fn measure(&self, parts: &[&str], duration: Duration) -> Result<Vec<(Name, f64)>> {
+    async fn measure(&self, parts: &[&str], duration: Duration) -> Result<Vec<(FigureName, f64)>> {
         let mut found = Vec::new();
-        let own: Vec<&str> = parts.iter().copied().filter(|part| *part != IDLE).collect();
+        let own: Vec<&str> = parts.iter().copied().filter(|part| *part != IDLE_PART).collect();
         if !own.is_empty() {
             found = self.run(&own, duration).await?;
         }
         if own.len() < parts.len() {
-            let Idle {
+            let IdleUsage {
                 cpu_percent,
                 resident_mib,
             } = idle::measure(&self.folder, duration).await?;
@@ -127,7 +127,7 @@ impl Build {
     }
 
     /// Runs its `bench`, which writes the results beside the folder of the programs.
-    async fn run(&self, parts: &[&str], duration: Duration) -> Result<Vec<(Name, f64)>> {
+    async fn run(&self, parts: &[&str], duration: Duration) -> Result<Vec<(FigureName, f64)>> {
         let file = self
             .folder
             .parent()
@@ -150,12 +150,12 @@ impl Build {
         let status = status.with_context(|| format!("{name} has not ended within {TIMEOUT:?}"))??;
         ensure!(status.success(), "{name} ended with {status}");
         let text = std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
-        found(&serde_json::from_str(&text)?).with_context(|| format!("{} has another form", file.display()))
+        parse_figures(&serde_json::from_str(&text)?).with_context(|| format!("{} has another form", file.display()))
     }
 }
 
 /// Reads the figures of a result file.
-fn found(results: &Value) -> Option<Vec<(Name, f64)>> {
+fn parse_figures(results: &Value) -> Option<Vec<(FigureName, f64)>> {
     let mut all = Vec::new();
     for row in results["rows"].as_array()? {
         for figure in row["figures"].as_array()? {
@@ -174,7 +174,7 @@ fn found(results: &Value) -> Option<Vec<(Name, f64)>> {
     Some(all)
 }
 
-impl Compared {
+impl Comparison {
     /// Returns the median, lowest and highest ratio of a round, this build to the other; `None` if the other has only zeros.
     pub fn ratios(&self) -> Option<(f64, f64, f64)> {
         let pairs = self.before.iter().zip(&self.now).filter(|(before, _)| **before != 0.0);
@@ -183,8 +183,8 @@ impl Compared {
     }
 
     /// Formats the row as Markdown.
-    pub fn markdown(&self) -> String {
-        let middle = |values: &[f64]| short(median(&sorted(values.iter().copied())).unwrap_or_default());
+    pub fn to_markdown(&self) -> String {
+        let middle = |values: &[f64]| format_number(median(&sorted(values.iter().copied())).unwrap_or_default());
         let ratios = match self.ratios() {
             Some((ratio, low, high)) => format!("{ratio:.2}× | {low:.2} to {high:.2}×"),
             None => "- | -".to_owned(),
@@ -211,24 +211,24 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn ratios_are_those_of_each_round() {
-        let compared = Compared {
+    fn ratios_are_computed_per_round() {
+        let compared = Comparison {
             name: ["enqueue", "256 callers", "rate, /s"].map(str::to_owned),
             before: vec![100.0, 200.0, 0.0, 400.0],
             now: vec![110.0, 180.0, 5.0, 480.0],
         };
         assert_eq!(compared.ratios(), Some((1.1, 0.9, 1.2)));
         let row = "| enqueue | 256 callers | rate, /s | 150 | 145 | 1.10× | 0.90 to 1.20× |";
-        assert_eq!(compared.markdown(), row);
+        assert_eq!(compared.to_markdown(), row);
     }
 
     #[test]
     fn result_files_are_read() {
         let figure = json!({"name": "rate", "unit": "/s", "value": 2.5, "bound": null});
         let rows = json!([{"what": "enqueue", "setting": "1 caller", "figures": [figure]}]);
-        let all = found(&json!({"rows": rows})).expect("it has the right form");
+        let all = parse_figures(&json!({"rows": rows})).expect("it has the right form");
         let name = ["enqueue", "1 caller", "rate, /s"].map(str::to_owned);
         assert_eq!(all, [(name, 2.5)]);
-        assert!(found(&json!({"rows": [{}]})).is_none());
+        assert!(parse_figures(&json!({"rows": [{}]})).is_none());
     }
 }

@@ -24,29 +24,29 @@ use tokio_stream::wrappers::ReceiverStream;
 /// Slots of each worker for `sample` tasks. With the default of 64, workers wait for the log more than they run.
 pub(super) const SLOTS: &str = "1000";
 /// Accepted tasks that have not ended: enough to keep every step busy.
-const UNDER_WAY: u64 = 2_000;
+const TASKS_IN_FLIGHT: u64 = 2_000;
 /// Interval between reads of the number of ended runs.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time before the measurement starts.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Number of the latest runs whose duration is read.
-const SAMPLE: u32 = 1000;
+const LATENCY_SAMPLE_RUNS: u32 = 1000;
 /// The shortest process.
-const TRUE: &str = "/bin/true";
+const TRUE_PROGRAM: &str = "/bin/true";
 /// Number of processes that `xargs` starts. They take a few seconds.
-const XARGS: usize = 2000;
+const XARGS_PROCESSES: usize = 2000;
 
 /// Builds the action of a task.
-type Make = fn() -> Kind;
+type ActionFactory = fn() -> Kind;
 
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
-    let samples = of_samples(settings, UNDER_WAY).await?;
+    let samples = measure_sample_tasks(settings, TASKS_IN_FLIGHT).await?;
     let rate = Figure::new("rate", samples.ops_per_second, " runs/s").at_least(10_000.0);
     // `xargs` is measured before and after the tasks, because the speed of a machine varies.
-    let before = xargs().await?;
-    let process = || tasks::command(vec![TRUE.to_owned()]);
-    let processes = on_new_cluster(settings, Plan::nodes(3), process, UNDER_WAY).await?;
-    let alone = f64::midpoint(before, xargs().await?);
+    let before = measure_xargs_rate().await?;
+    let process = || tasks::command(vec![TRUE_PROGRAM.to_owned()]);
+    let processes = measure_on_new_cluster(settings, Plan::nodes(3), process, TASKS_IN_FLIGHT).await?;
+    let alone = f64::midpoint(before, measure_xargs_rate().await?);
     let share = processes.ops_per_second / alone;
     let process_figures = vec![
         Figure::new("of `xargs`", share, "").at_least(0.8),
@@ -56,7 +56,7 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     Ok(vec![
         row(&format!("`sample`, {SLOTS} slots a worker"), samples, vec![rate]),
         row(
-            &format!("a process, `{TRUE}`, default settings"),
+            &format!("a process, `{TRUE_PROGRAM}`, default settings"),
             processes,
             process_figures,
         ),
@@ -67,53 +67,58 @@ fn row(what: &str, report: Report, mut figures: Vec<Figure>) -> Row {
     figures.push(Figure::new("enqueue to end p50", report.latency.p50_ms, " ms"));
     figures.push(Figure::new("p99", report.latency.p99_ms, " ms"));
     let setting = format!("{what}, 2,000 under way");
-    Row::of("full cycle", &setting, report, figures)
+    Row::from_report("full cycle", &setting, report, figures)
 }
 
 /// Measures the full cycle of `sample` tasks on a new cluster, with `under_way` tasks at a time.
-pub(super) async fn of_samples(settings: &Settings, under_way: u64) -> Result<Report> {
+pub(super) async fn measure_sample_tasks(settings: &Settings, under_way: u64) -> Result<Report> {
     let plan = Plan::nodes(3).with_arg("--slots").with_arg(SLOTS);
-    on_new_cluster(settings, plan, || tasks::sample(0, PAYLOAD_BYTES), under_way).await
+    measure_on_new_cluster(settings, plan, || tasks::sample(0, PAYLOAD_BYTES), under_way).await
 }
 
-async fn on_new_cluster(settings: &Settings, plan: Plan, make: Make, under_way: u64) -> Result<Report> {
+async fn measure_on_new_cluster(
+    settings: &Settings,
+    plan: Plan,
+    make: ActionFactory,
+    under_way: u64,
+) -> Result<Report> {
     let cluster = Cluster::new(plan).await?;
-    let report = cycle(&cluster, make, under_way, settings.duration).await?;
+    let report = measure_cycle(&cluster, make, under_way, settings.duration).await?;
     eprintln!("{report}");
     Ok(report)
 }
 
 /// Returns how many processes per second `xargs` runs on all processors. It does nothing else, so a scheduler can hardly be faster.
-async fn xargs() -> Result<f64> {
+async fn measure_xargs_rate() -> Result<f64> {
     let cores = std::thread::available_parallelism()?.to_string();
     let mut command = Command::new("xargs");
-    command.args(["-P", &cores, "-n1", TRUE]);
+    command.args(["-P", &cores, "-n1", TRUE_PROGRAM]);
     let begin = Instant::now();
     let mut child = command.stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
     let mut lines = child.stdin.take().context("the input of xargs is piped")?;
-    lines.write_all("x\n".repeat(XARGS).as_bytes()).await?;
+    lines.write_all("x\n".repeat(XARGS_PROCESSES).as_bytes()).await?;
     drop(lines);
     let status = child.wait().await?;
     ensure!(status.success(), "xargs: {status}");
-    let rate = XARGS as f64 / begin.elapsed().as_secs_f64();
-    eprintln!("xargs {TRUE}: {rate:.0}/s");
+    let rate = XARGS_PROCESSES as f64 / begin.elapsed().as_secs_f64();
+    eprintln!("xargs {TRUE_PROGRAM}: {rate:.0}/s");
     Ok(rate)
 }
 
 /// Keeps `under_way` tasks in progress for `duration` and counts those that end.
-async fn cycle(cluster: &Cluster, make: Make, under_way: u64, duration: Duration) -> Result<Report> {
+async fn measure_cycle(cluster: &Cluster, make: ActionFactory, under_way: u64, duration: Duration) -> Result<Report> {
     let leader = cluster.leader().await?;
     let mut api = cluster.nodes[leader].api();
-    let feed = Feed::start(cluster.nodes[leader].api(), make);
-    let before = ended(&mut api).await?;
-    let mut looks = interval(LOOK);
+    let feed = TaskFeed::start(cluster.nodes[leader].api(), make);
+    let before = count_finished_runs(&mut api).await?;
+    let mut looks = interval(POLL_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let begin = Instant::now();
     let mut measured = None;
     let (mut submitted, mut done) = (0, 0);
     while begin.elapsed() < WARM_UP + duration {
         looks.tick().await;
-        done = ended(&mut api).await? - before;
+        done = count_finished_runs(&mut api).await? - before;
         if measured.is_none() && begin.elapsed() >= WARM_UP {
             measured = Some((Meter::start(&cluster.pids())?, done));
         }
@@ -125,7 +130,7 @@ async fn cycle(cluster: &Cluster, make: Make, under_way: u64, duration: Duration
     let (meter, from) = measured.context("the warm-up is shorter than the measurement")?;
     let ops = done - from;
     let (seconds, cost) = meter.stop(ops)?;
-    feed.end().await?;
+    feed.finish().await?;
     Ok(Report {
         name: "full cycle".to_owned(),
         seconds,
@@ -133,13 +138,13 @@ async fn cycle(cluster: &Cluster, make: Make, under_way: u64, duration: Duration
         errors: 0,
         last_error: None,
         ops_per_second: ops as f64 / seconds,
-        latency: took(&mut api).await?.summary(),
+        latency: read_run_latencies(&mut api).await?.summary(),
         cost,
     })
 }
 
 /// Returns the number of ended runs. It only grows during the benchmark, since retention is a week.
-async fn ended(api: &mut SchedulerClient<Link>) -> Result<u64> {
+async fn count_finished_runs(api: &mut SchedulerClient<Link>) -> Result<u64> {
     let status = api.status(v1::StatusRequest {}).await?.into_inner();
     if status.failed > 0 {
         let request = v1::ListRunsRequest {
@@ -155,10 +160,10 @@ async fn ended(api: &mut SchedulerClient<Link>) -> Result<u64> {
 }
 
 /// Returns the time from acceptance to end of the latest runs.
-async fn took(api: &mut SchedulerClient<Link>) -> Result<Samples> {
+async fn read_run_latencies(api: &mut SchedulerClient<Link>) -> Result<Samples> {
     let request = v1::ListRunsRequest {
         states: vec![v1::RunState::Finished.into()],
-        limit: SAMPLE,
+        limit: LATENCY_SAMPLE_RUNS,
         ..v1::ListRunsRequest::default()
     };
     let reply = api.list_runs(request).await?.into_inner();
@@ -170,13 +175,13 @@ async fn took(api: &mut SchedulerClient<Link>) -> Result<Samples> {
 }
 
 /// Submits one task for each message it receives, over one stream, and checks that each is accepted.
-struct Feed {
+struct TaskFeed {
     more: mpsc::Sender<()>,
     answers: JoinHandle<Result<()>>,
 }
 
-impl Feed {
-    fn start(mut api: SchedulerClient<Link>, make: Make) -> Self {
+impl TaskFeed {
+    fn start(mut api: SchedulerClient<Link>, make: ActionFactory) -> Self {
         let (more, received) = mpsc::channel(4096);
         let requests = ReceiverStream::new(received).map(move |()| v1::SubmitStreamRequest {
             seq: 0,
@@ -198,7 +203,7 @@ impl Feed {
         Self { more, answers }
     }
 
-    async fn end(self) -> Result<()> {
+    async fn finish(self) -> Result<()> {
         drop(self.more);
         self.answers.await?
     }

@@ -15,14 +15,14 @@ use tokio::time::{Instant, sleep_until};
 /// Slots of each worker.
 const SLOTS: &str = "1000";
 /// Runs per page.
-const PAGE: u32 = 1000;
+const PAGE_SIZE: u32 = 1000;
 /// Interval and number of the recurring tasks.
-const EVERY: Duration = Duration::from_secs(10);
-const RECURRING: usize = 10_000;
+const RECURRING_INTERVAL: Duration = Duration::from_secs(10);
+const RECURRING_TASKS: usize = 10_000;
 /// Maximum number of runs whose lateness is read, the newest ones.
-const RUNS: u64 = 50_000;
+const SAMPLED_RUNS_MAX: u64 = 50_000;
 
-pub(super) async fn lateness(settings: &Settings) -> Result<Vec<Row>> {
+pub(super) async fn lateness_rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for rate in [200.0, 5_000.0] {
         let cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg(SLOTS)).await?;
@@ -41,29 +41,29 @@ pub(super) async fn lateness(settings: &Settings) -> Result<Vec<Row>> {
             Figure::new("max", report.latency.max_ms, " ms"),
         ];
         let setting = format!("one-shots of `sample`, {rate:.0} due per second");
-        rows.push(Row::of("lateness of starts", &setting, report, figures));
+        rows.push(Row::from_report("lateness of starts", &setting, report, figures));
     }
     Ok(rows)
 }
 
-pub(super) async fn recurring(settings: &Settings) -> Result<Vec<Row>> {
+pub(super) async fn recurring_rows(settings: &Settings) -> Result<Vec<Row>> {
     let cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg(SLOTS)).await?;
-    repeat(&cluster, RECURRING, EVERY).await?;
+    submit_recurring_tasks(&cluster, RECURRING_TASKS, RECURRING_INTERVAL).await?;
     // Skip two intervals: the first overlaps with submitting the tasks.
-    sleep_until(Instant::now() + EVERY * 2).await;
-    let (report, mut figures) = watched(&cluster, settings.duration).await?;
+    sleep_until(Instant::now() + RECURRING_INTERVAL * 2).await;
+    let (report, mut figures) = measure_recurring(&cluster, settings.duration).await?;
     figures.push(Figure::new("rate", report.ops_per_second, " runs/s").at_least(990.0));
     let setting = format!(
-        "{RECURRING} tasks every 10 s for {:.0} s",
+        "{RECURRING_TASKS} tasks every 10 s for {:.0} s",
         settings.duration.as_secs_f64()
     );
-    Ok(vec![Row::of("recurring", &setting, report, figures)])
+    Ok(vec![Row::from_report("recurring", &setting, report, figures)])
 }
 
 /// Creates `count` tasks that recur after `every`, with due times spread evenly over it. Returns the highest id.
-async fn repeat(cluster: &Cluster, count: usize, every: Duration) -> Result<u64> {
+async fn submit_recurring_tasks(cluster: &Cluster, count: usize, every: Duration) -> Result<u64> {
     let every_ms = u64::try_from(every.as_millis())?;
-    fill(cluster, count, move |index| {
+    submit_sample_tasks(cluster, count, move |index| {
         let anchor = (index as u64 * every_ms / count as u64) as i64;
         Form::Every(v1::EverySchedule {
             every_ms,
@@ -74,7 +74,7 @@ async fn repeat(cluster: &Cluster, count: usize, every: Duration) -> Result<u64>
 }
 
 /// Measures recurring tasks for some time. Returns the report, and the figures that do not depend on the number of tasks.
-async fn watched(cluster: &Cluster, duration: Duration) -> Result<(Report, Vec<Figure>)> {
+async fn measure_recurring(cluster: &Cluster, duration: Duration) -> Result<(Report, Vec<Figure>)> {
     let mut api = cluster.nodes[cluster.leader().await?].api();
     let pids = cluster.pids();
     let (begin, meter) = (Instant::now(), Meter::start(&pids)?);
@@ -83,7 +83,7 @@ async fn watched(cluster: &Cluster, duration: Duration) -> Result<(Report, Vec<F
     let after = api.status(v1::StatusRequest {}).await?.into_inner();
     let ops = after.finished - before.finished;
     let (seconds, cost) = meter.stop(ops)?;
-    let late = newest_late(&mut api, usize::try_from(ops.min(RUNS))?).await?;
+    let late = read_recent_lateness(&mut api, usize::try_from(ops.min(SAMPLED_RUNS_MAX))?).await?;
     let report = Report {
         name: "recurring".to_owned(),
         seconds,
@@ -104,7 +104,11 @@ async fn watched(cluster: &Cluster, duration: Duration) -> Result<(Report, Vec<F
 }
 
 /// Submits `count` tasks with the `sample` action, and returns the highest id.
-async fn fill(cluster: &Cluster, count: usize, form: impl Fn(usize) -> Form + Clone + Send + 'static) -> Result<u64> {
+async fn submit_sample_tasks(
+    cluster: &Cluster,
+    count: usize,
+    form: impl Fn(usize) -> Form + Clone + Send + 'static,
+) -> Result<u64> {
     figures::submit_all(cluster, count, move |index| {
         tasks::task(form(index), tasks::sample(0, 0))
     })
@@ -112,7 +116,7 @@ async fn fill(cluster: &Cluster, count: usize, form: impl Fn(usize) -> Form + Cl
 }
 
 /// Waits until `count` runs have finished.
-pub(super) async fn finished(api: &mut SchedulerClient<Link>, count: u64, limit: Duration) -> Result<()> {
+pub(super) async fn wait_for_finished_runs(api: &mut SchedulerClient<Link>, count: u64, limit: Duration) -> Result<()> {
     eventually("every task has run", limit, async || {
         let status = api.clone().status(v1::StatusRequest {}).await?.into_inner();
         ensure!(status.finished >= count, "{} of {count}", status.finished);
@@ -122,13 +126,13 @@ pub(super) async fn finished(api: &mut SchedulerClient<Link>, count: u64, limit:
 }
 
 /// Reads the latest finished runs, at least `most` of them if there are as many.
-async fn newest_late(api: &mut SchedulerClient<Link>, most: usize) -> Result<Samples> {
+async fn read_recent_lateness(api: &mut SchedulerClient<Link>, most: usize) -> Result<Samples> {
     let mut late = Samples::default();
     let mut cursor = String::new();
     loop {
         let request = v1::ListRunsRequest {
             states: vec![v1::RunState::Finished.into()],
-            limit: PAGE,
+            limit: PAGE_SIZE,
             cursor,
             ..v1::ListRunsRequest::default()
         };

@@ -11,14 +11,14 @@ use tokio_util::sync::CancellationToken;
 /// Connections shared by the callers. The load generators of the peers use as many.
 const CONNECTIONS: usize = 8;
 /// Unacknowledged tasks over all batches or streams, as in the load generators of the peers.
-const UNDER_WAY: usize = 8 * 128;
+const TASKS_IN_FLIGHT: usize = 8 * 128;
 
 /// Runs a closed load on the leader of a new cluster and returns the median of the rounds.
-pub(super) async fn closed(settings: &Settings, callers: usize, way: SubmitMode) -> Result<Report> {
+pub(super) async fn measure_closed_loop(settings: &Settings, callers: usize, way: SubmitMode) -> Result<Report> {
     let cluster = Cluster::new(Plan::nodes(3)).await?;
     let mut rounds = Vec::new();
     for _ in 0..settings.rounds.max(1) {
-        let report = at_leader(&cluster, callers, way, settings.duration).await?;
+        let report = run_load_on_leader(&cluster, callers, way, settings.duration).await?;
         eprintln!("{report}");
         rounds.push(report);
     }
@@ -27,7 +27,7 @@ pub(super) async fn closed(settings: &Settings, callers: usize, way: SubmitMode)
 }
 
 /// Runs a closed load on the leader.
-pub(super) async fn at_leader(
+pub(super) async fn run_load_on_leader(
     cluster: &Cluster,
     callers: usize,
     way: SubmitMode,
@@ -52,12 +52,12 @@ pub(super) async fn at_leader(
 
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    let alone = closed(settings, 1, SubmitMode::Unary).await?;
+    let alone = measure_closed_loop(settings, 1, SubmitMode::Unary).await?;
     let figures = vec![
         Figure::new("p50", alone.latency.p50_ms, " ms"),
         Figure::new("p99", alone.latency.p99_ms, " ms"),
     ];
-    rows.push(Row::of(
+    rows.push(Row::from_report(
         "acknowledged enqueue",
         "1 caller, a call each, 256 B",
         alone,
@@ -66,22 +66,26 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let table = [
         (WRITERS, SubmitMode::Unary, "256 callers, a call each, 256 B"),
         (8, SubmitMode::Stream(WRITERS / 8), "8 streams, 256 under way, 256 B"),
-        (8, SubmitMode::Batch(UNDER_WAY / 8), "8 callers, batches of 128, 256 B"),
         (
             8,
-            SubmitMode::Stream(UNDER_WAY / 8),
+            SubmitMode::Batch(TASKS_IN_FLIGHT / 8),
+            "8 callers, batches of 128, 256 B",
+        ),
+        (
+            8,
+            SubmitMode::Stream(TASKS_IN_FLIGHT / 8),
             "8 streams, 1,024 under way, 256 B",
         ),
     ];
     for (callers, way, setting) in table {
-        let report = closed(settings, callers, way).await?;
+        let report = measure_closed_loop(settings, callers, way).await?;
         let figures = vec![
             Figure::new("rate", report.ops_per_second, "/s"),
             Figure::new("p50", report.latency.p50_ms, " ms"),
             Figure::new("p99", report.latency.p99_ms, " ms"),
             Figure::new("p99.9", report.latency.p999_ms, " ms"),
         ];
-        rows.push(Row::of("acknowledged enqueue", setting, report, figures));
+        rows.push(Row::from_report("acknowledged enqueue", setting, report, figures));
     }
     Ok(rows)
 }

@@ -12,7 +12,7 @@ const WORKERS: usize = 10_000;
 /// Longest wait for all workers.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// More than a lease: by then, every session has been renewed or has expired.
-const LEASE_OVER: Duration = Duration::from_secs(12);
+const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(12);
 
 pub(super) async fn rows() -> Result<Vec<Row>> {
     let mut cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg("0")).await?;
@@ -21,7 +21,7 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
     setrlimit(Resource::Nofile, files)?;
     let mut fleet = Fleet::start(&cluster, WORKERS, 1);
     fleet.wait_until_connected(TIMEOUT).await?;
-    sleep(LEASE_OVER).await;
+    sleep(LEASE_EXPIRY_WAIT).await;
     fleet.wait_until_connected(TIMEOUT).await?;
     fleet.take_stats();
     let (old, killed) = (cluster.leader().await?, Instant::now());
@@ -29,7 +29,7 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
     let new = eventually("another leader", TIMEOUT, async || cluster.leader().await).await?;
     fleet.wait_until_connected(TIMEOUT).await?;
     let seconds = killed.elapsed().as_secs_f64();
-    sleep(LEASE_OVER).await;
+    sleep(LEASE_EXPIRY_WAIT).await;
     let leader = &cluster.nodes[new];
     let figures = vec![
         Figure::new("all are back after", seconds, " s"),
@@ -41,5 +41,5 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
         ),
         Figure::new("RSS of the leader", procfs::resident_mib(leader.pid()?)?, " MiB"),
     ];
-    Ok(vec![Row::plain("failover", "10,000 idle workers", figures)])
+    Ok(vec![Row::new("failover", "10,000 idle workers", figures)])
 }

@@ -17,44 +17,44 @@ const RATE: f64 = 2_000.0;
 /// Callers that share the rate: enough to keep calling while many of them wait for the election.
 const CALLERS: usize = 64;
 /// Pause before and after each kill, in which the cluster recovers.
-const CALM: Duration = Duration::from_secs(4);
+const RECOVERY_PAUSE: Duration = Duration::from_secs(4);
 
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let kills = settings.rounds.max(1) * 4;
     let mut cluster = Cluster::new(Plan::nodes(3)).await?;
     let mut gaps = Samples::default();
-    let load = Acknowledged::start(&cluster)?;
+    let load = SteadyLoad::start(&cluster)?;
     for _ in 0..kills {
-        sleep_until(tokio::time::Instant::now() + CALM).await;
+        sleep_until(tokio::time::Instant::now() + RECOVERY_PAUSE).await;
         let leader = cluster.leader().await?;
         let killed = Instant::now();
         cluster.kill9(leader).await?;
-        sleep_until(tokio::time::Instant::now() + CALM).await;
-        gaps.record(load.longest_since(killed));
+        sleep_until(tokio::time::Instant::now() + RECOVERY_PAUSE).await;
+        gaps.record(load.longest_gap_since(killed));
         cluster.start(leader)?;
         cluster.wait_until_ready().await?;
     }
-    let (acknowledged, failed) = load.end().await?;
+    let (acknowledged, failed) = load.finish().await?;
     let summary = gaps.summary();
     let figures = vec![
         Figure::new("gap p50", summary.p50_ms / 1000.0, " s"),
         Figure::new("gap p99", summary.p99_ms / 1000.0, " s").at_most(2.0),
     ];
     let setting = format!("leader killed with -9, {RATE:.0} enqueues/s, {kills} kills");
-    let row = Row::plain("failover", &setting, figures);
-    Ok(vec![row.beside(format!(
+    let row = Row::new("failover", &setting, figures);
+    Ok(vec![row.with_remarks(format!(
         "{acknowledged} acknowledged, {failed} calls failed in 30 s"
     ))])
 }
 
 /// Submits tasks at a steady rate and records the time of each acknowledgement.
-struct Acknowledged {
+struct SteadyLoad {
     at: Arc<Mutex<Vec<Instant>>>,
     stop: CancellationToken,
     callers: JoinSet<usize>,
 }
 
-impl Acknowledged {
+impl SteadyLoad {
     fn start(cluster: &Cluster) -> Result<Self> {
         let options = Options {
             deadline: Duration::from_secs(30),
@@ -93,7 +93,7 @@ impl Acknowledged {
     }
 
     /// Returns the longest gap between acknowledgements since `from`.
-    fn longest_since(&self, from: Instant) -> Duration {
+    fn longest_gap_since(&self, from: Instant) -> Duration {
         let at = self.at.lock();
         let mut at: Vec<Instant> = at.iter().copied().filter(|at| *at >= from).collect();
         at.sort();
@@ -103,10 +103,10 @@ impl Acknowledged {
             longest = longest.max(instant - before);
             before = instant;
         }
-        longest.max(before.elapsed().saturating_sub(CALM))
+        longest.max(before.elapsed().saturating_sub(RECOVERY_PAUSE))
     }
 
-    async fn end(mut self) -> Result<(usize, usize)> {
+    async fn finish(mut self) -> Result<(usize, usize)> {
         self.stop.cancel();
         let mut failed = 0;
         while let Some(caller) = self.callers.join_next().await {

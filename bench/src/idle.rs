@@ -15,11 +15,11 @@ const NODES: usize = 3;
 /// Longest wait for the cluster to form.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before the measurement: the election and the first minute's records are over.
-const CALM: Duration = Duration::from_secs(5);
+const WARM_UP: Duration = Duration::from_secs(5);
 
 /// Resource use of a node without work.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Idle {
+pub(super) struct IdleUsage {
     /// Processor time, in percent of a core.
     pub(super) cpu_percent: f64,
     /// Resident memory of the largest node, in MiB.
@@ -32,11 +32,11 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
         Figure::new("processor", idle.cpu_percent, " % of a core").at_most(2.0),
         Figure::new("RSS", idle.resident_mib, " MiB").at_most(100.0),
     ];
-    Ok(vec![Row::plain("a node without work", "3 nodes", figures)])
+    Ok(vec![Row::new("a node without work", "3 nodes", figures)])
 }
 
 /// Starts nodes of the programs in `folder`, and measures them.
-pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<Idle> {
+pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<IdleUsage> {
     // This cluster has no nodes. It provides the folder and the cleanup.
     let mut cluster = Cluster::new(Plan::empty()).await?;
     let ports = ports::free(2 * NODES)?;
@@ -71,13 +71,13 @@ pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<Idle> {
         Ok(())
     })
     .await?;
-    sleep_until(Instant::now() + CALM).await;
+    sleep_until(Instant::now() + WARM_UP).await;
     let (begin, before) = (Instant::now(), procfs::total_cpu_seconds(&pids));
     sleep_until(begin + duration).await;
     let used = procfs::total_cpu_seconds(&pids) - before;
     let resident = pids.iter().map(|pid| procfs::resident_mib(*pid));
     let resident = resident.collect::<Result<Vec<_>>>()?;
-    Ok(Idle {
+    Ok(IdleUsage {
         cpu_percent: used / duration.as_secs_f64() / NODES as f64 * 100.0,
         resident_mib: resident.into_iter().fold(0.0, f64::max),
     })

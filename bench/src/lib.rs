@@ -21,7 +21,7 @@ mod queue;
 mod rolling;
 mod row;
 
-pub use against::{Compared, compare};
+pub use against::{Comparison, compare};
 pub use long::LongQueue;
 pub use row::{Figure, Row};
 
@@ -63,8 +63,8 @@ pub async fn measure(part: &str, settings: &Settings, long: &mut LongQueue) -> R
     match part {
         "enqueue" => enqueue::rows(settings).await,
         "cycle" => cycle::rows(settings).await,
-        "lateness" => due::lateness(settings).await,
-        "recurring" => due::recurring(settings).await,
+        "lateness" => due::lateness_rows(settings).await,
+        "recurring" => due::recurring_rows(settings).await,
         "failover" => gap::rows(settings).await,
         "fleet" => fleet::rows().await,
         "rolling" => rolling::rows().await,

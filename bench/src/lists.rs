@@ -9,20 +9,20 @@ use sched_tests::tasks;
 use std::time::Instant;
 
 /// Pages read of each list.
-const PAGES: usize = 300;
+const PAGES_PER_LIST: usize = 300;
 /// Entries of a page.
-const PAGE: u32 = 100;
+const PAGE_SIZE: u32 = 100;
 
 pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Vec<Row>> {
-    let filled = long.with_runs(settings).await?;
+    let filled = long.get_or_fill_with_runs(settings).await?;
     let (cluster, count) = (&filled.cluster, filled.count);
     let mut api = cluster.nodes[cluster.leader().await?].api();
     let (mut lists, mut runs, mut states) = (Samples::default(), Samples::default(), Samples::default());
     let (mut tasks_cursor, mut runs_cursor) = (String::new(), String::new());
-    for _ in 0..PAGES {
+    for _ in 0..PAGES_PER_LIST {
         let start = Instant::now();
         let request = v1::ListTasksRequest {
-            limit: PAGE,
+            limit: PAGE_SIZE,
             cursor: tasks_cursor,
             ..v1::ListTasksRequest::default()
         };
@@ -31,7 +31,7 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
         let start = Instant::now();
         let request = v1::ListRunsRequest {
             states: vec![v1::RunState::Finished.into()],
-            limit: PAGE,
+            limit: PAGE_SIZE,
             cursor: runs_cursor,
             ..v1::ListRunsRequest::default()
         };
@@ -47,9 +47,10 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
         p99("runs p99", &runs),
         p99("status p99", &states),
     ];
-    let setting = format!("{count} queued tasks, {count} ended runs, pages of {PAGE}");
-    let row = Row::plain("a page of a list", &setting, figures);
-    Ok(vec![
-        row.beside(format!("measured at {}", tasks::rfc3339(tasks::now_ms()))),
-    ])
+    let setting = format!("{count} queued tasks, {count} ended runs, pages of {PAGE_SIZE}");
+    let row = Row::new("a page of a list", &setting, figures);
+    Ok(vec![row.with_remarks(format!(
+        "measured at {}",
+        tasks::rfc3339(tasks::now_ms())
+    ))])
 }

@@ -12,11 +12,11 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The cluster with the long queue, created by the first part that needs it.
 #[derive(Debug, Default)]
-pub struct LongQueue(Option<Filled>);
+pub struct LongQueue(Option<FilledCluster>);
 
 /// A cluster with a long queue.
 #[derive(Debug)]
-pub(super) struct Filled {
+pub(super) struct FilledCluster {
     pub(super) cluster: Cluster,
     /// Number of queued tasks.
     pub(super) count: usize,
@@ -31,29 +31,29 @@ pub(super) struct Filled {
 
 impl LongQueue {
     /// Returns the cluster.
-    pub(super) async fn filled(&mut self, settings: &Settings) -> Result<&mut Filled> {
+    pub(super) async fn get_or_fill(&mut self, settings: &Settings) -> Result<&mut FilledCluster> {
         let filled = match self.0.take() {
             Some(filled) => filled,
-            None => Filled::new(settings.queue).await?,
+            None => FilledCluster::new(settings.queue).await?,
         };
         Ok(self.0.insert(filled))
     }
 
     /// Returns the cluster with as many ended runs as queued tasks.
-    pub(super) async fn with_runs(&mut self, settings: &Settings) -> Result<&mut Filled> {
-        let filled = self.filled(settings).await?;
+    pub(super) async fn get_or_fill_with_runs(&mut self, settings: &Settings) -> Result<&mut FilledCluster> {
+        let filled = self.get_or_fill(settings).await?;
         if !filled.has_runs {
             let now = |_| tasks::task(Form::Now(v1::NowSchedule {}), tasks::sample(0, 0));
             figures::submit_all(&filled.cluster, filled.count, now).await?;
             let mut api = filled.cluster.nodes[filled.cluster.leader().await?].api();
-            due::finished(&mut api, filled.count as u64, TIMEOUT).await?;
+            due::wait_for_finished_runs(&mut api, filled.count as u64, TIMEOUT).await?;
             filled.has_runs = true;
         }
         Ok(filled)
     }
 }
 
-impl Filled {
+impl FilledCluster {
     async fn new(count: usize) -> Result<Self> {
         let cluster = Cluster::new(Plan::nodes(3).with_arg("--slots").with_arg(cycle::SLOTS)).await?;
         let empty = queue::disk_bytes(&cluster.nodes[0].data)?;

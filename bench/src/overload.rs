@@ -12,9 +12,9 @@ use tokio::process::{Child, Command};
 use tokio_util::sync::CancellationToken;
 
 /// Callers per connection.
-const PER_CONNECTION: usize = 80;
+const CALLERS_PER_CONNECTION: usize = 80;
 /// Callers, as multiples of those at the peak. The last exceeds `--calls-max`.
-const TIMES: [usize; 2] = [10, 20];
+const OVERLOAD_FACTORS: [usize; 2] = [10, 20];
 /// Lowest throughput under overload, as a fraction of the peak.
 const GOODPUT_MIN: f64 = 0.8;
 /// Heavy clients that run beside a client with one caller.
@@ -31,17 +31,20 @@ const FLOODS: [(&str, usize, SubmitMode); 3] = [
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     let cluster = Cluster::new(Plan::nodes(3)).await?;
-    let peak = load(&cluster, WRITERS, settings.duration).await?.run("peak").await?;
+    let peak = build_load(&cluster, WRITERS, settings.duration)
+        .await?
+        .run("peak")
+        .await?;
     eprintln!("{peak}");
-    let term = term(&cluster).await?;
-    for times in TIMES {
+    let term = leader_term(&cluster).await?;
+    for times in OVERLOAD_FACTORS {
         let callers = WRITERS * times;
-        let report = load(&cluster, callers, settings.duration)
+        let report = build_load(&cluster, callers, settings.duration)
             .await?
             .run("overload")
             .await?;
         eprintln!("{report}");
-        let elections = self::term(&cluster).await? - term;
+        let elections = self::leader_term(&cluster).await? - term;
         let goodput = report.ops_per_second / peak.ops_per_second;
         let figures = vec![
             Figure::new("of the peak", goodput, "").at_least(GOODPUT_MIN),
@@ -49,25 +52,25 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
             Figure::new("p99", report.latency.p99_ms, " ms"),
         ];
         let setting = format!("{callers} callers, a call each, {times} times those of the peak");
-        rows.push(Row::of("overload", &setting, report, figures));
+        rows.push(Row::from_report("overload", &setting, report, figures));
     }
     for (setting, callers, way) in FLOODS {
-        rows.push(fairness(settings, setting, callers, way).await?);
+        rows.push(measure_fairness(settings, setting, callers, way).await?);
     }
     Ok(rows)
 }
 
 /// Returns the term, which grows with each election.
-pub(super) async fn term(cluster: &Cluster) -> Result<u64> {
+pub(super) async fn leader_term(cluster: &Cluster) -> Result<u64> {
     Ok(cluster.nodes[cluster.leader().await?].status().await?.term)
 }
 
-async fn load(cluster: &Cluster, callers: usize, duration: Duration) -> Result<Enqueue> {
+async fn build_load(cluster: &Cluster, callers: usize, duration: Duration) -> Result<Enqueue> {
     Ok(Enqueue {
         endpoints: vec![cluster.nodes[cluster.leader().await?].client.clone()],
         token: cluster.keys.admin().clone(),
         callers,
-        connections: callers.div_ceil(PER_CONNECTION),
+        connections: callers.div_ceil(CALLERS_PER_CONNECTION),
         payload: PAYLOAD_BYTES,
         way: SubmitMode::Unary,
         arrival: Arrival::Closed,
@@ -79,16 +82,16 @@ async fn load(cluster: &Cluster, callers: usize, duration: Duration) -> Result<E
 }
 
 /// Measures one caller alone, then beside a heavy client.
-async fn fairness(settings: &Settings, setting: &str, callers: usize, way: SubmitMode) -> Result<Row> {
+async fn measure_fairness(settings: &Settings, setting: &str, callers: usize, way: SubmitMode) -> Result<Row> {
     let cluster = Cluster::new(Plan::nodes(3)).await?;
-    let mut one = load(&cluster, 1, settings.duration).await?;
+    let mut one = build_load(&cluster, 1, settings.duration).await?;
     let alone = one.run("alone").await?;
     eprintln!("{alone}");
     let flood = Flood::start(&cluster, callers, way, settings.duration).await?;
     // Counted with the nodes, so that the heavy client is not reported as foreign load. This row reports no cost per call.
     one.pids.extend(flood.process.id());
     let beside = one.run("beside a flood").await?;
-    let flooded = flood.end().await?;
+    let flooded = flood.finish().await?;
     eprintln!("{beside}");
     let ratio = beside.latency.p99_ms / alone.latency.p99_ms;
     let figures = vec![
@@ -99,7 +102,7 @@ async fn fairness(settings: &Settings, setting: &str, callers: usize, way: Submi
         Figure::new("p99 of the flood", flooded.p99_ms, " ms"),
         Figure::new("rate of the flood", flooded.per_second, "/s"),
     ];
-    Ok(Row::of("fairness", setting, beside, figures).beside(""))
+    Ok(Row::from_report("fairness", setting, beside, figures).with_remarks(""))
 }
 
 /// A heavy client in its own process: in this one, both clients would wait for the same thread.
@@ -108,7 +111,7 @@ struct Flood {
 }
 
 /// Results of the heavy client.
-struct Flooded {
+struct FloodReport {
     per_second: f64,
     p99_ms: f64,
 }
@@ -130,7 +133,7 @@ impl Flood {
             .arg(mode)
             .args(["--endpoint", leader])
             .args(["--callers", &callers.to_string()])
-            .args(["--connections", &callers.div_ceil(PER_CONNECTION).to_string()])
+            .args(["--connections", &callers.div_ceil(CALLERS_PER_CONNECTION).to_string()])
             .args(["--payload", &PAYLOAD_BYTES.to_string()])
             .args(["--window", &window.to_string()])
             .args(["--seconds", &(duration.as_secs() + 1).to_string()])
@@ -144,11 +147,11 @@ impl Flood {
     }
 
     /// Waits for the process to end.
-    async fn end(self) -> Result<Flooded> {
+    async fn finish(self) -> Result<FloodReport> {
         let output = self.process.wait_with_output().await?;
         let report: Value = serde_json::from_slice(&output.stdout).context("what the flood printed")?;
         let figure = |figure: &Value| figure.as_f64().context("a figure of the flood");
-        Ok(Flooded {
+        Ok(FloodReport {
             per_second: figure(&report["ops_per_second"])?,
             p99_ms: figure(&report["latency"]["p99_ms"])?,
         })

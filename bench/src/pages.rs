@@ -2,7 +2,7 @@
 //!
 //! Imitates a browser with one connection, which loads pages, and loads them again when the node reports a change.
 
-use super::long::{Filled, LongQueue};
+use super::long::{FilledCluster, LongQueue};
 use super::{Figure, Row, Settings};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
@@ -19,19 +19,19 @@ use tonic::codegen::{Body as _, Bytes, Service, http};
 use tonic::transport::Channel;
 
 /// Number of queued tasks for each failing one.
-const FAILING: usize = 10;
+const QUEUED_TASKS_PER_FAILING_TASK: usize = 10;
 /// Longest wait for all failures.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// Loads of each page.
 const ROUNDS: usize = 100;
 /// Time limit for the loads of a list of pages. Slow pages are loaded less often than [`ROUNDS`].
-const ROUNDS_LIMIT: Duration = Duration::from_secs(60);
+const ROUNDS_TIME_LIMIT: Duration = Duration::from_secs(60);
 /// Viewers of the dashboard at once.
 const VIEWERS: usize = 20;
 const KIB: f64 = 1024.0;
 
 /// Paths that the first visit loads.
-const FIRST_VISIT: [&str; 4] = ["/ui/now", "/ui/style.css", "/ui/app.js", "/ui/icon.svg"];
+const FIRST_VISIT_PATHS: [&str; 4] = ["/ui/now", "/ui/style.css", "/ui/app.js", "/ui/icon.svg"];
 /// Pages and filters of the dashboard.
 const PAGES: [&str; 12] = [
     "/ui/now",
@@ -48,7 +48,7 @@ const PAGES: [&str; 12] = [
     "/ui/cluster",
 ];
 /// Lists and single objects of the HTTP API.
-const API: [&str; 8] = [
+const API_PATHS: [&str; 8] = [
     "/v1/status",
     "/v1/tasks",
     "/v1/tasks?failing",
@@ -60,19 +60,19 @@ const API: [&str; 8] = [
 ];
 
 pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Vec<Row>> {
-    let Filled { cluster, count, .. } = long.with_runs(settings).await?;
-    let failing = *count / FAILING;
-    prepare(cluster, failing).await?;
+    let FilledCluster { cluster, count, .. } = long.get_or_fill_with_runs(settings).await?;
+    let failing = *count / QUEUED_TASKS_PER_FAILING_TASK;
+    submit_page_fixtures(cluster, failing).await?;
     // Like most viewers, not at the leader.
     let node = cluster.follower().await?;
     let mut browser = Browser::open(cluster, node).await?;
     let mut first_visit = 0;
-    for path in FIRST_VISIT {
+    for path in FIRST_VISIT_PATHS {
         first_visit += browser.load(path).await?.bytes;
     }
     let pages = browser.load_all(&PAGES).await?;
-    let viewers = viewers(cluster, node, settings.duration).await?;
-    let api = browser.load_all(&API).await?;
+    let viewers = measure_viewer_cpu(cluster, node, settings.duration).await?;
+    let api = browser.load_all(&API_PATHS).await?;
     let metrics = browser.load_all(&["/metrics"]).await?;
     let setting = format!("{count} queued tasks, {failing} failing, {count} ended runs");
     let dashboard = vec![
@@ -82,14 +82,14 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
         Figure::new("20 viewers", viewers, " % of a core").at_most(5.0),
     ];
     Ok(vec![
-        Row::plain("dashboard", &setting, dashboard).beside(format!("slowest: `{}`", pages.slowest)),
-        Row::plain(
+        Row::new("dashboard", &setting, dashboard).with_remarks(format!("slowest: `{}`", pages.slowest)),
+        Row::new(
             "HTTP API",
             &setting,
             vec![Figure::new("first byte p99 of each path", api.p99_ms, " ms").at_most(100.0)],
         )
-        .beside(format!("slowest: `{}`", api.slowest)),
-        Row::plain(
+        .with_remarks(format!("slowest: `{}`", api.slowest)),
+        Row::new(
             "metrics page",
             &setting,
             vec![Figure::new("p99", metrics.p99_ms, " ms").at_most(20.0)],
@@ -98,7 +98,7 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
 }
 
 /// Adds tasks that fail, and one that runs every second, so that the pages change.
-async fn prepare(cluster: &Cluster, failing: usize) -> Result<()> {
+async fn submit_page_fixtures(cluster: &Cluster, failing: usize) -> Result<()> {
     let mut api = cluster.nodes[cluster.leader().await?].api();
     let every_second = Form::Every(v1::EverySchedule {
         every_ms: 1000,
@@ -119,7 +119,7 @@ async fn prepare(cluster: &Cluster, failing: usize) -> Result<()> {
 }
 
 /// Returns the processor time of all nodes for the viewers of a page, in percent of a core.
-async fn viewers(cluster: &Cluster, node: usize, duration: Duration) -> Result<f64> {
+async fn measure_viewer_cpu(cluster: &Cluster, node: usize, duration: Duration) -> Result<f64> {
     let pids = cluster.pids();
     let quiet = procfs::total_cpu_seconds(&pids);
     tokio::time::sleep_until(Instant::now() + duration).await;
@@ -148,7 +148,7 @@ struct Browser {
 }
 
 /// A loaded page.
-struct Loaded {
+struct PageLoad {
     /// Time to the first byte.
     waited: Duration,
     /// Size of the body as it was sent.
@@ -157,7 +157,7 @@ struct Loaded {
 
 /// The results for several pages.
 #[derive(Default)]
-struct Slowest {
+struct PageLoadSummary {
     /// 99th percentile of the slowest page.
     p99_ms: f64,
     slowest: String,
@@ -191,22 +191,22 @@ impl Browser {
         Ok(response.into_body())
     }
 
-    async fn load(&mut self, path: &str) -> Result<Loaded> {
+    async fn load(&mut self, path: &str) -> Result<PageLoad> {
         let begin = Instant::now();
         let mut body = self.get(path).await?;
         let waited = begin.elapsed();
         let mut bytes = 0;
-        while let Some(part) = next(&mut body).await? {
+        while let Some(part) = next_body_chunk(&mut body).await? {
             bytes += part.len();
         }
-        Ok(Loaded { waited, bytes })
+        Ok(PageLoad { waited, bytes })
     }
 
     /// Loads pages again and again, in turns.
-    async fn load_all(&mut self, paths: &[&str]) -> Result<Slowest> {
+    async fn load_all(&mut self, paths: &[&str]) -> Result<PageLoadSummary> {
         let mut waited = vec![Samples::default(); paths.len()];
-        let mut all = Slowest::default();
-        let end = Instant::now() + ROUNDS_LIMIT;
+        let mut all = PageLoadSummary::default();
+        let end = Instant::now() + ROUNDS_TIME_LIMIT;
         for round in 0..ROUNDS {
             for (path, waited) in paths.iter().zip(&mut waited) {
                 // A new URL each time, because the node keeps a rendered page for a second.
@@ -238,7 +238,7 @@ impl Browser {
     async fn watch(mut self, until: Instant) -> Result<usize> {
         let mut events = self.get("/ui/events").await?;
         let mut loads = 0;
-        while let Ok(event) = timeout_at(until, next(&mut events)).await {
+        while let Ok(event) = timeout_at(until, next_body_chunk(&mut events)).await {
             event?.context("the node has ended the stream of changes")?;
             self.load("/ui/now").await?;
             loads += 1;
@@ -248,7 +248,7 @@ impl Browser {
 }
 
 /// Returns the next part of a body.
-async fn next(body: &mut Body) -> Result<Option<Bytes>> {
+async fn next_body_chunk(body: &mut Body) -> Result<Option<Bytes>> {
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
         if let Ok(data) = frame?.into_data() {
             return Ok(Some(data));

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Longest wait for a snapshot to be installed.
-const INSTALL_LIMIT: Duration = Duration::from_secs(300);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 const MIB: f64 = 1024.0 * 1024.0;
 
 pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Vec<Row>> {
-    let filled = long.filled(settings).await?;
+    let filled = long.get_or_fill(settings).await?;
     let (cluster, count, rate) = (&mut filled.cluster, filled.count, filled.rate);
     let resident: Vec<f64> = cluster
         .pids()
@@ -31,7 +31,7 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
     let each = tables / count as f64 - PAYLOAD_BYTES as f64;
     let setting = format!("{count} queued tasks, {PAYLOAD_BYTES} B each");
     let mut rows = vec![
-        Row::plain(
+        Row::new(
             "memory and disk of a node",
             &setting,
             vec![
@@ -39,15 +39,15 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
                 Figure::new("tables beyond payload", each, " B each").at_most(400.0),
             ],
         )
-        .beside(format!(
+        .with_remarks(format!(
             "filled at {rate:.0}/s; {:.0} MiB on disk with log and snapshots",
             all / MIB
         )),
     ];
-    rows.push(install(cluster, &setting).await?);
-    rows.push(backup(cluster, &setting).await?);
+    rows.push(measure_snapshot_install(cluster, &setting).await?);
+    rows.push(measure_backup(cluster, &setting).await?);
     let restart = figures::measure_restarts(cluster, count, filled.last).await?;
-    rows.push(Row::plain(
+    rows.push(Row::new(
         "restart until it serves",
         &setting,
         vec![
@@ -60,20 +60,20 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
 }
 
 /// Adds a fourth node and measures enqueues while it installs a snapshot.
-async fn install(cluster: &mut Cluster, setting: &str) -> Result<Row> {
+async fn measure_snapshot_install(cluster: &mut Cluster, setting: &str) -> Result<Row> {
     let quiet = background_load(cluster, Duration::from_secs(5), CancellationToken::new()).await?;
     let quiet = quiet.run("before a snapshot").await?;
     let new = cluster.add(&[])?;
     let stop = CancellationToken::new();
     let load = tokio::spawn({
-        let load = background_load(cluster, INSTALL_LIMIT, stop.clone()).await?;
+        let load = background_load(cluster, INSTALL_TIMEOUT, stop.clone()).await?;
         async move { load.run("beside a snapshot").await }
     });
     let begin = Instant::now();
     cluster.start(new)?;
     let address = cluster.nodes[new].client.clone();
     let leader = cluster.leader().await?;
-    eventually("the new node has everything", INSTALL_LIMIT, async || {
+    eventually("the new node has everything", INSTALL_TIMEOUT, async || {
         let reply = cluster.nodes[leader]
             .api()
             .nodes(v1::NodesRequest {})
@@ -100,22 +100,22 @@ async fn install(cluster: &mut Cluster, setting: &str) -> Result<Row> {
         Figure::new("p99 of enqueues during it", during / before.max(0.001), "× before").at_most(2.0),
     ];
     Ok(
-        Row::of("snapshot to a new node", setting, report, figures).beside(format!(
+        Row::from_report("snapshot to a new node", setting, report, figures).with_remarks(format!(
             "enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during"
         )),
     )
 }
 
 /// Makes backups beside enqueues, and restores one.
-async fn backup(cluster: &Cluster, setting: &str) -> Result<Row> {
-    let done = figures::backup(cluster).await?;
+async fn measure_backup(cluster: &Cluster, setting: &str) -> Result<Row> {
+    let done = figures::measure_backup(cluster).await?;
     let (before, during) = (done.before_p99_ms, done.during_p99_ms);
     let figures = vec![
         Figure::new("backup", done.backup_seconds, " s").at_most(10.0),
         Figure::new("restore", done.restore_seconds, " s").at_most(30.0),
         Figure::new("p99 of enqueues during backups", during / before.max(0.001), "× before").at_most(1.5),
     ];
-    Ok(Row::plain("backup and restore", setting, figures).beside(format!(
+    Ok(Row::new("backup and restore", setting, figures).with_remarks(format!(
         "{:.0} MiB; enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during",
         done.bytes as f64 / MIB
     )))

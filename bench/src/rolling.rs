@@ -12,7 +12,7 @@ const RATE: f64 = 200.0;
 /// Time span in which tasks are due. The restarts take a third of it.
 const DURATION: Duration = Duration::from_secs(30);
 /// Time to submit the tasks.
-const LEAD: Duration = Duration::from_secs(1);
+const SUBMIT_LEAD_TIME: Duration = Duration::from_secs(1);
 /// Longest wait for the first task.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -22,7 +22,7 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
     let load = Lateness {
         rate: RATE,
         duration: DURATION,
-        lead: LEAD,
+        lead: SUBMIT_LEAD_TIME,
         // Processes that end cannot be measured.
         pids: Vec::new(),
     };
@@ -55,5 +55,5 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
         Figure::new("all three restarted in", seconds, " s"),
     ];
     let setting = format!("3 nodes, {RATE:.0} one-shots of `sample` due per second");
-    Ok(vec![Row::plain("rolling restart", &setting, figures)])
+    Ok(vec![Row::new("rolling restart", &setting, figures)])
 }

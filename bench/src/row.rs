@@ -69,7 +69,7 @@ impl Figure {
     }
 
     /// Returns the factor by which the target was missed, or `None` if it was met or there is none.
-    pub fn missed_by(&self) -> Option<f64> {
+    pub fn miss_factor(&self) -> Option<f64> {
         match self.bound? {
             Bound::AtLeast(bound) if self.value < bound => Some(bound / self.value.max(f64::MIN_POSITIVE)),
             Bound::AtMost(bound) if self.value > bound => Some(self.value / bound.max(f64::MIN_POSITIVE)),
@@ -77,26 +77,26 @@ impl Figure {
         }
     }
 
-    fn target(&self) -> String {
+    fn format_target(&self) -> String {
         let Self { name, unit, .. } = self;
         match self.bound {
-            Some(Bound::AtLeast(bound)) => format!("{name} ≥ {}{unit}", short(bound)),
-            Some(Bound::AtMost(bound)) => format!("{name} ≤ {}{unit}", short(bound)),
+            Some(Bound::AtLeast(bound)) => format!("{name} ≥ {}{unit}", format_number(bound)),
+            Some(Bound::AtMost(bound)) => format!("{name} ≤ {}{unit}", format_number(bound)),
             None => String::new(),
         }
     }
 
-    fn measured(&self) -> String {
+    fn format_measurement(&self) -> String {
         let Self { name, unit, value, .. } = self;
         let miss = self
-            .missed_by()
+            .miss_factor()
             .map_or_else(String::new, |by| format!(" (**missed**, by {by:.2}×)"));
-        format!("{name} {}{unit}{miss}", short(*value))
+        format!("{name} {}{unit}{miss}", format_number(*value))
     }
 }
 
 /// Formats a value with a precision that suits its size.
-pub(super) fn short(value: f64) -> String {
+pub(super) fn format_number(value: f64) -> String {
     match value.abs() {
         v if v >= 1000.0 => {
             let digits = format!("{value:.0}");
@@ -118,7 +118,7 @@ pub(super) fn short(value: f64) -> String {
 
 impl Row {
     /// Creates a row from the report of a load generator.
-    pub fn of(what: &str, setting: &str, report: Report, figures: Vec<Figure>) -> Self {
+    pub fn from_report(what: &str, setting: &str, report: Report, figures: Vec<Figure>) -> Self {
         let cost = &report.cost;
         let beside = format!(
             "{:.0} µs of CPU and {:.0} bytes written each, {:.0} MiB at most, {} errors",
@@ -135,7 +135,7 @@ impl Row {
     }
 
     /// Creates a row without a report.
-    pub fn plain(what: &str, setting: &str, figures: Vec<Figure>) -> Self {
+    pub fn new(what: &str, setting: &str, figures: Vec<Figure>) -> Self {
         Self {
             what: what.to_owned(),
             setting: setting.to_owned(),
@@ -148,19 +148,19 @@ impl Row {
 
     /// Replaces the remarks.
     #[must_use]
-    pub fn beside(mut self, text: impl Into<String>) -> Self {
+    pub fn with_remarks(mut self, text: impl Into<String>) -> Self {
         self.beside = text.into();
         self
     }
 
     /// Formats the row as Markdown.
-    pub fn markdown(&self) -> String {
+    pub fn to_markdown(&self) -> String {
         let join = |parts: Vec<String>| {
             let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
             parts.join(", ")
         };
-        let targets = join(self.figures.iter().map(Figure::target).collect());
-        let measured = join(self.figures.iter().map(Figure::measured).collect());
+        let targets = join(self.figures.iter().map(Figure::format_target).collect());
+        let measured = join(self.figures.iter().map(Figure::format_measurement).collect());
         let foreign = self
             .foreign_cores
             .map_or_else(|| "-".to_owned(), |cores| format!("{cores:.2}"));
@@ -178,21 +178,21 @@ mod tests {
     #[test]
     fn missed_targets_show_their_factor() {
         let slow = Figure::new("rate", 5000.0, "/s").at_least(10_000.0);
-        assert_eq!(slow.missed_by(), Some(2.0));
-        assert_eq!(slow.measured(), "rate 5,000/s (**missed**, by 2.00×)");
+        assert_eq!(slow.miss_factor(), Some(2.0));
+        assert_eq!(slow.format_measurement(), "rate 5,000/s (**missed**, by 2.00×)");
         let late = Figure::new("p99", 75.0, " ms").at_most(50.0);
-        assert_eq!(late.missed_by(), Some(1.5));
-        assert_eq!(Figure::new("p99", 50.0, " ms").at_most(50.0).missed_by(), None);
-        assert_eq!(Figure::new("peak", 1.0, " MiB").missed_by(), None);
+        assert_eq!(late.miss_factor(), Some(1.5));
+        assert_eq!(Figure::new("p99", 50.0, " ms").at_most(50.0).miss_factor(), None);
+        assert_eq!(Figure::new("peak", 1.0, " MiB").miss_factor(), None);
         let zero = Figure::new("rate", 0.0, "/s").at_least(1.0);
         assert!(
-            zero.missed_by().is_some_and(|by| by > 1e6),
+            zero.miss_factor().is_some_and(|by| by > 1e6),
             "zero misses the target too"
         );
     }
 
     #[test]
-    fn precision_suits_the_size() {
+    fn number_precision_depends_on_magnitude() {
         let table = [
             (0.123, "0.12"),
             (12.34, "12.3"),
@@ -201,7 +201,7 @@ mod tests {
             (1_234_567.0, "1,234,567"),
         ];
         for (value, text) in table {
-            assert_eq!(short(value), text);
+            assert_eq!(format_number(value), text);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A target is a function from input bytes to a text that describes the outcome. [`run`] gives it the saved corpus
 //! (`fuzz/corpus/TARGET/`, one input per file) and then random mutations, and prints the seed. An input with a new outcome is also mutated
 //! for the rest of the run. This replaces coverage measurement, which needs an instrumented build: the text of an error shows which branch
-//! returned it. No input may panic or take longer than [`CPU_MAX`]. Inputs that do are saved. Add them to the corpus once the bug is fixed.
+//! returned it. No input may panic or take longer than [`CPU_TIME_MAX`]. Inputs that do are saved. Add them to the corpus once the bug is fixed.
 //!
 //! `FUZZ_SECONDS=n` sets the duration, `SEED=n` replays a run.
 #![forbid(unsafe_code)]
@@ -18,16 +18,16 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 /// Maximum processor time per input. The slowest recurrence rules are guaranteed to take at most 10 ms in optimised builds.
-pub const CPU_MAX: Duration = Duration::from_secs(1);
+pub const CPU_TIME_MAX: Duration = Duration::from_secs(1);
 /// Wall-clock time after which an input counts as an endless loop.
-const HANG: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of mutated inputs if no duration is set. The slowest target needs seconds for them.
-const INPUTS: u64 = 20_000;
+const INPUT_COUNT_DEFAULT: u64 = 20_000;
 /// Maximum length of a mutated input. It exceeds every limit except those on whole files, which have their own tests.
 const BYTES_MAX: usize = 4096;
 
 /// Maximum number of inputs kept during a run: 200 MiB at maximum length.
-const KEPT_MAX: usize = 50_000;
+const KEPT_INPUTS_MAX: usize = 50_000;
 
 /// Returns the folder of a target's corpus.
 pub fn corpus(target: &str) -> PathBuf {
@@ -42,26 +42,28 @@ pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8])
     let seed = std::env::var("SEED")
         .ok()
         .and_then(|seed| seed.parse().ok())
-        .unwrap_or_else(fresh);
+        .unwrap_or_else(seed_from_clock);
     let seconds: Option<u64> = std::env::var("FUZZ_SECONDS")
         .ok()
         .and_then(|seconds| seconds.parse().ok());
-    let mut inputs = saved(name);
+    let mut inputs = load_corpus(name);
     let kept = inputs.len();
     assert!(kept > 0, "no corpus in {}", corpus(name).display());
     inputs.extend_from_slice(seeds);
     let watchdog = Watchdog::new(name);
     let mut outcomes = BTreeSet::new();
     for input in &inputs {
-        outcomes.insert(shape(&feed(name, input, &watchdog, &target), input));
+        outcomes.insert(normalize_outcome(&run_input(name, input, &watchdog, &target), input));
     }
     let started = Instant::now();
     let mut random = Random(seed);
     let mut generated = 0;
-    while seconds.map_or(generated < INPUTS, |seconds| started.elapsed().as_secs() < seconds) {
+    while seconds.map_or(generated < INPUT_COUNT_DEFAULT, |seconds| {
+        started.elapsed().as_secs() < seconds
+    }) {
         let input = mutate(&mut random, &inputs, words, BYTES_MAX);
-        let outcome = shape(&feed(name, &input, &watchdog, &target), &input);
-        if inputs.len() < KEPT_MAX && outcomes.insert(outcome) {
+        let outcome = normalize_outcome(&run_input(name, &input, &watchdog, &target), &input);
+        if inputs.len() < KEPT_INPUTS_MAX && outcomes.insert(outcome) {
             inputs.push(input);
         }
         generated += 1;
@@ -75,12 +77,12 @@ pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8])
     );
 }
 
-fn fresh() -> u64 {
+fn seed_from_clock() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |now| now.as_micros() as u64)
 }
 
-fn saved(name: &str) -> Vec<Vec<u8>> {
+fn load_corpus(name: &str) -> Vec<Vec<u8>> {
     let Ok(folder) = std::fs::read_dir(corpus(name)) else {
         return Vec::new();
     };
@@ -89,25 +91,25 @@ fn saved(name: &str) -> Vec<Vec<u8>> {
     files.iter().filter_map(|file| std::fs::read(file).ok()).collect()
 }
 
-fn feed(name: &str, input: &[u8], watchdog: &Watchdog, target: &impl Fn(&[u8]) -> String) -> String {
-    watchdog.begins(input);
+fn run_input(name: &str, input: &[u8], watchdog: &Watchdog, target: &impl Fn(&[u8]) -> String) -> String {
+    watchdog.arm(input);
     let started = cpu_time();
     let outcome = catch_unwind(AssertUnwindSafe(|| target(input)));
     let mut took = cpu_time() - started;
-    if outcome.is_ok() && took > CPU_MAX {
+    if outcome.is_ok() && took > CPU_TIME_MAX {
         // Page faults or other programs may have caused this, so take the better of two measurements.
         let started = cpu_time();
         let _ = catch_unwind(AssertUnwindSafe(|| target(input)));
         took = took.min(cpu_time() - started);
     }
-    watchdog.ended();
+    watchdog.disarm();
     match outcome {
-        Ok(word) if took <= CPU_MAX => word,
+        Ok(word) if took <= CPU_TIME_MAX => word,
         Ok(_) => panic!(
             "{name}: an input took {took:?} of processor time; {}",
-            keep(name, input)
+            save_input(name, input)
         ),
-        Err(_) => panic!("{name}: an input panicked; {}", keep(name, input)),
+        Err(_) => panic!("{name}: an input panicked; {}", save_input(name, input)),
     }
 }
 
@@ -118,7 +120,7 @@ fn cpu_time() -> Duration {
 }
 
 /// Saves an input and returns a message that says where.
-fn keep(name: &str, input: &[u8]) -> String {
+fn save_input(name: &str, input: &[u8]) -> String {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in input {
         hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
@@ -134,7 +136,7 @@ fn keep(name: &str, input: &[u8]) -> String {
 }
 
 /// Returns the words of an outcome, without numbers and without words from the input. Errors with the same shape come from the same branch.
-fn shape(outcome: &str, input: &[u8]) -> String {
+fn normalize_outcome(outcome: &str, input: &[u8]) -> String {
     let input = String::from_utf8_lossy(input).to_lowercase();
     let words = outcome
         .split(|c: char| !c.is_ascii_alphabetic())
@@ -154,14 +156,14 @@ impl Watchdog {
         std::thread::spawn(move || {
             let mut current: Option<Vec<u8>> = None;
             loop {
-                match inputs.recv_timeout(HANG) {
+                match inputs.recv_timeout(HANG_TIMEOUT) {
                     Ok(input) => current = input,
                     Err(RecvTimeoutError::Disconnected) => return,
                     Err(RecvTimeoutError::Timeout) => {
                         if let Some(input) = &current {
                             eprintln!(
-                                "{name}: an input did not finish within {HANG:?}; {}",
-                                keep(&name, input)
+                                "{name}: an input did not finish within {HANG_TIMEOUT:?}; {}",
+                                save_input(&name, input)
                             );
                             std::process::abort();
                         }
@@ -173,11 +175,11 @@ impl Watchdog {
     }
 
     // The thread runs until the sender is dropped, so sending cannot fail.
-    fn begins(&self, input: &[u8]) {
+    fn arm(&self, input: &[u8]) {
         let _ = self.0.send(Some(input.to_vec()));
     }
 
-    fn ended(&self) {
+    fn disarm(&self) {
         let _ = self.0.send(None);
     }
 }
@@ -189,23 +191,29 @@ mod tests {
     #[test]
     fn panics_and_slow_inputs_are_detected() {
         let watchdog = Watchdog::new("self");
-        let panics = catch_unwind(|| feed("self", b"x", &watchdog, &|_| panic!("no")));
+        let panics = catch_unwind(|| run_input("self", b"x", &watchdog, &|_| panic!("no")));
         assert!(panics.is_err());
         let slow = |_: &[u8]| {
             let started = cpu_time();
-            while cpu_time() - started < CPU_MAX + Duration::from_millis(50) {}
+            while cpu_time() - started < CPU_TIME_MAX + Duration::from_millis(50) {}
             String::new()
         };
-        assert!(catch_unwind(AssertUnwindSafe(|| feed("self", b"y", &watchdog, &slow))).is_err());
-        assert_eq!(feed("self", b"z", &watchdog, &|input| format!("{input:?}")), "[122]");
+        assert!(catch_unwind(AssertUnwindSafe(|| run_input("self", b"y", &watchdog, &slow))).is_err());
+        assert_eq!(
+            run_input("self", b"z", &watchdog, &|input| format!("{input:?}")),
+            "[122]"
+        );
     }
 
     #[test]
-    fn shapes_distinguish_branches() {
+    fn normalized_outcomes_differ_by_error_not_by_input() {
         assert_eq!(
-            shape("line 12: \"abc\" is bad", b"abc"),
-            shape("line 7: \"xyz\" is bad", b"xyz")
+            normalize_outcome("line 12: \"abc\" is bad", b"abc"),
+            normalize_outcome("line 7: \"xyz\" is bad", b"xyz")
         );
-        assert_ne!(shape("too long", b"abc"), shape("too short", b"abc"));
+        assert_ne!(
+            normalize_outcome("too long", b"abc"),
+            normalize_outcome("too short", b"abc")
+        );
     }
 }

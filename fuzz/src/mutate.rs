@@ -19,7 +19,7 @@ impl Random {
 }
 
 /// Numbers at the limits of common types.
-const NUMBERS: [&str; 14] = [
+const BOUNDARY_NUMBERS: [&str; 14] = [
     "0",
     "-1",
     "1",
@@ -37,10 +37,10 @@ const NUMBERS: [&str; 14] = [
 ];
 
 /// Bytes at the limits of number encodings.
-const BYTES: [u8; 12] = [0, 1, 0x7f, 0x80, 0xc0, 0xfa, 0xfb, 0xfc, 0xfd, 0xfe, 0xff, b'\n'];
+const BOUNDARY_BYTES: [u8; 12] = [0, 1, 0x7f, 0x80, 0xc0, 0xfa, 0xfb, 0xfc, 0xfd, 0xfe, 0xff, b'\n'];
 
 /// Largest numbers in bincode's encoding, with 64, 32 and 16 bits. For signed types they are the smallest and the largest.
-const VARINTS: [&[u8]; 4] = [
+const BOUNDARY_VARINTS: [&[u8]; 4] = [
     &[0xfd, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff],
     &[0xfd, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff],
     &[0xfc, 0xff, 0xff, 0xff, 0xff],
@@ -59,15 +59,15 @@ pub(crate) fn mutate(random: &mut Random, inputs: &[Vec<u8>], words: &[&str], lo
             }
             1 if !input.is_empty() => {
                 let place = random.below(input.len());
-                input[place] = BYTES[random.below(BYTES.len())];
+                input[place] = BOUNDARY_BYTES[random.below(BOUNDARY_BYTES.len())];
             }
-            2 => input.insert(at, BYTES[random.below(BYTES.len())]),
+            2 => input.insert(at, BOUNDARY_BYTES[random.below(BOUNDARY_BYTES.len())]),
             3 if !input.is_empty() => {
                 let from = random.below(input.len());
                 let to = (from + 1 + random.below(16)).min(input.len());
                 input.drain(from..to);
             }
-            4 => insert_text(&mut input, at, NUMBERS[random.below(NUMBERS.len())]),
+            4 => insert_text(&mut input, at, BOUNDARY_NUMBERS[random.below(BOUNDARY_NUMBERS.len())]),
             5 | 6 if !words.is_empty() => insert_text(&mut input, at, words[random.below(words.len())]),
             // Repeats a part of the input, sometimes many times.
             7 if !input.is_empty() => {
@@ -89,7 +89,10 @@ pub(crate) fn mutate(random: &mut Random, inputs: &[Vec<u8>], words: &[&str], lo
                     _ => 1,
                 };
                 let to = (from + length).min(input.len());
-                input.splice(from..to, VARINTS[random.below(VARINTS.len())].iter().copied());
+                input.splice(
+                    from..to,
+                    BOUNDARY_VARINTS[random.below(BOUNDARY_VARINTS.len())].iter().copied(),
+                );
             }
             // Joins the beginning of this input and the end of another.
             9 => {
@@ -98,7 +101,7 @@ pub(crate) fn mutate(random: &mut Random, inputs: &[Vec<u8>], words: &[&str], lo
                 input.truncate(at);
                 input.extend_from_slice(&other[from..]);
             }
-            _ => number(random, &mut input),
+            _ => replace_number(random, &mut input),
         }
     }
     input.truncate(longest);
@@ -110,7 +113,7 @@ fn insert_text(input: &mut Vec<u8>, at: usize, word: &str) {
 }
 
 /// Replaces a decimal number in the text.
-fn number(random: &mut Random, input: &mut Vec<u8>) {
+fn replace_number(random: &mut Random, input: &mut Vec<u8>) {
     let digits: Vec<usize> = (0..input.len()).filter(|at| input[*at].is_ascii_digit()).collect();
     if digits.is_empty() {
         return;
@@ -123,7 +126,7 @@ fn number(random: &mut Random, input: &mut Vec<u8>) {
         .find(|at| !input[*at].is_ascii_digit())
         .unwrap_or(input.len());
     let new = if random.below(2) == 0 {
-        NUMBERS[random.below(NUMBERS.len())].to_owned()
+        BOUNDARY_NUMBERS[random.below(BOUNDARY_NUMBERS.len())].to_owned()
     } else {
         random.below(100).to_string()
     };

@@ -12,7 +12,7 @@ use sched_core::tables::{Key, Meta, StagedView, Table, View, WaitingEntry, read_
 use sched_core::task::{NextRun, TaskStatus};
 
 /// Operations of the spool that are reversed at once.
-const REVERSED_MAX: u64 = 64;
+const REVERSED_OPERATIONS_MAX: u64 = 64;
 
 /// Applies an entry as the product does, or as the current mutant does.
 pub(crate) fn apply<V: View>(staged: &mut StagedView<V>, at: Position, entry: &Entry) -> Result<Vec<Outcome>, Fault> {
@@ -27,34 +27,34 @@ pub(crate) fn apply<V: View>(staged: &mut StagedView<V>, at: Position, entry: &E
             }
         }
         Mutant::DedupDropped => entry.items.iter_mut().for_each(|item| item.request = None),
-        Mutant::DrainOutOfOrder if drains(&entry) => reverse_spool(staged)?,
+        Mutant::DrainOutOfOrder if has_drain_command(&entry) => reverse_spool(staged)?,
         _ => {}
     }
     let cursors = if mutant == Mutant::CursorNotMoved {
-        cursors(staged, &entry)?
+        next_runs_before_fire(staged, &entry)?
     } else {
         Vec::new()
     };
     let outcomes = apply_entry(staged, at, &entry)?;
     for (task, next) in cursors {
-        move_back(staged, task, next)?;
+        reset_next_run(staged, task, next)?;
     }
     Ok(outcomes)
 }
 
-fn current<V: View>(staged: &StagedView<V>, run: RunId, named: AttemptToken) -> Result<AttemptToken, Fault> {
+fn current_token<V: View>(staged: &StagedView<V>, run: RunId, named: AttemptToken) -> Result<AttemptToken, Fault> {
     let run: Option<Run> = read_record(staged, &Key::Run(run), Kind::Run)?;
     Ok(run.and_then(|run| run.state.holder()).map_or(named, |(token, _)| token))
 }
 
 fn ignore_token<V: View>(staged: &StagedView<V>, item: &mut Item) -> Result<(), Fault> {
     if let Command::Complete { run, token, .. } | Command::Nack { run, token, .. } = &mut item.command {
-        *token = current(staged, *run, *token)?;
+        *token = current_token(staged, *run, *token)?;
     }
     Ok(())
 }
 
-fn drains(entry: &Entry) -> bool {
+fn has_drain_command(entry: &Entry) -> bool {
     entry
         .items
         .iter()
@@ -63,7 +63,7 @@ fn drains(entry: &Entry) -> bool {
 
 fn reverse_spool<V: View>(staged: &mut StagedView<V>) -> Result<(), Fault> {
     let meta: Meta = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
-    let last = meta.spool_tail.min(meta.spool_head + REVERSED_MAX);
+    let last = meta.spool_tail.min(meta.spool_head + REVERSED_OPERATIONS_MAX);
     let mut values = Vec::new();
     for seq in meta.spool_head..last {
         values.extend(staged.get(Table::Spool, &Key::Spool(seq).encode())?);
@@ -74,7 +74,7 @@ fn reverse_spool<V: View>(staged: &mut StagedView<V>) -> Result<(), Fault> {
     Ok(())
 }
 
-fn cursors<V: View>(staged: &StagedView<V>, entry: &Entry) -> Result<Vec<(TaskId, NextRun)>, Fault> {
+fn next_runs_before_fire<V: View>(staged: &StagedView<V>, entry: &Entry) -> Result<Vec<(TaskId, NextRun)>, Fault> {
     let mut found = Vec::new();
     for item in &entry.items {
         let Command::Fire { items, .. } = &item.command else {
@@ -89,7 +89,7 @@ fn cursors<V: View>(staged: &StagedView<V>, entry: &Entry) -> Result<Vec<(TaskId
 }
 
 /// Resets a task's next run time, in its record and in the waiting queue.
-fn move_back<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextRun) -> Result<(), Fault> {
+fn reset_next_run<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextRun) -> Result<(), Fault> {
     let status: Option<TaskStatus> = read_record(staged, &Key::Status(task), Kind::TaskStatus)?;
     let Some(mut status) = status else { return Ok(()) };
     let (NextRun::At(old), NextRun::At(new)) = (next, status.next) else {

@@ -1,7 +1,7 @@
 //! The body of a stream: frames arrive in order, each after a delay. They stall while the link is cut, and the stream breaks when that lasts.
 
 use crate::environment::{Environment, env};
-use crate::net::{GIVE_UP, Link};
+use crate::net::{KEEP_ALIVE_TIMEOUT, Link};
 use bytes::Bytes;
 use http_body::Frame;
 use http_body_util::BodyExt;
@@ -19,15 +19,15 @@ const FRAMES_MAX: usize = 64;
 
 type StreamFrame = Result<Frame<Bytes>, Status>;
 /// A frame, and when it arrives.
-type Arriving = (Instant, StreamFrame);
+type ScheduledFrame = (Instant, StreamFrame);
 
-struct Delayed {
-    frames: mpsc::Receiver<Arriving>,
+struct DelayedBody {
+    frames: mpsc::Receiver<ScheduledFrame>,
     next: Option<(Pin<Box<Sleep>>, StreamFrame)>,
 }
 
 /// Returns the body as it arrives at the other end of the link. The stream breaks when one of the two processes ends.
-pub(crate) fn delayed(body: Body, link: Link, lives: [CancellationToken; 2]) -> Body {
+pub(crate) fn delay_body(body: Body, link: Link, lives: [CancellationToken; 2]) -> Body {
     let (tx, frames) = mpsc::channel(FRAMES_MAX);
     tokio::spawn(async move {
         let env = env();
@@ -35,19 +35,19 @@ pub(crate) fn delayed(body: Body, link: Link, lives: [CancellationToken; 2]) -> 
         tokio::select! {
             biased;
             () = tx.closed() => {}
-            () = one.cancelled() => drop(tx.try_send(broken("connection reset"))),
-            () = other.cancelled() => drop(tx.try_send(broken("connection reset"))),
-            () = carry(&env, body, &link, &tx) => {}
+            () = one.cancelled() => drop(tx.try_send(error_frame("connection reset"))),
+            () = other.cancelled() => drop(tx.try_send(error_frame("connection reset"))),
+            () = forward_frames(&env, body, &link, &tx) => {}
         }
     });
-    Body::new(Delayed { frames, next: None })
+    Body::new(DelayedBody { frames, next: None })
 }
 
-fn broken(why: &'static str) -> Arriving {
+fn error_frame(why: &'static str) -> ScheduledFrame {
     (Instant::now(), Err(Status::unavailable(why)))
 }
 
-async fn carry(env: &Environment, mut body: Body, link: &Link, tx: &mpsc::Sender<Arriving>) {
+async fn forward_frames(env: &Environment, mut body: Body, link: &Link, tx: &mpsc::Sender<ScheduledFrame>) {
     let mut arrives = Instant::now();
     loop {
         // Keep-alive also breaks an idle connection whose link is cut.
@@ -55,20 +55,20 @@ async fn carry(env: &Environment, mut body: Body, link: &Link, tx: &mpsc::Sender
             tokio::select! {
                 biased;
                 frame = body.frame() => break frame,
-                () = tokio::time::sleep(GIVE_UP) => {
-                    if !(env.net.open(link).await && env.net.open(&link.back()).await) {
-                        drop(tx.send(broken("keep-alive timed out")).await);
+                () = tokio::time::sleep(KEEP_ALIVE_TIMEOUT) => {
+                    if !(env.net.wait_until_open(link).await && env.net.wait_until_open(&link.reverse()).await) {
+                        drop(tx.send(error_frame("keep-alive timed out")).await);
                         return;
                     }
                 }
             }
         };
         let Some(frame) = frame else { return };
-        if !env.net.open(link).await {
-            drop(tx.send(broken("connection timed out")).await);
+        if !env.net.wait_until_open(link).await {
+            drop(tx.send(error_frame("connection timed out")).await);
             return;
         }
-        arrives = arrives.max(Instant::now() + env.delay());
+        arrives = arrives.max(Instant::now() + env.random_delay());
         let last = frame.is_err();
         if tx.send((arrives, frame)).await.is_err() || last {
             return;
@@ -76,7 +76,7 @@ async fn carry(env: &Environment, mut body: Body, link: &Link, tx: &mpsc::Sender
     }
 }
 
-impl http_body::Body for Delayed {
+impl http_body::Body for DelayedBody {
     type Data = Bytes;
     type Error = Status;
 

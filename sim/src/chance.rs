@@ -2,16 +2,16 @@
 
 /// A stream of random numbers (SplitMix64).
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct SeededRng(u64);
 
-impl Chance {
+impl SeededRng {
     /// Returns the stream of a seed.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
     /// Returns the next number.
-    pub fn number(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -20,18 +20,18 @@ impl Chance {
     }
 
     /// Returns a number below `n`; 0 if `n` is 0.
-    pub fn below(&mut self, n: u64) -> u64 {
-        self.number() % n.max(1)
+    pub fn next_below(&mut self, n: u64) -> u64 {
+        self.next_u64() % n.max(1)
     }
 
     /// Returns a number in `from..to`.
     pub fn range(&mut self, from: u64, to: u64) -> u64 {
-        from + self.below(to.saturating_sub(from))
+        from + self.next_below(to.saturating_sub(from))
     }
 
     /// Returns true this many times in a thousand.
-    pub fn permille(&mut self, times: u64) -> bool {
-        self.below(1000) < times
+    pub fn chance_permille(&mut self, times: u64) -> bool {
+        self.next_below(1000) < times
     }
 
     /// Returns one of these, or `None` if there are none.
@@ -39,7 +39,7 @@ impl Chance {
         if of.is_empty() {
             return None;
         }
-        let at = usize::try_from(self.below(of.len() as u64)).unwrap_or(0);
+        let at = usize::try_from(self.next_below(of.len() as u64)).unwrap_or(0);
         of.get(at)
     }
 }

@@ -24,28 +24,32 @@ impl DataDir {
     pub(crate) fn open(disk: &Arc<Disk>) -> Self {
         Self {
             disk: disk.clone(),
-            life: disk.life(),
+            life: disk.incarnation(),
             path: PathBuf::from(format!("/sim/{}", disk.node)),
         }
     }
 
     pub(crate) fn is_alive(&self) -> bool {
-        self.disk.life() == self.life
+        self.disk.incarnation() == self.life
     }
 
     /// Fails after the crash of the process.
-    pub(crate) fn alive(&self) -> Result<()> {
-        if self.is_alive() { Ok(()) } else { Err(self.crashed()) }
+    pub(crate) fn check_alive(&self) -> Result<()> {
+        if self.is_alive() {
+            Ok(())
+        } else {
+            Err(self.crash_error())
+        }
     }
 
     /// Returns the error for operations after a crash.
-    pub(crate) fn crashed(&self) -> StorageError {
+    pub(crate) fn crash_error(&self) -> StorageError {
         StorageError::io(&self.path, "write", io::Error::other("the node has crashed"))
     }
 
     /// Whether writes in progress at the crash may still have reached the disk.
-    pub(crate) fn may_have_kept(&self) -> bool {
-        self.disk.may_have_kept(self.life)
+    pub(crate) fn may_persist_pending_writes(&self) -> bool {
+        self.disk.may_persist_pending_writes(self.life)
     }
 }
 
@@ -55,12 +59,12 @@ impl Storage for DataDir {
     }
 
     fn identity(&self) -> Identity {
-        self.disk.kept().identity
+        self.disk.durable_data().identity
     }
 
     fn set_cluster(&self, id: [u8; 16]) -> Result<()> {
-        self.alive()?;
-        let mut kept = self.disk.kept();
+        self.check_alive()?;
+        let mut kept = self.disk.durable_data();
         match kept.identity.cluster {
             Some(other) if other != id => Err(StorageError::misuse(&self.path, "belongs to another cluster")),
             _ => {
@@ -71,18 +75,18 @@ impl Storage for DataDir {
     }
 
     fn save_bootstrap_agreement(&self, bytes: &[u8]) -> Result<()> {
-        self.alive()?;
-        self.disk.kept().formation = Some(bytes.to_vec());
+        self.check_alive()?;
+        self.disk.durable_data().formation = Some(bytes.to_vec());
         Ok(())
     }
 
     fn read_bootstrap_agreement(&self) -> Result<Option<Vec<u8>>> {
-        Ok(self.disk.kept().formation.clone())
+        Ok(self.disk.durable_data().formation.clone())
     }
 
     fn group(&self, _group: u32) -> Result<Group> {
-        self.alive()?;
-        self.disk.read_by(self.life);
+        self.check_alive()?;
+        self.disk.mark_read_by(self.life);
         let log = Log::open(self);
         let state = Arc::new(Tables::open(self, log.purged())?);
         let snapshots = Arc::new(SnapshotStore::new(self, &state));

@@ -1,7 +1,7 @@
 //! What a crash leaves of a node: everything that was synced, and perhaps a little more.
 
 use crate::log::Image as LogImage;
-use crate::snapshots::Stored;
+use crate::snapshots::StoredSnapshot;
 use crate::tables::Image;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
@@ -20,22 +20,22 @@ pub struct Disk {
     life: AtomicU64,
     /// The newest process that has read the disk.
     read_by: AtomicU64,
-    kept: Mutex<Kept>,
-    weather: Mutex<DiskWeather>,
+    kept: Mutex<DurableData>,
+    weather: Mutex<DiskFaults>,
 }
 
 /// Durable data.
-pub(crate) struct Kept {
+pub(crate) struct DurableData {
     pub(crate) identity: Identity,
     pub(crate) formation: Option<Vec<u8>>,
     pub(crate) log: LogImage,
     pub(crate) tables: Arc<Image>,
     /// Oldest first.
-    pub(crate) snapshots: Vec<Arc<Stored>>,
+    pub(crate) snapshots: Vec<Arc<StoredSnapshot>>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct DiskWeather {
+struct DiskFaults {
     slow_ms: u64,
     sync_fails: bool,
 }
@@ -47,7 +47,7 @@ impl Disk {
             node,
             life: AtomicU64::new(0),
             read_by: AtomicU64::new(0),
-            kept: Mutex::new(Kept {
+            kept: Mutex::new(DurableData {
                 identity: Identity {
                     format: FORMAT,
                     node: NodeId(node),
@@ -62,56 +62,56 @@ impl Disk {
         })
     }
 
-    pub(crate) fn kept(&self) -> MutexGuard<'_, Kept> {
+    pub(crate) fn durable_data(&self) -> MutexGuard<'_, DurableData> {
         self.kept.lock()
     }
 
-    fn weather(&self) -> MutexGuard<'_, DiskWeather> {
+    fn faults(&self) -> MutexGuard<'_, DiskFaults> {
         self.weather.lock()
     }
 
     /// Cuts the current process off: nothing that it writes from now on reaches the disk.
     pub(crate) fn crash(&self) {
         self.life.fetch_add(1, Ordering::SeqCst);
-        self.calm();
+        self.clear_sync_failure();
     }
 
     /// Records that a process has read the disk. Late writes of earlier ones are lost from now on.
-    pub(crate) fn read_by(&self, life: u64) {
+    pub(crate) fn mark_read_by(&self, life: u64) {
         self.read_by.fetch_max(life, Ordering::SeqCst);
     }
 
     /// Whether writes in progress at the end of a process may still have reached the disk.
-    pub(crate) fn may_have_kept(&self, life: u64) -> bool {
+    pub(crate) fn may_persist_pending_writes(&self, life: u64) -> bool {
         self.read_by.load(Ordering::SeqCst) == life
     }
 
-    pub(crate) fn life(&self) -> u64 {
+    pub(crate) fn incarnation(&self) -> u64 {
         self.life.load(Ordering::SeqCst)
     }
 
     /// Makes every sync take this much longer.
     pub fn slow_down(&self, slow_ms: u64) {
-        self.weather().slow_ms = slow_ms;
+        self.faults().slow_ms = slow_ms;
     }
 
     /// Makes the next sync fail.
     pub fn fail_sync(&self) {
-        self.weather().sync_fails = true;
+        self.faults().sync_fails = true;
     }
 
     /// Makes syncs succeed again.
-    pub fn calm(&self) {
-        self.weather().sync_fails = false;
+    pub fn clear_sync_failure(&self) {
+        self.faults().sync_fails = false;
     }
 
     pub(crate) fn sync_time(&self) -> Duration {
-        let slow = self.weather().slow_ms;
-        let micros = crate::env().draw(|chance| chance.range(200, 3_000));
+        let slow = self.faults().slow_ms;
+        let micros = crate::env().with_rng(|chance| chance.range(200, 3_000));
         Duration::from_micros(micros) + Duration::from_millis(slow)
     }
 
     pub(crate) fn take_sync_failure(&self) -> bool {
-        std::mem::take(&mut self.weather().sync_fails)
+        std::mem::take(&mut self.faults().sync_fails)
     }
 }

@@ -1,6 +1,6 @@
 //! What all hosts of one seed share: random numbers, clocks, the network, the trace and the findings.
 
-use crate::chance::Chance;
+use crate::chance::SeededRng;
 use crate::mutants::Mutant;
 use crate::net::Net;
 use crate::tables::Image;
@@ -17,13 +17,13 @@ use tokio::time::Instant;
 /// True time at the start: 1 January 2026, in milliseconds since 1970.
 pub const EPOCH_MS: i64 = 1_767_225_600_000;
 /// Time since boot at the start. Machines run before their nodes do.
-const BOOTED: Duration = Duration::from_secs(3600);
+const INITIAL_UPTIME: Duration = Duration::from_secs(3600);
 /// Maximum number of lines kept in the event log.
-const LINES_MAX: usize = 20_000;
+const LOG_LINES_MAX: usize = 20_000;
 /// Maximum number of findings kept.
 const FINDINGS_MAX: usize = 20;
 /// One in this many checked states is read completely.
-const REREAD: u64 = 50;
+const FULL_CHECK_INTERVAL: u64 = 50;
 
 thread_local! {
     static ENVIRONMENT: RefCell<Option<Arc<Environment>>> = const { RefCell::new(None) };
@@ -48,9 +48,9 @@ pub struct Environment {
     /// The enabled fault of the product.
     pub mutant: Option<Mutant>,
     began: Instant,
-    chance: Mutex<Chance>,
+    chance: Mutex<SeededRng>,
     pub(crate) net: Net,
-    watched: Mutex<Watched>,
+    watched: Mutex<Observations>,
     /// Errors of wall clocks by host, in milliseconds.
     offsets: Mutex<BTreeMap<String, i64>>,
     watcher: Mutex<Option<Watcher>>,
@@ -60,7 +60,7 @@ pub struct Environment {
 type Watcher = Arc<dyn Fn(&Environment, &[Change]) + Send + Sync>;
 
 #[derive(Default)]
-struct Watched {
+struct Observations {
     trace: u64,
     events: u64,
     lines: Vec<String>,
@@ -74,12 +74,12 @@ struct Watched {
 
 impl Environment {
     /// Creates the environment of this thread. Call it within a runtime whose clock is paused.
-    pub fn begin(seed: u64, mutant: Option<Mutant>) -> Arc<Self> {
+    pub fn install(seed: u64, mutant: Option<Mutant>) -> Arc<Self> {
         let env = Arc::new(Self {
             seed,
             mutant,
             began: Instant::now(),
-            chance: Mutex::new(Chance::new(seed)),
+            chance: Mutex::new(SeededRng::new(seed)),
             net: Net::default(),
             watched: Mutex::default(),
             offsets: Mutex::default(),
@@ -90,23 +90,23 @@ impl Environment {
     }
 
     /// Removes the environment of this thread.
-    pub fn end() {
+    pub fn uninstall() {
         ENVIRONMENT.with(|slot| slot.borrow_mut().take());
     }
 
     /// Whether this mutant is enabled.
-    pub fn is(&self, mutant: Mutant) -> bool {
+    pub fn has_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 
     /// Draws from the shared random numbers.
-    pub fn draw<T>(&self, with: impl FnOnce(&mut Chance) -> T) -> T {
+    pub fn with_rng<T>(&self, with: impl FnOnce(&mut SeededRng) -> T) -> T {
         with(&mut self.chance.lock())
     }
 
     /// Returns a new stream of random numbers, so that the draws of one host do not depend on those of another.
-    pub fn split(&self) -> Chance {
-        Chance::new(self.draw(Chance::number))
+    pub fn fork_rng(&self) -> SeededRng {
+        SeededRng::new(self.with_rng(SeededRng::next_u64))
     }
 
     /// Returns the time since the start.
@@ -130,12 +130,12 @@ impl Environment {
     }
 
     /// Returns the time since boot, the same on all hosts.
-    pub fn boot(&self) -> Duration {
-        BOOTED + self.elapsed()
+    pub fn uptime(&self) -> Duration {
+        INITIAL_UPTIME + self.elapsed()
     }
 
     /// Adds an event to the trace, which a replay must repeat.
-    pub fn event(&self, kind: &str, a: u64, b: u64) {
+    pub fn trace_event(&self, kind: &str, a: u64, b: u64) {
         let mut watched = self.watched.lock();
         let at = u64::try_from(self.elapsed().as_micros()).unwrap_or(u64::MAX);
         let mut hash = watched.trace;
@@ -150,19 +150,19 @@ impl Environment {
     }
 
     /// Adds a line to the event log.
-    pub fn note(&self, line: impl AsRef<str>) {
+    pub fn log_event(&self, line: impl AsRef<str>) {
         let line = line.as_ref();
-        self.event(line, 0, 0);
+        self.trace_event(line, 0, 0);
         let at = self.elapsed();
         let mut watched = self.watched.lock();
-        if watched.lines.len() < LINES_MAX {
+        if watched.lines.len() < LOG_LINES_MAX {
             watched.lines.push(format!("{:>9.3} {line}", at.as_secs_f64()));
         }
     }
 
     /// Records a violation.
-    pub fn finding(&self, what: impl AsRef<str>) {
-        self.note(format!("FINDING {}", what.as_ref()));
+    pub fn record_finding(&self, what: impl AsRef<str>) {
+        self.log_event(format!("FINDING {}", what.as_ref()));
         let mut watched = self.watched.lock();
         if watched.findings.len() < FINDINGS_MAX {
             watched.findings.push(what.as_ref().to_owned());
@@ -170,7 +170,7 @@ impl Environment {
     }
 
     /// Whether there are no findings so far.
-    pub fn is_sound(&self) -> bool {
+    pub fn has_no_findings(&self) -> bool {
         self.watched.lock().findings.is_empty()
     }
 
@@ -186,12 +186,12 @@ impl Environment {
     }
 
     /// Returns the number of checked states.
-    pub fn checks(&self) -> u64 {
+    pub fn checked_state_count(&self) -> u64 {
         self.watched.lock().checks
     }
 
     /// Returns the event log.
-    pub fn log(&self) -> String {
+    pub fn event_log(&self) -> String {
         self.watched.lock().lines.iter().fold(String::new(), |mut text, line| {
             // Writing into a string cannot fail.
             let _ = writeln!(text, "{line}");
@@ -200,20 +200,20 @@ impl Environment {
     }
 
     /// Records the leader of a term. There may be only one.
-    pub(crate) fn leads(&self, node: u64, term: u64) {
+    pub(crate) fn record_leader(&self, node: u64, term: u64) {
         let other = *self.watched.lock().leaders.entry(term).or_insert(node);
         if other != node {
-            self.finding(format!("nodes {other} and {node} both lead term {term}"));
+            self.record_finding(format!("nodes {other} and {node} both lead term {term}"));
         }
     }
 
     /// Sets the function that examines the changes of each state that no node has reached before.
-    pub fn watch(&self, watcher: impl Fn(&Self, &[Change]) + Send + Sync + 'static) {
+    pub fn set_watcher(&self, watcher: impl Fn(&Self, &[Change]) + Send + Sync + 'static) {
         *self.watcher.lock() = Some(Arc::new(watcher));
     }
 
     /// Passes the changes that lead to a log index to the watcher, once per index.
-    pub(crate) fn changes(&self, index: u64, changes: &[Change]) {
+    pub(crate) fn notify_watcher(&self, index: u64, changes: &[Change]) {
         if self.watched.lock().states.contains_key(&index) {
             return;
         }
@@ -224,7 +224,7 @@ impl Environment {
     }
 
     /// Records a panic, wherever it happens.
-    pub fn panicked(what: &str) {
+    pub fn record_panic(what: &str) {
         let env = ENVIRONMENT.with(|env| env.try_borrow().ok().and_then(|env| env.clone()));
         if let Some(env) = env
             && let Some(mut watched) = env.watched.try_lock()
@@ -234,15 +234,15 @@ impl Environment {
     }
 
     /// Checks the tables of a node at a log index: all invariants hold, and every node has the same tables there.
-    pub(crate) fn applied(&self, node: u64, image: &Image, checker: &Checker) {
+    pub(crate) fn check_applied_state(&self, node: u64, image: &Image, checker: &Checker) {
         let index = image.applied.index().unwrap_or(0);
-        self.event("applied", node, index);
-        self.event("state", index, image.hash());
+        self.trace_event("applied", node, index);
+        self.trace_event("state", index, image.hash());
         let known = self.watched.lock().states.get(&index).copied();
         match known {
             Some((hash, first)) => {
                 if hash != image.hash() {
-                    self.finding(format!("nodes {first} and {node} differ at index {index}"));
+                    self.record_finding(format!("nodes {first} and {node} differ at index {index}"));
                 }
             }
             None => {
@@ -253,13 +253,15 @@ impl Environment {
                     watched.checks
                 };
                 // The checker follows the changes. Some states are read completely and compared with it.
-                if checks.is_multiple_of(REREAD) && Checker::read(image.tables()).ok().as_ref() != Some(checker) {
-                    self.finding(format!(
+                if checks.is_multiple_of(FULL_CHECK_INTERVAL)
+                    && Checker::read(image.tables()).ok().as_ref() != Some(checker)
+                {
+                    self.record_finding(format!(
                         "node {node} at index {index}: the tables differ from what was written"
                     ));
                 }
                 for finding in checker.findings().iter().take(3) {
-                    self.finding(format!("node {node} at index {index}: {finding}"));
+                    self.record_finding(format!("node {node} at index {index}: {finding}"));
                 }
             }
         }

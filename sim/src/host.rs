@@ -1,7 +1,7 @@
 //! A simulated node: a disk that stays, and processes that start and crash on it.
 
 use crate::apply::apply;
-use crate::chance::Chance;
+use crate::chance::SeededRng;
 use crate::dir::DataDir;
 use crate::disk::Disk;
 use crate::environment::{Environment, env};
@@ -36,13 +36,13 @@ static ZONES: OnceLock<Arc<SystemZones>> = OnceLock::new();
 /// The key of all simulated clusters. The state depends on its fingerprint, so it is always the same.
 const CLUSTER_KEY: &str = include_str!("cluster.key");
 /// Part of the message of a failed disk.
-const DISK_FAULT: &str = "input/output error";
+const DISK_FAULT_MESSAGE: &str = "input/output error";
 /// Time for a crashed process to be cleared away.
-const CLEAR_TIMEOUT: Duration = Duration::from_secs(20);
+const CRASH_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Settings of consensus for one seed.
 #[derive(Clone, Copy, Debug)]
-pub struct Setup {
+pub struct ClusterSetup {
     /// Number of nodes.
     pub nodes: u64,
     /// Entries between two snapshots.
@@ -52,7 +52,7 @@ pub struct Setup {
 }
 
 /// Work in progress. Boxed, so that consensus is compiled with this crate, and not again with every test.
-pub type Work<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A node.
 pub struct Host {
@@ -62,7 +62,7 @@ pub struct Host {
     pub name: String,
     /// Its disk, which outlives its processes.
     pub disk: Arc<Disk>,
-    setup: Setup,
+    setup: ClusterSetup,
     /// Set while a process starts, so that no second one starts beside it.
     starting: AtomicBool,
     process: Mutex<Option<Process>>,
@@ -81,7 +81,7 @@ pub fn client_address(node: u64) -> String {
 
 impl Host {
     /// Returns a node with an empty disk, which is not running.
-    pub fn new(id: u64, setup: Setup) -> Arc<Self> {
+    pub fn new(id: u64, setup: ClusterSetup) -> Arc<Self> {
         Arc::new(Self {
             id,
             name: format!("n{id}"),
@@ -102,12 +102,12 @@ impl Host {
     }
 
     /// Whether it leads, as far as it knows.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.replica().is_some_and(|replica| replica.roles().borrow().leading)
     }
 
     /// Starts the node, unless it runs.
-    pub fn start(self: &Arc<Self>) -> Work<()> {
+    pub fn start(self: &Arc<Self>) -> BoxedFuture<()> {
         let this = self.clone();
         Box::pin(async move {
             if this.process().is_none() && !this.starting.swap(true, Ordering::SeqCst) {
@@ -118,50 +118,55 @@ impl Host {
     }
 
     /// Transfers leadership to another node.
-    pub fn transfer_leadership(&self, wait: Duration) -> Option<Work<()>> {
+    pub fn transfer_leadership(&self, wait: Duration) -> Option<BoxedFuture<()>> {
         let replica = self.replica()?;
         // It may fail; then the leader stays.
         Some(Box::pin(async move { drop(replica.transfer_leadership(wait).await) }))
     }
 
     /// Takes a snapshot.
-    pub fn snapshot(&self) -> Option<Work<()>> {
+    pub fn snapshot(&self) -> Option<BoxedFuture<()>> {
         let replica = self.replica()?;
         Some(Box::pin(async move { drop(replica.snapshot_now().await) }))
     }
 
     /// Replaces the set of voters. Returns whether that was confirmed.
-    pub fn change_voters(&self, voters: Vec<NodeId>) -> Option<Work<bool>> {
+    pub fn change_voters(&self, voters: Vec<NodeId>) -> Option<BoxedFuture<bool>> {
         let replica = self.replica()?;
         Some(Box::pin(async move { replica.change_voters(voters).await.is_ok() }))
     }
 
     async fn start_process(self: &Arc<Self>) {
         let env = env();
-        env.note(format!("{}: starts", self.name));
+        env.log_event(format!("{}: starts", self.name));
         let port = Port::new(&self.name);
         let clock = Arc::new(clock(&self.name));
         let options = self.options(&port, clock.clone());
         let replica = match Replica::start(DataDir::open(&self.disk), options).await {
             Ok(replica) => replica,
-            Err(e) if e.to_string().contains(DISK_FAULT) => {
-                env.note(format!("{}: does not start: {e}", self.name));
+            Err(e) if e.to_string().contains(DISK_FAULT_MESSAGE) => {
+                env.log_event(format!("{}: does not start: {e}", self.name));
                 port.life.cancel();
                 return self.disk.crash();
             }
-            Err(e) => return env.finding(format!("{}: does not start: {e}", self.name)),
+            Err(e) => return env.record_finding(format!("{}: does not start: {e}", self.name)),
         };
         let zones = ZONES.get_or_init(|| Arc::new(SystemZones::open())).clone();
         let dial = port.clone();
         let connect = move |address: &str| Some(dial.channel(address));
         let keys = match keys(self.id) {
             Ok(keys) => Arc::new(keys),
-            Err(e) => return env.finding(format!("{}: has no keys: {e}", self.name)),
+            Err(e) => return env.record_finding(format!("{}: has no keys: {e}", self.name)),
         };
         let services = Services::start(config(self.id), replica.clone(), clock, zones, keys, connect);
-        tokio::spawn(follow(env, self.id, replica.clone(), port.life.clone()));
+        tokio::spawn(watch_role_and_bootstrap(
+            env,
+            self.id,
+            replica.clone(),
+            port.life.clone(),
+        ));
         let routes = services.grpc();
-        port.register(&client_address(self.id), Front { routes });
+        port.register(&client_address(self.id), ClientPortService { routes });
         *self.process() = Some(Process {
             port,
             replica,
@@ -178,7 +183,7 @@ impl Host {
             .collect();
         options.snapshot_entries = self.setup.snapshot_entries;
         options.log_keep_entries = self.setup.log_keep_entries;
-        options.seed = env().draw(Chance::number);
+        options.seed = env().with_rng(SeededRng::next_u64);
         options.apply = apply;
         let (host, life) = (Arc::downgrade(self), port.life.clone());
         options.on_fatal = Arc::new(move |fatal| {
@@ -188,9 +193,9 @@ impl Host {
             }
             let Some(host) = host.upgrade() else { return };
             let env = env();
-            env.note(format!("{}: stops itself: {}", host.name, fatal.problem));
-            if !fatal.problem.contains(DISK_FAULT) {
-                env.finding(format!(
+            env.log_event(format!("{}: stops itself: {}", host.name, fatal.problem));
+            if !fatal.problem.contains(DISK_FAULT_MESSAGE) {
+                env.record_finding(format!(
                     "{}: a fatal failure without a fault: {}",
                     host.name, fatal.problem
                 ));
@@ -203,13 +208,13 @@ impl Host {
     /// Ends the process at once. Data that was not synced is lost.
     pub fn crash(&self) {
         let Some(process) = self.process().take() else { return };
-        env().note(format!("{}: crashes", self.name));
+        env().log_event(format!("{}: crashes", self.name));
         process.port.life.cancel();
         self.disk.crash();
         // The rest of the process reaches neither disk nor network. It is only cleared away.
         tokio::spawn(async move {
             process.services.stop_duties();
-            drop(timeout(CLEAR_TIMEOUT, process.replica.shutdown()).await);
+            drop(timeout(CRASH_CLEANUP_TIMEOUT, process.replica.shutdown()).await);
         });
     }
 }
@@ -217,25 +222,25 @@ impl Host {
 /// Returns the clock of a process. The wall clock may be wrong.
 fn clock(host: &str) -> Clock {
     let host = host.to_owned();
-    Clock::new(|| env().boot(), move || Timestamp::from_millis(env().wall_ms(&host)))
+    Clock::new(|| env().uptime(), move || Timestamp::from_millis(env().wall_ms(&host)))
 }
 
 /// Records leadership changes, and reports a failed bootstrap as a finding, unless a simulated disk fault stopped it.
-async fn follow(env: Arc<Environment>, node: u64, replica: Replica, life: CancellationToken) {
+async fn watch_role_and_bootstrap(env: Arc<Environment>, node: u64, replica: Replica, life: CancellationToken) {
     let (mut roles, mut bootstrap) = (replica.roles(), replica.bootstrap());
     loop {
         {
             let role = roles.borrow_and_update().clone();
             if role.leading && !life.is_cancelled() {
-                env.note(format!("n{node}: leads term {}", role.term));
-                env.leads(node, role.term);
+                env.log_event(format!("n{node}: leads term {}", role.term));
+                env.record_leader(node, role.term);
             }
         }
         if let BootstrapState::Failed { reason } = &*bootstrap.borrow_and_update()
             && !life.is_cancelled()
-            && !reason.contains(DISK_FAULT)
+            && !reason.contains(DISK_FAULT_MESSAGE)
         {
-            env.finding(format!("n{node}: is refused: {reason}"));
+            env.record_finding(format!("n{node}: is refused: {reason}"));
         }
         tokio::select! {
             biased;
@@ -265,11 +270,11 @@ fn config(id: u64) -> Config {
 
 /// The client port. One mutant is made here: it answers before anything is committed.
 #[derive(Clone)]
-struct Front {
+struct ClientPortService {
     routes: Routes,
 }
 
-impl Service<Request<Body>> for Front {
+impl Service<Request<Body>> for ClientPortService {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
@@ -279,7 +284,7 @@ impl Service<Request<Body>> for Front {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let premature = env().is(Mutant::AckBeforeCommit) && request.uri().path().ends_with("/Submit");
+        let premature = env().has_mutant(Mutant::AckBeforeCommit) && request.uri().path().ends_with("/Submit");
         let answer = self.routes.call(request);
         Box::pin(async move {
             if !premature {

@@ -26,9 +26,9 @@ mod net;
 mod snapshots;
 mod tables;
 
-pub use chance::Chance;
+pub use chance::SeededRng;
 pub use disk::Disk;
 pub use environment::{EPOCH_MS, Environment, env};
-pub use host::{Host, Setup, Work, client_address};
+pub use host::{BoxedFuture, ClusterSetup, Host, client_address};
 pub use mutants::Mutant;
-pub use net::{Port, Weather};
+pub use net::{NetworkConditions, Port};

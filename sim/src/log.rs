@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 /// Time until writes reach the disk when syncs are skipped.
-const LAZY: Duration = Duration::from_secs(30);
-const DAMAGED: &str = "this is a bug";
+const UNSYNCED_WRITE_DELAY: Duration = Duration::from_secs(30);
+const DAMAGE_REMEDY: &str = "this is a bug";
 
 /// The contents of a log.
 #[derive(Clone, Default)]
@@ -52,7 +52,7 @@ impl Image {
         }
     }
 
-    fn next(&self) -> Option<u64> {
+    fn next_index(&self) -> Option<u64> {
         let last = self.entries.keys().next_back().copied();
         last.or(self.purged.map(|purged| purged.index)).map(|last| last + 1)
     }
@@ -61,12 +61,12 @@ impl Image {
 /// The log of one process.
 pub(crate) struct Log {
     dir: DataDir,
-    now: Mutex<Now>,
+    now: Mutex<LogState>,
     wake: Notify,
 }
 
 /// The log as its callers see it, including writes that are still queued.
-struct Now {
+struct LogState {
     image: Image,
     queue: VecDeque<Write>,
     failure: Option<StorageError>,
@@ -77,23 +77,23 @@ impl Log {
     pub(crate) fn open(dir: &DataDir) -> Arc<Self> {
         let log = Arc::new(Self {
             dir: dir.clone(),
-            now: Mutex::new(Now {
-                image: dir.disk.kept().log.clone(),
+            now: Mutex::new(LogState {
+                image: dir.disk.durable_data().log.clone(),
                 queue: VecDeque::new(),
                 failure: None,
                 stats: LogStats::default(),
             }),
             wake: Notify::new(),
         });
-        tokio::spawn(write(log.clone(), env()));
+        tokio::spawn(run_writer(log.clone(), env()));
         log
     }
 
-    fn now(&self) -> MutexGuard<'_, Now> {
+    fn lock_state(&self) -> MutexGuard<'_, LogState> {
         self.now.lock()
     }
 
-    fn issue(&self, now: &mut Now, change: Change, done: WriteCallback) {
+    fn enqueue_write(&self, now: &mut LogState, change: Change, done: WriteCallback) {
         now.image.write(&change);
         let committed = now.image.committed;
         now.queue.push_back(Write {
@@ -104,22 +104,22 @@ impl Log {
         self.wake.notify_one();
     }
 
-    fn order(&self, change: Change) -> WriteFuture {
+    fn submit_change(&self, change: Change) -> WriteFuture {
         let (sender, reply) = oneshot::channel();
-        let mut now = self.now();
+        let mut now = self.lock_state();
         // The receiver may be gone; that is not an error.
         let done: WriteCallback = Box::new(move |result| drop(sender.send(result)));
-        match now.refusal() {
+        match now.closed_error() {
             Some(e) => done(Err(e)),
-            None => self.issue(&mut now, change, done),
+            None => self.enqueue_write(&mut now, change, done),
         }
         let dir = self.dir.clone();
-        Box::pin(async move { reply.await.unwrap_or_else(|_| Err(dir.crashed())) })
+        Box::pin(async move { reply.await.unwrap_or_else(|_| Err(dir.crash_error())) })
     }
 
-    fn fail(&self, batch: Vec<Write>, error: &StorageError) {
+    fn fail_writes(&self, batch: Vec<Write>, error: &StorageError) {
         let waiting: Vec<Write> = {
-            let mut now = self.now();
+            let mut now = self.lock_state();
             now.failure.get_or_insert_with(|| error.clone());
             batch.into_iter().chain(std::mem::take(&mut now.queue)).collect()
         };
@@ -129,18 +129,18 @@ impl Log {
     }
 
     /// Makes one write durable.
-    fn keep(&self, env: &Environment, write: &Write) {
-        if env.is(Mutant::VoteNotSaved) && matches!(write.change, Change::Vote(_)) {
+    fn persist_write(&self, env: &Environment, write: &Write) {
+        if env.has_mutant(Mutant::VoteNotSaved) && matches!(write.change, Change::Vote(_)) {
             return;
         }
-        let mut kept = self.dir.disk.kept();
+        let mut kept = self.dir.disk.durable_data();
         kept.log.write(&write.change);
         kept.log.committed = write.committed;
     }
 }
 
-impl Now {
-    fn refusal(&self) -> Option<StorageError> {
+impl LogState {
+    fn closed_error(&self) -> Option<StorageError> {
         self.failure
             .as_ref()
             .map(|first| StorageError::Closed(Arc::new(first.clone())))
@@ -149,33 +149,33 @@ impl Now {
 
 impl LogStore for Log {
     fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback) {
-        let mut now = self.now();
-        let next = now.image.next();
+        let mut now = self.lock_state();
+        let next = now.image.next_index();
         let problem = match (entries.first(), next) {
             (Some((first, _)), Some(next)) if *first != next => Some(format!("entry {first} after {next}")),
             _ if entries.windows(2).any(|w| w[1].0 != w[0].0 + 1) => Some("a gap".to_owned()),
             _ => None,
         };
         let refusal = now
-            .refusal()
+            .closed_error()
             .or(problem.map(|problem| StorageError::misuse(self.dir.path(), problem)));
         if let Some(e) = refusal {
             drop(now);
             return done(Err(e));
         }
-        self.issue(&mut now, Change::Append(entries), done);
+        self.enqueue_write(&mut now, Change::Append(entries), done);
     }
 
     fn save_vote(&self, vote: Bytes) -> WriteFuture {
-        self.order(Change::Vote(vote))
+        self.submit_change(Change::Vote(vote))
     }
 
     fn truncate_after(&self, last: Option<u64>) -> WriteFuture {
-        self.order(Change::Truncate(last.map_or(0, |last| last + 1)))
+        self.submit_change(Change::Truncate(last.map_or(0, |last| last + 1)))
     }
 
     fn purge(&self, upto: LogPosition) -> WriteFuture {
-        self.order(if self.purged().is_none_or(|purged| purged.index < upto.index) {
+        self.submit_change(if self.purged().is_none_or(|purged| purged.index < upto.index) {
             Change::Purge(upto)
         } else {
             Change::Append(Vec::new())
@@ -183,8 +183,8 @@ impl LogStore for Log {
     }
 
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()> {
-        let mut now = self.now();
-        if let Some(e) = now.refusal() {
+        let mut now = self.lock_state();
+        if let Some(e) = now.closed_error() {
             return Err(e);
         }
         now.image.committed = committed;
@@ -192,29 +192,29 @@ impl LogStore for Log {
     }
 
     fn vote(&self) -> Option<Bytes> {
-        self.now().image.vote.clone()
+        self.lock_state().image.vote.clone()
     }
 
     fn purged(&self) -> Option<LogPosition> {
-        self.now().image.purged
+        self.lock_state().image.purged
     }
 
     fn committed(&self) -> Option<LogPosition> {
-        self.now().image.committed
+        self.lock_state().image.committed
     }
 
     fn first_index(&self) -> Option<u64> {
-        self.now().image.entries.keys().next().copied()
+        self.lock_state().image.entries.keys().next().copied()
     }
 
     fn last_entry(&self) -> Result<Option<(u64, Bytes)>> {
-        let now = self.now();
+        let now = self.lock_state();
         let last = now.image.entries.iter().next_back();
         Ok(last.map(|(index, bytes)| (*index, bytes.clone())))
     }
 
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>> {
-        let now = self.now();
+        let now = self.lock_state();
         let (mut found, mut budget) = (Vec::new(), max_bytes);
         if from < to {
             for (index, bytes) in now.image.entries.range(from..to) {
@@ -229,52 +229,52 @@ impl LogStore for Log {
     }
 
     fn damaged_entry_error(&self, index: u64, problem: &str) -> StorageError {
-        StorageError::damaged(self.dir.path(), format!("log entry {index}: {problem}"), DAMAGED)
+        StorageError::damaged(self.dir.path(), format!("log entry {index}: {problem}"), DAMAGE_REMEDY)
     }
 
     fn stats(&self) -> LogStats {
-        self.now().stats
+        self.lock_state().stats
     }
 }
 
 /// The writer: takes all waiting writes, syncs once, and reports them in order.
-async fn write(log: Arc<Log>, env: Arc<Environment>) {
+async fn run_writer(log: Arc<Log>, env: Arc<Environment>) {
     let disk = log.dir.disk.clone();
     loop {
         log.wake.notified().await;
-        let batch: Vec<Write> = log.now().queue.drain(..).collect();
+        let batch: Vec<Write> = log.lock_state().queue.drain(..).collect();
         if batch.is_empty() {
             continue;
         }
         tokio::time::sleep(disk.sync_time()).await;
         if !log.dir.is_alive() {
             // The machine crashed during the sync. Any prefix of the writes may have reached the disk.
-            let some = env.draw(|chance| chance.below(batch.len() as u64 + 1));
-            if !env.is(Mutant::FsyncSkipped) && log.dir.may_have_kept() {
+            let some = env.with_rng(|chance| chance.next_below(batch.len() as u64 + 1));
+            if !env.has_mutant(Mutant::FsyncSkipped) && log.dir.may_persist_pending_writes() {
                 let some = usize::try_from(some).unwrap_or(0);
-                batch.iter().take(some).for_each(|write| log.keep(&env, write));
+                batch.iter().take(some).for_each(|write| log.persist_write(&env, write));
             }
-            return log.fail(batch, &log.dir.crashed());
+            return log.fail_writes(batch, &log.dir.crash_error());
         }
         if disk.take_sync_failure() {
-            env.note(format!("n{}: a sync fails", disk.node));
+            env.log_event(format!("n{}: a sync fails", disk.node));
             let error = StorageError::io(log.dir.path(), "sync", io::Error::other("input/output error"));
-            return log.fail(batch, &error);
+            return log.fail_writes(batch, &error);
         }
-        if env.is(Mutant::FsyncSkipped) {
-            skip(&log, &env, batch);
+        if env.has_mutant(Mutant::FsyncSkipped) {
+            acknowledge_without_sync(&log, &env, batch);
             continue;
         }
         let mut entries = 0;
         for write in &batch {
-            log.keep(&env, write);
+            log.persist_write(&env, write);
             if let Change::Append(list) = &write.change {
                 entries += list.len() as u64;
             }
         }
-        env.event("sync", disk.node, entries);
+        env.trace_event("sync", disk.node, entries);
         {
-            let mut now = log.now();
+            let mut now = log.lock_state();
             now.stats.syncs += 1;
             now.stats.entries += entries;
         }
@@ -283,7 +283,7 @@ async fn write(log: Arc<Log>, env: Arc<Environment>) {
 }
 
 /// Reports a batch as durable, which it becomes much later, unless the machine crashes before.
-fn skip(log: &Arc<Log>, env: &Arc<Environment>, batch: Vec<Write>) {
+fn acknowledge_without_sync(log: &Arc<Log>, env: &Arc<Environment>, batch: Vec<Write>) {
     let mut late = Vec::with_capacity(batch.len());
     for write in batch {
         (write.done)(Ok(()));
@@ -294,9 +294,9 @@ fn skip(log: &Arc<Log>, env: &Arc<Environment>, batch: Vec<Write>) {
     }
     let (log, env) = (log.clone(), env.clone());
     tokio::spawn(async move {
-        tokio::time::sleep(LAZY).await;
+        tokio::time::sleep(UNSYNCED_WRITE_DELAY).await;
         if log.dir.is_alive() {
-            late.iter().for_each(|write| log.keep(&env, write));
+            late.iter().for_each(|write| log.persist_write(&env, write));
         }
     });
 }

@@ -3,7 +3,7 @@
 //! Single calls may be lost on the way there or back, repeated, and overtake each other. Streams keep their order, stall while the link is
 //! cut, and break when that lasts, as TCP connections do.
 
-use crate::body::delayed;
+use crate::body::delay_body;
 use crate::environment::{Environment, env};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -26,12 +26,12 @@ use tonic::transport::Error;
 use tower::Service;
 
 /// Streaming calls. All others have one message in each direction.
-const STREAMS: [&str; 5] = ["AppendStream", "Snapshot", "Connect", "SubmitStream", "Logs"];
+const STREAMING_METHODS: [&str; 5] = ["AppendStream", "Snapshot", "Connect", "SubmitStream", "Logs"];
 /// Time without a link after which keep-alive closes a connection.
-pub(crate) const GIVE_UP: Duration = Duration::from_secs(6);
+pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(6);
 
-type Answer = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
-type Handler = Arc<dyn Fn(Request<Body>) -> Answer + Send + Sync>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+type Handler = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
 
 /// The network, as one process of a host sees it.
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ impl Port {
 }
 
 /// Returns the node that runs on a host, with the key that it would prove. Clients and workers have none.
-fn node_on(host: &str) -> Option<Peer> {
+fn peer_for_host(host: &str) -> Option<Peer> {
     let node: u64 = host.strip_prefix('n')?.parse().ok()?;
     let mut key = [0; 32];
     key[..8].copy_from_slice(&node.to_be_bytes());
@@ -101,7 +101,7 @@ pub(crate) fn peer_address(host: &str) -> String {
 #[tonic::async_trait]
 impl Network for Port {
     fn key(&self) -> KeyHash {
-        node_on(&self.host).map(|node| node.key).unwrap_or_default()
+        peer_for_host(&self.host).map(|node| node.key).unwrap_or_default()
     }
 
     /// Each address has one node for good, so its key is not compared.
@@ -123,7 +123,7 @@ impl Network for Port {
 
 /// How bad the network is, everywhere.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// Of a thousand single calls, this many are lost in each direction.
     pub loss_permille: u64,
     /// Of a thousand single calls, this many arrive twice.
@@ -132,7 +132,7 @@ pub struct Weather {
     pub delay_us_max: u64,
 }
 
-impl Default for Weather {
+impl Default for NetworkConditions {
     fn default() -> Self {
         Self {
             loss_permille: 0,
@@ -153,7 +153,7 @@ struct Inner {
     served: BTreeMap<String, (Port, Handler)>,
     /// Links that are cut, from one host to another, by the fault that cut them. Each fault heals separately.
     cut: BTreeMap<String, BTreeSet<(String, String)>>,
-    weather: Weather,
+    weather: NetworkConditions,
 }
 
 impl Default for Net {
@@ -180,7 +180,7 @@ impl Net {
     }
 
     /// Waits until a link is open. Returns false if it stayed cut for too long.
-    pub(crate) async fn open(&self, link: &Link) -> bool {
+    pub(crate) async fn wait_until_open(&self, link: &Link) -> bool {
         let mut changed = self.changed.subscribe();
         let open = async {
             while self.is_cut(link) {
@@ -189,7 +189,7 @@ impl Net {
                 }
             }
         };
-        tokio::time::timeout(GIVE_UP, open).await.is_ok()
+        tokio::time::timeout(KEEP_ALIVE_TIMEOUT, open).await.is_ok()
     }
 }
 
@@ -202,7 +202,7 @@ pub(crate) struct Link {
 
 impl Link {
     /// Returns the link in the other direction.
-    pub(crate) fn back(&self) -> Self {
+    pub(crate) fn reverse(&self) -> Self {
         Self {
             from: self.to.clone(),
             to: self.from.clone(),
@@ -212,12 +212,12 @@ impl Link {
 
 impl Environment {
     /// Sets how bad the network is.
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_network_conditions(&self, weather: NetworkConditions) {
         self.net.inner().weather = weather;
     }
 
     /// Sets the links that a fault cuts, from one host to another. An empty set heals them.
-    pub fn set_cut(&self, fault: &str, cut: BTreeSet<(String, String)>) {
+    pub fn set_cut_links(&self, fault: &str, cut: BTreeSet<(String, String)>) {
         if cut.is_empty() {
             self.net.inner().cut.remove(fault);
         } else {
@@ -227,15 +227,15 @@ impl Environment {
     }
 
     /// Heals all links.
-    pub fn heal_cuts(&self) {
+    pub fn heal_all_links(&self) {
         self.net.inner().cut.clear();
         self.net.changed.send_modify(|n| *n += 1);
     }
 
     /// Draws the delay of a message.
-    pub(crate) fn delay(&self) -> Duration {
+    pub(crate) fn random_delay(&self) -> Duration {
         let most = self.net.inner().weather.delay_us_max;
-        Duration::from_micros(self.draw(|chance| 50 + chance.below(most.max(1))))
+        Duration::from_micros(self.with_rng(|chance| 50 + chance.next_below(most.max(1))))
     }
 }
 
@@ -276,38 +276,40 @@ impl Connection {
             from: self.from.host.clone(),
             to: self.to.split(':').next().unwrap_or_default().into(),
         };
-        let back = there.back();
-        env.event(&path, fingerprint(&there.from), fingerprint(&there.to));
-        let stream = STREAMS.contains(&path.as_str());
-        travel(&env, &there, stream).await?;
+        let back = there.reverse();
+        env.trace_event(&path, hash_host_name(&there.from), hash_host_name(&there.to));
+        let stream = STREAMING_METHODS.contains(&path.as_str());
+        transmit(&env, &there, stream).await?;
         let served = env.net.inner().served.get(&*self.to).cloned();
         let Some((port, handler)) = served.filter(|(port, _)| !port.life.is_cancelled()) else {
             return Err(Status::unavailable("connection refused"));
         };
         let lives = [self.from.life.clone(), port.life.clone()];
         let (mut parts, body) = request.into_parts();
-        parts.extensions.insert(RemoteEnd::new(node_on(&self.from.host), None));
+        parts
+            .extensions
+            .insert(RemoteEnd::new(peer_for_host(&self.from.host), None));
         let body = if stream {
-            delayed(body, there, lives.clone())
+            delay_body(body, there, lives.clone())
         } else {
             let bytes = body.collect().await?.to_bytes();
             let repeat_permille = env.net.inner().weather.repeat_permille;
-            if env.draw(|chance| chance.permille(repeat_permille)) {
+            if env.with_rng(|chance| chance.chance_permille(repeat_permille)) {
                 let again = Request::from_parts(parts.clone(), Body::new(Full::new(bytes.clone())));
                 let (env, port, handler) = (env.clone(), port.clone(), handler.clone());
                 tokio::spawn(async move {
-                    tokio::time::sleep(env.delay() * 10).await;
-                    drop(handle(&port, &handler, again).await);
+                    tokio::time::sleep(env.random_delay() * 10).await;
+                    drop(run_handler(&port, &handler, again).await);
                 });
             }
             Body::new(Full::new(bytes))
         };
-        let answer = handle(&port, &handler, Request::from_parts(parts, body)).await;
+        let answer = run_handler(&port, &handler, Request::from_parts(parts, body)).await;
         let response = answer.ok_or_else(|| Status::unavailable("connection reset"))?;
-        travel(&env, &back, stream).await?;
+        transmit(&env, &back, stream).await?;
         let (parts, body) = response.into_parts();
         let body = if stream {
-            delayed(body, back, lives)
+            delay_body(body, back, lives)
         } else {
             Body::new(body.collect().await?)
         };
@@ -316,14 +318,14 @@ impl Connection {
 }
 
 /// Delays a message, or the first one of a stream, in one direction. Fails if it is lost.
-async fn travel(env: &Environment, link: &Link, stream: bool) -> Result<(), Status> {
+async fn transmit(env: &Environment, link: &Link, stream: bool) -> Result<(), Status> {
     let loss_permille = env.net.inner().weather.loss_permille;
-    if !stream && env.draw(|chance| chance.permille(loss_permille)) {
-        tokio::time::sleep(Duration::from_millis(env.draw(|chance| chance.range(50, 6_000)))).await;
+    if !stream && env.with_rng(|chance| chance.chance_permille(loss_permille)) {
+        tokio::time::sleep(Duration::from_millis(env.with_rng(|chance| chance.range(50, 6_000)))).await;
         return Err(Status::unavailable("connection reset"));
     }
-    tokio::time::sleep(env.delay()).await;
-    if env.net.open(link).await {
+    tokio::time::sleep(env.random_delay()).await;
+    if env.net.wait_until_open(link).await {
         Ok(())
     } else {
         Err(Status::unavailable("connection timed out"))
@@ -331,7 +333,7 @@ async fn travel(env: &Environment, link: &Link, stream: bool) -> Result<(), Stat
 }
 
 /// Runs a handler on its host. It ends with the host's process, not with the caller. Returns `None` if the host has crashed.
-async fn handle(port: &Port, handler: &Handler, request: Request<Body>) -> Option<Response<Body>> {
+async fn run_handler(port: &Port, handler: &Handler, request: Request<Body>) -> Option<Response<Body>> {
     let (sender, answer) = oneshot::channel();
     let (life, response) = (port.life.clone(), handler(request));
     tokio::spawn(async move {
@@ -345,6 +347,6 @@ async fn handle(port: &Port, handler: &Handler, request: Request<Body>) -> Optio
     answer.await.ok()
 }
 
-fn fingerprint(host: &str) -> u64 {
+fn hash_host_name(host: &str) -> u64 {
     host.bytes().fold(7, |hash, byte| hash * 31 + u64::from(byte))
 }

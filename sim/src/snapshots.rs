@@ -1,6 +1,6 @@
 //! Snapshots: one file each, durable before they are reported.
 
-use crate::chance::Chance;
+use crate::chance::SeededRng;
 use crate::dir::{DataDir, Result};
 use crate::environment::env;
 use crate::mutants::Mutant;
@@ -16,11 +16,11 @@ use std::sync::Arc;
 /// Name of the only file of a snapshot.
 const FILE: &str = "TABLES";
 /// Number of snapshots kept.
-const KEPT: usize = 2;
-const DAMAGED: &str = "this is a bug";
+const SNAPSHOTS_KEPT: usize = 2;
+const DAMAGE_REMEDY: &str = "this is a bug";
 
 /// A stored snapshot.
-pub(crate) struct Stored {
+pub(crate) struct StoredSnapshot {
     manifest: Manifest,
     bytes: Bytes,
 }
@@ -32,18 +32,18 @@ pub(crate) struct SnapshotStore {
     state: Arc<Tables>,
 }
 
-struct Incoming {
+struct IncomingSnapshot {
     snapshots: SnapshotStore,
     manifest: Manifest,
     bytes: Vec<u8>,
 }
 
-struct Received {
+struct VerifiedSnapshot {
     snapshots: SnapshotStore,
-    stored: Stored,
+    stored: StoredSnapshot,
 }
 
-impl Stored {
+impl StoredSnapshot {
     pub(crate) fn applied(&self) -> &AppliedState {
         &self.manifest.applied
     }
@@ -51,7 +51,7 @@ impl Stored {
     /// Decodes the tables.
     pub(crate) fn image(&self, dir: &DataDir) -> Result<Image> {
         let image = Image::decode(&self.bytes, self.manifest.applied.clone());
-        image.map_err(|e| StorageError::damaged(dir.path(), e.to_string(), DAMAGED))
+        image.map_err(|e| StorageError::damaged(dir.path(), e.to_string(), DAMAGE_REMEDY))
     }
 }
 
@@ -63,12 +63,12 @@ impl SnapshotStore {
         }
     }
 
-    fn store(&self, stored: Stored) -> Arc<Stored> {
+    fn store(&self, stored: StoredSnapshot) -> Arc<StoredSnapshot> {
         let stored = Arc::new(stored);
-        let mut kept = self.dir.disk.kept();
+        let mut kept = self.dir.disk.durable_data();
         kept.snapshots.retain(|other| other.manifest.id != stored.manifest.id);
         kept.snapshots.push(stored.clone());
-        let extra = kept.snapshots.len().saturating_sub(KEPT);
+        let extra = kept.snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
         kept.snapshots.drain(..extra);
         stored
     }
@@ -76,20 +76,20 @@ impl SnapshotStore {
 
 impl Snapshots for SnapshotStore {
     fn build(&self) -> Result<Arc<dyn SnapshotReader>> {
-        self.dir.alive()?;
+        self.dir.check_alive()?;
         let image = self.state.image();
         // A checkpoint flushes the tables.
-        self.dir.disk.kept().tables = image.clone();
+        self.dir.disk.durable_data().tables = image.clone();
         let env = env();
         let mut applied = image.applied.clone();
-        if env.is(Mutant::SnapshotNewer)
+        if env.has_mutant(Mutant::SnapshotNewer)
             && let Some(last) = &mut applied.last
         {
             last.index = last.index.saturating_sub(1);
         }
         let last = image.applied.index().unwrap_or(0);
-        let id = format!("{last}-{:016x}", env.draw(Chance::number));
-        env.event("snapshot", self.dir.disk.node, applied.index().unwrap_or(0));
+        let id = format!("{last}-{:016x}", env.with_rng(SeededRng::next_u64));
+        env.trace_event("snapshot", self.dir.disk.node, applied.index().unwrap_or(0));
         let bytes = Bytes::from(image.encode());
         let files = vec![ManifestFile {
             name: FILE.to_owned(),
@@ -97,19 +97,19 @@ impl Snapshots for SnapshotStore {
             sha256: Sha256::digest(&bytes).into(),
         }];
         let manifest = Manifest { id, applied, files };
-        Ok(self.store(Stored { manifest, bytes }))
+        Ok(self.store(StoredSnapshot { manifest, bytes }))
     }
 
     fn newest(&self) -> Option<Arc<dyn SnapshotReader>> {
-        Some(self.dir.disk.kept().snapshots.last()?.clone())
+        Some(self.dir.disk.durable_data().snapshots.last()?.clone())
     }
 
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>> {
-        self.dir.alive()?;
+        self.dir.check_alive()?;
         let [file] = &manifest.files[..] else {
             return Err(StorageError::misuse(self.dir.path(), "a snapshot has one file"));
         };
-        Ok(Box::new(Incoming {
+        Ok(Box::new(IncomingSnapshot {
             snapshots: self.clone(),
             bytes: vec![0; usize::try_from(file.size).unwrap_or(0)],
             manifest,
@@ -117,7 +117,7 @@ impl Snapshots for SnapshotStore {
     }
 }
 
-impl SnapshotReader for Stored {
+impl SnapshotReader for StoredSnapshot {
     fn manifest(&self) -> &Manifest {
         &self.manifest
     }
@@ -129,7 +129,7 @@ impl SnapshotReader for Stored {
     }
 }
 
-impl SnapshotWriter for Incoming {
+impl SnapshotWriter for IncomingSnapshot {
     fn write_chunk(&mut self, _file: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
         let to = from.saturating_add(bytes.len());
@@ -149,11 +149,11 @@ impl SnapshotWriter for Incoming {
         let hash: [u8; 32] = Sha256::digest(&self.bytes).into();
         if self.manifest.files.first().is_none_or(|file| file.sha256 != hash) {
             let problem = "the hash does not match the manifest";
-            return Err(StorageError::damaged(self.snapshots.dir.path(), problem, DAMAGED));
+            return Err(StorageError::damaged(self.snapshots.dir.path(), problem, DAMAGE_REMEDY));
         }
-        Ok(Box::new(Received {
+        Ok(Box::new(VerifiedSnapshot {
             snapshots: self.snapshots,
-            stored: Stored {
+            stored: StoredSnapshot {
                 manifest: self.manifest,
                 bytes: self.bytes.into(),
             },
@@ -161,10 +161,10 @@ impl SnapshotWriter for Incoming {
     }
 }
 
-impl ReceivedSnapshot for Received {
+impl ReceivedSnapshot for VerifiedSnapshot {
     fn install(self: Box<Self>) -> Result<SnapshotInfo> {
         let Self { snapshots, stored } = *self;
-        snapshots.dir.alive()?;
+        snapshots.dir.check_alive()?;
         let image = stored.image(&snapshots.dir)?;
         let info = stored.manifest.info();
         snapshots.store(stored);

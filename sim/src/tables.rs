@@ -20,7 +20,7 @@ pub(crate) struct Image {
     hash: u64,
 }
 
-fn hash_of(table: Table, key: &[u8], value: &[u8]) -> u64 {
+fn hash_pair(table: Table, key: &[u8], value: &[u8]) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     let mut add = |bytes: &[u8]| {
         for byte in bytes {
@@ -46,9 +46,9 @@ impl Image {
         self.hash
     }
 
-    fn take(&mut self, table: Table, key: &[u8]) -> std::result::Result<(), Fault> {
+    fn remove_from_hash(&mut self, table: Table, key: &[u8]) -> std::result::Result<(), Fault> {
         if let Some(old) = self.tables.get(table, key)? {
-            self.hash = self.hash.wrapping_sub(hash_of(table, key, &old));
+            self.hash = self.hash.wrapping_sub(hash_pair(table, key, &old));
         }
         Ok(())
     }
@@ -58,13 +58,13 @@ impl Image {
             checker.apply_change(&self.tables, &change)?;
             match &change {
                 Change::Put { table, key, value } => {
-                    self.take(*table, key)?;
-                    self.hash = self.hash.wrapping_add(hash_of(*table, key, value));
+                    self.remove_from_hash(*table, key)?;
+                    self.hash = self.hash.wrapping_add(hash_pair(*table, key, value));
                 }
-                Change::Delete { table, key } => self.take(*table, key)?,
+                Change::Delete { table, key } => self.remove_from_hash(*table, key)?,
                 Change::DeleteRange { table, from, to } => {
                     for (key, _) in self.tables.scan(*table, from, to, usize::MAX)? {
-                        self.take(*table, &key)?;
+                        self.remove_from_hash(*table, &key)?;
                     }
                 }
             }
@@ -127,87 +127,87 @@ impl Image {
 /// The tables of one process.
 pub(crate) struct Tables {
     dir: DataDir,
-    now: Mutex<Now>,
+    now: Mutex<TablesState>,
 }
 
-struct Now {
+struct TablesState {
     image: Arc<Image>,
     /// Checks the invariants change by change.
     checker: Checker,
 }
 
-impl Now {
-    fn of(dir: &DataDir, image: Arc<Image>) -> Result<Self> {
+impl TablesState {
+    fn new(dir: &DataDir, image: Arc<Image>) -> Result<Self> {
         match Checker::read(image.tables()) {
             Ok(checker) => Ok(Self { image, checker }),
-            Err(fault) => Err(damaged(dir, fault.to_string())),
+            Err(fault) => Err(damaged_error(dir, fault.to_string())),
         }
     }
 }
 
-fn damaged(dir: &DataDir, problem: impl Into<String>) -> StorageError {
+fn damaged_error(dir: &DataDir, problem: impl Into<String>) -> StorageError {
     StorageError::damaged(dir.path(), problem, "this is a bug")
 }
 
 impl Tables {
     pub(crate) fn open(dir: &DataDir, purged: Option<LogPosition>) -> Result<Self> {
         let (mut image, newest) = {
-            let kept = dir.disk.kept();
+            let kept = dir.disk.durable_data();
             (kept.tables.clone(), kept.snapshots.last().cloned())
         };
         let behind = |applied: &AppliedState| applied.index() < purged.map(|purged| purged.index);
         if behind(&image.applied) {
             let Some(stored) = newest.filter(|stored| !behind(stored.applied())) else {
-                return Err(damaged(
+                return Err(damaged_error(
                     dir,
                     "the tables end before the log begins, and no snapshot closes the gap",
                 ));
             };
             image = Arc::new(stored.image(dir)?);
-            dir.disk.kept().tables = image.clone();
+            dir.disk.durable_data().tables = image.clone();
         }
         Ok(Self {
             dir: dir.clone(),
-            now: Mutex::new(Now::of(dir, image)?),
+            now: Mutex::new(TablesState::new(dir, image)?),
         })
     }
 
-    fn now(&self) -> MutexGuard<'_, Now> {
+    fn lock_state(&self) -> MutexGuard<'_, TablesState> {
         self.now.lock()
     }
 
     pub(crate) fn image(&self) -> Arc<Image> {
-        self.now().image.clone()
+        self.lock_state().image.clone()
     }
 
     /// Durably replaces the tables.
     pub(crate) fn replace(&self, image: Image) -> Result<()> {
-        let now = Now::of(&self.dir, Arc::new(image))?;
-        env().applied(self.dir.disk.node, &now.image, &now.checker);
-        self.dir.disk.kept().tables = now.image.clone();
-        *self.now() = now;
+        let now = TablesState::new(&self.dir, Arc::new(image))?;
+        env().check_applied_state(self.dir.disk.node, &now.image, &now.checker);
+        self.dir.disk.durable_data().tables = now.image.clone();
+        *self.lock_state() = now;
         Ok(())
     }
 }
 
 impl StateStore for Tables {
     fn write(&self, changes: Changes, applied: &AppliedState) -> Result<()> {
-        self.dir.alive()?;
+        self.dir.check_alive()?;
         let env = env();
-        env.changes(applied.index().unwrap_or(0), &changes);
+        env.notify_watcher(applied.index().unwrap_or(0), &changes);
         let image = {
-            let mut now = self.now();
-            let Now { image, checker } = &mut *now;
+            let mut now = self.lock_state();
+            let TablesState { image, checker } = &mut *now;
             let tables = Arc::make_mut(image);
             tables
                 .write(changes, checker)
-                .map_err(|e| damaged(&self.dir, e.to_string()))?;
+                .map_err(|e| damaged_error(&self.dir, e.to_string()))?;
             tables.applied.clone_from(applied);
-            env.applied(self.dir.disk.node, image, checker);
+            env.check_applied_state(self.dir.disk.node, image, checker);
             image.clone()
         };
-        if env.draw(|chance| chance.permille(FLUSHED_PERMILLE)) {
-            self.dir.disk.kept().tables = image;
+        if env.with_rng(|chance| chance.chance_permille(FLUSHED_PERMILLE)) {
+            self.dir.disk.durable_data().tables = image;
         }
         Ok(())
     }
@@ -217,7 +217,7 @@ impl StateStore for Tables {
     }
 
     fn view(&self) -> StateView {
-        Box::new(Frozen(self.image()))
+        Box::new(ImageView(self.image()))
     }
 
     fn nonblocking_view(&self) -> Option<StateView> {
@@ -226,20 +226,20 @@ impl StateStore for Tables {
 }
 
 /// The tables at one moment.
-struct Frozen(Arc<Image>);
+struct ImageView(Arc<Image>);
 
-type Read<T> = std::result::Result<T, Fault>;
+type ReadResult<T> = std::result::Result<T, Fault>;
 
-impl View for Frozen {
-    fn get(&self, table: Table, key: &[u8]) -> Read<Option<Vec<u8>>> {
+impl View for ImageView {
+    fn get(&self, table: Table, key: &[u8]) -> ReadResult<Option<Vec<u8>>> {
         self.0.tables.get(table, key)
     }
 
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Read<Vec<Pair>> {
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> ReadResult<Vec<Pair>> {
         self.0.tables.scan(table, from, to, limit)
     }
 
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Read<Vec<Pair>> {
+    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> ReadResult<Vec<Pair>> {
         self.0.tables.scan_back(table, from, to, limit)
     }
 }

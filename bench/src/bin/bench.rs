@@ -66,16 +66,16 @@ async fn run(flags: Flags) -> Result<()> {
         PARTS.join(",")
     );
     if let Some(other) = &flags.against {
-        return against(other, &named, &settings).await;
+        return compare_builds(other, &named, &settings).await;
     }
     let parts = PARTS
         .into_iter()
         .filter(|part| named.is_empty() || named.contains(part));
     let mut results = Results {
         cores: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
-        commit: output_of("git", &["rev-parse", "--short", "HEAD"]),
-        date: output_of("date", &["-u", "+%F"]),
-        processor: processor(),
+        commit: command_output("git", &["rev-parse", "--short", "HEAD"]),
+        date: command_output("date", &["-u", "+%F"]),
+        processor: processor_name(),
         rows: Vec::new(),
     };
     let mut failed = Vec::new();
@@ -93,19 +93,19 @@ async fn run(flags: Flags) -> Result<()> {
             }
         }
     }
-    finish(&results)?;
+    report_results(&results)?;
     ensure!(failed.is_empty(), "not measured: {}", failed.join(", "));
     Ok(())
 }
 
 /// Compares this build with another one, and prints the table.
-async fn against(other: &Path, parts: &[&str], settings: &Settings) -> Result<()> {
+async fn compare_builds(other: &Path, parts: &[&str], settings: &Settings) -> Result<()> {
     let rows = sched_bench::compare(other, parts, settings.duration, settings.rounds).await?;
     println!(
         "| what | setting | figure | before | now | now to before | from round to round |\n|---|---|---|---|---|---|---|"
     );
     for row in &rows {
-        println!("{}", row.markdown());
+        println!("{}", row.to_markdown());
     }
     let folder = binaries::folder()?;
     let target = folder.parent().context("target/debug has a parent")?;
@@ -115,7 +115,7 @@ async fn against(other: &Path, parts: &[&str], settings: &Settings) -> Result<()
     )
 }
 
-fn output_of(program: &str, arguments: &[&str]) -> String {
+fn command_output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program)
         .args(arguments)
         .current_dir(binaries::repository())
@@ -126,7 +126,7 @@ fn output_of(program: &str, arguments: &[&str]) -> String {
     )
 }
 
-fn processor() -> String {
+fn processor_name() -> String {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let name = text.lines().find_map(|line| line.strip_prefix("model name"));
     name.map_or_else(
@@ -135,7 +135,7 @@ fn processor() -> String {
     )
 }
 
-fn table(results: &Results) -> String {
+fn format_table(results: &Results) -> String {
     let Results {
         cores,
         commit,
@@ -150,14 +150,14 @@ fn table(results: &Results) -> String {
          | what | setting | target | measured | remarks | foreign cores |\n|---|---|---|---|---|---|\n"
     );
     for row in rows {
-        let _ = writeln!(text, "{}", row.markdown());
+        let _ = writeln!(text, "{}", row.to_markdown());
     }
     text
 }
 
 /// Prints the table and writes the results.
-fn finish(results: &Results) -> Result<()> {
-    let text = table(results);
+fn report_results(results: &Results) -> Result<()> {
+    let text = format_table(results);
     println!("{text}");
     let folder = binaries::folder()?;
     let target = folder.parent().context("target/debug has a parent")?;

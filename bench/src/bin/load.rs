@@ -81,7 +81,7 @@ async fn main() -> Result<()> {
                 lead: Duration::from_secs(2),
                 pids: flags.pids,
             };
-            return show(&load.run(&mut client, "lateness").await?);
+            return print_report(&load.run(&mut client, "lateness").await?);
         }
     };
     if flags.rate.is_some() && way != SubmitMode::Unary {
@@ -100,10 +100,10 @@ async fn main() -> Result<()> {
         stop: CancellationToken::new(),
         pids: flags.pids,
     };
-    show(&load.run("enqueue").await?)
+    print_report(&load.run("enqueue").await?)
 }
 
-fn show(report: &Report) -> Result<()> {
+fn print_report(report: &Report) -> Result<()> {
     eprintln!("{report}");
     println!("{}", serde_json::to_string(report)?);
     Ok(())

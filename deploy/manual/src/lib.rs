@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 /// First argument that makes a program write its manual. It is no subcommand, because users do not need it.
-const ARGUMENT: &str = "write-manual";
+const WRITE_MANUAL_ARG: &str = "write-manual";
 
 /// Shells, with the folders where they look for completions of packages.
 const SHELLS: [(Shell, &str); 3] = [
@@ -20,7 +20,7 @@ const SHELLS: [(Shell, &str); 3] = [
 /// Writes the manual if this program was started with `write-manual FOLDER`. Returns `None` if it was not.
 pub fn write_if_requested(command: impl FnOnce() -> Command) -> Option<io::Result<()>> {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next()? != ARGUMENT {
+    if arguments.next()? != WRITE_MANUAL_ARG {
         return None;
     }
     let missing = || io::Error::new(io::ErrorKind::InvalidInput, "write-manual needs a folder");

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const NOW: i64 = 1_000_000;
 pub(crate) const TERM: u64 = 1;
 
-fn t(ms: i64) -> Timestamp {
+fn timestamp(ms: i64) -> Timestamp {
     Timestamp::from_millis(ms)
 }
 
@@ -45,14 +45,14 @@ fn task(name: &str, schedule: Schedule, delivery: &str) -> (Box<TaskSpec>, Box<P
 
 fn submit(name: &str, schedule: Schedule, delivery: &str) -> Command {
     let (spec, policy) = task(name, schedule, delivery);
-    let first = NextRun::At(t(NOW));
+    let first = NextRun::At(timestamp(NOW));
     Command::Submit { spec, policy, first }
 }
 
-fn every() -> Schedule {
+fn every_second() -> Schedule {
     Schedule::Every {
         every_ms: 1_000,
-        anchor: t(0),
+        anchor: timestamp(0),
     }
 }
 
@@ -60,17 +60,17 @@ fn result(verdict: Verdict) -> Box<RunResult> {
     Box::new(RunResult {
         verdict,
         exit_code: Some(0),
-        started_at: t(NOW),
-        ended_at: t(NOW + 1),
+        started_at: timestamp(NOW),
+        ended_at: timestamp(NOW + 1),
         output_tail: b"out".to_vec(),
         result: b"42".to_vec(),
     })
 }
 
 /// Returns the commands that create the state, one per entry: tasks 1 to 4, a session opened by entry 2, one running and one assigned run.
-fn history() -> Vec<Command> {
+fn setup_commands() -> Vec<Command> {
     vec![
-        submit("a", every(), "at-least-once"),
+        submit("a", every_second(), "at-least-once"),
         Command::SessionOpen {
             worker: "w".into(),
             journal: 7,
@@ -84,7 +84,7 @@ fn history() -> Vec<Command> {
         },
         submit("b", Schedule::Now, "at-most-once"),
         submit("c", Schedule::Manual, "at-least-once"),
-        submit("d", Schedule::At(t(NOW * 2)), "at-least-once"),
+        submit("d", Schedule::At(timestamp(NOW * 2)), "at-least-once"),
         fire(1, NOW),
         fire(2, NOW),
         assign(1),
@@ -94,15 +94,15 @@ fn history() -> Vec<Command> {
 
 fn fire(task: u64, at: i64) -> Command {
     Command::Fire {
-        leader_since: t(0),
+        leader_since: timestamp(0),
         items: vec![FireItem {
             task: TaskId(task),
             generation: 1,
-            cursor: t(at),
-            runs: vec![t(at)],
+            cursor: timestamp(at),
+            runs: vec![timestamp(at)],
             missed: None,
             next: if task == 1 {
-                NextRun::At(t(at + 1_000))
+                NextRun::At(timestamp(at + 1_000))
             } else {
                 NextRun::Never
             },
@@ -119,16 +119,16 @@ fn assign(task: u64) -> Command {
 }
 
 /// Returns one command of each kind for that state.
-pub(crate) fn each() -> Vec<Command> {
+pub(crate) fn one_of_each_kind() -> Vec<Command> {
     let (a, d) = (TaskRef::Id(TaskId(1)), TaskRef::Id(TaskId(4)));
-    let (spec, policy) = task("a", every(), "at-most-once");
+    let (spec, policy) = task("a", every_second(), "at-most-once");
     let range = MissedRange {
-        first: t(NOW),
-        last: t(NOW + 5_000),
+        first: timestamp(NOW),
+        last: timestamp(NOW + 5_000),
         count: 6,
         reason: "late".into(),
     };
-    let mut all = history();
+    let mut all = setup_commands();
     all.extend([
         fire(1, NOW + 1_000),
         Command::Dequeue {
@@ -138,8 +138,8 @@ pub(crate) fn each() -> Vec<Command> {
         Command::Move {
             task: d.clone(),
             generation: 1,
-            schedule: Schedule::At(t(NOW * 3)),
-            next: NextRun::At(t(NOW * 3)),
+            schedule: Schedule::At(timestamp(NOW * 3)),
+            next: NextRun::At(timestamp(NOW * 3)),
         },
         Command::Trigger {
             task: TaskRef::Id(TaskId(3)),
@@ -150,13 +150,13 @@ pub(crate) fn each() -> Vec<Command> {
         Command::CancelAll { task: a.clone() },
         Command::Pause {
             task: a.clone(),
-            until: Some(t(NOW * 9)),
+            until: Some(timestamp(NOW * 9)),
             note: "n".into(),
         },
         Command::Resume {
             task: a.clone(),
             generation: 1,
-            next: NextRun::At(t(NOW * 2)),
+            next: NextRun::At(timestamp(NOW * 2)),
             paused: Some(range.clone()),
         },
         Command::ClearSpool { upto: 9 },
@@ -193,7 +193,7 @@ pub(crate) fn each() -> Vec<Command> {
             run: run(1),
             resolution: Resolution::Retry,
         },
-        Command::ResetClock { to: t(NOW - 1) },
+        Command::ResetClock { to: timestamp(NOW - 1) },
         Command::SetZoneData {
             version: "2026f".into(),
         },
@@ -213,12 +213,12 @@ pub(crate) fn each() -> Vec<Command> {
         Command::Retain {
             expired: vec![TaskId(1)],
             oldest: vec![TaskId(2)],
-            requests_until: t(NOW),
+            requests_until: timestamp(NOW),
         },
         Command::Backfill {
             task: a.clone(),
             generation: 1,
-            times: vec![t(1_000), t(2_000)],
+            times: vec![timestamp(1_000), timestamp(2_000)],
             at_once: false,
         },
         Command::Update {
@@ -226,7 +226,7 @@ pub(crate) fn each() -> Vec<Command> {
             generation: 1,
             spec,
             policy,
-            next: Some(NextRun::At(t(NOW * 2))),
+            next: Some(NextRun::At(timestamp(NOW * 2))),
         },
         Command::Configure {
             set: Box::default(),
@@ -235,7 +235,7 @@ pub(crate) fn each() -> Vec<Command> {
         Command::SearchedAgain {
             task: TaskId(1),
             generation: 1,
-            next: NextRun::At(t(NOW * 2)),
+            next: NextRun::At(timestamp(NOW * 2)),
         },
         Command::SetCalendar {
             namespace: "default".into(),
@@ -244,7 +244,10 @@ pub(crate) fn each() -> Vec<Command> {
                 "d".into(),
                 "UTC".into(),
                 vec![1],
-                vec![Interval { from: t(1), to: t(2) }],
+                vec![Interval {
+                    from: timestamp(1),
+                    to: timestamp(2),
+                }],
             )),
             generation: Some(0),
         },
@@ -256,7 +259,7 @@ pub(crate) fn each() -> Vec<Command> {
         Command::DeleteHistory {
             task: a,
             runs: vec![1],
-            lines_before: Some(t(NOW)),
+            lines_before: Some(timestamp(NOW)),
         },
     ]);
     let verdicts = [
@@ -287,15 +290,15 @@ pub(crate) fn each() -> Vec<Command> {
 pub(crate) fn entry(command: Command) -> Entry {
     Entry {
         term: TERM,
-        now: t(NOW),
+        now: timestamp(NOW),
         items: vec![Item::internal(command)],
     }
 }
 
 /// Returns the state to which the commands apply.
-pub(crate) fn state() -> MemTables {
+pub(crate) fn initial_state() -> MemTables {
     let mut tables = MemTables::new();
-    for (index, command) in (1..).zip(history()) {
+    for (index, command) in (1..).zip(setup_commands()) {
         let mut staged = StagedView::new(&tables);
         let position = Position { index, term: TERM };
         let outcomes = apply_entry(&mut staged, position, &entry(command.clone())).expect("no fault");

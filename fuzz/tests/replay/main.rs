@@ -26,20 +26,20 @@ use std::path::Path;
 
 const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
 
-struct Bundled(jiff::tz::TimeZoneDatabase);
+struct BundledZones(jiff::tz::TimeZoneDatabase);
 
-impl Zones for Bundled {
+impl Zones for BundledZones {
     fn zone(&self, name: &str) -> Option<jiff::tz::TimeZone> {
         self.0.get(name).ok()
     }
 }
 
-fn zones() -> Bundled {
-    Bundled(jiff::tz::TimeZoneDatabase::bundled())
+fn zones() -> BundledZones {
+    BundledZones(jiff::tz::TimeZoneDatabase::bundled())
 }
 
 /// Compiles a schedule and makes all queries that a node makes.
-fn ask(schedule: &Schedule, zones: &Bundled) -> String {
+fn exercise_schedule(schedule: &Schedule, zones: &BundledZones) -> String {
     let recurrence = match Recurrence::compile(schedule, "task", zones) {
         Ok(recurrence) => recurrence,
         Err(error) => return error.to_string(),
@@ -76,7 +76,7 @@ fn ask(schedule: &Schedule, zones: &Bundled) -> String {
 
 /// Parses a schedule. Lines set the zone (`ZONE`), times in milliseconds (`START`, `RDATE`, `EXDATE`) or the policy
 /// for clock changes (`DST`); all others are rules.
-fn rules(text: &str) -> Schedule {
+fn parse_rrule_schedule(text: &str) -> Schedule {
     let (mut rules, mut rdates, mut exdates) = (Vec::new(), Vec::new(), Vec::new());
     let (mut zone, mut dst, mut dtstart) = ("UTC".to_owned(), DstPolicy::Shift, NOW);
     for line in text.lines() {
@@ -141,7 +141,7 @@ fn fuzz_rule() {
         "RRULE:",
     ];
     sched_fuzz::run("rule", &[], &words, |input| {
-        ask(&rules(&String::from_utf8_lossy(input)), &zones)
+        exercise_schedule(&parse_rrule_schedule(&String::from_utf8_lossy(input)), &zones)
     });
 }
 
@@ -186,7 +186,7 @@ fn fuzz_cron() {
             zone: zone.to_owned(),
             dst: dst.parse().unwrap_or_default(),
         };
-        ask(&schedule, &zones)
+        exercise_schedule(&schedule, &zones)
     });
 }
 
@@ -253,7 +253,7 @@ fn envelope(kind: Kind, body: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the body of a record kind's golden file.
-fn golden(kind: &str) -> Vec<u8> {
+fn read_golden_body(kind: &str) -> Vec<u8> {
     let file = format!("../core/testdata/encoding/{kind}.{}.hex", codec::VERSION);
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
     let text = std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
@@ -264,7 +264,7 @@ fn golden(kind: &str) -> Vec<u8> {
 }
 
 /// Decodes a record and checks that encoding and decoding it again returns the same record.
-fn decoded<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind, body: &[u8]) -> String {
+fn check_record_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind, body: &[u8]) -> String {
     match codec::decode::<T>(kind, &envelope(kind, body)) {
         Ok(record) => {
             let again = codec::decode::<T>(kind, &codec::encode(kind, &record));
@@ -291,23 +291,23 @@ fn fuzz_record() {
     ];
     let numbered = kinds.iter().enumerate();
     let seeds: Vec<Vec<u8>> = numbered
-        .map(|(number, kind)| [&[number as u8][..], &golden(kind)].concat())
+        .map(|(number, kind)| [&[number as u8][..], &read_golden_body(kind)].concat())
         .collect();
     sched_fuzz::run("record", &seeds, &[], |input| {
         let Some((number, body)) = input.split_first() else {
             return String::new();
         };
         let word = match number % 10 {
-            0 => decoded::<Task>(Kind::Task, body),
-            1 => decoded::<TaskStatus>(Kind::TaskStatus, body),
-            2 => decoded::<Run>(Kind::Run, body),
-            3 => decoded::<SpoolOp>(Kind::SpoolOp, body),
-            4 => decoded::<Session>(Kind::Session, body),
-            5 => decoded::<StoredReply>(Kind::Reply, body),
-            6 => decoded::<Meta>(Kind::Meta, body),
-            7 => decoded::<LedgerLine>(Kind::LedgerLine, body),
-            8 => decoded::<GroupCapacity>(Kind::GroupCapacity, body),
-            _ => decoded::<Calendar>(Kind::Calendar, body),
+            0 => check_record_round_trip::<Task>(Kind::Task, body),
+            1 => check_record_round_trip::<TaskStatus>(Kind::TaskStatus, body),
+            2 => check_record_round_trip::<Run>(Kind::Run, body),
+            3 => check_record_round_trip::<SpoolOp>(Kind::SpoolOp, body),
+            4 => check_record_round_trip::<Session>(Kind::Session, body),
+            5 => check_record_round_trip::<StoredReply>(Kind::Reply, body),
+            6 => check_record_round_trip::<Meta>(Kind::Meta, body),
+            7 => check_record_round_trip::<LedgerLine>(Kind::LedgerLine, body),
+            8 => check_record_round_trip::<GroupCapacity>(Kind::GroupCapacity, body),
+            _ => check_record_round_trip::<Calendar>(Kind::Calendar, body),
         };
         // Without the envelope, most inputs have a wrong checksum and must be refused.
         let _ = codec::decode::<Task>(Kind::Task, input);
@@ -317,13 +317,13 @@ fn fuzz_record() {
 
 #[test]
 fn fuzz_command() {
-    let mut seeds: Vec<Vec<u8>> = commands::each()
+    let mut seeds: Vec<Vec<u8>> = commands::one_of_each_kind()
         .into_iter()
         .map(|command| codec::encode(Kind::Entry, &commands::entry(command)))
         .map(|bytes| bytes[2..bytes.len() - 4].to_vec())
         .collect();
-    seeds.push(golden("Entry"));
-    let before = commands::state();
+    seeds.push(read_golden_body("Entry"));
+    let before = commands::initial_state();
     sched_fuzz::run("command", &seeds, &["default", "backup"], |input| {
         let entry: Entry = match codec::decode(Kind::Entry, &envelope(Kind::Entry, input)) {
             Ok(entry) => entry,
@@ -360,7 +360,7 @@ fn fuzz_wire() {
                 return String::new();
             };
             match kind % 6 {
-                0 => submitted(body),
+                0 => exercise_submit_request(body),
                 1 => v1::MoveRequest::decode(body).map_or_else(
                     |error| error.to_string(),
                     |wire| {
@@ -397,7 +397,7 @@ fn fuzz_wire() {
     );
 }
 
-fn submitted(body: &[u8]) -> String {
+fn exercise_submit_request(body: &[u8]) -> String {
     let wire = match v1::SubmitRequest::decode(body) {
         Ok(wire) => wire,
         Err(error) => return error.to_string(),
@@ -412,7 +412,7 @@ fn submitted(body: &[u8]) -> String {
     // Converting an accepted task to the wire format and back must not change it.
     let again = from_wire::task_spec(sched_proto::convert::to_wire::task_spec(&spec), NOW);
     assert_eq!(again.as_ref(), Ok(&spec));
-    ask(&spec.schedule, &zones())
+    exercise_schedule(&spec.schedule, &zones())
 }
 
 fn wire_seeds() -> Vec<Vec<u8>> {

@@ -3,7 +3,7 @@
 //! The journal and the processes outlive the worker, which follows them again after a restart. A process ends with its lease, whatever
 //! becomes of the worker, as its supervisor would end it.
 
-use crate::recorder::{Recorder, Start};
+use crate::recorder::{ProcessStart, Recorder};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ use sched_proto::convert::worker::{Job, job_from_wire};
 use sched_proto::worker as pb;
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;
 use sched_raft::Channel;
-use sched_sim::{Chance, Environment, Mutant, Port, env};
+use sched_sim::{Environment, Mutant, Port, SeededRng, env};
 use sched_worker::journal::{JournalState, extend_chain};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -37,7 +37,7 @@ pub(crate) const QUEUE: &str = "served";
 /// Time for a connection, as over the real network.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How much slower the clocks of workers are with [`Mutant::LeaseNotAwaited`].
-const SLOWNESS: u32 = 30;
+const CLOCK_SLOWDOWN_FACTOR: u32 = 30;
 
 /// What is on the worker's disk.
 struct Disk {
@@ -70,7 +70,7 @@ struct Process {
 }
 
 /// A worker.
-pub(crate) struct Actor {
+pub(crate) struct SimWorker {
     name: String,
     nodes: Vec<String>,
     slots: u32,
@@ -86,17 +86,21 @@ pub(crate) struct Actor {
 }
 
 /// Returns how many seconds pass in one second of the workers' clocks.
-fn slowness(env: &Environment) -> u32 {
-    if env.is(Mutant::LeaseNotAwaited) { SLOWNESS } else { 1 }
+fn clock_slowdown(env: &Environment) -> u32 {
+    if env.has_mutant(Mutant::LeaseNotAwaited) {
+        CLOCK_SLOWDOWN_FACTOR
+    } else {
+        1
+    }
 }
 
 /// Returns the time since boot by the clock of a worker.
-fn boot() -> Duration {
+fn worker_uptime() -> Duration {
     let env = env();
-    env.boot() / slowness(&env)
+    env.uptime() / clock_slowdown(&env)
 }
 
-impl Actor {
+impl SimWorker {
     pub(crate) fn new(
         name: String,
         nodes: Vec<String>,
@@ -104,7 +108,7 @@ impl Actor {
         recorder: Arc<Recorder>,
     ) -> Arc<Self> {
         let disk = Disk {
-            id: env().draw(Chance::number).into(),
+            id: env().with_rng(SeededRng::next_u64).into(),
             position: JournalPosition {
                 length: 0,
                 head: [0; 16],
@@ -130,12 +134,12 @@ impl Actor {
     }
 
     /// Returns the wall clock of the worker's machine, which may be wrong.
-    fn wall(&self) -> Timestamp {
+    fn wall_time(&self) -> Timestamp {
         Timestamp::from_millis(env().wall_ms(&self.name))
     }
 
     /// Stops or continues the worker, as a signal would. Supervisors continue.
-    pub(crate) fn freeze(&self, frozen: bool) {
+    pub(crate) fn set_frozen(&self, frozen: bool) {
         self.frozen.send_replace(frozen);
     }
 
@@ -147,18 +151,18 @@ impl Actor {
 
     /// Tells the worker to leave without its processes.
     pub(crate) fn leave(&self) {
-        self.tell(Event::Leave(Duration::from_secs(1)));
+        self.send_event(Event::Leave(Duration::from_secs(1)));
         for (token, _) in self
             .processes
             .lock()
             .iter()
             .filter(|(_, process)| process.result.is_none())
         {
-            self.tell(Event::Detached(*token));
+            self.send_event(Event::Detached(*token));
         }
     }
 
-    fn tell(&self, event: Event) {
+    fn send_event(&self, event: Event) {
         // A worker that is away finds out when it starts.
         if let Some(tell) = self.tell.lock().as_ref() {
             let _ = tell.send(event);
@@ -166,15 +170,15 @@ impl Actor {
     }
 
     /// Whether the worker knows how an attempt ended, or will.
-    pub(crate) fn knows(&self, token: AttemptToken) -> bool {
+    pub(crate) fn knows_outcome(&self, token: AttemptToken) -> bool {
         let disk = self.disk.lock();
         let is_settled = disk.book.settled.contains(&token) && !self.recorder.is_interrupted(token);
         disk.book.open.contains_key(&token) || is_settled
     }
 
     /// Lives until the port's life is over.
-    pub(crate) fn live(self: &Arc<Self>, port: &Port) {
-        let (this, port, chance) = (self.clone(), port.clone(), env().split());
+    pub(crate) fn spawn(self: &Arc<Self>, port: &Port) {
+        let (this, port, chance) = (self.clone(), port.clone(), env().fork_rng());
         tokio::spawn(async move {
             let life = port.life.clone();
             tokio::select! {
@@ -185,7 +189,7 @@ impl Actor {
         });
     }
 
-    async fn run(self: Arc<Self>, port: Port, mut chance: Chance) {
+    async fn run(self: Arc<Self>, port: Port, mut chance: SeededRng) {
         let (tell, events) = mpsc::unbounded_channel();
         *self.tell.lock() = Some(tell.clone());
         let recovered = self.recover();
@@ -196,19 +200,25 @@ impl Actor {
             labels: BTreeMap::new(),
             queues: [ANY_QUEUE, QUEUE].map(str::to_owned).into(),
             prefetch: self.prefetch,
-            pause_factor: 0.5 + f64::from(u32::try_from(chance.below(500)).unwrap_or(0)) / 1000.0,
+            pause_factor: 0.5 + f64::from(u32::try_from(chance.next_below(500)).unwrap_or(0)) / 1000.0,
         };
         let mut nodes = self.nodes.clone();
-        let first = chance.below(nodes.len() as u64);
+        let first = chance.next_below(nodes.len() as u64);
         nodes.rotate_left(usize::try_from(first).unwrap_or(0));
         let (to_disk, records) = mpsc::unbounded_channel();
-        tokio::spawn(write(self.clone(), port.life.clone(), chance, records, tell));
+        tokio::spawn(run_journal_writer(
+            self.clone(),
+            port.life.clone(),
+            chance,
+            records,
+            tell,
+        ));
         // Before the first Hello, as the product does.
-        let number = env().draw(Chance::number);
+        let number = env().with_rng(SeededRng::next_u64);
         self.disk.lock().append(&[Record::Opening { number }]);
         let state = self.disk.lock().state();
-        let mut engine = Engine::new(identity, state, recovered, boot());
-        engine.handle(Event::Nodes(nodes), boot());
+        let mut engine = Engine::new(identity, state, recovered, worker_uptime());
+        engine.handle(Event::Nodes(nodes), worker_uptime());
         let mut machine = Machine {
             actor: self.clone(),
             env: env(),
@@ -217,7 +227,7 @@ impl Actor {
             leader: None,
         };
         let actor = self.clone();
-        let clock = WorkerClock::new(boot, move || actor.wall());
+        let clock = WorkerClock::new(worker_uptime, move || actor.wall_time());
         let network = Network(port);
         let mut worker = pin!(drive(engine, &clock, &network, &mut machine));
         let mut frozen = self.frozen.subscribe();
@@ -233,22 +243,22 @@ impl Actor {
     }
 
     fn recover(&self) -> RecoveredState {
-        if env().is(Mutant::JournalNotRead) {
+        if env().has_mutant(Mutant::JournalNotRead) {
             return RecoveredState::empty();
         }
-        let mut recovered = self.disk.lock().book.to_recovered_state(self.wall());
+        let mut recovered = self.disk.lock().book.to_recovered_state(self.wall_time());
         let processes = self.processes.lock();
         for record in &recovered.open {
             let Record::Started { token, .. } = record else {
                 continue;
             };
             let Some(process) = processes.get(token) else {
-                self.recorder.interrupted(*token);
+                self.recorder.record_interruption(*token);
                 continue;
             };
             recovered.followed.insert(*token, process.lease);
             if let Some(result) = process.result.clone() {
-                self.tell(Event::Ended(*token, result));
+                self.send_event(Event::Ended(*token, result));
             }
         }
         recovered
@@ -256,10 +266,10 @@ impl Actor {
 }
 
 /// Writes records to the disk. All that wait share a sync, and a crash may come before it.
-async fn write(
-    actor: Arc<Actor>,
+async fn run_journal_writer(
+    actor: Arc<SimWorker>,
     life: CancellationToken,
-    mut chance: Chance,
+    mut chance: SeededRng,
     mut records: mpsc::UnboundedReceiver<Record>,
     tell: mpsc::UnboundedSender<Event>,
 ) {
@@ -270,7 +280,7 @@ async fn write(
         }
         sleep(Duration::from_micros(chance.range(100, 2_000))).await;
         // The worker has crashed: the system may still write what it was given.
-        if life.is_cancelled() && chance.permille(500) {
+        if life.is_cancelled() && chance.chance_permille(500) {
             return;
         }
         let marks = batch.iter().filter_map(Record::mark).collect();
@@ -287,7 +297,7 @@ async fn write(
 
 /// What one life of the worker sees of its machine.
 struct Machine {
-    actor: Arc<Actor>,
+    actor: Arc<SimWorker>,
     env: Arc<Environment>,
     to_disk: mpsc::UnboundedSender<Record>,
     events: mpsc::UnboundedReceiver<Event>,
@@ -303,7 +313,7 @@ impl Machine {
 
     fn start(&self, job: Job) {
         let actor = self.actor.clone();
-        let start = Start {
+        let start = ProcessStart {
             run: job.run,
             token: job.token,
             worker: actor.name.clone(),
@@ -311,7 +321,7 @@ impl Machine {
             at_most_once: job.delivery == Delivery::AtMostOnce,
             lease: job.lease,
         };
-        actor.recorder.started(&self.env, &start);
+        actor.recorder.record_start(&self.env, &start);
         let kill = CancellationToken::new();
         let supervised = Process {
             kill: kill.clone(),
@@ -319,13 +329,13 @@ impl Machine {
             result: None,
         };
         actor.processes.lock().insert(job.token, supervised);
-        tokio::spawn(process(actor, job, kill));
+        tokio::spawn(run_process(actor, job, kill));
     }
 }
 
 /// Runs a process under its supervisor.
-async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken) {
-    let (env, begun) = (env(), actor.wall());
+async fn run_process(actor: Arc<SimWorker>, job: Job, kill: CancellationToken) {
+    let (env, begun) = (env(), actor.wall_time());
     let (duration, success) = match &job.action {
         Action::Sample(sample) => (Duration::from_millis(sample.duration_ms), sample.succeed),
         _ => (Duration::ZERO, true),
@@ -333,27 +343,27 @@ async fn process(actor: Arc<Actor>, job: Job, kill: CancellationToken) {
     let verdict = tokio::select! {
         biased;
         () = kill.cancelled() => StopCause::Cancelled.verdict(),
-        () = lease_over(actor.contact.subscribe(), job.lease), if job.delivery == Delivery::AtLeastOnce => StopCause::ContactLost.verdict(),
+        () = wait_for_lease_expiry(actor.contact.subscribe(), job.lease), if job.delivery == Delivery::AtLeastOnce => StopCause::ContactLost.verdict(),
         () = sleep(duration) => match success {
             true => Verdict::Success,
             false => Verdict::Failure { reason: "exit code 1".to_owned() },
         },
     };
     let (run, token): (RunId, AttemptToken) = (job.run, job.token);
-    actor.recorder.ended(&env, run, token, verdict == Verdict::Success);
+    actor.recorder.record_end(&env, run, token, verdict == Verdict::Success);
     // Nothing is left of it if the machine has died.
     if let Some(process) = actor.processes.lock().get_mut(&token) {
-        let result = RunResult::new(verdict, begun, actor.wall());
+        let result = RunResult::new(verdict, begun, actor.wall_time());
         process.result = Some(result.clone());
-        actor.tell(Event::Ended(token, result));
+        actor.send_event(Event::Ended(token, result));
     }
 }
 
 /// Waits until a supervisor kills what needs contact.
-async fn lease_over(mut contact: watch::Receiver<Duration>, lease: Duration) {
+async fn wait_for_lease_expiry(mut contact: watch::Receiver<Duration>, lease: Duration) {
     loop {
         let until = *contact.borrow_and_update() + stop_times(lease).1;
-        let left = until.saturating_sub(boot()) * slowness(&env());
+        let left = until.saturating_sub(worker_uptime()) * clock_slowdown(&env());
         tokio::select! {
             () = sleep(left) => return,
             changed = contact.changed() => if changed.is_err() { return },
@@ -374,19 +384,19 @@ impl Host for Machine {
                 if let Some(number) = self.actor.disk.lock().book.openings.last().copied() {
                     self.write(Record::Opened { number });
                 }
-                let number = self.env.draw(Chance::number);
+                let number = self.env.with_rng(SeededRng::next_u64);
                 self.write(Record::Opening { number });
             }
             Order::Renew => {
                 let actor = &self.actor;
                 self.env
-                    .finding(format!("{}: its journal is refused, and was never copied", actor.name));
+                    .record_finding(format!("{}: its journal is refused, and was never copied", actor.name));
             }
             Order::Start(_, run) => match job_from_wire(*run) {
                 Ok(job) => self.start(job),
                 Err(e) => self
                     .env
-                    .finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
+                    .record_finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
             },
             Order::Stop(token, _, cause) => {
                 let processes = self.actor.processes.lock();
@@ -394,9 +404,9 @@ impl Host for Machine {
                     return;
                 };
                 if cause == StopCause::Leaving {
-                    return self.actor.tell(Event::Detached(token));
+                    return self.actor.send_event(Event::Detached(token));
                 }
-                self.actor.recorder.stopped(&self.env, token, cause);
+                self.actor.recorder.check_stop_is_justified(&self.env, token, cause);
                 process.kill.cancel();
             }
             Order::Dial(_) | Order::Hello(_) | Order::HangUp => {}
@@ -421,12 +431,12 @@ impl Host for Machine {
             self.actor.contact.send_replace(sent);
             self.actor
                 .recorder
-                .contact(&self.actor.name, sent * slowness(&self.env));
+                .record_contact(&self.actor.name, sent * clock_slowdown(&self.env));
         }
         let leader = engine.status().leader;
         if leader != self.leader {
             self.env
-                .note(format!("{}: has a session at {leader:?}", self.actor.name));
+                .log_event(format!("{}: has a session at {leader:?}", self.actor.name));
             self.leader = leader;
         }
     }
@@ -435,16 +445,16 @@ impl Host for Machine {
 /// Dials over the simulated network.
 struct Network(Port);
 
-struct Line(Channel);
+struct SimConnection(Channel);
 
 impl Dialer for Network {
     fn dial(&self, address: &str) -> BoxFuture<'static, Result<Box<dyn Connection>, String>> {
-        let line = Line(self.0.channel(address));
+        let line = SimConnection(self.0.channel(address));
         ready(Ok(Box::new(line) as Box<dyn Connection>)).boxed()
     }
 }
 
-impl Connection for Line {
+impl Connection for SimConnection {
     fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<Link, String>> {
         async move {
             let (tx, rx) = mpsc::channel(2);

@@ -1,7 +1,7 @@
 //! Simulated clients. They submit, trigger, pause and dequeue tasks, and shut down and start the scheduler. Each call is repeated under its
 //! request key until it is answered.
 
-use crate::faults::Focus;
+use crate::faults::FaultFocus;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::ids::{RunId, TaskId};
 use sched_proto::convert;
@@ -13,7 +13,7 @@ use sched_proto::v1::{
     request_key, schedule::Form, task_ref,
 };
 use sched_raft::Channel;
-use sched_sim::{Chance, Environment, Port, client_address, env};
+use sched_sim::{Environment, Port, SeededRng, client_address, env};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -23,15 +23,15 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 /// Timeout of one try of a call.
-const PATIENCE: Duration = Duration::from_secs(4);
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Lifetime of a request key, as in the client library. Calls end before.
-const KEY_MS: i64 = 9 * 60 * 1000;
+const REQUEST_KEY_LIFETIME_MS: i64 = 9 * 60 * 1000;
 /// Maximum number of recurring tasks of a client, because their load never ends.
-const PERIODIC_MAX: usize = 2;
+const RECURRING_TASKS_MAX: usize = 2;
 
 /// What a client knows of a task.
 #[derive(Clone, Debug)]
-pub(crate) struct Told {
+pub(crate) struct AcknowledgedTask {
     /// Text in the task that identifies it, even if the client has no id.
     pub(crate) mark: String,
     /// Absent if the answer had none.
@@ -55,8 +55,8 @@ pub(crate) struct Told {
 
 /// What all clients know.
 #[derive(Default)]
-pub(crate) struct Answers {
-    told: Mutex<BTreeMap<String, Told>>,
+pub(crate) struct ClientHistory {
+    told: Mutex<BTreeMap<String, AcknowledgedTask>>,
     /// The spool was cleared, or may have been.
     pub(crate) cleared: AtomicBool,
     /// Clients make no new calls.
@@ -66,8 +66,8 @@ pub(crate) struct Answers {
     pub(crate) calls: AtomicUsize,
 }
 
-impl Answers {
-    pub(crate) fn told(&self) -> MutexGuard<'_, BTreeMap<String, Told>> {
+impl ClientHistory {
+    pub(crate) fn lock_tasks(&self) -> MutexGuard<'_, BTreeMap<String, AcknowledgedTask>> {
         self.told.lock()
     }
 }
@@ -77,10 +77,10 @@ pub(crate) struct Client {
     name: String,
     port: Port,
     nodes: u64,
-    focus: Focus,
-    chance: Chance,
+    focus: FaultFocus,
+    chance: SeededRng,
     env: Arc<Environment>,
-    answers: Arc<Answers>,
+    answers: Arc<ClientHistory>,
     /// Also shuts down and starts the scheduler.
     operator: bool,
     submitted: u64,
@@ -98,21 +98,21 @@ fn action(duration_ms: u64, succeed: bool) -> Action {
     }
 }
 
-fn task_of(id: TaskId) -> Option<TaskRef> {
+fn task_ref_by_id(id: TaskId) -> Option<TaskRef> {
     Some(TaskRef {
         by: Some(task_ref::By::Id(id.0)),
     })
 }
 
 impl Client {
-    pub(crate) fn start(number: u64, nodes: u64, focus: Focus, answers: &Arc<Answers>) {
+    pub(crate) fn start(number: u64, nodes: u64, focus: FaultFocus, answers: &Arc<ClientHistory>) {
         let env = env();
         let client = Self {
             name: format!("c{number}"),
             port: Port::new(&format!("c{number}")),
             nodes,
             focus,
-            chance: env.split(),
+            chance: env.fork_rng(),
             env,
             answers: answers.clone(),
             operator: number == 1,
@@ -126,9 +126,9 @@ impl Client {
     async fn run(mut self) {
         let pace = self.chance.range(100, 900);
         while !self.answers.closing.load(Ordering::SeqCst) {
-            let pause = self.chance.below(pace);
+            let pause = self.chance.next_below(pace);
             sleep(Duration::from_millis(pause)).await;
-            match self.chance.below(100) {
+            match self.chance.next_below(100) {
                 0..55 => self.submit(None).await,
                 55..70 => self.trigger().await,
                 70..80 => self.pause().await,
@@ -138,16 +138,16 @@ impl Client {
             }
         }
         if self.operator {
-            self.start_again().await;
+            self.start_scheduler().await;
         }
         self.answers.busy.fetch_sub(1, Ordering::SeqCst);
     }
 
-    fn key(&mut self) -> Option<RequestKey> {
+    fn new_request_key(&mut self) -> Option<RequestKey> {
         let client = ClientKey {
-            expires_at_unix_ms: self.env.now_ms() + KEY_MS,
-            nonce_high: self.chance.number(),
-            nonce_low: self.chance.number(),
+            expires_at_unix_ms: self.env.now_ms() + REQUEST_KEY_LIFETIME_MS,
+            nonce_high: self.chance.next_u64(),
+            nonce_low: self.chance.next_u64(),
         };
         Some(RequestKey {
             key: Some(request_key::Key::Client(client)),
@@ -163,20 +163,20 @@ impl Client {
         let mut first: Option<T> = None;
         self.answers.calls.fetch_add(1, Ordering::SeqCst);
         loop {
-            let node = 1 + self.chance.below(self.nodes);
+            let node = 1 + self.chance.next_below(self.nodes);
             let channel = self.port.channel(&client_address(node));
-            let answer = timeout(PATIENCE, make(SchedulerClient::new(channel))).await;
+            let answer = timeout(CALL_TIMEOUT, make(SchedulerClient::new(channel))).await;
             let status = match answer {
                 Ok(Ok(reply)) => {
                     if let Some(first) = &first
                         && *first != reply
                     {
-                        self.env.finding(format!(
+                        self.env.record_finding(format!(
                             "{}: {what} repeated under its key: {first:?}, then {reply:?}",
                             self.name
                         ));
                     }
-                    let again = first.is_none() && self.chance.permille(150);
+                    let again = first.is_none() && self.chance.chance_permille(150);
                     if !again {
                         return Ok(first.unwrap_or(reply));
                     }
@@ -192,7 +192,7 @@ impl Client {
             {
                 if let Some(first) = first {
                     let refusal = failure.message;
-                    self.env.finding(format!(
+                    self.env.record_finding(format!(
                         "{}: {what} repeated under its key: {first:?}, then {refusal}",
                         self.name
                     ));
@@ -205,8 +205,8 @@ impl Client {
         }
     }
 
-    fn policy(&mut self) -> Vec<Param> {
-        if self.chance.permille(300) {
+    fn random_policy(&mut self) -> Vec<Param> {
+        if self.chance.chance_permille(300) {
             vec![Param::new("tries", "3"), Param::new("retry_delay", "300ms")]
         } else {
             Vec::new()
@@ -214,8 +214,8 @@ impl Client {
     }
 
     /// Returns the number of recurring tasks of this client.
-    fn periodic(&self) -> usize {
-        let told = self.answers.told();
+    fn recurring_task_count(&self) -> usize {
+        let told = self.answers.lock_tasks();
         let mine = self.mine.iter().filter_map(|mark| told.get(mark));
         mine.filter(|told| told.every_ms.is_some() && told.dequeued.is_none())
             .count()
@@ -226,25 +226,25 @@ impl Client {
         self.submitted += 1;
         let mark = format!("{}-{}", self.name, self.submitted);
         let mut duration_ms = self.chance.range(50, 1_500);
-        if self.chance.permille(self.focus.long_permille()) {
+        if self.chance.chance_permille(self.focus.long_run_permille()) {
             duration_ms = self.chance.range(3_000, 14_000);
         }
-        let mut policy = self.policy();
-        if policy.is_empty() && self.chance.permille(600) {
+        let mut policy = self.random_policy();
+        if policy.is_empty() && self.chance.chance_permille(600) {
             policy.push(Param::new("delivery", "at-most-once"));
         }
-        if self.chance.permille(500) {
+        if self.chance.chance_permille(500) {
             policy.push(Param::new(
                 "lease",
-                if self.chance.permille(500) { "16s" } else { "5m" },
+                if self.chance.chance_permille(500) { "16s" } else { "5m" },
             ));
             // Long enough to outlive the lease of a session.
             if duration_ms > 10_000 {
                 duration_ms *= 2;
             }
         }
-        let periodic = self.periodic();
-        let form = wanted.unwrap_or_else(|| match self.chance.below(10) {
+        let periodic = self.recurring_task_count();
+        let form = wanted.unwrap_or_else(|| match self.chance.next_below(10) {
             0..4 => Form::Now(NowSchedule {}),
             4 => Form::At(AtSchedule {
                 at_unix_ms: self.env.now_ms() + i64::try_from(self.chance.range(1_000, 9_000)).unwrap_or(0),
@@ -253,7 +253,7 @@ impl Client {
                 delay_ms: self.chance.range(1_000, 9_000),
             }),
             6..8 => Form::Manual(ManualSchedule {}),
-            _ if periodic < PERIODIC_MAX => Form::Every(EverySchedule {
+            _ if periodic < RECURRING_TASKS_MAX => Form::Every(EverySchedule {
                 every_ms: self.chance.range(1, 4) * 1000,
                 ..EverySchedule::default()
             }),
@@ -270,12 +270,12 @@ impl Client {
         }
         let manual = matches!(form, Form::Manual(_));
         let request = SubmitRequest {
-            request: self.key(),
+            request: self.new_request_key(),
             task: Some(TaskSpec {
-                name: self.chance.permille(500).then(|| mark.clone()),
+                name: self.chance.chance_permille(500).then(|| mark.clone()),
                 description: mark.clone(),
                 schedule: Some(Schedule { form: Some(form) }),
-                action: Some(action(duration_ms, self.chance.permille(850))),
+                action: Some(action(duration_ms, self.chance.chance_permille(850))),
                 policy,
                 ..TaskSpec::default()
             }),
@@ -291,8 +291,8 @@ impl Client {
             .await;
         match answer {
             Ok(reply) => {
-                self.env.note(format!("{mark}: accepted as {}", reply.id));
-                self.accepted(Told {
+                self.env.log_event(format!("{mark}: accepted as {}", reply.id));
+                self.record_accepted(AcknowledgedTask {
                     id: (reply.id > 0).then_some(TaskId(reply.id)),
                     spooled: reply.state() == TaskState::Spooled,
                     mark,
@@ -308,20 +308,20 @@ impl Client {
             }
             Err(failure) if failure.kind() == FailureKind::NameTaken => {
                 self.env
-                    .finding(format!("{mark}: its own name is taken: {}", failure.message));
+                    .record_finding(format!("{mark}: its own name is taken: {}", failure.message));
             }
-            Err(failure) => self.env.finding(format!("{mark}: refused: {}", failure.message)),
+            Err(failure) => self.env.record_finding(format!("{mark}: refused: {}", failure.message)),
         }
     }
 
-    fn accepted(&mut self, told: Told) {
+    fn record_accepted(&mut self, told: AcknowledgedTask) {
         self.mine.push(told.mark.clone());
-        self.answers.told().insert(told.mark.clone(), told);
+        self.answers.lock_tasks().insert(told.mark.clone(), told);
     }
 
     /// Picks one of this client's tasks at random.
-    fn pick(&mut self, wanted: impl Fn(&Told) -> bool) -> Option<(String, TaskId)> {
-        let told = self.answers.told();
+    fn pick_task(&mut self, wanted: impl Fn(&AcknowledgedTask) -> bool) -> Option<(String, TaskId)> {
+        let told = self.answers.lock_tasks();
         let fitting: Vec<(String, TaskId)> = self
             .mine
             .iter()
@@ -334,7 +334,7 @@ impl Client {
     }
 
     async fn trigger(&mut self) {
-        let Some((mark, id)) = self.pick(|told| told.manual && told.dequeued.is_none()) else {
+        let Some((mark, id)) = self.pick_task(|told| told.manual && told.dequeued.is_none()) else {
             return;
         };
         self.trigger_task(mark, id).await;
@@ -342,8 +342,8 @@ impl Client {
 
     async fn trigger_task(&mut self, mark: String, id: TaskId) {
         let request = TriggerRequest {
-            request: self.key(),
-            task: task_of(id),
+            request: self.new_request_key(),
+            task: task_ref_by_id(id),
             params: Vec::new(),
         };
         let answer = self
@@ -354,7 +354,7 @@ impl Client {
             .await;
         if let Ok(reply) = answer
             && let Some(run) = reply.run
-            && let Some(told) = self.answers.told().get_mut(&mark)
+            && let Some(told) = self.answers.lock_tasks().get_mut(&mark)
         {
             told.triggered.push(RunId {
                 task: TaskId(run.task),
@@ -364,15 +364,15 @@ impl Client {
     }
 
     async fn pause(&mut self) {
-        let Some((mark, id)) = self.pick(|told| told.every_ms.is_some() && told.dequeued.is_none()) else {
+        let Some((mark, id)) = self.pick_task(|told| told.every_ms.is_some() && told.dequeued.is_none()) else {
             return;
         };
-        if let Some(told) = self.answers.told().get_mut(&mark) {
+        if let Some(told) = self.answers.lock_tasks().get_mut(&mark) {
             told.untouched = false;
         }
         let request = PauseRequest {
-            request: self.key(),
-            task: task_of(id),
+            request: self.new_request_key(),
+            task: task_ref_by_id(id),
             ..PauseRequest::default()
         };
         let paused = self
@@ -381,12 +381,12 @@ impl Client {
                 async move { Ok(client.pause(request).await?.into_inner()) }
             })
             .await;
-        let pause = self.chance.below(3_000);
+        let pause = self.chance.next_below(3_000);
         sleep(Duration::from_millis(pause)).await;
         if paused.is_ok() {
             let request = ResumeRequest {
-                request: self.key(),
-                task: task_of(id),
+                request: self.new_request_key(),
+                task: task_ref_by_id(id),
             };
             // Rejected if the task was dequeued or cleared meanwhile.
             let _ = self
@@ -399,7 +399,7 @@ impl Client {
     }
 
     async fn dequeue(&mut self) {
-        let Some((mark, id)) = self.pick(|told| told.dequeued.is_none()) else {
+        let Some((mark, id)) = self.pick_task(|told| told.dequeued.is_none()) else {
             return;
         };
         self.dequeue_task(mark, id).await;
@@ -407,11 +407,11 @@ impl Client {
 
     async fn dequeue_task(&mut self, mark: String, id: TaskId) {
         let request = DequeueRequest {
-            request: self.key(),
-            task: task_of(id),
-            kill: self.chance.permille(500),
+            request: self.new_request_key(),
+            task: task_ref_by_id(id),
+            kill: self.chance.chance_permille(500),
         };
-        if let Some(told) = self.answers.told().get_mut(&mark) {
+        if let Some(told) = self.answers.lock_tasks().get_mut(&mark) {
             told.untouched = false;
         }
         let answer = self
@@ -423,11 +423,11 @@ impl Client {
         if let Ok(reply) = answer {
             // If the operation was spooled, the answer shows the task unchanged, and clearing the spool would keep it.
             let spooled = reply.state() != TaskState::Terminated;
-            self.env.note(format!(
+            self.env.log_event(format!(
                 "{mark}: dequeued, {}",
                 if spooled { "spooled" } else { "at once" }
             ));
-            if let Some(told) = self.answers.told().get_mut(&mark) {
+            if let Some(told) = self.answers.lock_tasks().get_mut(&mark) {
                 told.dequeued = Some(spooled);
             }
         }
@@ -435,11 +435,11 @@ impl Client {
 
     /// Shuts down the scheduler, fills the spool, and starts it again.
     async fn shut_down(&mut self) {
-        if !self.chance.permille(400) {
+        if !self.chance.chance_permille(400) {
             return;
         }
         let request = ShutdownRequest {
-            request: self.key(),
+            request: self.new_request_key(),
             message: "for a while".into(),
         };
         let down = self
@@ -449,19 +449,19 @@ impl Client {
             })
             .await;
         if down.is_ok() {
-            self.env.note("the scheduler is shut down");
+            self.env.log_event("the scheduler is shut down");
             for _ in 0..self.chance.range(1, 4) {
-                self.pair().await;
+                self.submit_then_dequeue().await;
             }
-            if self.chance.permille(150) {
-                self.clear().await;
+            if self.chance.chance_permille(150) {
+                self.clear_spool().await;
             }
         }
-        self.start_again().await;
+        self.start_scheduler().await;
     }
 
     /// Two operations whose order in the spool matters.
-    async fn pair(&mut self) {
+    async fn submit_then_dequeue(&mut self) {
         let every = Form::Every(EverySchedule {
             every_ms: 2_000,
             ..EverySchedule::default()
@@ -469,15 +469,17 @@ impl Client {
         self.submit(Some(every)).await;
         let newest = self.mine.last().cloned();
         let Some(mark) = newest else { return };
-        let id = self.answers.told().get(&mark).and_then(|told| told.id);
+        let id = self.answers.lock_tasks().get(&mark).and_then(|told| told.id);
         if let Some(id) = id {
             self.dequeue_task(mark, id).await;
         }
     }
 
-    async fn clear(&mut self) {
+    async fn clear_spool(&mut self) {
         self.answers.cleared.store(true, Ordering::SeqCst);
-        let request = ClearSpoolRequest { request: self.key() };
+        let request = ClearSpoolRequest {
+            request: self.new_request_key(),
+        };
         // Whatever the answer, spooled operations may be gone.
         let _ = self
             .call("clear-spool", move |mut client| {
@@ -485,11 +487,13 @@ impl Client {
                 async move { Ok(client.clear_spool(request).await?.into_inner()) }
             })
             .await;
-        self.env.note("the spool is cleared");
+        self.env.log_event("the spool is cleared");
     }
 
-    async fn start_again(&mut self) {
-        let request = StartRequest { request: self.key() };
+    async fn start_scheduler(&mut self) {
+        let request = StartRequest {
+            request: self.new_request_key(),
+        };
         // Rejected if it is not shut down.
         let _ = self
             .call("start", move |mut client| {

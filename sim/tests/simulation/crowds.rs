@@ -1,22 +1,22 @@
 //! Liveness with more objects than any round or page of a duty takes. The leader and a prefetching worker die on the way.
 
-use crate::actor::{Actor, QUEUE};
+use crate::actor::{QUEUE, SimWorker};
 use crate::recorder::Recorder;
 use sched_core::codec::Kind;
 use sched_core::limits::ROUND_ITEMS_MAX;
 use sched_core::tables::{Key, Meta, read_record};
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_proto::v1::{self, schedule::Form};
-use sched_sim::{Environment, Host, Port, Setup, client_address, env};
+use sched_sim::{ClusterSetup, Environment, Host, Port, client_address, env};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::time::{Instant, sleep};
 
 /// Objects of each kind.
-const CROWD: u64 = 2 * ROUND_ITEMS_MAX as u64 + 1;
+const TASKS_PER_KIND: u64 = 2 * ROUND_ITEMS_MAX as u64 + 1;
 /// Interval between two looks at the cluster.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 struct Cluster {
     hosts: Vec<Arc<Host>>,
@@ -25,10 +25,10 @@ struct Cluster {
 
 impl Cluster {
     /// Waits until the leader's counters meet a condition, and returns the leader.
-    async fn until(&self, what: &str, seconds: u64, holds: impl Fn(&Meta) -> bool) -> &Host {
+    async fn wait_until(&self, what: &str, seconds: u64, holds: impl Fn(&Meta) -> bool) -> &Host {
         let end = Instant::now() + Duration::from_secs(seconds);
         loop {
-            let leader = self.hosts.iter().find(|host| host.leads());
+            let leader = self.hosts.iter().find(|host| host.is_leader());
             let view = leader.and_then(|host| host.replica()).map(|replica| replica.view());
             let meta: Option<Meta> =
                 view.and_then(|view| read_record(&view, &Key::Meta, Kind::Meta).expect("readable"));
@@ -36,18 +36,18 @@ impl Cluster {
                 return leader;
             }
             assert!(Instant::now() < end, "not within {seconds} s: {what}; {meta:?}");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Submits a crowd of tasks. Their replies expire after half a minute.
     async fn submit(&self, form: Form, queue: impl Fn(u64) -> String, policy: &[(&str, &str)]) {
-        let leader = self.until("a leader", 10, |meta| meta.level > 0).await;
+        let leader = self.wait_until("a leader", 10, |meta| meta.level > 0).await;
         let mut client = SchedulerClient::new(self.port.channel(&client_address(leader.id)));
         let item = |n| {
             let key = v1::request_key::Key::Client(v1::ClientKey {
                 expires_at_unix_ms: env().now_ms() + 30_000,
-                nonce_high: env().draw(sched_sim::Chance::number),
+                nonce_high: env().with_rng(sched_sim::SeededRng::next_u64),
                 nonce_low: n,
             });
             let kind = v1::action::Kind::Worker(v1::WorkerAction {
@@ -68,7 +68,7 @@ impl Cluster {
                 document: None,
             }
         };
-        let items: Vec<_> = (0..CROWD).map(item).collect();
+        let items: Vec<_> = (0..TASKS_PER_KIND).map(item).collect();
         for items in items.chunks(500) {
             let request = v1::SubmitManyRequest { items: items.to_vec() };
             client.submit_many(request).await.expect("it is answered");
@@ -76,8 +76,8 @@ impl Cluster {
     }
 }
 
-async fn live() {
-    let setup = Setup {
+async fn run_scenario() {
+    let setup = ClusterSetup {
         nodes: 3,
         snapshot_entries: 200,
         log_keep_entries: 100,
@@ -92,11 +92,11 @@ async fn live() {
     let (recorder, nodes) = (Arc::new(Recorder::default()), (1..=setup.nodes).map(client_address));
     let ports = ["w1", "w2"].map(|name| {
         let port = Port::new(name);
-        Actor::new(name.to_owned(), nodes.clone().collect(), (2, 100), recorder.clone()).live(&port);
+        SimWorker::new(name.to_owned(), nodes.clone().collect(), (2, 100), recorder.clone()).spawn(&port);
         port
     });
     cluster
-        .until("both workers connect", 15, |meta| meta.sessions == 2)
+        .wait_until("both workers connect", 15, |meta| meta.sessions == 2)
         .await;
 
     cluster
@@ -113,35 +113,41 @@ async fn live() {
         .submit(midnight, |_| QUEUE.to_owned(), &[("keep_for", "90s")])
         .await;
     cluster
-        .until("all are accepted", 1, |meta| meta.tasks == 2 * CROWD)
+        .wait_until("all are accepted", 1, |meta| meta.tasks == 2 * TASKS_PER_KIND)
         .await;
-    let leader = cluster.until("the burst begins", 6, |meta| meta.finished > 0).await;
+    let leader = cluster
+        .wait_until("the burst begins", 6, |meta| meta.finished > 0)
+        .await;
     leader.crash();
     ports[0].life.cancel();
-    cluster.until("all are fired", 3, |meta| meta.waiting == 0).await;
+    cluster.wait_until("all are fired", 3, |meta| meta.waiting == 0).await;
     // Less than the dispatcher's periodic search, which would hide a lost wake-up.
-    cluster.until("all are assigned", 6, |meta| meta.ready == CROWD).await;
     cluster
-        .until("the dead worker's runs are repeated", 60, |meta| meta.finished == CROWD)
+        .wait_until("all are assigned", 6, |meta| meta.ready == TASKS_PER_KIND)
         .await;
     cluster
-        .until("runs and replies expire", 95, |meta| {
-            (meta.tasks, meta.requests) == (CROWD, 0)
+        .wait_until("the dead worker's runs are repeated", 60, |meta| {
+            meta.finished == TASKS_PER_KIND
+        })
+        .await;
+    cluster
+        .wait_until("runs and replies expire", 95, |meta| {
+            (meta.tasks, meta.requests) == (TASKS_PER_KIND, 0)
         })
         .await;
 }
 
 #[test]
-fn no_duty_stops_at_its_bound() {
+fn duties_finish_backlogs_larger_than_one_round() {
     for seed in 0..3u64 {
         let mut runtime = Builder::new_current_thread();
         runtime.enable_time().start_paused(true);
         let runtime = runtime.rng_seed(RngSeed::from_bytes(&seed.to_le_bytes())).build();
         runtime.expect("a runtime").block_on(async {
-            let env = Environment::begin(seed, None);
-            live().await;
+            let env = Environment::install(seed, None);
+            run_scenario().await;
             assert_eq!(env.findings(), [""; 0], "seed {seed}");
         });
-        Environment::end();
+        Environment::uninstall();
     }
 }

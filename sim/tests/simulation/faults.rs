@@ -1,31 +1,31 @@
 //! Faults of nodes, workers and the network.
 
-use crate::actor::Actor;
+use crate::actor::SimWorker;
 use parking_lot::{Mutex, MutexGuard};
 use sched_core::NodeId;
-use sched_sim::{Chance, Environment, Host, Port, Weather};
+use sched_sim::{Environment, Host, NetworkConditions, Port, SeededRng};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Jumps of wall clocks, in milliseconds. With these, all clocks still agree, as the protocol defines it.
-const JUMPS_MS: [i64; 4] = [450, -450, 200, -100];
+const SMALL_CLOCK_JUMPS_MS: [i64; 4] = [450, -450, 200, -100];
 /// Jumps of the wall clock of a single node, which is never a majority.
-const FAR_JUMPS_MS: [i64; 4] = [3_600_000, -3_600_000, 300_000, -300_000];
+const LARGE_CLOCK_JUMPS_MS: [i64; 4] = [3_600_000, -3_600_000, 300_000, -300_000];
 
-type Cut = BTreeSet<(String, String)>;
+type CutLinks = BTreeSet<(String, String)>;
 
 /// A worker and its current process.
-pub(crate) struct Seat {
-    pub(crate) actor: Arc<Actor>,
+pub(crate) struct WorkerHandle {
+    pub(crate) actor: Arc<SimWorker>,
     port: Mutex<Port>,
 }
 
-impl Seat {
-    pub(crate) fn new(actor: Arc<Actor>) -> Arc<Self> {
+impl WorkerHandle {
+    pub(crate) fn new(actor: Arc<SimWorker>) -> Arc<Self> {
         let port = Port::new(actor.name());
-        actor.live(&port);
+        actor.spawn(&port);
         Arc::new(Self {
             actor,
             port: Mutex::new(port),
@@ -49,24 +49,24 @@ impl Seat {
         let mut port = self.port();
         if port.life.is_cancelled() {
             *port = Port::new(self.actor.name());
-            self.actor.live(&port);
+            self.actor.spawn(&port);
         }
     }
 }
 
 /// Focus of the faults of a seed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Focus {
+pub(crate) enum FaultFocus {
     /// All kinds.
     Mixed,
     /// Mostly workers. Runs are long, and leaders mostly live long enough to see leases expire.
     Workers,
 }
 
-impl Focus {
+impl FaultFocus {
     /// Draws one at random.
-    pub(crate) fn draw(chance: &mut Chance) -> Self {
-        if chance.permille(250) {
+    pub(crate) fn random(chance: &mut SeededRng) -> Self {
+        if chance.chance_permille(250) {
             Self::Workers
         } else {
             Self::Mixed
@@ -74,7 +74,7 @@ impl Focus {
     }
 
     /// Of a thousand tasks, this many have long runs.
-    pub(crate) fn long_permille(self) -> u64 {
+    pub(crate) fn long_run_permille(self) -> u64 {
         match self {
             Self::Mixed => 200,
             Self::Workers => 700,
@@ -92,58 +92,58 @@ impl Focus {
 
 /// The targets of the faults.
 #[derive(Clone)]
-pub(crate) struct Targets {
-    pub(crate) focus: Focus,
+pub(crate) struct FaultInjector {
+    pub(crate) focus: FaultFocus,
     /// The node whose wall clock may be far off; 0 in most seeds.
     pub(crate) far: u64,
     pub(crate) env: Arc<Environment>,
     pub(crate) hosts: Vec<Arc<Host>>,
-    pub(crate) seats: Vec<Arc<Seat>>,
+    pub(crate) seats: Vec<Arc<WorkerHandle>>,
 }
 
-impl Targets {
-    fn host(&self, chance: &mut Chance) -> Option<Arc<Host>> {
+impl FaultInjector {
+    fn pick_host(&self, chance: &mut SeededRng) -> Option<Arc<Host>> {
         // The leader is chosen as often as all others together.
-        let leader = self.hosts.iter().find(|host| host.leads()).cloned();
+        let leader = self.hosts.iter().find(|host| host.is_leader()).cloned();
         match leader {
-            Some(leader) if chance.permille(500) => Some(leader),
+            Some(leader) if chance.chance_permille(500) => Some(leader),
             _ => chance.pick(&self.hosts).cloned(),
         }
     }
 
-    fn names(&self) -> Vec<String> {
+    fn host_names(&self) -> Vec<String> {
         self.hosts.iter().map(|host| host.name.clone()).collect()
     }
 
     /// Injects faults until `end`.
-    pub(crate) async fn inject_until(self, end: Instant, mut chance: Chance) {
+    pub(crate) async fn inject_until(self, end: Instant, mut chance: SeededRng) {
         // The pace differs between seeds: some sequences of events need a quiet cluster.
         let pace = chance.range(400, 4_000);
         // A failed seed needs no more faults.
-        while Instant::now() < end && self.env.is_sound() {
+        while Instant::now() < end && self.env.has_no_findings() {
             let pause = chance.range(pace / 4, pace);
             sleep(Duration::from_millis(pause)).await;
-            self.strike(&mut chance);
+            self.inject_random_fault(&mut chance);
         }
     }
 
-    fn strike(&self, chance: &mut Chance) {
-        if self.focus == Focus::Workers && chance.permille(700) {
-            return self.worker(chance);
+    fn inject_random_fault(&self, chance: &mut SeededRng) {
+        if self.focus == FaultFocus::Workers && chance.chance_permille(700) {
+            return self.inject_worker_fault(chance);
         }
-        match chance.below(100) {
+        match chance.next_below(100) {
             0..14 => self.crash_one(chance),
             14..19 => self.crash_all(chance),
             19..24 => self.crash_some(chance),
             24..46 => self.partition(chance),
-            46..54 => self.storm(chance),
-            54..60 => self.jump(chance),
+            46..54 => self.degrade_network(chance),
+            54..60 => self.jump_clock(chance),
             60..66 => self.slow_disk(chance),
             66..70 => self.fail_sync(chance),
-            70..84 => self.worker(chance),
+            70..84 => self.inject_worker_fault(chance),
             84..90 => self.transfer_leadership(chance),
             90..95 => self.snapshot(chance),
-            _ => self.members(chance),
+            _ => self.demote_voter_temporarily(chance),
         }
     }
 
@@ -156,27 +156,27 @@ impl Targets {
         });
     }
 
-    fn crash_one(&self, chance: &mut Chance) {
-        if let Some(host) = self.host(chance) {
+    fn crash_one(&self, chance: &mut SeededRng) {
+        if let Some(host) = self.pick_host(chance) {
             self.crash_for(&host, chance.range(50, 6_000));
         }
     }
 
     /// Crashes all nodes, as in a power cut.
-    fn crash_all(&self, chance: &mut Chance) {
+    fn crash_all(&self, chance: &mut SeededRng) {
         // Some last longer than the lease of a session.
-        let least = if chance.permille(200) { 12_000 } else { 0 };
-        self.env.note("power cut");
+        let least = if chance.chance_permille(200) { 12_000 } else { 0 };
+        self.env.log_event("power cut");
         for host in &self.hosts {
             self.crash_for(host, least + chance.range(100, 1_500));
         }
     }
 
     /// Crashes several nodes shortly after each other.
-    fn crash_some(&self, chance: &mut Chance) {
+    fn crash_some(&self, chance: &mut SeededRng) {
         for _ in 0..=self.hosts.len() / 2 {
             if let Some(host) = chance.pick(&self.hosts).cloned() {
-                let (after, down) = (chance.below(300), chance.range(50, 2_000));
+                let (after, down) = (chance.next_below(300), chance.range(50, 2_000));
                 let this = self.clone();
                 tokio::spawn(async move {
                     sleep(Duration::from_millis(after)).await;
@@ -186,16 +186,16 @@ impl Targets {
         }
     }
 
-    fn partition(&self, chance: &mut Chance) {
-        let names = self.names();
-        let hit = self.host(chance).map(|host| host.name.clone()).unwrap_or_default();
-        let mut cut = Cut::new();
-        let both = |cut: &mut Cut, a: &str, b: &str| {
+    fn partition(&self, chance: &mut SeededRng) {
+        let names = self.host_names();
+        let hit = self.pick_host(chance).map(|host| host.name.clone()).unwrap_or_default();
+        let mut cut = CutLinks::new();
+        let both = |cut: &mut CutLinks, a: &str, b: &str| {
             cut.insert((a.to_owned(), b.to_owned()));
             cut.insert((b.to_owned(), a.to_owned()));
         };
         let others = names.iter().filter(|name| **name != hit);
-        let shape = match chance.below(7) {
+        let shape = match chance.next_below(7) {
             0 => {
                 others.for_each(|other| both(&mut cut, &hit, other));
                 "one alone among peers"
@@ -223,7 +223,7 @@ impl Targets {
             }
             4 => {
                 let (left, right) =
-                    names.split_at(1 + usize::try_from(chance.below(names.len() as u64 - 1)).unwrap_or(0));
+                    names.split_at(1 + usize::try_from(chance.next_below(names.len() as u64 - 1)).unwrap_or(0));
                 for a in left {
                     right.iter().for_each(|b| both(&mut cut, a, b));
                 }
@@ -244,44 +244,48 @@ impl Targets {
                 "a worker"
             }
         };
-        self.env.note(format!("partition: {shape}, {hit}"));
-        self.cut_for("partition", cut, chance.range(300, 14_000));
+        self.env.log_event(format!("partition: {shape}, {hit}"));
+        self.cut_links_for("partition", cut, chance.range(300, 14_000));
     }
 
-    fn cut_for(&self, what: &str, cut: Cut, ms: u64) {
-        self.env.set_cut(what, cut);
+    fn cut_links_for(&self, what: &str, cut: CutLinks, ms: u64) {
+        self.env.set_cut_links(what, cut);
         let (env, what) = (self.env.clone(), what.to_owned());
         tokio::spawn(async move {
             sleep(Duration::from_millis(ms)).await;
-            env.note(format!("{what} heals"));
-            env.set_cut(&what, Cut::new());
+            env.log_event(format!("{what} heals"));
+            env.set_cut_links(&what, CutLinks::new());
         });
     }
 
-    fn storm(&self, chance: &mut Chance) {
-        let weather = Weather {
-            loss_permille: chance.below(200),
-            repeat_permille: chance.below(150),
-            delay_us_max: [2_000, 20_000, 200_000][usize::try_from(chance.below(3)).unwrap_or(0)],
+    fn degrade_network(&self, chance: &mut SeededRng) {
+        let weather = NetworkConditions {
+            loss_permille: chance.next_below(200),
+            repeat_permille: chance.next_below(150),
+            delay_us_max: [2_000, 20_000, 200_000][usize::try_from(chance.next_below(3)).unwrap_or(0)],
         };
-        self.env.note(format!("storm: {weather:?}"));
-        self.env.set_weather(weather);
+        self.env.log_event(format!("storm: {weather:?}"));
+        self.env.set_network_conditions(weather);
         let (env, ms) = (self.env.clone(), chance.range(500, 8_000));
         tokio::spawn(async move {
             sleep(Duration::from_millis(ms)).await;
-            env.set_weather(Weather::default());
+            env.set_network_conditions(NetworkConditions::default());
         });
     }
 
-    fn jump(&self, chance: &mut Chance) {
+    fn jump_clock(&self, chance: &mut SeededRng) {
         let far = self.hosts.iter().find(|host| host.id == self.far);
-        let host = far.filter(|_| chance.permille(500)).cloned();
-        let Some(host) = host.or_else(|| self.host(chance)) else {
+        let host = far.filter(|_| chance.chance_permille(500)).cloned();
+        let Some(host) = host.or_else(|| self.pick_host(chance)) else {
             return;
         };
-        let jumps = if host.id == self.far { FAR_JUMPS_MS } else { JUMPS_MS };
+        let jumps = if host.id == self.far {
+            LARGE_CLOCK_JUMPS_MS
+        } else {
+            SMALL_CLOCK_JUMPS_MS
+        };
         let ms = chance.pick(&jumps).copied().unwrap_or(0);
-        self.env.note(format!("{}: its clock jumps by {ms} ms", host.name));
+        self.env.log_event(format!("{}: its clock jumps by {ms} ms", host.name));
         // Only one clock at a time is wrong, besides the one that may be far off, so that a majority is right.
         for other in self.hosts.iter().filter(|other| other.id != self.far) {
             self.env.set_wall_offset(&other.name, 0);
@@ -289,10 +293,10 @@ impl Targets {
         self.env.set_wall_offset(&host.name, ms);
     }
 
-    fn slow_disk(&self, chance: &mut Chance) {
-        let Some(host) = self.host(chance) else { return };
+    fn slow_disk(&self, chance: &mut SeededRng) {
+        let Some(host) = self.pick_host(chance) else { return };
         let ms = chance.range(5, 400);
-        self.env.note(format!("{}: its disk takes {ms} ms", host.name));
+        self.env.log_event(format!("{}: its disk takes {ms} ms", host.name));
         host.disk.slow_down(ms);
         let after = chance.range(500, 6_000);
         tokio::spawn(async move {
@@ -301,8 +305,8 @@ impl Targets {
         });
     }
 
-    fn fail_sync(&self, chance: &mut Chance) {
-        let Some(host) = self.host(chance) else { return };
+    fn fail_sync(&self, chance: &mut SeededRng) {
+        let Some(host) = self.pick_host(chance) else { return };
         host.disk.fail_sync();
         let after = chance.range(500, 5_000);
         tokio::spawn(async move {
@@ -312,78 +316,78 @@ impl Targets {
         });
     }
 
-    fn worker(&self, chance: &mut Chance) {
+    fn inject_worker_fault(&self, chance: &mut SeededRng) {
         let Some(seat) = chance.pick(&self.seats).cloned() else {
             return;
         };
         // Half of the faults last longer than a worker may keep processes with short leases, and some longer than long leases.
-        let (from, to) = [(200, 14_000), (7_000, 22_000)][usize::try_from(chance.below(2)).unwrap_or(0)];
-        let (what, ms) = (chance.below(5), chance.range(from, to));
+        let (from, to) = [(200, 14_000), (7_000, 22_000)][usize::try_from(chance.next_below(2)).unwrap_or(0)];
+        let (what, ms) = (chance.next_below(5), chance.range(from, to));
         let name = seat.actor.name();
         if what == 3 {
-            self.env.note(format!("{name}: is cut off for {ms} ms"));
+            self.env.log_event(format!("{name}: is cut off for {ms} ms"));
             let both = |node: String| [(node.clone(), name.to_owned()), (name.to_owned(), node)];
-            return self.cut_for(name, self.names().into_iter().flat_map(both).collect(), ms);
+            return self.cut_links_for(name, self.host_names().into_iter().flat_map(both).collect(), ms);
         }
         match what {
             0 => {
-                self.env.note(format!("{name}: freezes for {ms} ms"));
-                seat.actor.freeze(true);
+                self.env.log_event(format!("{name}: freezes for {ms} ms"));
+                seat.actor.set_frozen(true);
             }
             1 => {
-                self.env.note(format!("{name}: its worker crashes for {ms} ms"));
+                self.env.log_event(format!("{name}: its worker crashes for {ms} ms"));
                 seat.crash(false);
             }
             4 => {
-                self.env.note(format!("{name}: its worker leaves for {ms} ms"));
+                self.env.log_event(format!("{name}: its worker leaves for {ms} ms"));
                 seat.actor.leave();
             }
             _ => {
-                self.env.note(format!("{name}: its machine crashes for {ms} ms"));
+                self.env.log_event(format!("{name}: its machine crashes for {ms} ms"));
                 seat.crash(true);
             }
         }
         tokio::spawn(async move {
             sleep(Duration::from_millis(ms)).await;
             match what {
-                0 => seat.actor.freeze(false),
+                0 => seat.actor.set_frozen(false),
                 _ => seat.start(),
             }
         });
     }
 
-    fn transfer_leadership(&self, chance: &mut Chance) {
+    fn transfer_leadership(&self, chance: &mut SeededRng) {
         let wait = Duration::from_millis(chance.range(200, 2_000));
-        let leader = self.hosts.iter().find(|host| host.leads());
+        let leader = self.hosts.iter().find(|host| host.is_leader());
         if let Some(work) = leader.and_then(|host| host.transfer_leadership(wait)) {
-            self.env.note("the leadership is handed over");
+            self.env.log_event("the leadership is handed over");
             tokio::spawn(work);
         }
     }
 
-    fn snapshot(&self, chance: &mut Chance) {
-        if let Some(work) = self.host(chance).and_then(|host| host.snapshot()) {
+    fn snapshot(&self, chance: &mut SeededRng) {
+        if let Some(work) = self.pick_host(chance).and_then(|host| host.snapshot()) {
             tokio::spawn(work);
         }
     }
 
     /// Makes a voter a learner for a while.
-    fn members(&self, chance: &mut Chance) {
-        let Some(out) = self.host(chance) else { return };
+    fn demote_voter_temporarily(&self, chance: &mut SeededRng) {
+        let Some(out) = self.pick_host(chance) else { return };
         let voters: Vec<NodeId> = self.hosts.iter().map(|host| NodeId(host.id)).collect();
         let fewer: Vec<NodeId> = voters.iter().copied().filter(|node| node.0 != out.id).collect();
-        self.env.note(format!("{}: becomes a learner", out.name));
+        self.env.log_event(format!("{}: becomes a learner", out.name));
         let (this, ms) = (self.clone(), chance.range(200, 5_000));
         tokio::spawn(async move {
-            this.vote(&fewer).await;
+            this.set_voters(&fewer).await;
             sleep(Duration::from_millis(ms)).await;
-            this.vote(&voters).await;
+            this.set_voters(&voters).await;
         });
     }
 
     /// Replaces the set of voters, if there is a leader. Returns whether a quorum confirmed it.
-    async fn vote(&self, voters: &[NodeId]) -> bool {
-        let leader = self.hosts.iter().find(|host| host.leads());
+    async fn set_voters(&self, voters: &[NodeId]) -> bool {
+        let leader = self.hosts.iter().find(|host| host.is_leader());
         let Some(change) = leader.and_then(|host| host.change_voters(voters.to_vec())) else {
             return false;
         };
@@ -392,17 +396,17 @@ impl Targets {
 
     /// Ends all faults.
     pub(crate) async fn heal(&self) {
-        self.env.note("all faults end");
-        self.env.heal_cuts();
-        self.env.set_weather(Weather::default());
+        self.env.log_event("all faults end");
+        self.env.heal_all_links();
+        self.env.set_network_conditions(NetworkConditions::default());
         for host in &self.hosts {
             self.env.set_wall_offset(&host.name, 0);
             host.disk.slow_down(0);
-            host.disk.calm();
+            host.disk.clear_sync_failure();
             host.start().await;
         }
         for seat in &self.seats {
-            seat.actor.freeze(false);
+            seat.actor.set_frozen(false);
             seat.start();
         }
         let (this, all) = (
@@ -410,14 +414,14 @@ impl Targets {
             self.hosts.iter().map(|host| NodeId(host.id)).collect::<Vec<_>>(),
         );
         tokio::spawn(async move {
-            while !this.vote(&all).await {
+            while !this.set_voters(&all).await {
                 sleep(Duration::from_millis(300)).await;
             }
         });
     }
 
     /// Restarts nodes and workers that have stopped themselves.
-    pub(crate) async fn keep_up(&self) {
+    pub(crate) async fn restart_stopped(&self) {
         for host in &self.hosts {
             host.start().await;
         }

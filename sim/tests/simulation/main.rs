@@ -16,16 +16,16 @@ mod run;
 mod slow_disks;
 mod verdict;
 
-use run::{Outcome, derived};
+use run::{Outcome, derive_seeds};
 use sched_sim::Mutant;
 use std::time::{Duration, Instant};
 
 /// Default number of seeds, without `SIM_SEEDS` and `SIM_SECONDS`.
-const SEEDS: u64 = 500;
+const SEEDS_DEFAULT: u64 = 500;
 /// Maximum number of seeds to catch a mutant.
-const MUTANT_SEEDS: usize = 40;
+const MUTANT_SEEDS_MAX: usize = 40;
 
-fn number(name: &str) -> Option<u64> {
+fn number_from_env(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(
         text.parse()
@@ -33,14 +33,14 @@ fn number(name: &str) -> Option<u64> {
     )
 }
 
-fn mutant() -> Option<Mutant> {
+fn mutant_from_env() -> Option<Mutant> {
     let name = std::env::var("SIM_MUTANT").ok()?;
     let found = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
     Some(found.unwrap_or_else(|| panic!("SIM_MUTANT={name:?}; expected one of {:?}", Mutant::ALL)))
 }
 
 /// Prints the findings and returns the failed seeds.
-fn failures(outcomes: &[Outcome]) -> Vec<u64> {
+fn report_failures(outcomes: &[Outcome]) -> Vec<u64> {
     let all = std::env::var_os("SIM_LOG").is_some();
     let mut failed = Vec::new();
     for outcome in outcomes {
@@ -56,7 +56,7 @@ fn failures(outcomes: &[Outcome]) -> Vec<u64> {
     failed
 }
 
-fn tell(outcomes: &[Outcome], began: Instant) {
+fn print_summary(outcomes: &[Outcome], began: Instant) {
     let sum = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).sum::<u64>();
     let mut rest: Vec<u64> = outcomes.iter().filter_map(|outcome| outcome.rest_ms).collect();
     rest.sort_unstable();
@@ -74,14 +74,14 @@ fn tell(outcomes: &[Outcome], began: Instant) {
 }
 
 #[test]
-fn seeds_hold() {
-    let (first, began) = (number("SIM_SEED").unwrap_or(1), Instant::now());
-    let time = number("SIM_SECONDS").map(Duration::from_secs);
-    let count = number("SIM_SEEDS").unwrap_or(if time.is_some() { u64::MAX } else { SEEDS });
+fn invariants_hold_for_all_seeds() {
+    let (first, began) = (number_from_env("SIM_SEED").unwrap_or(1), Instant::now());
+    let time = number_from_env("SIM_SECONDS").map(Duration::from_secs);
+    let count = number_from_env("SIM_SEEDS").unwrap_or(if time.is_some() { u64::MAX } else { SEEDS_DEFAULT });
     let seeds = (first..first.saturating_add(count)).take_while(|_| time.is_none_or(|time| began.elapsed() < time));
-    let outcomes = run::seeds(seeds, mutant(), 3);
-    let failed = failures(&outcomes);
-    tell(&outcomes, began);
+    let outcomes = run::run_seeds(seeds, mutant_from_env(), 3);
+    let failed = report_failures(&outcomes);
+    print_summary(&outcomes, began);
     assert!(failed.is_empty(), "`make sim SEED=N` replays each of {failed:?}");
     let count = outcomes.len() as u64;
     assert!(count > 0, "no seed was run");
@@ -94,15 +94,15 @@ fn seeds_hold() {
 
 #[test]
 fn a_seed_replays_to_the_same_trace() {
-    for seed in derived(1).take(3) {
-        let (one, other) = (run::seed(seed, None), run::seed(seed, None));
+    for seed in derive_seeds(1).take(3) {
+        let (one, other) = (run::run_seed(seed, None), run::run_seed(seed, None));
         assert_eq!(one.trace, other.trace, "seed {seed}\n{}\n{}", one.log, other.log);
         assert!(one.trace.1 > 1_000, "seed {seed} has {} events", one.trace.1);
     }
 }
 
 /// Seeds that caught each mutant. They are tried first, to save time. After a change of the simulation they are like any others.
-const CAUGHT_BY: [(Mutant, u64); 10] = [
+const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 10] = [
     (Mutant::FsyncSkipped, 2_433_363_436),
     (Mutant::AckBeforeCommit, 2_433_363_436),
     (Mutant::TokenIgnored, 1_953_943_434),
@@ -118,14 +118,14 @@ const CAUGHT_BY: [(Mutant, u64); 10] = [
 #[test]
 fn mutants_are_caught() {
     for mutant in Mutant::ALL {
-        let known = CAUGHT_BY
+        let known = MUTANT_CATCHING_SEEDS
             .iter()
             .filter(|(caught, _)| *caught == mutant)
             .map(|(_, seed)| *seed);
-        let outcomes = run::seeds(known.chain(derived(1)).take(MUTANT_SEEDS), Some(mutant), 1);
+        let outcomes = run::run_seeds(known.chain(derive_seeds(1)).take(MUTANT_SEEDS_MAX), Some(mutant), 1);
         let caught = outcomes.iter().find(|outcome| !outcome.findings.is_empty());
         let Some(caught) = caught else {
-            panic!("{mutant:?} is not caught by {MUTANT_SEEDS} seeds");
+            panic!("{mutant:?} is not caught by {MUTANT_SEEDS_MAX} seeds");
         };
         eprintln!(
             "{mutant:?}: {} seeds, caught by {}: {}",
@@ -134,7 +134,7 @@ fn mutants_are_caught() {
             caught.findings[0]
         );
         // The same seed must pass without the mutant.
-        let sound = run::seed(caught.seed, None);
+        let sound = run::run_seed(caught.seed, None);
         assert!(sound.findings.is_empty(), "seed {}: {:?}", caught.seed, sound.findings);
     }
 }

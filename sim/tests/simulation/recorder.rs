@@ -32,7 +32,7 @@ struct Inner {
     /// Attempts whose worker crashed after it had recorded their start. They may never have started, and their end is unknown.
     interrupted: BTreeSet<AttemptToken>,
     /// Processes that are alive, and that the cluster has not given up.
-    alive: BTreeMap<AttemptToken, Start>,
+    alive: BTreeMap<AttemptToken, ProcessStart>,
     /// When each worker sent its last acknowledged heartbeat, in true time since boot.
     contacts: BTreeMap<String, Duration>,
     /// Runs that were told to stop, or have ended without their workers.
@@ -41,7 +41,7 @@ struct Inner {
 
 /// The start of a process.
 #[derive(Clone)]
-pub(crate) struct Start {
+pub(crate) struct ProcessStart {
     pub(crate) run: RunId,
     pub(crate) token: AttemptToken,
     pub(crate) worker: String,
@@ -56,12 +56,12 @@ impl Recorder {
     }
 
     /// Records the start of a process, and checks that it is allowed.
-    pub(crate) fn started(&self, env: &Environment, start: &Start) {
-        let Start { run, token, worker, .. } = start;
-        env.note(format!("{worker}: starts {run} under {token}"));
+    pub(crate) fn record_start(&self, env: &Environment, start: &ProcessStart) {
+        let ProcessStart { run, token, worker, .. } = start;
+        env.log_event(format!("{worker}: starts {run} under {token}"));
         let early = start.scheduled_at_ms - env.now_ms();
         if early > EARLY_MS_MAX {
-            env.finding(format!("run {run} starts {early} ms early"));
+            env.record_finding(format!("run {run} starts {early} ms early"));
         }
         let (before, beside) = {
             let mut inner = self.inner();
@@ -75,19 +75,19 @@ impl Recorder {
             (before, beside)
         };
         if before.contains(token) {
-            env.finding(format!("attempt {token} of run {run} is started twice"));
+            env.record_finding(format!("attempt {token} of run {run} is started twice"));
         } else if start.at_most_once && !before.is_empty() {
-            env.finding(format!(
+            env.record_finding(format!(
                 "at-most-once run {run} is started again, under {token} after {before:?}"
             ));
         } else if !beside.is_empty() {
-            env.finding(format!("run {run} overlaps itself: {token} beside {beside:?}"));
+            env.record_finding(format!("run {run} overlaps itself: {token} beside {beside:?}"));
         }
     }
 
     /// Records the end of a process.
-    pub(crate) fn ended(&self, env: &Environment, run: RunId, token: AttemptToken, well: bool) {
-        env.note(format!(
+    pub(crate) fn record_end(&self, env: &Environment, run: RunId, token: AttemptToken, well: bool) {
+        env.log_event(format!(
             "{run} under {token} ends {}",
             if well { "well" } else { "badly" }
         ));
@@ -100,39 +100,39 @@ impl Recorder {
     }
 
     /// Records the contact of a worker.
-    pub(crate) fn contact(&self, worker: &str, sent: Duration) {
+    pub(crate) fn record_contact(&self, worker: &str, sent: Duration) {
         self.inner().contacts.insert(worker.to_owned(), sent);
     }
 
     /// Returns a process that is alive, and how long its worker has been without contact.
-    fn silence(&self, env: &Environment, token: AttemptToken) -> Option<(Start, Duration)> {
+    fn time_without_contact(&self, env: &Environment, token: AttemptToken) -> Option<(ProcessStart, Duration)> {
         let inner = self.inner();
         let start = inner.alive.get(&token)?;
         let contact = inner.contacts.get(&start.worker).copied().unwrap_or_default();
-        Some((start.clone(), env.boot().saturating_sub(contact)))
+        Some((start.clone(), env.uptime().saturating_sub(contact)))
     }
 
     /// Checks that a worker has a reason to end a process: a cancel, or an at-least-once lease that is about to end.
-    pub(crate) fn stopped(&self, env: &Environment, token: AttemptToken, cause: StopCause) {
-        let Some((start, silence)) = self.silence(env, token) else {
+    pub(crate) fn check_stop_is_justified(&self, env: &Environment, token: AttemptToken, cause: StopCause) {
+        let Some((start, silence)) = self.time_without_contact(env, token) else {
             return;
         };
         let is_expiring = cause == StopCause::ContactLost && !start.at_most_once && silence >= start.lease * 3 / 5;
         if !is_expiring && !self.inner().cancelled.contains(&start.run) {
             let run = start.run;
-            env.finding(format!(
+            env.record_finding(format!(
                 "needless kill of {run} under {token}: {cause:?} after {silence:?} without contact"
             ));
         }
     }
 
     /// Checks that the cluster gives up a process that is alive only after its lease.
-    fn given_up(&self, env: &Environment, token: AttemptToken) {
-        let Some((Start { run, lease, .. }, silence)) = self.silence(env, token) else {
+    fn check_lease_expired(&self, env: &Environment, token: AttemptToken) {
+        let Some((ProcessStart { run, lease, .. }, silence)) = self.time_without_contact(env, token) else {
             return;
         };
         if silence < lease {
-            env.finding(format!(
+            env.record_finding(format!(
                 "{run} under {token} is given up after {silence:?} of its lease of {lease:?}"
             ));
         }
@@ -140,7 +140,7 @@ impl Recorder {
     }
 
     /// Records that a restarted worker found the start of an attempt in its journal, and no end.
-    pub(crate) fn interrupted(&self, token: AttemptToken) {
+    pub(crate) fn record_interruption(&self, token: AttemptToken) {
         self.inner().interrupted.insert(token);
     }
 
@@ -150,7 +150,7 @@ impl Recorder {
     }
 
     /// Whether a process of this attempt runs.
-    pub(crate) fn executes(&self, run: RunId, token: AttemptToken) -> bool {
+    pub(crate) fn is_executing(&self, run: RunId, token: AttemptToken) -> bool {
         self.inner()
             .executing
             .get(&run)
@@ -158,17 +158,17 @@ impl Recorder {
     }
 
     /// Returns the number of processes started.
-    pub(crate) fn count(&self) -> u64 {
+    pub(crate) fn start_count(&self) -> u64 {
         self.inner().starts.values().map(|starts| starts.len() as u64).sum()
     }
 
     /// Whether a run ever started.
-    pub(crate) fn ever_started(&self, run: RunId) -> bool {
+    pub(crate) fn has_started(&self, run: RunId) -> bool {
         self.inner().starts.contains_key(&run)
     }
 
     /// Compares the outcomes in the tables with the real ones.
-    pub(crate) fn compare(&self, env: &Environment, changes: &[Change]) {
+    pub(crate) fn check_changes(&self, env: &Environment, changes: &[Change]) {
         for change in changes {
             if let Change::Put {
                 table: Table::Meta,
@@ -180,7 +180,7 @@ impl Recorder {
             {
                 let ahead = meta.now.as_millis() - env.now_ms();
                 if ahead > AHEAD_MS_MAX {
-                    env.finding(format!("the time of the state is {ahead} ms ahead of true time"));
+                    env.record_finding(format!("the time of the state is {ahead} ms ahead of true time"));
                 }
             }
             let Change::Put {
@@ -192,7 +192,7 @@ impl Recorder {
                 continue;
             };
             let Ok(run) = codec::decode::<Run>(Kind::Run, value) else {
-                env.finding("a run that cannot be read");
+                env.record_finding("a run that cannot be read");
                 continue;
             };
             if run.stopping.is_some() || run.state.is_terminal() {
@@ -200,7 +200,7 @@ impl Recorder {
             }
             for attempt in &run.attempts {
                 if attempt.ended == Some(AttemptEnd::WorkerLost) {
-                    self.given_up(env, attempt.token);
+                    self.check_lease_expired(env, attempt.token);
                 }
                 let said = match attempt.ended {
                     Some(AttemptEnd::Success) => true,
@@ -219,7 +219,7 @@ impl Recorder {
                 };
                 if !fits {
                     let token = attempt.token;
-                    env.finding(format!(
+                    env.record_finding(format!(
                         "run {} under {token} is said to have ended {said}, and did {really:?}",
                         run.id
                     ));

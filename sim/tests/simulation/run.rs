@@ -1,11 +1,11 @@
 //! One seed, from its first node to its verdict.
 
-use crate::actor::Actor;
-use crate::client::{Answers, Client};
-use crate::faults::{Focus, Seat, Targets};
+use crate::actor::SimWorker;
+use crate::client::{Client, ClientHistory};
+use crate::faults::{FaultFocus, FaultInjector, WorkerHandle};
 use crate::recorder::Recorder;
 use crate::verdict;
-use sched_sim::{Chance, Environment, Host, Mutant, Setup, client_address};
+use sched_sim::{ClusterSetup, Environment, Host, Mutant, SeededRng, client_address};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tokio::runtime::{Builder, RngSeed};
 use tokio::time::{Instant, sleep};
 
 /// Time for the cluster to come to rest after the last fault: a lease, and the work in progress.
-const REST_MAX: Duration = Duration::from_secs(45);
+const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Interval between two checks for it.
-const LOOK: Duration = Duration::from_millis(250);
+const QUIESCENCE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Result of a seed.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct Outcome {
 /// # Panics
 /// The runtime cannot be created.
 #[allow(clippy::expect_used, reason = "without a runtime there is nothing to run")]
-pub(crate) fn seed(seed: u64, mutant: Option<Mutant>) -> Outcome {
+pub(crate) fn run_seed(seed: u64, mutant: Option<Mutant>) -> Outcome {
     record_panics();
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -51,9 +51,9 @@ pub(crate) fn seed(seed: u64, mutant: Option<Mutant>) -> Outcome {
         .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
         .build()
         .expect("a runtime");
-    let outcome = runtime.block_on(live(seed, mutant));
+    let outcome = runtime.block_on(simulate(seed, mutant));
     drop(runtime);
-    Environment::end();
+    Environment::uninstall();
     outcome
 }
 
@@ -63,44 +63,44 @@ fn record_panics() {
     ONCE.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            Environment::panicked(&info.to_string());
+            Environment::record_panic(&info.to_string());
             before(info);
         }));
     });
 }
 
-async fn live(seed: u64, mutant: Option<Mutant>) -> Outcome {
-    let env = Environment::begin(seed, mutant);
-    let mut chance = env.split();
+async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
+    let env = Environment::install(seed, mutant);
+    let mut chance = env.fork_rng();
     let recorder = Arc::new(Recorder::default());
     {
         let recorder = recorder.clone();
-        env.watch(move |env, changes| recorder.compare(env, changes));
+        env.set_watcher(move |env, changes| recorder.check_changes(env, changes));
     }
-    let setup = Setup {
-        nodes: if chance.permille(200) { 5 } else { 3 },
+    let setup = ClusterSetup {
+        nodes: if chance.chance_permille(200) { 5 } else { 3 },
         snapshot_entries: chance.range(5, 100),
-        log_keep_entries: chance.below(25),
+        log_keep_entries: chance.next_below(25),
     };
-    let focus = Focus::draw(&mut chance);
-    env.note(format!("{setup:?}, {focus:?}"));
+    let focus = FaultFocus::random(&mut chance);
+    env.log_event(format!("{setup:?}, {focus:?}"));
     let hosts: Vec<Arc<Host>> = (1..=setup.nodes).map(|id| Host::new(id, setup)).collect();
     for host in &hosts {
         host.start().await;
     }
     let nodes: Vec<String> = (1..=setup.nodes).map(client_address).collect();
-    let actors: Vec<Arc<Actor>> = (1..=chance.range(2, 4))
-        .map(|n| Actor::new(format!("w{n}"), nodes.clone(), (focus.slots(), 0), recorder.clone()))
+    let actors: Vec<Arc<SimWorker>> = (1..=chance.range(2, 4))
+        .map(|n| SimWorker::new(format!("w{n}"), nodes.clone(), (focus.slots(), 0), recorder.clone()))
         .collect();
-    let seats = actors.iter().cloned().map(Seat::new).collect();
-    let answers = Arc::new(Answers::default());
+    let seats = actors.iter().cloned().map(WorkerHandle::new).collect();
+    let answers = Arc::new(ClientHistory::default());
     (1..=chance.range(1, 4)).for_each(|number| Client::start(number, setup.nodes, focus, &answers));
-    let far = if chance.permille(300) {
+    let far = if chance.chance_permille(300) {
         chance.range(1, setup.nodes + 1)
     } else {
         0
     };
-    let targets = Targets {
+    let targets = FaultInjector {
         focus,
         far,
         env: env.clone(),
@@ -111,53 +111,56 @@ async fn live(seed: u64, mutant: Option<Mutant>) -> Outcome {
     let end = Instant::now() + Duration::from_millis(chance.range(15_000, 45_000));
     targets.clone().inject_until(end, chance.clone()).await;
     // Wait until all faults have ended by themselves, so that none begins or ends after `heal`.
-    if env.is_sound() {
+    if env.has_no_findings() {
         sleep(Duration::from_secs(7)).await;
     }
     targets.heal().await;
     let healed = Instant::now();
     sleep(Duration::from_millis(chance.range(0, 3_000))).await;
     answers.closing.store(true, Ordering::SeqCst);
-    let rest_ms = rest(&env, &targets, &recorder, &actors, &answers, healed).await;
-    let leader = hosts.iter().find(|host| host.leads()).and_then(|host| host.replica());
+    let rest_ms = wait_for_quiescence(&env, &targets, &recorder, &actors, &answers, healed).await;
+    let leader = hosts
+        .iter()
+        .find(|host| host.is_leader())
+        .and_then(|host| host.replica());
     if let Some(leader) = leader
-        && let Err(fault) = verdict::judge(&env, &leader.view(), &answers, &recorder)
+        && let Err(fault) = verdict::check_acknowledged_tasks(&env, &leader.view(), &answers, &recorder)
     {
-        env.finding(fault.to_string());
+        env.record_finding(fault.to_string());
     }
     Outcome {
         seed,
         findings: env.findings(),
         trace: env.trace(),
-        log: env.log(),
-        states: env.checks(),
-        starts: recorder.count(),
+        log: env.event_log(),
+        states: env.checked_state_count(),
+        starts: recorder.start_count(),
         calls: answers.calls.load(Ordering::SeqCst),
         rest_ms,
     }
 }
 
 /// Waits until the cluster is at rest, and returns how long that took.
-async fn rest(
+async fn wait_for_quiescence(
     env: &Environment,
-    targets: &Targets,
+    targets: &FaultInjector,
     recorder: &Recorder,
-    actors: &[Arc<Actor>],
-    answers: &Answers,
+    actors: &[Arc<SimWorker>],
+    answers: &ClientHistory,
     healed: Instant,
 ) -> Option<u64> {
     loop {
-        sleep(LOOK).await;
-        targets.keep_up().await;
-        let Some(why) = verdict::unrest(env, &targets.hosts, recorder, actors, answers) else {
-            env.note("at rest");
+        sleep(QUIESCENCE_POLL_INTERVAL).await;
+        targets.restart_stopped().await;
+        let Some(why) = verdict::find_pending_work(env, &targets.hosts, recorder, actors, answers) else {
+            env.log_event("at rest");
             return u64::try_from(healed.elapsed().as_millis()).ok();
         };
-        if healed.elapsed() > REST_MAX || !env.is_sound() {
-            if env.is_sound() {
-                env.finding(format!(
+        if healed.elapsed() > QUIESCENCE_TIMEOUT || !env.has_no_findings() {
+            if env.has_no_findings() {
+                env.record_finding(format!(
                     "not at rest {} s after the last fault: {why}",
-                    REST_MAX.as_secs()
+                    QUIESCENCE_TIMEOUT.as_secs()
                 ));
             }
             return None;
@@ -166,7 +169,7 @@ async fn rest(
 }
 
 /// Runs seeds on all processors, until `failures_max` of them have failed.
-pub(crate) fn seeds(
+pub(crate) fn run_seeds(
     seeds: impl Iterator<Item = u64> + Send,
     mutant: Option<Mutant>,
     failures_max: usize,
@@ -184,7 +187,7 @@ pub(crate) fn seeds(
                 while locked(&outcomes) < failures_max {
                     let next = seeds.lock().next();
                     let Some(next) = next else { return };
-                    let mut outcome = seed(next, mutant);
+                    let mut outcome = run_seed(next, mutant);
                     if outcome.findings.is_empty() && std::env::var_os("SIM_LOG").is_none() {
                         // Free the memory: nobody reads it.
                         outcome.log.clear();
@@ -199,7 +202,7 @@ pub(crate) fn seeds(
 }
 
 /// Returns random seeds derived from one.
-pub(crate) fn derived(from: u64) -> impl Iterator<Item = u64> + Send {
-    let mut chance = Chance::new(from);
-    std::iter::from_fn(move || Some(chance.number() >> 32))
+pub(crate) fn derive_seeds(from: u64) -> impl Iterator<Item = u64> + Send {
+    let mut chance = SeededRng::new(from);
+    std::iter::from_fn(move || Some(chance.next_u64() >> 32))
 }

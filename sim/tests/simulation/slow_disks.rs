@@ -1,26 +1,26 @@
 //! Elections on disks that take a long time for each sync.
 
-use sched_sim::{Environment, Host, Setup};
+use sched_sim::{ClusterSetup, Environment, Host};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::time::{Instant, sleep};
 
 /// Time of a slow sync: more than an election timeout.
-const SYNC_MS: u64 = 1500;
+const SLOW_SYNC_MS: u64 = 1500;
 /// Interval between two looks at the cluster.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a test on several clusters.
-fn clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
+fn run_on_clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
     for seed in 0..5u64 {
         let mut runtime = Builder::new_current_thread();
         runtime.enable_time().start_paused(true);
         let runtime = runtime.rng_seed(RngSeed::from_bytes(&seed.to_le_bytes())).build();
         runtime.expect("a runtime").block_on(async {
-            Environment::begin(seed, None);
+            Environment::install(seed, None);
             // The log is purged all the time.
-            let setup = Setup {
+            let setup = ClusterSetup {
                 nodes,
                 snapshot_entries: 5,
                 log_keep_entries: 2,
@@ -31,27 +31,30 @@ fn clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
             }
             test(&hosts).await;
         });
-        Environment::end();
+        Environment::uninstall();
     }
 }
 
-async fn leader(hosts: &[Arc<Host>], within: Duration) -> &Arc<Host> {
+async fn wait_for_leader(hosts: &[Arc<Host>], within: Duration) -> &Arc<Host> {
     let until = Instant::now() + within;
     loop {
-        if let Some(leader) = hosts.iter().find(|host| host.leads()) {
+        if let Some(leader) = hosts.iter().find(|host| host.is_leader()) {
             return leader;
         }
         assert!(Instant::now() < until, "no leader within {within:?}");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 #[test]
 fn a_leader_stays_and_confirms_heartbeats_while_all_disks_are_slow() {
-    clusters(3, async |hosts| {
-        let replica = leader(hosts, Duration::from_secs(10)).await.replica().expect("it runs");
+    run_on_clusters(3, async |hosts| {
+        let replica = wait_for_leader(hosts, Duration::from_secs(10))
+            .await
+            .replica()
+            .expect("it runs");
         let before = replica.metrics();
-        hosts.iter().for_each(|host| host.disk.slow_down(SYNC_MS));
+        hosts.iter().for_each(|host| host.disk.slow_down(SLOW_SYNC_MS));
         let writer = replica.clone();
         let writes = tokio::spawn(async move {
             for _ in 0..15 {
@@ -64,7 +67,7 @@ fn a_leader_stays_and_confirms_heartbeats_while_all_disks_are_slow() {
             let asked = Instant::now();
             replica.confirm_leadership().await.expect("it is confirmed");
             assert!(asked.elapsed() < Duration::from_millis(200), "{:?}", asked.elapsed());
-            sleep(10 * LOOK).await;
+            sleep(10 * POLL_INTERVAL).await;
         }
         writes.await.expect("all writes succeed");
         let after = replica.metrics();
@@ -78,24 +81,24 @@ fn a_leader_stays_and_confirms_heartbeats_while_all_disks_are_slow() {
 #[test]
 fn a_dead_leader_is_replaced_in_a_second_or_as_fast_as_the_disks_allow() {
     // Votes of the candidate, the voter and the winner, and the first entry. A split vote costs another round.
-    for (sync_ms, within_ms) in [(0, 1600), (SYNC_MS, 12 * SYNC_MS)] {
-        clusters(3, async |hosts| {
-            let first = leader(hosts, Duration::from_secs(10)).await;
+    for (sync_ms, within_ms) in [(0, 1600), (SLOW_SYNC_MS, 12 * SLOW_SYNC_MS)] {
+        run_on_clusters(3, async |hosts| {
+            let first = wait_for_leader(hosts, Duration::from_secs(10)).await;
             sleep(Duration::from_secs(3)).await;
             hosts.iter().for_each(|host| host.disk.slow_down(sync_ms));
             first.crash();
-            leader(hosts, Duration::from_millis(within_ms)).await;
+            wait_for_leader(hosts, Duration::from_millis(within_ms)).await;
         });
     }
 }
 
 #[test]
 fn a_single_node_leads_after_a_few_syncs() {
-    clusters(1, async |hosts| {
-        let host = leader(hosts, Duration::from_secs(10)).await;
+    run_on_clusters(1, async |hosts| {
+        let host = wait_for_leader(hosts, Duration::from_secs(10)).await;
         host.crash();
-        host.disk.slow_down(SYNC_MS);
+        host.disk.slow_down(SLOW_SYNC_MS);
         host.start().await;
-        leader(hosts, Duration::from_millis(12 * SYNC_MS)).await;
+        wait_for_leader(hosts, Duration::from_millis(12 * SLOW_SYNC_MS)).await;
     });
 }

@@ -1,7 +1,7 @@
 //! Checks whether the cluster is at rest, and whether everything that was acknowledged exists.
 
-use crate::actor::Actor;
-use crate::client::{Answers, Told};
+use crate::actor::SimWorker;
+use crate::client::{AcknowledgedTask, ClientHistory};
 use crate::recorder::Recorder;
 use sched_core::codec::Kind;
 use sched_core::ids::{RunId, TaskId};
@@ -18,27 +18,31 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Time for the next step of something that is due.
-const STEP_MS: i64 = 2_500;
+const PROGRESS_TIMEOUT_MS: i64 = 2_500;
 /// Maximum error of leader time. It is within half a second of a majority's clocks, which may differ as much from true time.
-const CLOCK_MS: i64 = 1_000;
+const CLOCK_ERROR_MS_MAX: i64 = 1_000;
 /// Greater than every key.
-const END: [u8; 33] = [0xff; 33];
+const KEY_UPPER_BOUND: [u8; 33] = [0xff; 33];
 /// Far more than the records of a seed.
 const RECORDS_MAX: usize = 1 << 20;
 
 /// Returns why the cluster is not at rest, or `None` if it is.
-pub(crate) fn unrest(
+pub(crate) fn find_pending_work(
     env: &Environment,
     hosts: &[Arc<Host>],
     recorder: &Recorder,
-    actors: &[Arc<Actor>],
-    answers: &Answers,
+    actors: &[Arc<SimWorker>],
+    answers: &ClientHistory,
 ) -> Option<String> {
     let busy = answers.busy.load(Ordering::SeqCst);
     if busy > 0 {
         return Some(format!("{busy} clients wait for an answer"));
     }
-    let Some(leader) = hosts.iter().find(|host| host.leads()).and_then(|host| host.replica()) else {
+    let Some(leader) = hosts
+        .iter()
+        .find(|host| host.is_leader())
+        .and_then(|host| host.replica())
+    else {
         return Some("there is no leader".into());
     };
     let voters = leader.members().iter().filter(|member| member.voter).count();
@@ -53,15 +57,15 @@ pub(crate) fn unrest(
         }
     }
     let view = leader.view();
-    let found = waiting(env, &view).and_then(|found| match found {
+    let found = find_overdue_work(env, &view).and_then(|found| match found {
         Some(found) => Ok(Some(found)),
-        None => runs_under_way(&view, recorder, actors, env),
+        None => find_orphaned_run(&view, recorder, actors, env),
     });
     found.unwrap_or_else(|fault| Some(fault.to_string()))
 }
 
 /// Finds a task that has been due for too long without a run, or a run without a worker.
-fn waiting(env: &Environment, view: &impl View) -> Result<Option<String>, Fault> {
+fn find_overdue_work(env: &Environment, view: &impl View) -> Result<Option<String>, Fault> {
     let state: Meta = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     if state.shutdown.is_some() {
         return Ok(Some("the scheduler is shut down".into()));
@@ -69,12 +73,12 @@ fn waiting(env: &Environment, view: &impl View) -> Result<Option<String>, Fault>
     if state.spool_len() > 0 {
         return Ok(Some(format!("{} operations are in the spool", state.spool_len())));
     }
-    let late = Timestamp::from_millis(env.now_ms() - STEP_MS);
+    let late = Timestamp::from_millis(env.now_ms() - PROGRESS_TIMEOUT_MS);
     let due = scan_waiting(view, &[], &Key::waiting_range_until(late).1, 1)?;
     if let Some((due, what)) = due.first().and_then(|(key, _)| decode_waiting(key)) {
         return Ok(Some(format!("{what:?} is due since {due}")));
     }
-    for (key, _) in view.scan(Table::Ready, &[], &END, RECORDS_MAX)? {
+    for (key, _) in view.scan(Table::Ready, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         if let Some(ReadyPosition { due, run: id, .. }) = decode_ready(&key)
             && due < late
         {
@@ -85,18 +89,18 @@ fn waiting(env: &Environment, view: &impl View) -> Result<Option<String>, Fault>
 }
 
 /// Finds a run that is in progress in the tables but not on any worker.
-fn runs_under_way(
+fn find_orphaned_run(
     view: &impl View,
     recorder: &Recorder,
-    actors: &[Arc<Actor>],
+    actors: &[Arc<SimWorker>],
     env: &Environment,
 ) -> Result<Option<String>, Fault> {
-    for (key, value) in view.scan(Table::Runs, &[], &END, RECORDS_MAX)? {
+    for (key, value) in view.scan(Table::Runs, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
         match run.state {
             RunState::Running { token, .. } | RunState::Assigned { token, .. } => {
                 let since = run.attempts.last().map_or(0, |attempt| attempt.assigned_at.as_millis());
-                if !recorder.executes(run.id, token) && since + STEP_MS < env.now_ms() {
+                if !recorder.is_executing(run.id, token) && since + PROGRESS_TIMEOUT_MS < env.now_ms() {
                     return Ok(Some(format!(
                         "{} is {} and is not executed",
                         run.id,
@@ -105,7 +109,7 @@ fn runs_under_way(
                 }
             }
             // If the run is in the journal, the worker will report it. Otherwise it stays LOST.
-            RunState::Lost { token, .. } if actors.iter().any(|actor| actor.knows(token)) => {
+            RunState::Lost { token, .. } if actors.iter().any(|actor| actor.knows_outcome(token)) => {
                 return Ok(Some(format!("{} is LOST, and its worker knows of it", run.id)));
             }
             _ => {}
@@ -115,9 +119,14 @@ fn runs_under_way(
 }
 
 /// Compares what was acknowledged with the tables.
-pub(crate) fn judge(env: &Environment, view: &impl View, answers: &Answers, recorder: &Recorder) -> Result<(), Fault> {
+pub(crate) fn check_acknowledged_tasks(
+    env: &Environment,
+    view: &impl View,
+    answers: &ClientHistory,
+    recorder: &Recorder,
+) -> Result<(), Fault> {
     let mut marks: BTreeMap<String, Vec<TaskId>> = BTreeMap::new();
-    for (key, value) in view.scan(Table::Tasks, &[], &END, RECORDS_MAX)? {
+    for (key, value) in view.scan(Table::Tasks, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         let task: Task = decode_record(Table::Tasks, &key, Kind::Task, &value)?;
         if let Some(id) = decode_task(&key) {
             marks.entry(task.spec.description).or_default().push(id);
@@ -125,30 +134,30 @@ pub(crate) fn judge(env: &Environment, view: &impl View, answers: &Answers, reco
     }
     for (mark, ids) in &marks {
         if ids.len() > 1 {
-            env.finding(format!("{mark} was submitted once and is there as {ids:?}"));
+            env.record_finding(format!("{mark} was submitted once and is there as {ids:?}"));
         }
     }
     let cleared = answers.cleared.load(Ordering::SeqCst);
-    for told in answers.told().values() {
+    for told in answers.lock_tasks().values() {
         let found = marks.get(&told.mark).and_then(|ids| ids.first().copied());
         match found {
             Some(id) => {
                 if told.id.is_some_and(|said| said != id) {
-                    env.finding(format!("{} was accepted as {:?} and is {id}", told.mark, told.id));
+                    env.record_finding(format!("{} was accepted as {:?} and is {id}", told.mark, told.id));
                 }
-                judge_task(env, view, told, id, cleared, recorder)?;
+                check_task(env, view, told, id, cleared, recorder)?;
             }
             None if told.spooled && cleared => {}
-            None => env.finding(format!("{} was accepted as {:?} and is lost", told.mark, told.id)),
+            None => env.record_finding(format!("{} was accepted as {:?} and is lost", told.mark, told.id)),
         }
     }
     Ok(())
 }
 
-fn judge_task(
+fn check_task(
     env: &Environment,
     view: &impl View,
-    told: &Told,
+    told: &AcknowledgedTask,
     id: TaskId,
     cleared: bool,
     recorder: &Recorder,
@@ -161,40 +170,46 @@ fn judge_task(
         && !(spooled && cleared)
         && matches!(status.state, TaskState::Spooled | TaskState::Queued)
     {
-        env.finding(format!("{mark} ({id}) was dequeued and is {}", status.state.as_str()));
+        env.record_finding(format!("{mark} ({id}) was dequeued and is {}", status.state.as_str()));
     }
     for triggered in &told.triggered {
         if read_record::<Run>(view, &Key::Run(*triggered), Kind::Run)?.is_none() {
-            env.finding(format!("{mark}: run {triggered} was acknowledged and is lost"));
+            env.record_finding(format!("{mark}: run {triggered} was acknowledged and is lost"));
         }
     }
-    for (_, value) in ledger(view, id)? {
+    for (_, value) in read_ledger(view, id)? {
         let line: LedgerLine = decode_record(Table::Ledger, &[], Kind::LedgerLine, &value)?;
         // A spooled trigger may fail because the previous run is still in progress.
         if let LedgerFact::DrainFailed { reason } = line.fact
             && !cleared
             && !(told.manual && reason.contains("overlap policy is skip"))
         {
-            env.finding(format!("{mark}: an operation in the spool failed: {reason}"));
+            env.record_finding(format!("{mark}: an operation in the spool failed: {reason}"));
         }
     }
     if let Some(every_ms) = told.every_ms
         && told.untouched
         && told.dequeued.is_none()
     {
-        occurrences(env, view, told, id, &status, every_ms)?;
+        check_occurrences(env, view, told, id, &status, every_ms)?;
     }
-    times(env, view, told, id, &status)?;
-    one_shots(env, view, told, id, &status, recorder)
+    check_first_due_time(env, view, told, id, &status)?;
+    check_one_shot_task(env, view, told, id, &status, recorder)
 }
 
 /// Checks that delays and intervals were counted from the right time.
-fn times(env: &Environment, view: &impl View, told: &Told, id: TaskId, status: &TaskStatus) -> Result<(), Fault> {
+fn check_first_due_time(
+    env: &Environment,
+    view: &impl View,
+    told: &AcknowledgedTask,
+    id: TaskId,
+    status: &TaskStatus,
+) -> Result<(), Fault> {
     let next = match status.next {
         NextRun::At(at) => Some(at.as_millis()),
         _ => None,
     };
-    let runs = runs_of(view, id)?;
+    let runs = read_runs(view, id)?;
     let first = runs.iter().map(|run| run.scheduled_at.as_millis()).min().or(next);
     let Some(first) = first.filter(|_| told.untouched && !told.spooled && !told.manual) else {
         return Ok(());
@@ -208,8 +223,8 @@ fn times(env: &Environment, view: &impl View, told: &Told, id: TaskId, status: &
     let latest = told.answered_ms + length(told.in_ms) + length(told.every_ms);
     // The oldest of many runs are deleted.
     let whole = status.runs_created == runs.len() as u64;
-    if first < earliest - CLOCK_MS || (whole && first > latest + CLOCK_MS) {
-        env.finding(format!(
+    if first < earliest - CLOCK_ERROR_MS_MAX || (whole && first > latest + CLOCK_ERROR_MS_MAX) {
+        env.record_finding(format!(
             "{} ({id}) is due first at {first}, and not between {earliest} and {latest}",
             told.mark
         ));
@@ -217,12 +232,12 @@ fn times(env: &Environment, view: &impl View, told: &Told, id: TaskId, status: &
     Ok(())
 }
 
-fn ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, Fault> {
+fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, Fault> {
     let (from, to) = Key::ledger_range(id, 0);
     view.scan(Table::Ledger, &from, &to, RECORDS_MAX)
 }
 
-fn runs_of(view: &impl View, id: TaskId) -> Result<Vec<Run>, Fault> {
+fn read_runs(view: &impl View, id: TaskId) -> Result<Vec<Run>, Fault> {
     let (from, to) = Key::task_runs_range(id, 0);
     let pairs = view.scan(Table::Runs, &from, &to, RECORDS_MAX)?;
     pairs
@@ -232,15 +247,15 @@ fn runs_of(view: &impl View, id: TaskId) -> Result<Vec<Run>, Fault> {
 }
 
 /// Checks that every occurrence of a recurring task has exactly one run.
-fn occurrences(
+fn check_occurrences(
     env: &Environment,
     view: &impl View,
-    told: &Told,
+    told: &AcknowledgedTask,
     id: TaskId,
     status: &TaskStatus,
     every_ms: u64,
 ) -> Result<(), Fault> {
-    let mut times: Vec<i64> = runs_of(view, id)?
+    let mut times: Vec<i64> = read_runs(view, id)?
         .iter()
         .map(|run| run.scheduled_at.as_millis())
         .collect();
@@ -249,7 +264,7 @@ fn occurrences(
     for pair in times.windows(2) {
         if pair[1] - pair[0] != every {
             let gap = pair[1] - pair[0];
-            env.finding(format!(
+            env.record_finding(format!(
                 "{} ({id}): two occurrences {gap} ms apart, and not {every}",
                 told.mark
             ));
@@ -259,7 +274,7 @@ fn occurrences(
     if let (NextRun::At(next), Some(last)) = (status.next, times.last())
         && next.as_millis() - last != every
     {
-        env.finding(format!(
+        env.record_finding(format!(
             "{} ({id}): the last occurrence is {last}, the next {next}",
             told.mark
         ));
@@ -268,10 +283,10 @@ fn occurrences(
 }
 
 /// Checks that a task that was due once has exactly one run, which has started if it is finished.
-fn one_shots(
+fn check_one_shot_task(
     env: &Environment,
     view: &impl View,
-    told: &Told,
+    told: &AcknowledgedTask,
     id: TaskId,
     status: &TaskStatus,
     recorder: &Recorder,
@@ -281,20 +296,20 @@ fn one_shots(
     }
     let mark = &told.mark;
     match (status.next, status.runs_created) {
-        (NextRun::At(at), 0) if at.as_millis() < env.now_ms() - STEP_MS => {
-            env.finding(format!("{mark} ({id}) was due at {at} and has no run"));
+        (NextRun::At(at), 0) if at.as_millis() < env.now_ms() - PROGRESS_TIMEOUT_MS => {
+            env.record_finding(format!("{mark} ({id}) was due at {at} and has no run"));
         }
-        (_, 0) if status.state.is_ended() => env.finding(format!("{mark} ({id}) has ended without a run")),
-        (_, 2..) => env.finding(format!(
+        (_, 0) if status.state.is_ended() => env.record_finding(format!("{mark} ({id}) has ended without a run")),
+        (_, 2..) => env.record_finding(format!(
             "{mark} ({id}) was due once and has {} runs",
             status.runs_created
         )),
         _ => {}
     }
-    for run in runs_of(view, id)? {
-        if run.state == RunState::Finished && !recorder.ever_started(run.id) {
+    for run in read_runs(view, id)? {
+        if run.state == RunState::Finished && !recorder.has_started(run.id) {
             let run: RunId = run.id;
-            env.finding(format!("{mark}: run {run} is finished and never started"));
+            env.record_finding(format!("{mark}: run {run} is finished and never started"));
         }
     }
     Ok(())
